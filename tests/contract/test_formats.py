@@ -241,7 +241,7 @@ def test_compatible_values_in_later_row_group_are_written(monkeypatch: pytest.Mo
 def test_column_may_start_with_many_nones(monkeypatch: pytest.MonkeyPatch, held: int) -> None:
     """None sorts first, so a job with that key would fail once it had more pairs than a row group."""
     monkeypatch.setattr(table_pairs, "_BATCH_PAIRS", 4_096)
-    monkeypatch.setattr(table_pairs, "_HELD_BYTES", held)
+    monkeypatch.setattr(table_pairs, "_BUFFER_BYTES_MAX", held)
     pairs = [(None, 1)] * 10_000 + [("a", 2)] * 5_000
     for shape, read_all in (
         (Parquet(), pa.parquet.read_table),

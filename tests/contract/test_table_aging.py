@@ -86,7 +86,7 @@ def test_compaction_changes_no_row(lake: Lake) -> None:
 def test_read_suggests_a_compaction_only_if_it_helps(
     lake: Lake, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
-    monkeypatch.setattr(formats, "_SPARE_FILES_MAX", 1)
+    monkeypatch.setattr(formats, "_EXCESS_FILES_MAX", 1)
     fill(lake)
     for _ in range(2):
         assert len(jr.read(lake.name, lake.format()).filter(jr.col("n") >= 0).collect(inline=True)) == 4

@@ -28,9 +28,9 @@ if TYPE_CHECKING:
     import pyarrow as pa
 
 _LOGGED_MAX = 10  # Bad records logged per attempt.
-_HELD_BYTES_MAX = 16 << 20  # Each flush scans the file for line numbers, so flushes should be rare.
-_ENTRY_BYTES = 300  # The memory overhead of a kept record, excluding its content and reason.
-_NOWHERE = RecordPosition("", -1)
+_BUFFER_BYTES_MAX = 16 << 20  # Each flush scans the file for line numbers, so flushes should be rare.
+_ENTRY_OVERHEAD_BYTES = 300  # The memory overhead of a kept record, excluding its content and reason.
+_NO_POSITION = RecordPosition("", -1)
 _NUMBERED_BYTES_MAX = 1 << 32  # Line numbers require a scan from the start, so they are omitted past this offset.
 
 
@@ -44,9 +44,10 @@ class _KeptRecord(msgspec.Struct, frozen=True):
 
 
 class BadRecords:
-    """The bad records of one attempt. `plan` applies to the current file. The first few are logged unless `quiet`.
+    """The bad records of one attempt. The first few are logged unless `quiet` is set.
 
-    `store` receives the kept records as rows for KeptRecordFormat: on `flush`, and whenever too many are buffered.
+    `plan` is the plan of the file that is being read. `store` receives the kept records as rows for KeptRecordFormat,
+    on `flush` and whenever too many are buffered.
     """
 
     def __init__(self, plan: InputPlan, *, quiet: bool = False) -> None:
@@ -56,8 +57,8 @@ class BadRecords:
         self.counters: dict[str, int] = {}
         self.by_file: dict[str, int] = {}
         self.calls: dict[str, CallCounts] = {}
-        self._held: list[_KeptRecord] = []
-        self._held_bytes = 0
+        self._buffer: list[_KeptRecord] = []
+        self._buffer_bytes = 0
 
     def calls_of(self, policy: ErrorPolicy) -> CallCounts:
         """Return the call counts of the policy's function, for the caller to update."""
@@ -77,7 +78,7 @@ class BadRecords:
         counts.reason = counts.reason or " ".join(reason[:TEXT_CHARS_MAX].split())
         self._count(position, reason)
         if policy.on_error == "keep":
-            self._keep(position or _NOWHERE, record, function=policy.name, reason=reason)
+            self._keep(position or _NO_POSITION, record, function=policy.name, reason=reason)
 
     def _count(self, position: RecordPosition | None, reason: str) -> None:
         add_counts(self.counters, {BAD_RECORDS: 1})
@@ -92,28 +93,29 @@ class BadRecords:
 
     def _keep(self, position: RecordPosition, record: object, *, function: str, reason: str) -> None:
         encoded, is_cut = _encode_record(record)
-        kept = _KeptRecord(
+        entry = _KeptRecord(
             position=position, function=function, plan=self.plan, reason=reason, record=encoded, is_cut=is_cut
         )
-        self._held.append(kept)
-        self._held_bytes += len(encoded) + len(reason) + _ENTRY_BYTES
+        self._buffer.append(entry)
+        self._buffer_bytes += len(encoded) + len(reason) + _ENTRY_OVERHEAD_BYTES
         add_counts(self.counters, {KEPT: 1})
-        if self._held_bytes >= _HELD_BYTES_MAX:
+        if self._buffer_bytes >= _BUFFER_BYTES_MAX:
             self.flush()
 
     def flush(self) -> None:
         """Pass the buffered records to `store`, ordered by file and position."""
-        held = sorted(self._held, key=lambda entry: (entry.position.url, entry.position.offset, entry.function))
-        self._held = []
-        self._held_bytes = 0
+        entries = sorted(self._buffer, key=lambda entry: (entry.position.url, entry.position.offset, entry.function))
+        self._buffer = []
+        self._buffer_bytes = 0
         rows = []
-        for url, group in groupby(held, key=lambda entry: entry.position.url):
-            kept = list(group)
+        for url, group in groupby(entries, key=lambda entry: entry.position.url):
+            file_entries = list(group)
             lines: Iterable[int | None] = repeat(None)
             if url:
-                offsets = [entry.position.offset for entry in kept]
-                lines = line_numbers(url, kept[0].plan.format._underlying, offsets, encoding=kept[0].plan.encoding)
-            rows += [{"json": _as_json(entry, line)} for line, entry in zip(lines, kept, strict=False)]
+                offsets = [entry.position.offset for entry in file_entries]
+                plan = file_entries[0].plan
+                lines = line_numbers(url, plan.format._underlying, offsets, encoding=plan.encoding)
+            rows += [{"json": _as_json(entry, line)} for line, entry in zip(lines, file_entries, strict=False)]
         if rows:
             self.store(rows)
 
@@ -162,22 +164,22 @@ def _serializable(value: object) -> object:
     return as_row(value) or repr(value)
 
 
-def _as_json(kept: _KeptRecord, line: int | None) -> str:
-    offset = kept.position.offset
-    if kept.position.row is not None:  # A row has no byte offset of its own, only the offset of its row group.
+def _as_json(entry: _KeptRecord, line: int | None) -> str:
+    offset = entry.position.offset
+    if entry.position.row is not None:  # A row has no byte offset of its own, only the offset of its row group.
         offset = -1
-        line = kept.position.row
-    entry = {
-        "function": kept.function or None,
-        "file": escape_surrogates(shown_url(kept.position.url)) or None,
+        line = entry.position.row
+    fields = {
+        "function": entry.function or None,
+        "file": escape_surrogates(shown_url(entry.position.url)) or None,
         "byte": offset if offset >= 0 else None,
         "line": line,
-        "reason": escape_surrogates(kept.reason),
-        "record": msgspec.Raw(kept.record),
+        "reason": escape_surrogates(entry.reason),
+        "record": msgspec.Raw(entry.record),
     }
-    if kept.is_cut:
-        entry["is_cut"] = True
-    return msgspec.json.encode(entry).decode()
+    if entry.is_cut:
+        fields["is_cut"] = True
+    return msgspec.json.encode(fields).decode()
 
 
 def line_numbers(url: str, format: object, offsets: Iterable[int], *, encoding: str) -> Iterator[int | None]:
@@ -193,7 +195,7 @@ def line_numbers(url: str, format: object, offsets: Iterable[int], *, encoding: 
         position = text.first
         line = 1
         data = text.ahead
-        before = b""
+        previous_byte = b""
         for offset in offsets:
             if not 0 <= offset <= _NUMBERED_BYTES_MAX:
                 yield None
@@ -204,7 +206,7 @@ def line_numbers(url: str, format: object, offsets: Iterable[int], *, encoding: 
                 data = data[offset - position :]
                 if not skipped:
                     break  # The file was truncated; its reader will report that.
-                line += format._count_line_ends(skipped, before)
+                line += format._count_line_ends(skipped, previous_byte)
                 position += len(skipped)
-                before = skipped[-1:]
+                previous_byte = skipped[-1:]
             yield line

@@ -23,7 +23,7 @@ class ColumnOptions(FileInputFormat):
 
     __slots__ = ()
     columns: Sequence[str]
-    types: dict[str, Any]  # The names of the types, after `_check_column_options`.
+    types: dict[str, Any]  # `_check_column_options` replaces each type with its name.
     _hints: ClassVar[PlannerHints]
 
     def _check_column_options(self, *other_lists: str) -> None:

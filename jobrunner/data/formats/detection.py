@@ -26,23 +26,23 @@ from jobrunner.support.errors import SpecError
 HEAD_BYTES = 512
 
 # The UTF-32 LE byte order mark starts with the UTF-16 LE one, so it must come first.
-_MARKS = (
+_BYTE_ORDER_MARKS = (
     (codecs.BOM_UTF8, "utf-8"),
     (codecs.BOM_UTF32_LE, "utf-32-le"),
     (codecs.BOM_UTF32_BE, "utf-32-be"),
     (codecs.BOM_UTF16_LE, "utf-16-le"),
     (codecs.BOM_UTF16_BE, "utf-16-be"),
 )
-_COMPRESSED = (
+_COMPRESSION_MAGIC = (
     (b"\x1f\x8b\x08", "gzip"),
     (b"\x28\xb5\x2f\xfd", "zstd"),
     (b"\x50\x2a\x4d\x18", "zstd"),  # pzstd output starts with a skippable frame.
     (b"\xfd7zXZ\x00", "xz"),
     (b"\x04\x22\x4d\x18", "lz4"),
 )
-_WHOLE = 'input_format = "files" passes each file to the map function'
-UNPACK = f"unpack it, or {_WHOLE}"
-_FOREIGN = (  # Magic numbers of binary formats.
+_USE_FILES = 'input_format = "files" passes each file to the map function'
+UNPACK = f"unpack it, or {_USE_FILES}"
+_BINARY_MAGIC = (  # The magic number, description and advice for each binary format.
     (b"PK\x03\x04", "a ZIP archive (possibly a spreadsheet)", UNPACK),
     (b"PK\x05\x06", "a ZIP archive", UNPACK),
     (b"7z\xbc\xaf\x27\x1c", "a 7z archive", UNPACK),
@@ -58,15 +58,15 @@ _FOREIGN = (  # Magic numbers of binary formats.
     (b"\xff\xff\xff\xff", "an Arrow stream", 'input_format = "arrow" reads it'),
     (b"FEA1\x00", "a Feather file of version 1", "write it again as version 2"),
     (b"Obj\x01", "an Avro file", 'input_format = "avro" reads it'),
-    (b"SQLite format 3\x00", "an SQLite database", f"export its tables, or {_WHOLE}"),
-    (b"\xd0\xcf\x11\xe0\xa1\xb1\x1a\xe1", "a legacy Excel or Word document", f"save it as CSV, or {_WHOLE}"),
-    (b"\x89PNG\r\n\x1a\n", "an image", _WHOLE),
-    (b"\xff\xd8\xff", "an image", _WHOLE),
-    (b"\x7fELF", "a program", _WHOLE),
+    (b"SQLite format 3\x00", "an SQLite database", f"export its tables, or {_USE_FILES}"),
+    (b"\xd0\xcf\x11\xe0\xa1\xb1\x1a\xe1", "a legacy Excel or Word document", f"save it as CSV, or {_USE_FILES}"),
+    (b"\x89PNG\r\n\x1a\n", "an image", _USE_FILES),
+    (b"\xff\xd8\xff", "an image", _USE_FILES),
+    (b"\x7fELF", "a program", _USE_FILES),
 )
 _TEXT = re.compile(rb"[\t\n\r -~]{2}[\t\n\r -\xff]*+")  # Matches most text, and no other format except bzip2.
 _WARC = re.compile(rb"WARC/[01]\.[0-9]+\r?\n")
-_BINARY_IF_NUL = ((b"ORC", "an ORC file", 'input_format = "orc" reads it'), (b"%PDF-", "a PDF", _WHOLE))
+_BINARY_IF_NUL = ((b"ORC", "an ORC file", 'input_format = "orc" reads it'), (b"%PDF-", "a PDF", _USE_FILES))
 
 
 class DetectedContent(msgspec.Struct, frozen=True):
@@ -104,12 +104,12 @@ def is_zip(url: str) -> bool:
 
 def recognise_text(head: bytes, *, encoding: str = "") -> DetectedContent:
     """Detect the format of uncompressed data. A byte order mark overrides `encoding`."""
-    for magic, description, advice in _FOREIGN:
+    for magic, description, advice in _BINARY_MAGIC:
         if head.startswith(magic):
             return DetectedContent(foreign=f"{description}: {advice}")
     if head[257:262] == b"ustar":
         return DetectedContent(foreign=f"a tar archive: {UNPACK}")
-    for mark, name in _MARKS:
+    for mark, name in _BYTE_ORDER_MARKS:
         if head.startswith(mark):
             return DetectedContent(mark=len(mark), encoding=name)
     if not encoding and _WARC.match(head):
@@ -129,15 +129,15 @@ def recognise_text(head: bytes, *, encoding: str = "") -> DetectedContent:
 
 def detect_compression(head: bytes, url: str) -> str:
     """Detect compression by magic number, falling back to the extension. A wrong extension fails at read time."""
-    for magic, kind in _COMPRESSED:
+    for magic, kind in _COMPRESSION_MAGIC:
         if head.startswith(magic):
             return kind
     if head[:3] == b"BZh" and head[4:10] in (b"1AY&SY", b"\x17rE8P\x90"):  # The latter is an empty stream.
         return "bz2"
-    named = compression_of(url)
-    if named == "lz4":
+    codec_by_extension = compression_of(url)
+    if codec_by_extension == "lz4":
         return "lz4_hadoop"
-    return named
+    return codec_by_extension
 
 
 def decompress_head(head: bytes, url: str) -> bytes:
@@ -157,11 +157,11 @@ def require_magic(head: bytes, magic: bytes | tuple[bytes, ...], *, what: str) -
     """Raise ValueError unless a file starts with a magic number. The message names the file's format if it is known."""
     if head.startswith(magic):
         return
-    other = recognise_text(decompress_head(head, "")).foreign
-    may_hold_format = not other or other.startswith(what)
+    detected_format = recognise_text(decompress_head(head, "")).foreign
+    may_hold_format = not detected_format or detected_format.startswith(what)
     if may_hold_format and detect_compression(head, ""):
         raise ValueError("compressed: unpack it")
-    raise ValueError(other or f"not {what}")
+    raise ValueError(detected_format or f"not {what}")
 
 
 def _guess_utf16(head: bytes) -> str:
@@ -194,10 +194,10 @@ def check_encoding(keyword: str, encoding: str) -> None:
     if not encoding:
         return
     try:
-        known = codecs.lookup(encoding)._is_text_encoding
+        is_text_encoding = codecs.lookup(encoding)._is_text_encoding
     except LookupError:
-        known = False
-    if not known:
+        is_text_encoding = False
+    if not is_text_encoding:
         raise SpecError(f"{keyword} must name a Python text encoding such as latin-1 or cp1252, not {encoding!r}")
 
 
@@ -229,10 +229,10 @@ def estimate_text_bytes(file: BinaryIO, size: int, codec: str) -> int:
     new_decompressor: Any = {"gzip": gzip, "bz2": bz2.BZ2Decompressor, "xz": lzma.LZMADecompressor}[codec]
     stream = new_decompressor()
     members = 1
-    stored = 0
+    compressed_bytes = 0
     text_bytes = 0
     while text_bytes < _SAMPLE_TEXT_BYTES and (data := read_exactly(file, _SAMPLE_STEP_BYTES)):
-        stored += len(data)
+        compressed_bytes += len(data)
         while data:
             if stream.eof:
                 stream = new_decompressor()
@@ -242,7 +242,7 @@ def estimate_text_bytes(file: BinaryIO, size: int, codec: str) -> int:
             except (OSError, zlib.error, lzma.LZMAError):
                 return 0
             data = stream.unused_data.lstrip(b"\0\r\n")
-    estimate = size * text_bytes // max(1, stored)
+    estimate = size * text_bytes // max(1, compressed_bytes)
     if codec != "gzip" or members > 1:
         return estimate
     # A gzip member ends with its decompressed size modulo 2**32. If that is far below the estimate, the file probably
@@ -275,7 +275,7 @@ class TextFile(msgspec.Struct, frozen=True):
 
     def keep(self, data: bytes) -> tuple[str, int]:
         """Decode complete lines, mapping undecodable bytes to lone surrogates. Also count the affected lines."""
-        text = data.decode(self.encoding, "surrogatepass" if self.recoded else _KEEP)
+        text = data.decode(self.encoding, "surrogatepass" if self.recoded else _KEEP_BYTES_HANDLER)
         return text, len(_SURROGATE_LINE.findall(text))
 
     def replace(self, data: bytes) -> str:
@@ -313,20 +313,20 @@ def open_text(file: BinaryIO, url: str, *, encoding: str = "", ahead_bytes: int 
 
 def _transcoded(ahead: bytes, file: BinaryIO, encoding: str) -> Iterator[bytes]:
     """Transcode `ahead`, then `file`, to UTF-8. Undecodable bytes become lone surrogates."""
-    decoder = codecs.getincrementaldecoder(encoding)(_KEEP)
+    decoder = codecs.getincrementaldecoder(encoding)(_KEEP_BYTES_HANDLER)
     yield decoder.decode(ahead).encode("utf-8", "surrogatepass")
     while data := read_exactly(file, _BLOCK_BYTES):
         yield decoder.decode(data).encode("utf-8", "surrogatepass")
     yield decoder.decode(b"", final=True).encode("utf-8", "surrogatepass")
 
 
-def _keep(error: UnicodeError) -> tuple[str | bytes, int]:
+def _keep_undecodable_bytes(error: UnicodeError) -> tuple[str | bytes, int]:
     """Handle a decoding error by preserving the bytes as lone surrogates where possible."""
     if not isinstance(error, UnicodeDecodeError):
         raise error
-    wide = error.encoding.lower().replace("_", "-").startswith(("utf-16", "utf-32"))
+    is_wide = error.encoding.lower().replace("_", "-").startswith(("utf-16", "utf-32"))
     try:
-        return codecs.lookup_error("surrogatepass" if wide else "surrogateescape")(error)
+        return codecs.lookup_error("surrogatepass" if is_wide else "surrogateescape")(error)
     except UnicodeDecodeError:  # Truncated input, or an ASCII byte, which has no surrogate.
         return "\ufffd", error.end
 
@@ -336,5 +336,5 @@ def escape_surrogates(text: str) -> str:
     return text.encode("utf-8", "backslashreplace").decode()
 
 
-_KEEP = "jobrunner.keep"
-codecs.register_error(_KEEP, _keep)
+_KEEP_BYTES_HANDLER = "jobrunner.keep"
+codecs.register_error(_KEEP_BYTES_HANDLER, _keep_undecodable_bytes)

@@ -60,11 +60,11 @@ logger = logging.getLogger(__name__)
 
 _LOCAL_OPENING_BYTES = 16 << 10
 _REMOTE_OPENING_BYTES = 128 << 10
-SHARED_BYTES_MAX = 16 << 20  # Several tasks may share the records of a file up to this size. See `_RecordShare`.
+SHARED_BYTES_MAX = 16 << 20  # Up to this size, a file may be divided among tasks by records. See `_RecordShare`.
 
 _SAMPLE_MAX = 500  # Maximum number of small (unsplit) files to validate.
 _REMOTE_SAMPLE_MAX = 16  # The same for remote files, each of which costs a request.
-_PROBLEMS_SHOWN = 5
+_PROBLEMS_SHOWN_MAX = 5
 _LARGE_SPLITS = 4  # Warn about unsplittable files larger than this many splits.
 _ARCHIVES = (".zip", ".7z", ".tar", ".tgz", ".tar.gz", ".tar.bz2", ".tar.xz", ".tar.zst")
 _BUFFER_BYTES = 1 << 16
@@ -101,7 +101,7 @@ class ScanWork(msgspec.Struct, frozen=True, kw_only=True):
     share: float  # The fraction of the stored bytes that is in the columns to read.
     groups: int  # The number of row groups to read. With more tasks than this, tasks share row groups.
     rows: int = 0  # The estimated number of rows to read.
-    opening_bytes: int = 0  # See the function of that name.
+    opening_bytes: int = 0  # The result of the function `opening_bytes` for the files to read.
 
 
 def opening_bytes(urls: Iterable[str]) -> int:
@@ -110,7 +110,7 @@ def opening_bytes(urls: Iterable[str]) -> int:
 
 
 class ExpectedColumns(msgspec.Struct, frozen=True, kw_only=True):
-    """What is known about a source's columns from the table that the dataset is written to."""
+    """What the destination table of a dataset implies about the columns of a source."""
 
     types: Mapping[str, pa.DataType] = {}  # For the columns that reach the table unchanged.
     is_lenient: bool = False  # If true, `types` are parsed like declared types, which accept strings such as "007".
@@ -296,7 +296,7 @@ class InputFormat:
 
     @property
     def _shares_rows(self) -> bool:
-        """True if the reader can find its `RecordShares` of a file without reading the whole file."""
+        """True if the reader can find a task's fraction of the records (`RecordShares`) without reading them all."""
         return False
 
     @property
@@ -422,9 +422,9 @@ class FileInputFormat(InputFormat):
 
         Override it for checks that involve all files. Raises SpecError.
         """
-        whole = {number for number, file in enumerate(files) if file.bytes == UNSIZED or _decompresses(self, file)}
+        unsplittable = {index for index, file in enumerate(files) if file.bytes == UNSIZED or _decompresses(self, file)}
         if context._has_read_footers:
-            return whole
+            return unsplittable
         problems = []
         for number, head in _read_heads(self, files, context.split_bytes):
             try:
@@ -434,10 +434,11 @@ class FileInputFormat(InputFormat):
                 problems.append(f"{shown_url(files[number].url)} is {error}")
                 continue
             if not self.is_splittable(files[number], head or b""):
-                whole.add(number)
+                unsplittable.add(number)
         refuse_files(problems, self.description or f"{type(self).__name__} files")
-        _warn_if_large([files[number] for number in whole if not isinstance(files[number].cut, TextRanges)], context)
-        return whole
+        read_by_one_task = [files[number] for number in unsplittable if not isinstance(files[number].cut, TextRanges)]
+        _warn_if_large(read_by_one_task, context)
+        return unsplittable
 
 
 class SeekingFormat(FileInputFormat):
@@ -485,7 +486,7 @@ def refuse_files(problems: list[str], expected: str) -> None:
     """Raise one SpecError for all problems, if there are any."""
     if not problems:
         return
-    shown = first_few(problems, _PROBLEMS_SHOWN, "; ")
+    shown = first_few(problems, _PROBLEMS_SHOWN_MAX, "; ")
     raise SpecError(f"input: {shown}. The input must be {expected}", problems=problems)
 
 
@@ -495,7 +496,7 @@ def _decompresses(format: FileInputFormat, file: InputFile) -> bool:
 
 def _warn_if_large(unsplittable: Sequence[InputFile], context: ReadContext) -> None:
     size_max = _LARGE_SPLITS * context.split_bytes_for(0)
-    if context.tasks:  # Several tasks then share a small file.
+    if context.tasks:  # A small file is then divided by records, even if it is not splittable.
         size_max = max(size_max, SHARED_BYTES_MAX)
     largest = max(unsplittable, key=lambda file: file.bytes, default=None)
     if largest and largest.bytes > size_max:
@@ -510,10 +511,10 @@ def _read_heads(
     uncompressed = [number for number, file in enumerate(files) if file.bytes and not _decompresses(format, file)]
     small = [files[number] for number in uncompressed if files[number].bytes <= split_bytes]
     sample = {file.url for file in sample_of(small)}
-    wanted = [number for number in uncompressed if files[number].bytes > split_bytes or files[number].url in sample]
+    selected = [number for number in uncompressed if files[number].bytes > split_bytes or files[number].url in sample]
 
     if not format.head_bytes:
-        return [(number, b"") for number in wanted]
+        return [(number, b"") for number in selected]
 
     def head(file: InputFile) -> bytes | None:
         size = format.head_bytes
@@ -524,8 +525,8 @@ def _read_heads(
         except PermissionError:  # Workers may have permissions that this client lacks.
             return None
 
-    opened = [files[number] for number in wanted]
-    return zip(wanted, map_urls(head, opened, urls=[file.url for file in opened]), strict=True)
+    files_to_open = [files[number] for number in selected]
+    return zip(selected, map_urls(head, files_to_open, urls=[file.url for file in files_to_open]), strict=True)
 
 
 # --- reading in a task -----------------------------------------------------------------------------------------------
@@ -603,17 +604,17 @@ class _FormatReader(RecordReader):
         frozen._reader = self._reader.positions(count)
         return frozen
 
-    def _read(self, pull: Callable[[Any], Iterator[T]]) -> Iterator[T]:
+    def _read(self, iterate: Callable[[Any], Iterator[T]]) -> Iterator[T]:
         raise NotImplementedError
 
-    def _call(self, read: Callable[[], Iterable[Any]], pull: Callable[[Any], Iterator[T]]) -> Iterator[T]:
+    def _call(self, read: Callable[[], Iterable[Any]], iterate: Callable[[Any], Iterator[T]]) -> Iterator[T]:
         try:
             result = read()
             if isinstance(result, RecordReader):
                 self._reader = result
             else:
                 self._reader = _YieldedRecords(result, self._context)
-            yield from pull(self._reader)
+            yield from iterate(self._reader)
         except JobrunnerError:
             raise
         except Exception as error:
@@ -630,8 +631,8 @@ class _SourceReader(_FormatReader):
         super().__init__(format, RecordPosition(split.name, 0), context)
         self._split = split
 
-    def _read(self, pull: Callable[[Any], Iterator[T]]) -> Iterator[T]:
-        return self._call(lambda: self._format.read_split(self._split, self._context), pull)
+    def _read(self, iterate: Callable[[Any], Iterator[T]]) -> Iterator[T]:
+        return self._call(lambda: self._format.read_split(self._split, self._context), iterate)
 
 
 class _FileReader(_FormatReader):
@@ -641,28 +642,28 @@ class _FileReader(_FormatReader):
         super().__init__(format, RecordPosition(byte_range.file.url, byte_range.start), byte_range.context)
         self._range = byte_range
         if byte_range.context.partitioned:
-            self._types = format.partition_columns(byte_range.file)
+            self._partition_types = format.partition_columns(byte_range.file)
         else:
-            self._types = {}
+            self._partition_types = {}
 
     def __iter__(self) -> Iterator[list[Any]]:
-        if self._types:
-            return map(self._with_fields, super().__iter__())
+        if self._partition_types:
+            return map(self._add_partition_fields, super().__iter__())
         return super().__iter__()
 
     def batches(self) -> Iterator[pa.RecordBatch]:
-        if self._types:
-            return map(self._with_columns, super().batches())
+        if self._partition_types:
+            return map(self._add_partition_columns, super().batches())
         return super().batches()
 
-    def _read(self, pull: Callable[[Any], Iterator[T]]) -> Iterator[T]:
+    def _read(self, iterate: Callable[[Any], Iterator[T]]) -> Iterator[T]:
         planned = self._range.file
         if self._range.end > self._range.start:
             with _open_planned(planned) as file:
-                yield from self.read_open(file, planned.url, pull)
+                yield from self.read_open(file, planned.url, iterate)
         check_read(planned)
 
-    def read_open(self, file: BinaryIO, name: str, pull: Callable[[Any], Iterator[T]]) -> Iterator[T]:
+    def read_open(self, file: BinaryIO, name: str, iterate: Callable[[Any], Iterator[T]]) -> Iterator[T]:
         """Read the range from an open file. The extension of `name` indicates whether it is compressed."""
         planned = self._range.file
         byte_range = self._range
@@ -675,34 +676,35 @@ class _FileReader(_FormatReader):
             codec = detect_compression(read_exactly(file, HEAD_BYTES), name)
             file.seek(0)
             file = cast(BinaryIO, compression.DecompressedFile(file, planned.url, codec))
-        raw = _WatchedFile(file, is_seekable=not is_compressed)
+        raw = _ErrorRecordingFile(file, is_seekable=not is_compressed)
         stream = cast(BinaryIO, io.BufferedReader(raw, _BUFFER_BYTES))
         try:
-            yield from self._call(lambda: self._format.read(stream, byte_range), pull)
+            yield from self._call(lambda: self._format.read(stream, byte_range), iterate)
         except Exception:
             if raw.error is None:
                 raise
         if raw.error is not None:  # Drop the format's traceback, so that the error is blamed on the storage.
             raise raw.error.with_traceback(None)
 
-    def _with_fields(self, records: list[Any]) -> list[Any]:
+    def _add_partition_fields(self, records: list[Any]) -> list[Any]:
         stored_names = {
-            name for name in self._types if all(name in record for record in records if type(record) is dict)
+            name for name in self._partition_types if all(name in record for record in records if type(record) is dict)
         }
-        columns = {name: arrow.python_values(value)[0] for name, value in self._values(stored_names).items()}
+        columns = {name: arrow.python_values(value)[0] for name, value in self._partition_values(stored_names).items()}
         if not columns:
             return records
         return [{**columns, **record} if type(record) is dict else record for record in records]
 
-    def _with_columns(self, batch: pa.RecordBatch) -> pa.RecordBatch:
-        for name, value in self._values(batch.schema.names).items():
+    def _add_partition_columns(self, batch: pa.RecordBatch) -> pa.RecordBatch:
+        for name, value in self._partition_values(batch.schema.names).items():
             batch = batch.append_column(name, pa.repeat(value[0], len(batch)))
         return batch
 
-    def _values(self, stored_names: Container[str]) -> dict[str, pa.Array]:
+    def _partition_values(self, stored_names: Container[str]) -> dict[str, pa.Array]:
         """Return each partition column that the file does not store, as an array of one value. Raises BadInput."""
         file = self._range.file
-        types = {name: value_texts.named_type(kind) for name, kind in self._types.items() if name not in stored_names}
+        type_names = {name: kind for name, kind in self._partition_types.items() if name not in stored_names}
+        types = {name: value_texts.named_type(kind) for name, kind in type_names.items()}
         return {name: path_value(self._format, file, name, kind) for name, kind in types.items()}
 
 
@@ -724,6 +726,7 @@ def path_value(format: FileInputFormat, file: InputFile, name: str, data_type: p
 def record_share(byte_range: ByteRange, count: int) -> tuple[int, int]:
     """Map a byte range proportionally to a range of indices among its file's `count` records."""
     size = byte_range.file.bytes
+    # This is count * offset / size, rounded to the nearest integer.
     first, end = ((2 * count * offset + size) // (2 * size) for offset in (byte_range.start, byte_range.end))
     return first, end
 
@@ -750,13 +753,13 @@ class _RecordShare(RecordReader):
     def position(self, record: int) -> RecordPosition | None:
         return self._reader.position(self._skipped + record)
 
-    def _read(self, pull: Callable[[RecordReader], Iterator[Any]]) -> Iterator[Any]:
+    def _read(self, iterate: Callable[[RecordReader], Iterator[Any]]) -> Iterator[Any]:
         byte_range = self._range
-        count = sum(map(len, pull(self._open(reports=byte_range.start == 0))))
+        count = sum(map(len, iterate(self._open(reports=byte_range.start == 0))))
         first, end = record_share(byte_range, count)
         self._reader = self._open(reports=False)
         if first < end:
-            yield from self._between(pull(self._reader), first=first, end=end)
+            yield from self._between(iterate(self._reader), first=first, end=end)
         check_read(byte_range.file)
 
     def _between(self, chunks: Iterator[Any], *, first: int, end: int) -> Iterator[Any]:
@@ -791,7 +794,7 @@ def read_whole(format: FileInputFormat, stream: BinaryIO, file: InputFile, name:
     return chain.from_iterable(reader.read_open(stream, name, iter))
 
 
-class _WatchedFile(io.RawIOBase):
+class _ErrorRecordingFile(io.RawIOBase):
     """A file that records its first error, so that a format cannot mistake the error for the end of the file."""
 
     def __init__(self, file: BinaryIO, *, is_seekable: bool) -> None:
@@ -908,7 +911,7 @@ def _size_of(record: object) -> int:
 
 
 def _field_size(field: object) -> int:
-    """Estimate a size without regard to spare capacity or caches, which differ between attempts."""
+    """Estimate a size deterministically. `sys.getsizeof` counts spare capacity, which differs between attempts."""
     if isinstance(field, list | tuple | dict | set | bytearray):
         return 32 * len(field)
     return getattr(field, "nbytes", 16)
@@ -977,7 +980,7 @@ def _open_planned(planned: InputFile) -> Iterator[BinaryIO]:
         try:
             yield file
         except OSError as error:
-            if error.errno is not None:  # Otherwise a file name would replace the message.
+            if error.errno is not None:  # Without an errno, setting `filename` would hide the error's message.
                 error.filename = error.filename or planned.url
             raise
 

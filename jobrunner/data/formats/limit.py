@@ -32,9 +32,9 @@ class RecordBudget:
     ) -> RecordReader:
         """Like `formats.inputs.open_file_range`, but the reader stops when the budget is used up."""
         bad_records_seen: list[tuple[RecordPosition, str, str]] = []
-        lenient = msgspec.structs.replace(plan, bad_records="skip")
+        skipping_plan = msgspec.structs.replace(plan, bad_records="skip")
         reader = open_file_range(
-            lenient,
+            skipping_plan,
             files,
             file_range,
             counters,
@@ -64,10 +64,10 @@ class _LimitedReader(RecordReader):
         self._context = context
 
     def __iter__(self) -> Iterator[list[Any]]:
-        return self._first(iter(self._reader))
+        return self._until_budget_is_used(iter(self._reader))
 
     def batches(self) -> Iterator[pa.RecordBatch]:
-        return self._first(self._reader.batches())
+        return self._until_budget_is_used(self._reader.batches())
 
     def position(self, record: int) -> RecordPosition | None:
         return self._reader.position(record)
@@ -75,25 +75,25 @@ class _LimitedReader(RecordReader):
     def positions(self, count: int) -> RecordReader:
         return self._reader.positions(count)
 
-    def _first(self, chunks: Iterator[Any]) -> Iterator[Any]:
+    def _until_budget_is_used(self, chunks: Iterator[Any]) -> Iterator[Any]:
         budget = self._budget
         for chunk in chunks:
             count = len(chunk)
             if count >= budget.left:
-                kept = budget.left
+                remaining = budget.left
                 budget.left = 0
-                last = None
+                last_position = None
                 if self._bad_records_seen:  # Finding a position is slow.
-                    last = self._reader.position(kept - 1)
-                self._report(last)
-                yield chunk[:kept]
+                    last_position = self._reader.position(remaining - 1)
+                self._report_bad_records(last_position)
+                yield chunk[:remaining]
                 return
             budget.left -= count
-            self._report(None)
+            self._report_bad_records(None)
             yield chunk
-        self._report(None)
+        self._report_bad_records(None)
 
-    def _report(self, last: RecordPosition | None) -> None:
+    def _report_bad_records(self, last: RecordPosition | None) -> None:
         """Report the bad records, except for those that are known to follow the record at `last`."""
         for position, text, reason in self._bad_records_seen:
             is_later = last is not None and 0 <= last.offset < position.offset

@@ -18,18 +18,18 @@ class MergeRule(msgspec.Struct, frozen=True):
     delete_if: str | None = None
 
     def check(self, name: str, *, mode: str) -> None:
-        """Raise SpecError unless the format `name` may have these options in this mode."""
-        others = [column for column in (self.sequence_by, self.delete_if) if column is not None]
+        """Raise SpecError unless these options are valid in this mode. `name` is the format's name, for messages."""
+        extras = [column for column in (self.sequence_by, self.delete_if) if column is not None]
         if mode != "merge":
-            if self.on or others:
+            if self.on or extras:
                 raise SpecError(f'{name}: on=, sequence_by= and delete_if= are for merging; pass mode="merge"')
             return
         if not self.on:
             raise SpecError(f'{name}: mode="merge" needs the key columns, as in on="id"')
-        if not all(isinstance(column, str) and column for column in others):
-            raise SpecError(f"{name}: sequence_by= and delete_if= must each name one column, but they are {others}")
-        if len({*self.on, *others}) < len(self.on) + len(others):
-            names = [*self.on, *others]
+        if not all(isinstance(column, str) and column for column in extras):
+            raise SpecError(f"{name}: sequence_by= and delete_if= must each name one column, but they are {extras}")
+        if len({*self.on, *extras}) < len(self.on) + len(extras):
+            names = [*self.on, *extras]
             raise SpecError(f"{name}: on=, sequence_by= and delete_if= must name different columns, not {names}")
 
     def compared_columns(self) -> Iterator[tuple[str, str]]:
@@ -40,7 +40,7 @@ class MergeRule(msgspec.Struct, frozen=True):
             yield "sequence_by", self.sequence_by
 
     def named_columns(self) -> Iterator[tuple[str, str]]:
-        """Like `compared_columns`, with `delete_if`."""
+        """Like `compared_columns`, but include `delete_if`."""
         yield from self.compared_columns()
         if self.delete_if is not None:
             yield "delete_if", self.delete_if

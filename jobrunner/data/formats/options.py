@@ -26,7 +26,7 @@ class PlannerHints(msgspec.Struct, frozen=True, omit_defaults=True):
 
     path_column: str | None = None  # The source's `include_file_paths`.
     typed_columns: tuple[tuple[str, str], ...] | None = None  # CSV: the name and type of each column to read.
-    table_columns: tuple[str, ...] = ()  # CSV: the columns that the destination's `on_error` would cover.
+    table_columns: tuple[str, ...] = ()  # CSV: the columns whose errors the destination's `on_error` could handle.
     used_fields: tuple[str, ...] | None = None  # JSON: the reader may omit all other fields.
     path_types: dict[str, str] = {}  # JSON: the destination's types for partition columns.
     wants_long_lists: bool = False  # JSON: each list of records, or of JsonStructs, will be converted to a batch.

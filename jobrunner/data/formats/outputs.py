@@ -68,7 +68,7 @@ def as_pair(pair: object) -> tuple[Any, Any]:
 class FileStats(msgspec.Struct, frozen=True):
     """The column types of a part, for the manifest. Both fields are JSON lists of `ColumnType`."""
 
-    types: str = ""  # The types of this part's keys and values, if the format does not record them.
+    types: str = ""  # The types of this part's keys and values, if the format itself does not store them.
     schema: str = ""  # The types that all parts must share. Tasks whose schema is too narrow are rerun.
 
 
@@ -140,7 +140,7 @@ class RowTexts:
         """Include the `encoded_types` of another converter."""
         self._merge(json.loads(encoded))
 
-    def _note(self, columns: dict[str, list[Any]]) -> None:
+    def _record_types(self, columns: dict[str, list[Any]]) -> None:
         self._merge({name: value_types.noted_type(values) for name, values in columns.items()})
 
     def _merge(self, kinds: dict[str, ColumnType]) -> None:
@@ -247,7 +247,6 @@ class OutputFormat:
         raise NotImplementedError
 
     def _writes_rows(self) -> bool:
-        """Return True if the format implements `open_rows`."""
         return type(self).open_rows is not OutputFormat.open_rows
 
     def _rows_required(self) -> str:
@@ -311,11 +310,11 @@ class PartitionedFormat(
         _hints: PlannerHints = PlannerHints()
 
     def __post_init__(self) -> None:
-        given = self.partition_by or ()
-        if isinstance(given, list | tuple):
-            names = tuple(given)
+        partition_by = self.partition_by or ()
+        if isinstance(partition_by, list | tuple):
+            names = tuple(partition_by)
         else:
-            names = (cast(str, given),)
+            names = (cast(str, partition_by),)
         check_partition_names(type(self).__name__, names)
         msgspec.structs.force_setattr(self, "partition_by", names)
         if check_input_options := getattr(super(), "__post_init__", None):  # An input base class may define it.
@@ -356,16 +355,16 @@ class ChunkedWriter(RecordWriter):
     def write_pairs(self, pairs: Iterable[Any]) -> int:
         source = iter(pairs)
         count = 0
-        while chunk := [self._form(*as_pair(pair)) for pair in islice(source, CHUNK_PAIRS)]:
+        while chunk := [self._convert_pair(*as_pair(pair)) for pair in islice(source, CHUNK_PAIRS)]:
             self._write_chunk(chunk)
             count += len(chunk)
         return count
 
-    def _form(self, key: Any, value: Any) -> Any:
+    def _convert_pair(self, key: Any, value: Any) -> Any:
         """Convert a pair immediately, since user code may later modify its value. Raises BadOutput."""
         raise NotImplementedError
 
-    def _write_chunk(self, forms: list[Any]) -> None:
+    def _write_chunk(self, converted_pairs: list[Any]) -> None:
         """Write converted pairs."""
         raise NotImplementedError
 
@@ -449,7 +448,7 @@ def _writing(
     compressor = None
     if codec:
         compressor = compression.CompressingWriter(file, codec)
-    sink = _GuardedSink(cast(BinaryIO, compressor or file))
+    sink = _ErrorRecordingSink(cast(BinaryIO, compressor or file))
     try:
         writer, stream = _open_writer(plan.format, method, writer_class, _WriterStream(sink, workspace), schema)
         yield writer
@@ -493,16 +492,16 @@ def _flush_wrappers(stream: weakref.ref[_WriterStream]) -> None:
     """Flush any stream wrapper that a released writer left open. Most wrappers flush when they are finalized."""
     if stream() is not None:
         gc.collect()
-    alive = stream()
-    if alive is not None:
-        for wrapper in gc.get_referrers(alive):
+    live_stream = stream()
+    if live_stream is not None:
+        for wrapper in gc.get_referrers(live_stream):
             if isinstance(wrapper, io.IOBase):
                 with suppress(ValueError):  # It is closed.
                     wrapper.flush()
 
 
-class _GuardedSink:
-    """The destination of a stream. It records the first error, in case the writer ignores it."""
+class _ErrorRecordingSink:
+    """The destination of a stream. It records the first error, because the format's writer may swallow errors."""
 
     def __init__(self, file: BinaryIO) -> None:
         self.bytes = 0
@@ -529,7 +528,7 @@ class _GuardedSink:
 class _WriterStream(io.BufferedIOBase):
     """The stream that a writer receives. Closing it has no effect, because the committer closes the file."""
 
-    def __init__(self, sink: _GuardedSink, workspace: WriterContext | None) -> None:
+    def __init__(self, sink: _ErrorRecordingSink, workspace: WriterContext | None) -> None:
         self._sink = sink
         self.workspace = workspace  # For built-in writers.
 

@@ -60,8 +60,8 @@ TABLES = ("delta", "iceberg")
 ENTRY_POINT_GROUP = "jobrunner.formats"
 ROW_FORMATS = 'output_format="parquet", "csv", "jsonl", "arrow" or "avro"'
 
-_NAMES = {path: name for name, path in (*BUILT_IN.items(), *_TABLE_OUTPUTS.items())}
-_UNNAMED = "class:"  # Prefix of a class name that is recorded for display only, and is never imported.
+_NAMES_BY_CLASS_PATH = {path: name for name, path in (*BUILT_IN.items(), *_TABLE_OUTPUTS.items())}
+_CLASS_PREFIX = "class:"  # Prefix of a class name that is recorded for display only, and is never imported.
 _EXTENSION = re.compile(r"(\.[A-Za-z0-9]{1,16}){0,3}")
 
 
@@ -69,9 +69,9 @@ def input_format(value: object) -> InputFormat:
     """Resolve a name or format object to an input format. Raises SpecError."""
     format: InputFormat = _resolve("input_format", value, InputFormat)
     if not isinstance(format, FileInputFormat):
-        _require("input_format", format, InputFormat, "splits", "read_split")
+        _require_overrides("input_format", format, InputFormat, "splits", "read_split")
     elif format._underlying is format:
-        _require("input_format", format, FileInputFormat, "read")
+        _require_overrides("input_format", format, FileInputFormat, "read")
     return format
 
 
@@ -79,7 +79,7 @@ def output_format(value: object) -> OutputFormat:
     """Resolve a name or format object to an output format. Raises SpecError."""
     format: OutputFormat = _resolve("output_format", value, OutputFormat)
     if not format._writes_rows():
-        _require("output_format", format, OutputFormat, "open")
+        _require_overrides("output_format", format, OutputFormat, "open")
     check_partition_names(type(format).__name__, format.partitioning())
     extension = getattr(format, "extension", None)
     if not isinstance(extension, str) or not _EXTENSION.fullmatch(extension):
@@ -110,7 +110,7 @@ def row_output(plan: OutputPlan) -> OutputPlan:
     return msgspec.structs.replace(plan, format=format, extension=extension)
 
 
-def with_schema(plan: OutputPlan, given: str) -> OutputPlan:
+def with_schema(plan: OutputPlan, encoded_schema: str) -> OutputPlan:
     """Return the plan of an output that receives batches of a serialized schema. Raises SpecError."""
     from jobrunner.data.formats.values.row_buffer import written_schema  # Lazy: it imports pyarrow.
 
@@ -118,7 +118,7 @@ def with_schema(plan: OutputPlan, given: str) -> OutputPlan:
         name = type(plan.format).__name__
         raise SpecError(f"the output format {name} writes only (key, value) pairs; for rows, use {ROW_FORMATS}")
     try:
-        schema = written_schema(row_output(plan).format, row_values.decode_arrow_schema(given))
+        schema = written_schema(row_output(plan).format, row_values.decode_arrow_schema(encoded_schema))
     except BadOutput as error:
         raise SpecError(f"output: {error.message}") from None
     return msgspec.structs.replace(plan, schema=row_values.encode_arrow_schema(schema))
@@ -203,12 +203,12 @@ def is_table(format: object) -> bool:
     """Return True for a Delta or Iceberg format or its name, without importing anything."""
     if isinstance(format, str):
         return format.partition(":")[0] in TABLES
-    return _NAMES.get(_path_of(format)) in TABLES
+    return _NAMES_BY_CLASS_PATH.get(_class_path(format)) in TABLES
 
 
 def is_database(format: object) -> bool:
     """Return True for a Database format, without importing anything."""
-    return _NAMES.get(_path_of(format)) == "database"
+    return _NAMES_BY_CLASS_PATH.get(_class_path(format)) == "database"
 
 
 def is_transactional(format: object) -> bool:
@@ -216,7 +216,7 @@ def is_transactional(format: object) -> bool:
     return is_table(format) or is_database(format)
 
 
-def _require(key: str, format: object, base: type, *methods: str) -> None:
+def _require_overrides(key: str, format: object, base: type, *methods: str) -> None:
     for method in methods:
         if getattr(type(format), method) is getattr(base, method):
             raise SpecError(f"{key}: {type(format).__name__} does not implement {method}()")
@@ -252,13 +252,13 @@ def _class_named(name: str) -> type | None:
     return None
 
 
-def _path_of(format: object) -> str:
+def _class_path(format: object) -> str:
     return f"{type(format).__module__}:{type(format).__qualname__}"
 
 
 def is_built_in(format: object) -> bool:
     """Return True if workers can rebuild a format from its description, which excludes users' subclasses."""
-    return _path_of(format) in _NAMES
+    return _class_path(format) in _NAMES_BY_CLASS_PATH
 
 
 def describe_format(format: Any) -> dict[str, Any]:
@@ -275,8 +275,8 @@ def describe_format(format: Any) -> dict[str, Any]:
         if format.__struct_config__.omit_defaults:
             defaults = msgspec.structs.asdict(type(format)())
             options = {name: value for name, value in options.items() if value != defaults[name]}
-        return {"type": _NAMES[_path_of(format)], **options}
-    return {"type": _UNNAMED + _path_of(format)}
+        return {"type": _NAMES_BY_CLASS_PATH[_class_path(format)], **options}
+    return {"type": _CLASS_PREFIX + _class_path(format)}
 
 
 def load_format(format: Any) -> Any:
@@ -303,7 +303,7 @@ def manifest_entry(output: str, format: OutputFormat) -> FormatEntry:
         registered = getattr(sys.modules[point.module], point.attr, None)
         if registered is type(format) and (text := _encode_options(format)):
             return FormatEntry(output, point.name, text)
-    return FormatEntry(output, _UNNAMED + _path_of(format))
+    return FormatEntry(output, _CLASS_PREFIX + _class_path(format))
 
 
 def _encode_options(format: object) -> str:
@@ -338,13 +338,13 @@ def stored_format(entry: FormatEntry, part_name: str) -> OutputFormat:
         raise SpecError(f"{part_name} claims the format {entry.type}, which only a table can have")
     if entry.type in BUILT_IN:
         return output_format(load_format({**options, "type": entry.type}))
-    if entry.type.startswith(_UNNAMED):
+    if entry.type.startswith(_CLASS_PREFIX):
         format_class = None
         fix = "pass it"
     else:
         format_class = _class_named(entry.type)
         fix = "install its package, or pass it"
     if format_class is None:
-        name = entry.type.removeprefix(_UNNAMED)
+        name = entry.type.removeprefix(_CLASS_PREFIX)
         raise SpecError(f"{part_name} has the custom format {name}: {fix} as open_output(url, format=...)")
     return output_format(format_class(**options))

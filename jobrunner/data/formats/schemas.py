@@ -17,7 +17,7 @@ from jobrunner.support.errors import SpecError
 
 SchemaLike: TypeAlias = "pa.Schema | Mapping[str, object] | type | None"
 
-_SERIALIZED = "/////"  # Every base64-encoded Arrow message starts with this, and no type alias does.
+_SERIALIZED_PREFIX = "/////"  # Every base64-encoded Arrow message starts with this, and no type alias does.
 _EXAMPLES = {  # The Arrow type of each class is inferred from an example value.
     bool: True, int: 0, float: 0.0, str: "", bytes: b"", Decimal: Decimal(0), UUID: "", date: date.min, time: time.min,
     datetime: datetime.min, timedelta: timedelta(0),
@@ -50,8 +50,8 @@ def _declared_fields(row: Any, parents: tuple[object, ...]) -> list[pa.Field]:
         resolved = get_type_hints(row)
         hints = {field.name: resolved[field.name] for field in dataclasses.fields(row)}
     elif isinstance(row, type) and hasattr(row, "model_fields") and hasattr(row, "model_computed_fields"):
-        stored = {name: field.annotation for name, field in row.model_fields.items() if not field.exclude}
-        hints = stored | {name: field.return_type for name, field in row.model_computed_fields.items()}
+        model_hints = {name: field.annotation for name, field in row.model_fields.items() if not field.exclude}
+        hints = model_hints | {name: field.return_type for name, field in row.model_computed_fields.items()}
     fields = []
     for name, hint in hints.items():
         try:
@@ -87,7 +87,7 @@ def _declared_type(hint: Any, parents: tuple[object, ...]) -> pa.DataType:
 
 
 def is_described_schema(schema: object) -> bool:
-    return type(schema) is dict and list(schema) == ["arrow"] and str(schema["arrow"]).startswith(_SERIALIZED)
+    return type(schema) is dict and list(schema) == ["arrow"] and str(schema["arrow"]).startswith(_SERIALIZED_PREFIX)
 
 
 def describe_schema(schema: Any) -> object:

@@ -67,16 +67,16 @@ class RecordsReader(RecordReader):
         self._stream = stream
         self._range = byte_range
         self._length = options.length
-        self._key = options.key_length
+        self._key_length = options.key_length
         self._offset = 0
 
     def __iter__(self) -> Iterator[list[Any]]:
         length = self._length
-        key = self._key
+        key_length = self._key_length
         for data in self._blocks():
             records = [data[start : start + length] for start in range(0, len(data), length)]
-            if key:
-                yield [(record[:key], record[key:]) for record in records]
+            if key_length:
+                yield [(record[:key_length], record[key_length:]) for record in records]
             else:
                 yield records
 
@@ -84,14 +84,13 @@ class RecordsReader(RecordReader):
         """Yield non-empty record batches with the columns `key` and `value`, or the single column `record`."""
         for data in self._blocks():
             cells = np.frombuffer(data, np.uint8).reshape(-1, self._length)
-            if self._key:
-                columns = [_fixed(cells[:, : self._key]), _fixed(cells[:, self._key :])]
+            if self._key_length:
+                columns = [_as_column(cells[:, : self._key_length]), _as_column(cells[:, self._key_length :])]
                 yield pa.RecordBatch.from_arrays(columns, names=["key", "value"])
             else:
-                yield pa.RecordBatch.from_arrays([_fixed(cells)], names=["record"])
+                yield pa.RecordBatch.from_arrays([_as_column(cells)], names=["record"])
 
     def position(self, record: int) -> RecordPosition:
-        """Return the position of a record, given its index in the last list or batch."""
         return RecordPosition(self._range.file.url, self._offset + record * self._length)
 
     def _blocks(self) -> Iterator[bytes]:
@@ -107,14 +106,14 @@ class RecordsReader(RecordReader):
         self._stream.seek(start)
         for offset in range(start, end, size):
             self._offset = offset
-            wanted = min(size, end - offset)
-            data = self._stream.read(wanted)
-            if len(data) < wanted:
+            block_bytes = min(size, end - offset)
+            data = self._stream.read(block_bytes)
+            if len(data) < block_bytes:
                 raise changed(planned.url, f"ends at {offset + len(data)} of {planned.bytes} bytes")
             yield data
 
 
-def _fixed(cells: npt.NDArray[np.uint8]) -> pa.Array:
+def _as_column(cells: npt.NDArray[np.uint8]) -> pa.Array:
     """Convert a two-dimensional byte array to a binary column."""
     rows, width = cells.shape
     if width == 0:
@@ -131,19 +130,19 @@ class RecordsWriter(ChunkedWriter):
         super().__init__(file)
         self._length = length
 
-    def _form(self, key: Any, value: Any) -> bytes:
+    def _convert_pair(self, key: Any, value: Any) -> bytes:
         record = as_bytes(key) + as_bytes(value)
         if len(record) != self._length:
             pair = key, value
             raise BadOutput(f"{pair!r:.200} produces a record of {len(record)} bytes, expected {self._length}")
         return record
 
-    def _write_chunk(self, forms: list[bytes]) -> None:
-        self._file.write(b"".join(forms))
+    def _write_chunk(self, records: list[bytes]) -> None:
+        self._file.write(b"".join(records))
 
     def write_columns(self, keys: pa.Array, values: pa.Array) -> bool:
-        key_cells = _cells(keys)
-        value_cells = _cells(values)
+        key_cells = _as_byte_matrix(keys)
+        value_cells = _as_byte_matrix(values)
         if key_cells is None or value_cells is None:
             return False
         if key_cells.shape[1] + value_cells.shape[1] != self._length:
@@ -152,7 +151,7 @@ class RecordsWriter(ChunkedWriter):
         return True
 
 
-def _cells(column: pa.Array) -> npt.NDArray[np.uint8] | None:
+def _as_byte_matrix(column: pa.Array) -> npt.NDArray[np.uint8] | None:
     """View equal-length strings or bytes as a two-dimensional uint8 array. Return None for other columns."""
     if pa.types.is_null(column.type):
         return np.empty((len(column), 0), np.uint8)

@@ -48,7 +48,7 @@ def decode_body(body: bytes, headers: Mapping[str, str], *, bytes_max: int) -> t
     return body, truncation
 
 
-# Some crawlers store the decoded body under the original headers. That is detectable for chunks and gzip.
+# Some crawlers store the decoded body with the original headers. `_chunks` and `_gzip` pass such a body through.
 
 
 def _chunks(body: bytes, size_max: int) -> Iterator[bytes]:
@@ -92,7 +92,7 @@ def _deflate(body: bytes, size_max: int) -> Iterator[bytes]:
         raise EOFError
 
 
-def _by_arrow(codec: str, body: bytes, size_max: int) -> Iterator[bytes]:
+def _decompress_with_arrow(codec: str, body: bytes, size_max: int) -> Iterator[bytes]:
     stream = pa.CompressedInputStream(pa.BufferReader(body), codec)
     try:
         yield from iter(partial(stream.read, _READ_BYTES), b"")
@@ -107,6 +107,6 @@ _DECODERS: dict[str, Callable[[bytes, int], Iterator[bytes]]] = {
     "gzip": _gzip,
     "x-gzip": _gzip,
     "deflate": _deflate,
-    "br": partial(_by_arrow, "brotli"),
-    "zstd": partial(_by_arrow, "zstd"),
+    "br": partial(_decompress_with_arrow, "brotli"),
+    "zstd": partial(_decompress_with_arrow, "zstd"),
 }

@@ -31,9 +31,9 @@ from jobrunner.support.spec.plan_values import InputFile
 
 MAGIC = b"SEQ\x06"
 _INT = struct.Struct(">i")
-_ESCAPE = b"\xff\xff\xff\xff"
-_MARK_BYTES = 16
-_RECORDS = 4_096  # Records per list. A compressed block always yields one list, regardless of size.
+_SYNC_ESCAPE = b"\xff\xff\xff\xff"
+_MARKER_BYTES = 16
+_RECORDS_PER_LIST = 4_096  # Records per list. A compressed block always yields one list, regardless of size.
 _BLOCK_BYTES = 1 << 20  # The uncompressed size of a written block, as in Hadoop.
 CODECS = {
     "DefaultCodec": "deflate",
@@ -77,8 +77,8 @@ class SequenceFile(msgspec.Struct, SeekingFormat, OutputFormat, frozen=True, kw_
 
     def _open_blocks(self, stream: BinaryIO, schema: pa.Schema) -> RowWriter:
         """Choose the Writable classes from the shared schema, because Hadoop requires them to match in all parts."""
-        wanted = (self.key_class, self.value_class)
-        return _SequenceBlockWriter(stream, list(map(_class_of, schema, wanted)))
+        chosen_classes = (self.key_class, self.value_class)
+        return _SequenceBlockWriter(stream, list(map(_class_of, schema, chosen_classes)))
 
     def _reading_hint(self, parts: str, *, has_rows: bool) -> str:
         return f"spark.sparkContext.sequenceFile('{parts}')"
@@ -129,7 +129,7 @@ class SequenceReader(RecordReader):
         try:
             yield from self._read(self._stream)
         except (EOFError, ValueError, struct.error) as error:
-            raise self._bad(f"corrupt or truncated: {error}") from error
+            raise self._error(f"corrupt or truncated: {error}") from error
 
     def batches(self) -> Iterator[pa.RecordBatch]:
         """Yield non-empty record batches with the columns `key` and `value`."""
@@ -140,11 +140,11 @@ class SequenceReader(RecordReader):
 
     def _read(self, file: BinaryIO) -> Iterator[list[Any]]:
         header = read_header(file)
-        read_key = self._reader(header.key)
-        read_value = self._reader(header.value)
+        read_key = self._writable_reader(header.key)
+        read_value = self._writable_reader(header.value)
         if self._range.start > 0 and not self._find_segment(file, header):
             return
-        unpack = self._unpacker(header)
+        unpack = self._decompressor(header)
         segments = self._blocks if header.blocks else self._records
         for keys, values in segments(file, header, unpack):
             yield list(zip(map(read_key, keys), map(read_value, values), strict=True))
@@ -152,22 +152,22 @@ class SequenceReader(RecordReader):
     def _find_segment(self, file: BinaryIO, header: SequenceHeader) -> bool:
         """Seek to the first segment that starts in the byte range. Return False if there is none."""
         start = max(self._range.start, header.end)
-        segment = find_marker(file, _ESCAPE + header.mark, start=start, end=self._range.end)
+        segment = find_marker(file, _SYNC_ESCAPE + header.mark, start=start, end=self._range.end)
         if segment is None:
             return False
         self._segment = file.seek(segment)
         return True
 
-    def _reader(self, name: str) -> Callable[[bytes], object]:
+    def _writable_reader(self, name: str) -> Callable[[bytes], object]:
         if name not in WRITABLES:
-            raise self._bad(f"it holds {name}, but jobrunner reads only {', '.join(WRITABLES)}")
+            raise self._error(f"it holds {name}, but jobrunner reads only {', '.join(WRITABLES)}")
         return WRITABLES[name]
 
-    def _unpacker(self, header: SequenceHeader) -> Callable[[bytes], bytes]:
+    def _decompressor(self, header: SequenceHeader) -> Callable[[bytes], bytes]:
         if not header.codec:
             return bytes
         if header.codec not in CODECS:
-            raise self._bad(f"it is compressed by {header.codec}, but jobrunner reads only {', '.join(CODECS)}")
+            raise self._error(f"it is compressed by {header.codec}, but jobrunner reads only {', '.join(CODECS)}")
         codec = CODECS[header.codec]
 
         def unpack(data: bytes) -> bytes:
@@ -177,12 +177,12 @@ class SequenceReader(RecordReader):
 
         return unpack
 
-    def _take(self, file: BinaryIO, size: int) -> bytes:
+    def _read_bytes(self, file: BinaryIO, size: int) -> bytes:
         """Read the bytes of a record or compressed block. Raises EOFError, ValueError, BadInput."""
         if size < 0:
             raise ValueError(f"invalid length {size}")
         if size > self._bytes_max:
-            raise self._bad(f"a record has {size} bytes, more than input.line_bytes_max = {self._bytes_max}")
+            raise self._error(f"a record has {size} bytes, more than input.line_bytes_max = {self._bytes_max}")
         data = file.read(size)
         if len(data) < size:
             raise EOFError(f"unexpected end of file in a record of {size} bytes")
@@ -196,7 +196,7 @@ class SequenceReader(RecordReader):
             length = _INT.unpack(head)[0]
             if length == -1:
                 segment = file.tell() - _INT.size
-                _check_mark(file, header)
+                _check_marker(file, header)
                 if segment >= self._range.end:
                     break
                 if keys:
@@ -205,10 +205,10 @@ class SequenceReader(RecordReader):
                     values = []
                 self._segment = segment
                 continue
-            key_length = _INT.unpack(self._take(file, _INT.size))[0]
-            keys.append(self._take(file, key_length))
-            values.append(unpack(self._take(file, length - key_length)))
-            if len(keys) >= _RECORDS:
+            key_length = _INT.unpack(self._read_bytes(file, _INT.size))[0]
+            keys.append(self._read_bytes(file, key_length))
+            values.append(unpack(self._read_bytes(file, length - key_length)))
+            if len(keys) >= _RECORDS_PER_LIST:
                 yield keys, values
                 keys = []
                 values = []
@@ -219,18 +219,19 @@ class SequenceReader(RecordReader):
         """Like `_records`, for blocks: a record count, then key lengths, keys, value lengths and values."""
         while head := file.read(_INT.size):
             segment = file.tell() - _INT.size
-            if head != _ESCAPE:
+            if head != _SYNC_ESCAPE:
                 raise ValueError("missing sync marker before a block")
-            _check_mark(file, header)
+            _check_marker(file, header)
             if segment >= self._range.end:
                 return
             self._segment = segment
             count = _read_vint(file)
-            key_lengths, keys, value_lengths, values = [unpack(self._take(file, _read_vint(file))) for _ in range(4)]
+            buffers = [unpack(self._read_bytes(file, _read_vint(file))) for _ in range(4)]
+            key_lengths, keys, value_lengths, values = buffers
             if count:
-                yield _cut(keys, key_lengths, count), _cut(values, value_lengths, count)
+                yield _split_by_lengths(keys, key_lengths, count), _split_by_lengths(values, value_lengths, count)
 
-    def _bad(self, reason: str) -> BadInput:
+    def _error(self, reason: str) -> BadInput:
         text = f"{shown_url(self.url)}: SequenceFile, from byte {self._segment}: {reason}"
         return BadInput(text, url=self.url, offset=self._segment)
 
@@ -242,12 +243,12 @@ def _column(values: list[Any]) -> pa.Array:
     return pa.array(values)
 
 
-def _check_mark(file: BinaryIO, header: SequenceHeader) -> None:
-    if file.read(_MARK_BYTES) != header.mark:
+def _check_marker(file: BinaryIO, header: SequenceHeader) -> None:
+    if file.read(_MARKER_BYTES) != header.mark:
         raise ValueError("sync marker does not match the header")
 
 
-def _cut(data: bytes, lengths: bytes, count: int) -> list[bytes]:
+def _split_by_lengths(data: bytes, lengths: bytes, count: int) -> list[bytes]:
     sizes = io.BytesIO(lengths)
     offset = 0
     parts = []
@@ -264,22 +265,22 @@ def read_header(file: BinaryIO) -> SequenceHeader:
     """Read the header. Raises EOFError, ValueError or struct.error unless the file is a version 6 SequenceFile."""
     if file.read(len(MAGIC)) != MAGIC:
         raise ValueError("missing version 6 header")
-    key = _last_name(file)
-    value = _last_name(file)
-    is_compressed, blocks = file.read(2)
+    key = _read_class_name(file)
+    value = _read_class_name(file)
+    is_compressed, has_blocks = file.read(2)
     codec = ""
     if is_compressed:
-        codec = _last_name(file)
+        codec = _read_class_name(file)
     (metadata_pairs,) = _INT.unpack(file.read(_INT.size))
     for _ in range(2 * metadata_pairs):
         file.read(_read_vint(file))
-    mark = file.read(_MARK_BYTES)
-    if len(mark) < _MARK_BYTES:
+    mark = file.read(_MARKER_BYTES)
+    if len(mark) < _MARKER_BYTES:
         raise EOFError("unexpected end of file in the header")
-    return SequenceHeader(key=key, value=value, blocks=bool(blocks), codec=codec, mark=mark, end=file.tell())
+    return SequenceHeader(key=key, value=value, blocks=bool(has_blocks), codec=codec, mark=mark, end=file.tell())
 
 
-def _last_name(file: BinaryIO) -> str:
+def _read_class_name(file: BinaryIO) -> str:
     return file.read(_read_vint(file)).decode().rpartition(".")[2]
 
 
@@ -298,7 +299,7 @@ def _read_vint(file: BinaryIO) -> int:
     return int.from_bytes(file.read(-112 - first), "big")
 
 
-def _text(data: bytes) -> str:
+def _decode_text(data: bytes) -> str:
     """Decode a length-prefixed string."""
     first = data[0]
     start = 1
@@ -307,23 +308,23 @@ def _text(data: bytes) -> str:
     return data[start:].decode("utf-8", "surrogateescape")
 
 
-def _fixed(struct_format: str) -> Callable[[bytes], object]:
+def _struct_reader(struct_format: str) -> Callable[[bytes], object]:
     unpack = struct.Struct(struct_format).unpack
     return lambda data: unpack(data)[0]
 
 
 WRITABLES: dict[str, Callable[[bytes], object]] = {
-    "Text": _text,
+    "Text": _decode_text,
     "BytesWritable": lambda data: data[_INT.size :],
-    "IntWritable": _fixed(">i"),
-    "LongWritable": _fixed(">q"),
-    "ShortWritable": _fixed(">h"),
-    "ByteWritable": _fixed(">b"),
+    "IntWritable": _struct_reader(">i"),
+    "LongWritable": _struct_reader(">q"),
+    "ShortWritable": _struct_reader(">h"),
+    "ByteWritable": _struct_reader(">b"),
     "VIntWritable": lambda data: _read_vint(io.BytesIO(data)),
     "VLongWritable": lambda data: _read_vint(io.BytesIO(data)),
-    "FloatWritable": _fixed(">f"),
-    "DoubleWritable": _fixed(">d"),
-    "BooleanWritable": _fixed(">?"),
+    "FloatWritable": _struct_reader(">f"),
+    "DoubleWritable": _struct_reader(">d"),
+    "BooleanWritable": _struct_reader(">?"),
     "NullWritable": lambda data: None,
 }
 
@@ -331,21 +332,21 @@ WRITABLES: dict[str, Callable[[bytes], object]] = {
 # --- writing ---------------------------------------------------------------------------------------------------------
 
 
-def _class_of(column: pa.Field, wanted: str) -> str:
-    """Return the name of the Writable for the keys or values. `wanted` is the user's choice. Raises BadOutput."""
+def _class_of(column: pa.Field, chosen: str) -> str:
+    """Return the name of the Writable for the keys or values. `chosen` is the user's choice. Raises BadOutput."""
     kind = str(column.type)
-    fitting = [name for name, (kinds, _) in _ENCODERS.items() if kind in kinds]
-    if wanted and (wanted in fitting or kind == "null"):  # A part without pairs has no types.
-        return wanted
-    if wanted or not fitting:
+    compatible = [name for name, (kinds, _) in _ENCODERS.items() if kind in kinds]
+    if chosen and (chosen in compatible or kind == "null"):  # A part without pairs has no types.
+        return chosen
+    if chosen or not compatible:
         subject = "no Writable can"
-        if wanted:
-            subject = f"{wanted} cannot"
+        if chosen:
+            subject = f"{chosen} cannot"
         fix = "convert it to text or bytes, or write Avro or Parquet"
-        if fitting:
-            fix = f"use {' or '.join(fitting)}"
+        if compatible:
+            fix = f"use {' or '.join(compatible)}"
         raise BadOutput(f"SequenceFile: {subject} hold a {column.name} of type {kind}; {fix}")
-    return fitting[0]
+    return compatible[0]
 
 
 class _SequenceBlockWriter(RowWriter):
@@ -354,7 +355,7 @@ class _SequenceBlockWriter(RowWriter):
     def __init__(self, file: BinaryIO, classes: list[str]) -> None:
         self._file = file
         self._classes = classes
-        self._mark = b""  # Set once the header is written.
+        self._marker = b""  # Set once the header is written.
 
     def write_batch(self, batch: pa.RecordBatch) -> None:
         rows = max(1, len(batch) * _BLOCK_BYTES // max(1, batch.nbytes))
@@ -366,20 +367,20 @@ class _SequenceBlockWriter(RowWriter):
                 buffers += [zlib.compress(lengths), zlib.compress(b"".join(encoded))]
             block = _vint(len(keys)) + b"".join(_vint(len(data)) + data for data in buffers)
             self._write_header(block)
-            self._file.write(_ESCAPE + self._mark + block)
+            self._file.write(_SYNC_ESCAPE + self._marker + block)
 
     def close(self) -> None:
         self._write_header(b"")
 
     def _write_header(self, first_block: bytes) -> None:
-        if self._mark:
+        if self._marker:
             return
-        self._mark = sync_marker(first_block)
+        self._marker = sync_marker(first_block)
         names = (*self._classes, "compress.DefaultCodec")
         key, value, codec = (_encode_text(f"org.apache.hadoop.io.{name}") for name in names)
         flags = bytes([True, True])  # Compressed, and in blocks.
         metadata_pairs = _INT.pack(0)
-        self._file.write(MAGIC + key + value + flags + codec + metadata_pairs + self._mark)
+        self._file.write(MAGIC + key + value + flags + codec + metadata_pairs + self._marker)
 
 
 def _encode(column: pa.ChunkedArray, name: str, role: str) -> list[bytes]:

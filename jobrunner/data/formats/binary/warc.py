@@ -40,8 +40,8 @@ _BUFFER_BYTES = 1 << 16
 _CHAIN_BYTES = 1 << 16  # Larger than any uncompressed deflate block. See the module docstring.
 _HEADER_BYTES_MAX = 1 << 24
 _PLAIN_RANGES_MAX = 16  # With n ranges, the headers of an uncompressed file are read about n / 2 times.
-_LIST_RECORDS = 4_096
-_LIST_BYTES = 1 << 21
+_LIST_RECORDS_MAX = 4_096
+_LIST_BYTES_MAX = 1 << 21
 _SHOWN_BYTES = 1 << 16  # How much of a bad record's block is reported.
 
 
@@ -119,7 +119,7 @@ class WarcReader(RecordReader):
             records.append(record)
             offsets.append(self._offset)
             size += len(record["payload"])
-            if len(records) >= _LIST_RECORDS or size >= _LIST_BYTES:
+            if len(records) >= _LIST_RECORDS_MAX or size >= _LIST_BYTES_MAX:
                 self._offsets = offsets
                 yield records
                 records = []
@@ -168,10 +168,10 @@ class WarcReader(RecordReader):
                 else:
                     yield record
         except compression.DAMAGED as error:
-            raise self._bad(f"corrupt or truncated: {error}") from error
+            raise self._error(f"corrupt or truncated: {error}") from error
 
     def _plain_starts(self) -> Iterator[tuple[BinaryIO, bool]]:
-        """Position the file at each record before the range's end. Yield it, and whether the record is in range."""
+        """For each record before the range's end, yield the file at its start, and whether it is in the range."""
         step = max(1, self._range.file.bytes // _PLAIN_RANGES_MAX)
         start = -(-self._range.start // step) * step  # Rounded up to a multiple of the step.
         end = -(-self._range.end // step) * step
@@ -198,14 +198,14 @@ class WarcReader(RecordReader):
         if codec == "gzip":
             raw = _DecompressedText(_gzip_blocks(file))
         else:
-            whole = compression.DecompressedFile(file, self._url, codec)
-            raw = _DecompressedText((0, data) for data in iter(lambda: whole.read(_BUFFER_BYTES), b""))
+            decompressed = compression.DecompressedFile(file, self._url, codec)
+            raw = _DecompressedText((0, data) for data in iter(lambda: decompressed.read(_BUFFER_BYTES), b""))
         text = cast(BinaryIO, io.BufferedReader(raw, _BUFFER_BYTES))
         while _has_record(text) and raw.member < (stop or ENDLESS):
             self._offset = raw.member
             yield text, True
         if stop is not None and (raw.member, raw.member_position) != (stop, text.tell()):
-            raise self._bad(
+            raise self._error(
                 "a gzip member starts inside a record, so the file cannot be split: raise input.split_bytes"
             )
 
@@ -218,7 +218,7 @@ class WarcReader(RecordReader):
             if not line:
                 raise EOFError("the headers of a record do not end")
             header += line
-        headers = _fields(self._parser.parse(io.BytesIO(header)))
+        headers = _header_dict(self._parser.parse(io.BytesIO(header)))
         if not headers.get("content-length", "").isdecimal():
             raise ValueError("a record has no valid Content-Length")
         size = int(headers["content-length"])
@@ -228,12 +228,12 @@ class WarcReader(RecordReader):
         if is_wanted:
             size_max = self._context.line_bytes_max
             if size > size_max:
-                raise self._bad(f"a record has {size} bytes, more than input.line_bytes_max = {size_max}")
+                raise self._error(f"a record has {size} bytes, more than input.line_bytes_max = {size_max}")
             block = text.read(size)
         elif text.seekable():
             text.seek(min(size, ENDLESS), io.SEEK_CUR)
         else:
-            while size and (data := text.read(min(size, _LIST_BYTES))):
+            while size and (data := text.read(min(size, _LIST_BYTES_MAX))):
                 size -= len(data)
         line_end = text.readline(2)
         if line_end not in _LINE_ENDS or text.readline(2) != line_end:
@@ -271,7 +271,7 @@ class WarcReader(RecordReader):
         message = self._parser.parse(source)
         while message.get_statuscode().startswith("1") and block.startswith(b"HTTP/", source.tell()):
             message = self._parser.parse(source)  # The final response follows an interim one.
-        record["http_headers"] = _fields(message)
+        record["http_headers"] = _header_dict(message)
         record["payload"] = source.read()
         if record["type"] == "request":
             record["method"] = message.protocol
@@ -290,12 +290,12 @@ class WarcReader(RecordReader):
             if fields.get("content-length", "").strip("0") or "transfer-encoding" in fields:
                 record["truncated"] = record["truncated"] or "unspecified"
 
-    def _bad(self, reason: str) -> BadInput:
+    def _error(self, reason: str) -> BadInput:
         message = f"{shown_url(self._url)}: WARC, from byte {self._offset}: {reason}"
         return BadInput(message, url=self._url, offset=self._offset)
 
 
-def _fields(message: Any) -> dict[str, str]:
+def _header_dict(message: Any) -> dict[str, str]:
     """Return warcio's headers as a dict. Repeated values are joined by commas, but cookies by line feeds."""
     fields: dict[str, str] = {}
     for name, value in message.headers:

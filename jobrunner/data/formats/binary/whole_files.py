@@ -23,7 +23,7 @@ _BUFFER_BYTES = 1 << 16
 class File:
     """An input file, as `Files()` passes it to a map function. Nothing is loaded before `read` or `open`.
 
-    It can be a value in a pair. Only its path and version are shuffled, so a reduce function can still read it.
+    It can be a value in a pair. Only its path and version are shuffled, and a reduce function can still read it.
     Reading fails the job if the file has changed since submission. Storage errors name the file and are retried.
     """
 
@@ -113,7 +113,7 @@ def _read_local(planned: InputFile) -> bytes | None:
 
 @contextmanager
 def _storage_errors(planned: InputFile) -> Iterator[None]:
-    """Convert OSError, which `on_error` would blame on the record, to InputChanged or StorageFailed."""
+    """Convert OSError to InputChanged or StorageFailed, so that `on_error` does not treat it as a bad record."""
     try:
         try:
             yield

@@ -8,6 +8,7 @@
     source.py                 the interface for reading; the choice of column types and split ranges
     *_source.py               the types and the SQL of each database
     postgresql_binary.py      the decoder of COPY's binary format
+    writing/                  the conversion of rows for output
 
 `format.py`, `output.py` and `address.py` import neither pyarrow nor a driver.
 """

@@ -87,7 +87,6 @@ class Database(msgspec.Struct, InputFormat, OutputFormat, frozen=True):
 
     @property
     def _address(self) -> DatabaseAddress:
-        """The parsed `url`."""
         return parse_address(self.url)
 
     @property

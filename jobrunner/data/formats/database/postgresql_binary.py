@@ -6,7 +6,7 @@ Unlike text, it is exact and depends on no setting of the session. All integers 
     value   int32 length, which is -1 for NULL, then that many bytes
     array   int32 dimensions, int32 flags, int32 type, for each dimension int32 length and int32 first index, the values
 
-psycopg's loaders make an object of each value, which takes about twice as long, and far longer for embeddings.
+psycopg's loaders create a Python object for each value, which takes about twice as long, and far longer for embeddings.
 
 Source: the section "Binary Format" of COPY in PostgreSQL's manual, and the function array_send.
 """
@@ -33,11 +33,11 @@ _INT32 = np.iinfo(np.int32)
 _INT64 = np.iinfo(np.int64)
 _LENGTH = struct.Struct(">i")
 _ARROW_INTERVAL = np.dtype([("months", "i4"), ("days", "i4"), ("nanoseconds", "i8")])
-_INFINITY = (
+_INFINITY_PROBLEM = (
     "holds infinity, or a time too far away for Arrow; read it with a query that has "
     "CASE WHEN isfinite(column) THEN column END or column::text"
 )
-_LONG_INTERVAL = "holds an interval that is too long for Arrow; read it with a query that has column::text"
+_LONG_INTERVAL_PROBLEM = "holds an interval that is too long for Arrow; read it with a query that has column::text"
 
 
 class Cells(NamedTuple):
@@ -51,14 +51,14 @@ class Cells(NamedTuple):
     def is_valid(self) -> Mask:
         return self.lengths >= 0
 
-    def numbers(self, stored: npt.DTypeLike, offset: int = 0) -> npt.NDArray[np.generic]:
+    def numbers(self, dtype: npt.DTypeLike, offset: int = 0) -> npt.NDArray[np.generic]:
         """Return the item at `offset` in each value, and zero for NULL."""
-        items = _items_at(self.data, self.starts + offset, stored)
+        items = _items_at(self.data, self.starts + offset, dtype)
         items[~self.is_valid] = 0
         return items
 
-    def integers(self, stored: str, offset: int = 0) -> Integers:
-        return self.numbers(stored, offset).astype(np.int64)
+    def integers(self, dtype: str, offset: int = 0) -> Integers:
+        return self.numbers(dtype, offset).astype(np.int64)
 
 
 def columns_of(rows: bytearray, row_starts: list[int], count: int) -> Iterator[Cells]:
@@ -72,10 +72,10 @@ def columns_of(rows: bytearray, row_starts: list[int], count: int) -> Iterator[C
         positions = cells.starts + np.maximum(cells.lengths, 0)
 
 
-def _items_at(data: Bytes, positions: Integers, stored: npt.DTypeLike) -> npt.NDArray[np.generic]:
+def _items_at(data: Bytes, positions: Integers, dtype: npt.DTypeLike) -> npt.NDArray[np.generic]:
     """Gather fixed-width items from unaligned byte positions, through a view with a stride of one byte."""
-    count = len(data) - np.dtype(stored).itemsize + 1
-    overlapping = np.ndarray((count,), stored, buffer=data, strides=(1,))
+    count = len(data) - np.dtype(dtype).itemsize + 1
+    overlapping = np.ndarray((count,), dtype, buffer=data, strides=(1,))
     return overlapping[positions]
 
 
@@ -99,7 +99,7 @@ def decode(cells: Cells, data_type: pa.DataType) -> pa.Array:
     if pa.types.is_boolean(data_type):
         return _array(cells, _bits(cells.integers("u1") != 0), data_type)
     if pa.types.is_temporal(data_type):
-        return _array(cells, _ticks(cells, data_type), data_type)
+        return _array(cells, _temporal_values(cells, data_type), data_type)
     native = numpy_type(data_type)
     return _array(cells, cells.numbers(native.newbyteorder(">")).astype(native), data_type)
 
@@ -148,18 +148,18 @@ def _decimals(numbers: pa.Array, data_type: pa.DataType) -> pa.Array:
 # --- times -----------------------------------------------------------------------------------------------------------
 
 
-def _ticks(cells: Cells, data_type: pa.DataType) -> npt.NDArray[np.generic]:
+def _temporal_values(cells: Cells, data_type: pa.DataType) -> npt.NDArray[np.generic]:
     """Return what Arrow stores for dates, times, timestamps and intervals."""
     if pa.types.is_date(data_type):
         days = cells.integers(">i4")
         if ((days == _INT32.min) | (days == _INT32.max)).any():
-            raise InexactValueError(_INFINITY)
+            raise InexactValueError(_INFINITY_PROBLEM)
         return (days + _EPOCH_DAYS).astype(np.int32)
     microseconds = cells.integers(">i8")
     if pa.types.is_timestamp(data_type):
         epoch = _EPOCH_DAYS * _DAY_US
         if ((microseconds == _INT64.min) | (microseconds > _INT64.max - epoch)).any():
-            raise InexactValueError(_INFINITY)
+            raise InexactValueError(_INFINITY_PROBLEM)
         return microseconds + epoch
     if pa.types.is_time(data_type):
         if (microseconds == _DAY_US).any():
@@ -170,7 +170,7 @@ def _ticks(cells: Cells, data_type: pa.DataType) -> npt.NDArray[np.generic]:
     if pa.types.is_duration(data_type):
         return _durations(months=months, days=days, microseconds=microseconds)
     if (np.abs(microseconds.astype(np.float64)) * 1_000 >= _INT64.max).any():
-        raise InexactValueError(_LONG_INTERVAL)
+        raise InexactValueError(_LONG_INTERVAL_PROBLEM)
     return np.rec.fromarrays([months, days, microseconds * 1_000], dtype=_ARROW_INTERVAL)
 
 
@@ -182,7 +182,7 @@ def _durations(*, months: Integers, days: Integers, microseconds: Integers) -> I
         )
     sizes = np.abs(days.astype(np.float64)) * _DAY_US + np.abs(microseconds.astype(np.float64))
     if (sizes >= _INT64.max).any():
-        raise InexactValueError(_LONG_INTERVAL)
+        raise InexactValueError(_LONG_INTERVAL_PROBLEM)
     return days * _DAY_US + microseconds
 
 
@@ -228,16 +228,16 @@ def _shapes(cells: Cells, depth: int) -> Integers:
 
 def _items(arrays: Cells, header_bytes: int, *, counts: Integers) -> Cells:
     """Locate the items of all arrays. This is vectorized unless the items of some array differ in size."""
-    firsts = arrays.starts + header_bytes
+    first_positions = arrays.starts + header_bytes
     strides = (arrays.lengths - header_bytes) // np.maximum(counts, 1)
-    numbers = np.arange(counts.sum()) - np.repeat(np.cumsum(counts) - counts, counts)
+    item_indices = np.arange(counts.sum()) - np.repeat(np.cumsum(counts) - counts, counts)
     item_strides = np.repeat(strides, counts)
-    guessed = _cells_at(arrays.data, np.repeat(firsts, counts) + numbers * item_strides)
-    if np.array_equal(4 + np.maximum(guessed.lengths, 0), item_strides):
-        return guessed
+    fixed_stride_cells = _cells_at(arrays.data, np.repeat(first_positions, counts) + item_indices * item_strides)
+    if np.array_equal(4 + np.maximum(fixed_stride_cells.lengths, 0), item_strides):
+        return fixed_stride_cells
     data = arrays.data.data
     positions = []
-    for position, count in zip(firsts.tolist(), counts.tolist(), strict=True):
+    for position, count in zip(first_positions.tolist(), counts.tolist(), strict=True):
         for _ in range(count):
             positions.append(position)
             (length,) = _LENGTH.unpack_from(data, position)

@@ -132,49 +132,49 @@ class _PostgresqlSource(DatabaseSource):
         return lists
 
     def fetch(self, columns: Sequence[SourceColumn], clause: str) -> Generator[FetchedRows, None, None]:
-        selected = ", ".join(map(_sent, columns))
+        selected = ", ".join(map(_select_expression, columns))
         statement = f"COPY (SELECT {selected} FROM {self.sql} {clause}) TO STDOUT (FORMAT binary)"
         with self._connection.cursor().copy(statement) as copy:
             data = bytearray()
             starts: list[int] = []
-            skipped = HEADER_BYTES
+            header_bytes = HEADER_BYTES
             for message in copy:  # Each message is a row. The first also has the header.
-                row = message[skipped:]
-                skipped = 0
+                row = message[header_bytes:]
+                header_bytes = 0
                 if row != TRAILER:
                     starts.append(len(data))
                     data += row
                 if len(data) >= BATCH_BYTES or len(starts) == BATCH_ROWS:
-                    yield _fetched(data, starts, len(columns))
+                    yield _fetched_rows(data, starts, len(columns))
                     data = bytearray()
                     starts = []
         if starts:
-            yield _fetched(data, starts, len(columns))
+            yield _fetched_rows(data, starts, len(columns))
 
     def axis(self, column: SourceColumn) -> ColumnRange | None:
         kind = column.kind
-        number = "{}"
-        constant = "{}"
-        finite = f"{column.sql} > '-infinity' AND {column.sql} < 'infinity'"  # NaN is above infinity.
+        to_number = "{}"
+        to_constant = "{}"
+        is_finite_sql = f"{column.sql} > '-infinity' AND {column.sql} < 'infinity'"  # NaN is above infinity.
         if pa.types.is_integer(kind) or pa.types.is_time(kind):
-            finite = "true"
+            is_finite_sql = "true"
         if pa.types.is_date(kind):
-            number = "{} - date 'epoch'"
-            constant = "date 'epoch' + {}"
+            to_number = "{} - date 'epoch'"
+            to_constant = "date 'epoch' + {}"
         elif pa.types.is_timestamp(kind):
-            number = "extract(epoch FROM {})"
-            constant = f"{column.declared} 'epoch' + interval '{{}} seconds'"
+            to_number = "extract(epoch FROM {})"
+            to_constant = f"{column.declared} 'epoch' + interval '{{}} seconds'"
         elif pa.types.is_time(kind):
-            number = "extract(epoch FROM {})"
-            constant = "time '00:00' + interval '{} seconds'"
-        bounds = [f"({number.format(f'{end}({column.sql})')})::text" for end in ("min", "max")]
-        query = f"SELECT {', '.join(bounds)} FROM {self.sql} WHERE {finite}"
+            to_number = "extract(epoch FROM {})"
+            to_constant = "time '00:00' + interval '{} seconds'"
+        bounds = [f"({to_number.format(f'{end}({column.sql})')})::text" for end in ("min", "max")]
+        query = f"SELECT {', '.join(bounds)} FROM {self.sql} WHERE {is_finite_sql}"
         ((low, high),) = self._connection.execute(query, binary=True).fetchall()
         if low is None:
             return None
         is_whole = pa.types.is_integer(kind) or pa.types.is_date(kind)
         return ColumnRange(
-            column.sql, low=Decimal(low), high=Decimal(high), constant=constant.format, is_whole=is_whole
+            column.sql, low=Decimal(low), high=Decimal(high), constant=to_constant.format, is_whole=is_whole
         )
 
     def comparison(self, column: SourceColumn, symbol: str, values: Sequence[object]) -> str | None:
@@ -183,7 +183,7 @@ class _PostgresqlSource(DatabaseSource):
             # Only equality is safe: a collation may sort in any order, but identical strings are always equal.
             if symbol not in ("=", "IN"):
                 return None
-            subject = _sent(column)
+            subject = _select_expression(column)
         constants = [self._constant(column.kind, value) for value in values]
         if None in constants:
             return None
@@ -224,7 +224,7 @@ def _item_candidates(declared: str) -> list[pa.DataType]:
     return _TYPES["numeric"]
 
 
-def _sent(column: SourceColumn) -> str:
+def _select_expression(column: SourceColumn) -> str:
     """Return the SQL for a column in the form that `decode` expects."""
     item_type = column.declared.removesuffix("[]").partition("(")[0]
     if item_type in _VECTORS:
@@ -236,7 +236,7 @@ def _sent(column: SourceColumn) -> str:
     return f"{column.sql}::text"
 
 
-def _fetched(data: bytearray, starts: list[int], count: int) -> FetchedRows:
+def _fetched_rows(data: bytearray, starts: list[int], count: int) -> FetchedRows:
     return FetchedRows(len(starts), [partial(decode, cells) for cells in columns_of(data, starts, count)])
 
 

@@ -69,23 +69,23 @@ def plan_splits(
         name = source.relation.name
         if len(ranges) > 1:
             name += f", range {number} of {len(ranges)}"
-        read = _SplitQuery(
+        query = _SplitQuery(
             source.relation, schema=schema, declared=declared, condition=f"({range_condition}) AND ({condition})"
         )
-        splits.append(InputSplit(name, msgspec.msgpack.encode(read)))
+        splits.append(InputSplit(name, msgspec.msgpack.encode(query)))
     return splits
 
 
 def read_split(address: DatabaseAddress, split: InputSplit) -> Iterator[pa.RecordBatch]:
     """Yield the current rows of a split. Raises BadInput, or StorageFailed if a retry may succeed."""
-    read = msgspec.msgpack.decode(split.data, type=_SplitQuery)
-    schema = pa.ipc.read_schema(pa.py_buffer(read.schema))
+    query = msgspec.msgpack.decode(split.data, type=_SplitQuery)
+    schema = pa.ipc.read_schema(pa.py_buffer(query.schema))
     columns = [
-        SourceColumn(field.name, declared, field.type) for field, declared in zip(schema, read.declared, strict=True)
+        SourceColumn(field.name, declared, field.type) for field, declared in zip(schema, query.declared, strict=True)
     ]
     try:
-        with open_source(address, read.relation) as source:
-            yield from source.batches(columns, f"WHERE {read.condition}")
+        with open_source(address, query.relation) as source:
+            yield from source.batches(columns, f"WHERE {query.condition}")
     except DatabaseError as error:
         if error.fields["is_transient"]:
             raise StorageFailed(error.message) from None

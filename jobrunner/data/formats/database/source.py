@@ -118,7 +118,7 @@ class DatabaseSource:
         types = dict(declared)
         columns = [self._with_preferred_type(name, types[name]) for name in wanted or names]
         undecided = [column for column in columns if not column.problem and len(self.candidates(column.declared)) > 1]
-        decided = self._decided(undecided)
+        decided = self._choose_types(undecided)
         return [decided.get(column.name, column) for column in columns]
 
     def _with_preferred_type(self, name: str, declared: str) -> SourceColumn:
@@ -127,7 +127,7 @@ class DatabaseSource:
         except InexactValueError as error:
             return SourceColumn(name, declared, pa.null(), problem=str(error))
 
-    def _decided(self, columns: Sequence[SourceColumn]) -> dict[str, SourceColumn]:
+    def _choose_types(self, columns: Sequence[SourceColumn]) -> dict[str, SourceColumn]:
         """Give each column the first candidate type that fits the sample. If none fits, set its `problem`."""
         if not columns:
             return {}
@@ -180,10 +180,10 @@ class DatabaseSource:
             axis = self.axis(column)
         if axis is None or axis.low >= axis.high:
             return [ALWAYS]
-        cuts = [axis.constant(f"{cut:f}") for cut in _cuts(axis, count)]
+        boundaries = [axis.constant(f"{boundary:f}") for boundary in _boundaries(axis, count)]
         subject = axis.subject
-        inner = [f"{subject} > {low} AND {subject} <= {high}" for low, high in pairwise(cuts)]
-        return [f"{subject} <= {cuts[0]}", *inner, f"{subject} > {cuts[-1]} OR {column.sql} IS NULL"]
+        inner_ranges = [f"{subject} > {low} AND {subject} <= {high}" for low, high in pairwise(boundaries)]
+        return [f"{subject} <= {boundaries[0]}", *inner_ranges, f"{subject} > {boundaries[-1]} OR {column.sql} IS NULL"]
 
     def batches(self, columns: Sequence[SourceColumn], clause: str) -> Iterator[pa.RecordBatch]:
         """Yield the rows in the planned types. Raises BadInput."""
@@ -216,13 +216,13 @@ def _is_partitionable(data_type: pa.DataType) -> bool:
     return any(test(data_type) for test in (*numbers, pa.types.is_date, pa.types.is_timestamp, pa.types.is_time))
 
 
-def _cuts(axis: ColumnRange, count: int) -> list[Decimal]:
+def _boundaries(axis: ColumnRange, count: int) -> list[Decimal]:
     """Return from 1 to `count - 1` increasing numbers below `axis.high`, evenly spaced."""
     with localcontext(_ROUNDING) as context:
         step = (axis.high - axis.low) / count
         exact = [axis.low + step * number for number in range(1, count)]
         if axis.is_whole or step >= 1:
-            return sorted({cut.to_integral_value() for cut in exact})
-        rounded = [(cut / _FRACTION_UNIT).to_integral_value() * _FRACTION_UNIT for cut in exact]
+            return sorted({boundary.to_integral_value() for boundary in exact})
+        rounded = [(boundary / _FRACTION_UNIT).to_integral_value() * _FRACTION_UNIT for boundary in exact]
         context.prec = _FRACTION_DIGITS
         return sorted(set(map(context.plus, rounded)))

@@ -1,7 +1,7 @@
 """Reading from SQLite: its types, and its SQL for ranges and filters.
 
-SQLite can store an integer, a float, text or bytes in any column, whatever its declared type. So the declared type is
-only the first candidate, and the types of those four storage classes follow.
+SQLite can store an integer, a float, text or bytes in any column, whatever its declared type. The declared type is
+therefore only the first candidate for a column's Arrow type. The types of those four storage classes come next.
 """
 
 import re
@@ -34,10 +34,10 @@ from jobrunner.data.formats.database.source import (
 from jobrunner.data.formats.database.sqlite import connect
 from jobrunner.data.formats.values import text_types
 
-_STORED = (pa.string(), pa.int64(), pa.float64(), pa.binary())
+_STORAGE_TYPES = (pa.string(), pa.int64(), pa.float64(), pa.binary())
 _TIMESTAMP_TYPES = [pa.timestamp("us"), pa.timestamp("us", "UTC")]
 # The candidate Arrow types, keyed by the first word of the declared type.
-_NAMED = {
+_TYPES_BY_NAME = {
     "BOOL": [pa.bool_()],
     "BOOLEAN": [pa.bool_()],
     "DATE": [pa.date32()],
@@ -57,10 +57,10 @@ _AFFINITIES = (
     ("REAL|FLOA|DOUB", pa.float64()),
 )
 _DECIMAL = re.compile(r"(DECIMAL|NUMERIC)[A-Z_ ]*\(\s*(?P<precision>\d+)\s*(,\s*(?P<scale>\d+)\s*)?\)")
-_RENAMED = re.compile(r"(?P<name>.*):\d+", re.DOTALL)  # A view adds such a suffix to duplicate column names.
-_INTEGERS = range(-(1 << 63), 1 << 63)
+_RENAMED_COLUMN = re.compile(r"(?P<name>.*):\d+", re.DOTALL)  # A view adds such a suffix to duplicate column names.
+_INT64_RANGE = range(-(1 << 63), 1 << 63)
 _VALUE_BYTES = 32  # The memory overhead of a Python value, excluding its content.
-_NUMBER = "CAST({} AS NUMERIC)"  # SQLite would compare a bare number with a TEXT column as text.
+_AS_NUMBER_SQL = "CAST({} AS NUMERIC)"  # SQLite would compare a bare number with a TEXT column as text.
 _ERRORS = (ColumnTypeError, text_types.TextParseError, pa.ArrowInvalid)
 
 
@@ -83,7 +83,7 @@ class _SqliteSource(DatabaseSource):
         names = {name for name, _ in columns}
         declared = []
         for name, kind in columns:
-            renamed = _RENAMED.fullmatch(name)
+            renamed = _RENAMED_COLUMN.fullmatch(name)
             if renamed and renamed["name"] in names and self.relation.is_query:
                 name = renamed["name"]
             declared.append((name, kind.upper()))
@@ -91,7 +91,7 @@ class _SqliteSource(DatabaseSource):
 
     def candidates(self, declared: str) -> Sequence[pa.DataType]:
         first_word = re.split(r"\W", declared)[0]
-        kinds = [*_decimal_type(declared), *_NAMED.get(first_word, []), *_affinity(declared), *_STORED]
+        kinds = [*_decimal_type(declared), *_TYPES_BY_NAME.get(first_word, []), *_affinity(declared), *_STORAGE_TYPES]
         if first_word in ("DECIMAL", "NUMERIC"):  # SQLite stores 2.0 as an integer, and the next value may be 2.5.
             kinds.insert(len(_decimal_type(declared)), pa.float64())
         return list(dict.fromkeys(kinds))
@@ -105,20 +105,20 @@ class _SqliteSource(DatabaseSource):
             rows.append(row)
             size += sum(map(length_hint, row), row_bytes)
             if size >= BATCH_BYTES or len(rows) == BATCH_ROWS:
-                yield _fetched(rows, len(columns))
+                yield _fetched_rows(rows, len(columns))
                 rows = []
                 size = 0
         if rows:
-            yield _fetched(rows, len(columns))
+            yield _fetched_rows(rows, len(columns))
 
     def sample(self, columns: Sequence[SourceColumn]) -> Iterator[FetchedRows]:
-        """If a column without a declared type starts with nulls only, look further for its values."""
-        # In a view, newer versions of SQLite call such a column BLOB.
-        unseen = {number for number, column in enumerate(columns) if column.declared in ("", "BLOB")}
+        """Yield the usual sample, plus non-null values for each untyped column that has only nulls in it."""
+        # In a view, newer versions of SQLite report an untyped column as BLOB.
+        all_null_columns = {number for number, column in enumerate(columns) if column.declared in ("", "BLOB")}
         for fetched in super().sample(columns):
-            unseen = {number for number in unseen if _is_null(fetched, number)}
+            all_null_columns = {number for number in all_null_columns if _is_all_null(fetched, number)}
             yield fetched
-        for number in sorted(unseen):
+        for number in sorted(all_null_columns):
             yield from self.fetch(columns, f"WHERE {columns[number].sql} IS NOT NULL LIMIT {SAMPLE_ROWS}")
 
     def axis(self, column: SourceColumn) -> ColumnRange | None:
@@ -127,23 +127,24 @@ class _SqliteSource(DatabaseSource):
         is_time = pa.types.is_temporal(kind)
         if not is_time and _affinity(column.declared) == [pa.string()]:  # Text does not sort numerically.
             subject = f"CAST({subject} AS REAL)"
-        number = "{}"
-        constant = _NUMBER
-        comparable = f"{subject} > -9e999 AND {subject} < 9e999"  # Text and bytes are above infinity.
+        to_number = "{}"
+        to_constant = _AS_NUMBER_SQL
+        is_comparable_sql = f"{subject} > -9e999 AND {subject} < 9e999"  # Text and bytes are above infinity.
         if is_time:
-            number = "strftime('%s', substr({}, 1, 19))"
-            constant = "datetime({}, 'unixepoch')"
-            comparable = f"{subject} >= ''"
+            to_number = "strftime('%s', substr({}, 1, 19))"
+            to_constant = "datetime({}, 'unixepoch')"
+            is_comparable_sql = f"{subject} >= ''"
         if pa.types.is_time(kind):
-            number = "strftime('%s', substr({}, 1, 8))"
-            constant = "time({}, 'unixepoch')"
-        bounds = [number.format(f"{end}({subject})") for end in ("min", "max")]
-        query = f"SELECT {', '.join(bounds)} FROM {self.sql} WHERE {comparable}"
+            to_number = "strftime('%s', substr({}, 1, 8))"
+            to_constant = "time({}, 'unixepoch')"
+        bounds = [to_number.format(f"{end}({subject})") for end in ("min", "max")]
+        query = f"SELECT {', '.join(bounds)} FROM {self.sql} WHERE {is_comparable_sql}"
         ((low, high),) = self._connection.execute(query).fetchall()
         if low is None or high is None:
             return None
         is_whole = is_time or pa.types.is_integer(kind)
-        return ColumnRange(subject, low=Decimal(low), high=Decimal(high), constant=constant.format, is_whole=is_whole)
+        constant = to_constant.format
+        return ColumnRange(subject, low=Decimal(low), high=Decimal(high), constant=constant, is_whole=is_whole)
 
     def comparison(self, column: SourceColumn, symbol: str, values: Sequence[object]) -> str | None:
         # Only equality is safe: a collation may sort in any order, but identical strings are always equal.
@@ -167,9 +168,9 @@ def _constant(column: SourceColumn, value: object) -> str | None:
     if type(value) is date and kind == pa.date32():
         return text_constant(value.isoformat())
     if type(value) is bool and kind == pa.bool_():
-        return _NUMBER.format(int(value))
-    if type(value) is int and kind in (pa.int64(), pa.float64()) and value in _INTEGERS:
-        return _NUMBER.format(value)
+        return _AS_NUMBER_SQL.format(int(value))
+    if type(value) is int and kind in (pa.int64(), pa.float64()) and value in _INT64_RANGE:
+        return _AS_NUMBER_SQL.format(value)
     return None
 
 
@@ -192,12 +193,12 @@ def _decimal_type(declared: str) -> list[pa.DataType]:
     return []
 
 
-def _fetched(rows: list[tuple[object, ...]], count: int) -> FetchedRows:
+def _fetched_rows(rows: list[tuple[object, ...]], count: int) -> FetchedRows:
     columns = list(zip(*rows, strict=True))[:count]
     return FetchedRows(len(rows), [partial(_convert, values) for values in columns])
 
 
-def _is_null(fetched: FetchedRows, column: int) -> bool:
+def _is_all_null(fetched: FetchedRows, column: int) -> bool:
     try:
         fetched.columns[column](pa.null())
     except InexactValueError:
@@ -223,7 +224,7 @@ def _exact_column(values: Sequence[object], data_type: pa.DataType) -> pa.Array:
         return pa.nulls(len(values), data_type)
     if not classes <= _classes_of(data_type):
         raise ColumnTypeError("a value has another class")
-    if data_type in _STORED:
+    if data_type in _STORAGE_TYPES:
         return column_of(values, data_type)
     if pa.types.is_duration(data_type):
         return column_of(values, pa.int64()).cast(data_type)

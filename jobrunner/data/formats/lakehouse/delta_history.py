@@ -56,7 +56,7 @@ def read_history(log: str, start: TablePosition, end: int, url_of: Callable[[str
     for entry, files, is_restore in map_urls(lambda version: _summarize(log, version, url_of), versions, urls=[log]):
         if not is_restore:
             commits.append((entry, files))
-        while is_restore and files:  # A restore cancels out the commits that it undoes.
+        while is_restore and files:  # Drop earlier commits until the restore's file changes are accounted for.
             if not commits:
                 raise BrokenHistoryError(f"was rolled back by {entry.name}")
             _, undone = commits.pop()

@@ -77,10 +77,10 @@ LOG = "_delta_log"
 
 _EPOCH = date(1970, 1, 1)
 _MARKS: dict[JobOutcome, int] = {JobOutcome.ABORTED: 0, JobOutcome.COMMITTED: 1}
-_JOB = "jobrunner.job"  # This key and the next are in the commit's info, for the table's history.
-_OUTCOME = "jobrunner.outcome"
-_PREPARED = "jobrunner.prepared."  # Followed by a job id. Records the version that `_prepare` committed for the job.
-_ABSOLUTE = re.compile(r"[a-z][a-z0-9+.-]*:/")
+_JOB_KEY = "jobrunner.job"  # This key and the next are stored in `commitInfo`, so the table's history shows them.
+_OUTCOME_KEY = "jobrunner.outcome"
+_PREPARED_PREFIX = "jobrunner.prepared."  # Followed by a job id. Records the version that `_prepare` committed.
+_ABSOLUTE_URI = re.compile(r"[a-z][a-z0-9+.-]*:/")
 _ESCAPED_BYTES = re.compile(rb"(\\u00[0-9A-Fa-f]{2})+")  # See findings/delta_binary_partitions_escaped.sh.
 _READER_FEATURES = {
     "columnMapping",
@@ -91,7 +91,7 @@ _READER_FEATURES = {
     "vacuumProtocolCheck",
     "variantType",
 }
-# Features that need nothing from a writer of whole files, or whose use `layout` rejects.
+# Features that a writer of whole files can ignore, or that `layout` rejects if the table really uses them.
 _WRITER_FEATURES = {
     "appendOnly",
     "changeDataFeed",
@@ -116,10 +116,10 @@ _COLUMN_RULES = {
 _KEEP_LOG = PostCommitHookProperties(cleanup_expired_logs=False)
 _UNESCAPED = "/=+,@()!$&';:"  # The punctuation that deltalake leaves as it is in the paths of the log.
 # deltalake reports an object store's HTTP status only in its error messages.
-_BUSY = re.compile(r"429 Too Many Requests|503 Service Unavailable")
-_MISDIRECTED = re.compile(r"400 Bad Request|403 Forbidden|redirect without LOCATION")
-_DENIED = re.compile(r"(?!.*after \d+ retries).*(400 Bad Request|401 Unauthorized|403 Forbidden)")
-_BROKEN = re.compile(r"status code: (408|500|502|504)|HTTP error: |redirect without LOCATION")
+_BUSY_ERROR = re.compile(r"429 Too Many Requests|503 Service Unavailable")
+_WRONG_REGION_ERROR = re.compile(r"400 Bad Request|403 Forbidden|redirect without LOCATION")
+_DENIED_ERROR = re.compile(r"(?!.*after \d+ retries).*(400 Bad Request|401 Unauthorized|403 Forbidden)")
+_TRANSIENT_ERROR = re.compile(r"status code: (408|500|502|504)|HTTP error: |redirect without LOCATION")
 
 
 class RequestDenied(PermissionError):
@@ -184,8 +184,8 @@ class _DeltaSnapshot(TableSnapshot):
         self._options = options
         self._schema = pa.schema(table.schema().to_arrow())
         self._settings = table.metadata().configuration
-        self._mapping = self._settings.get("delta.columnMapping.mode", "none").lower()
-        self._partition = table.metadata().partition_columns
+        self._column_mapping = self._settings.get("delta.columnMapping.mode", "none").lower()
+        self._partition_names = table.metadata().partition_columns
 
     def _request(self, action: Callable[[DeltaTable], T]) -> T:
         """Run an action that accesses the store, with retries. Each attempt uses this version and fresh credentials."""
@@ -221,13 +221,13 @@ class _DeltaSnapshot(TableSnapshot):
         """Describe a live file. `vectors` has the deletion vectors by URI, and `root` is the table's URI."""
         path = unquote(action["path"])
         url = self._url_of(action["path"])
-        if _ABSOLUTE.match(action["path"]):
+        if _ABSOLUTE_URI.match(action["path"]):
             vector = vectors.get(path, b"")
         else:
             vector = vectors.get(f"{root}/{path}", b"")
         if action["has_deletions"] and not vector:
             raise SpecError(f"{self._address}: deltalake does not return the deletion vector of {path}")
-        constants = dict(zip(self._partition, action["partition"], strict=True))
+        constants = dict(zip(self._partition_names, action["partition"], strict=True))
         for name, value in constants.items():
             if isinstance(value, bytes) and _ESCAPED_BYTES.fullmatch(value):
                 raise SpecError(
@@ -241,14 +241,14 @@ class _DeltaSnapshot(TableSnapshot):
 
     def _url_of(self, logged_path: str) -> str:
         path = unquote(logged_path)
-        if _ABSOLUTE.match(logged_path):
+        if _ABSOLUTE_URI.match(logged_path):
             return re.sub("^file:(//)?", "", path)
         return f"{self.location}/{path}"
 
     def value_ranges(self, field: pa.Field, files: Sequence[ScanFile]) -> dict[str, ValueRange]:
         if not files or not has_bounds(field.type):
             return {}
-        if field.name in self._partition:
+        if field.name in self._partition_names:
             return {file.url: constant_range(stored_bound(file.constants[field.name], field.type)) for file in files}
         urls = map(self._url_of, self._add_actions["path"].to_pylist())
         return dict(zip(urls, delta_ranges(self._add_actions, self._schema.field(field.name)), strict=True))
@@ -260,9 +260,9 @@ class _DeltaSnapshot(TableSnapshot):
     def _stored_as(self, field: pa.Field) -> pa.Field:
         metadata = field.metadata or {}
         physical = metadata.get(b"delta.columnMapping.physicalName")
-        if self._mapping == "none" or physical is None:
+        if self._column_mapping == "none" or physical is None:
             return stored_as(field, [field.name])
-        if self._mapping == "id":
+        if self._column_mapping == "id":
             return stored_as(field, None, int(metadata[b"delta.columnMapping.id"]))
         return stored_as(field, [physical.decode()])
 
@@ -272,7 +272,7 @@ class _DeltaSnapshot(TableSnapshot):
         actions: list[dict[str, Any]] = table.select(["path", "size_bytes", "num_records"]).to_pylist()
         if not actions:
             return []
-        values = [table["partition"].combine_chunks().field(name) for name in self._partition]
+        values = [table["partition"].combine_chunks().field(name) for name in self._partition_names]
         has_deletions = [False] * len(actions)
         if "deletion_vector" in table.schema.names:
             has_deletions = table["deletion_vector"].is_valid().to_pylist()
@@ -290,7 +290,7 @@ class _DeltaSnapshot(TableSnapshot):
         return vectors
 
     def partition_columns(self) -> Sequence[str]:
-        return self._partition
+        return self._partition_names
 
     def digest(self) -> str:
         return entry_digest(f"{self.location}/{LOG}", self.version)
@@ -301,23 +301,23 @@ class _DeltaSnapshot(TableSnapshot):
     def _check_features(self) -> None:
         if unknown := set(self._table.protocol().writer_features or ()) - _WRITER_FEATURES:
             self._refuse(f"needs the writer feature {' and '.join(sorted(unknown))}")
-        if self._mapping != "none":
+        if self._column_mapping != "none":
             self._refuse("uses column mapping")
 
     def compacted_schema(self) -> pa.Schema:
         self._check_features()  # Constraints need no check, because existing rows already satisfy them.
         schema = with_only_ids(self._schema)
-        for field in map(schema.field, self._partition):
+        for field in map(schema.field, self._partition_names):
             if not pa.types.is_integer(field.type) and field.type not in (pa.string(), pa.date32()):
                 self._refuse(f"is partitioned by {field.name} ({field.type})")
-        return pa.schema([field for field in schema if field.name not in self._partition])
+        return pa.schema([field for field in schema if field.name not in self._partition_names])
 
     def compactable_files(self) -> dict[str, FilePartition]:
         files = {}
         for action in self._actions():
             if _is_removable(action["path"]) and not action["has_deletions"]:
                 values = self._typed_partition(action["partition"])
-                directory = "".join(f"{name}/" for name in map(partition_directory, self._partition, values))
+                directory = "".join(f"{name}/" for name in map(partition_directory, self._partition_names, values))
                 files[self._url_of(action["path"])] = FilePartition(values, directory=directory)
         return files
 
@@ -340,10 +340,11 @@ class _DeltaSnapshot(TableSnapshot):
             )
         if mode == "overwrite":
             self._check_removable(self._actions())
-        partition = tuple(map(PartitionField, self._partition))
+        partition = tuple(map(PartitionField, self._partition_names))
         statistics_columns = self._settings.get("delta.dataSkippingStatsColumns", "").split(",")
-        kept = (*self._partition, *(name.partition(".")[0].strip("` ") for name in statistics_columns if name))
-        return TableLayout(encode_schema(with_only_ids(self._schema)), partition, self.table_id, kept_columns=kept)
+        top_level_names = [name.partition(".")[0].strip("` ") for name in statistics_columns if name]
+        needed = (*self._partition_names, *top_level_names)
+        return TableLayout(encode_schema(with_only_ids(self._schema)), partition, self.table_id, kept_columns=needed)
 
     def _is_enabled(self, setting: str) -> bool:
         return self._settings.get(setting, "").lower() == "true"
@@ -377,7 +378,7 @@ class _DeltaSnapshot(TableSnapshot):
 
     def version_committed_by(self, job: JobId) -> int | None:
         for entry in self._request(DeltaTable.history):
-            if (entry.get(_JOB), entry.get(_OUTCOME)) == (job, JobOutcome.COMMITTED):
+            if (entry.get(_JOB_KEY), entry.get(_OUTCOME_KEY)) == (job, JobOutcome.COMMITTED):
                 return int(entry["version"])
         return None
 
@@ -386,7 +387,7 @@ class _DeltaSnapshot(TableSnapshot):
             return False
         version = self.version  # The version that the current rows derive from, following restores backwards.
         for entry in self._request(lambda table: table.history(self.version - base)):
-            if entry.get(_JOB) == job:
+            if entry.get(_JOB_KEY) == job:
                 return int(entry["version"]) > version
             if entry.get("operation") == "RESTORE" and entry["version"] <= version:
                 version = int(entry["operationParameters"].get("version") or -1)  # -1: restored by timestamp.
@@ -394,11 +395,11 @@ class _DeltaSnapshot(TableSnapshot):
 
     def is_placeholder(self) -> bool:
         return self.version == 0 and any(
-            entry.get(_OUTCOME) == JobOutcome.ABORTED for entry in self._request(DeltaTable.history)
+            entry.get(_OUTCOME_KEY) == JobOutcome.ABORTED for entry in self._request(DeltaTable.history)
         )
 
     def commit(self, mark: JobMark, change: TableChange) -> int:
-        actions: list[AddAction | RemoveAction] = [*_additions(change, self._partition), *self._removals(change)]
+        actions: list[AddAction | RemoveAction] = [*_additions(change, self._partition_names), *self._removals(change)]
         base = self
         schema = self._table.schema()
         if change.new_layout is not None:
@@ -409,7 +410,7 @@ class _DeltaSnapshot(TableSnapshot):
                 actions,
                 "overwrite" if change.mode == "overwrite" else "append",
                 schema,
-                self._partition,
+                self._partition_names,
                 commit_properties=_commit_properties(mark, change),
                 post_commithook_properties=_KEEP_LOG,
             )
@@ -419,25 +420,25 @@ class _DeltaSnapshot(TableSnapshot):
 
     def _evolved_schema(self, schema: pa.Schema) -> Schema:
         """Convert a new schema. Unchanged columns keep what Arrow's types omit, such as comments."""
-        old = {field.name: field for field in with_only_ids(self._schema)}
-        unchanged = {field.name for field in schema if field.name in old and field == old[field.name]}
-        kept = {field.name: field for field in self._table.schema().fields if field.name in unchanged}
-        return Schema([kept.get(field.name, field) for field in Schema.from_arrow(schema).fields])
+        old_fields = {field.name: field for field in with_only_ids(self._schema)}
+        unchanged = {field.name for field in schema if field.name in old_fields and field == old_fields[field.name]}
+        unchanged_fields = {field.name: field for field in self._table.schema().fields if field.name in unchanged}
+        return Schema([unchanged_fields.get(field.name, field) for field in Schema.from_arrow(schema).fields])
 
     def _prepare(self, job: JobId, mode: Mode, schema: Schema) -> "_DeltaSnapshot":
         """Commit the part of a new schema that deltalake cannot commit with files, and return the resulting version.
 
-        Only an overwrite sets the schema, and it does not add the feature that a type needs. See
-        findings/delta_transactions_and_schemas.sh.
+        deltalake changes the schema only in an overwrite, and even then does not enable the table features that new
+        types need. See findings/delta_transactions_and_schemas.sh.
         """
-        prepared = Transaction(_PREPARED + job, self.version + 1)
+        prepared = Transaction(_PREPARED_PREFIX + job, self.version + 1)
         properties = CommitProperties(max_commit_retries=0, app_transactions=[prepared])
         options: dict[str, Any] = {"commit_properties": properties, "post_commithook_properties": _KEEP_LOG}
         has_feature = "timestampNtz" in (self._table.protocol().reader_features or ())
         if mode != "overwrite":
-            old = {field.to_json() for field in self._table.schema().fields}
-            new = [field for field in schema.fields if field.to_json() not in old]
-            self._request(lambda table: table.alter.add_columns(new, **options))
+            old_fields = {field.to_json() for field in self._table.schema().fields}
+            new_fields = [field for field in schema.fields if field.to_json() not in old_fields]
+            self._request(lambda table: table.alter.add_columns(new_fields, **options))
         elif _has_naive_timestamps(schema) and not has_feature:
             feature = TableFeatures.TimestampWithoutTimezone
             options["allow_protocol_versions_increase"] = True
@@ -451,7 +452,7 @@ class _DeltaSnapshot(TableSnapshot):
 
     def is_unchanged_since(self, version: int | None, job: JobId) -> bool:
         if version == self.version - 1:
-            return self._transaction_version(_PREPARED + job) == self.version
+            return self._transaction_version(_PREPARED_PREFIX + job) == self.version
         return version == self.version
 
     def delete_unapplied(self, job: JobId, transactions: Collection[UUID]) -> None:
@@ -459,14 +460,14 @@ class _DeltaSnapshot(TableSnapshot):
 
     def _removals(self, change: TableChange) -> list[RemoveAction]:
         """Return the actions that remove files. In the mode "overwrite", deltalake generates them itself."""
-        old = []
+        removed = []
         if change.mode == "overwrite_partitions":
-            written = {tuple(stored_value(pa.scalar(value)) for value in file.partition) for file in change.added}
-            old = [action for action in self._actions() if action["partition"] in written]
+            partitions = {tuple(stored_value(pa.scalar(value)) for value in file.partition) for file in change.added}
+            removed = [action for action in self._actions() if action["partition"] in partitions]
         elif urls := set(change.removed):
-            old = [action for action in self._actions() if self._url_of(action["path"]) in urls]
-        self._check_removable(old)
-        if affected := [action["path"] for action in old if action["has_deletions"]]:
+            removed = [action for action in self._actions() if self._url_of(action["path"]) in urls]
+        self._check_removable(removed)
+        if affected := [action["path"] for action in removed if action["has_deletions"]]:
             raise SpecError(
                 f"{self._address} has a deletion vector for {affected[0]}, so deltalake cannot remove that file alone: "
                 f"{REWRITE_FIX}"
@@ -478,15 +479,15 @@ class _DeltaSnapshot(TableSnapshot):
                 data_change=change.changes_rows,
                 deletion_timestamp=now_ms,
                 size=action["size_bytes"],
-                partition_values=_partition_values(self._typed_partition(action["partition"]), self._partition),
+                partition_values=_partition_values(self._typed_partition(action["partition"]), self._partition_names),
             )
-            for action in old
+            for action in removed
         ]
 
     def _typed_partition(self, stored: Sequence[Any]) -> tuple[Any, ...]:
         """Convert `stored_value`s to Python values. Writable tables are partitioned only by str, int and date."""
         values = []
-        for name, value in zip(self._partition, stored, strict=True):
+        for name, value in zip(self._partition_names, stored, strict=True):
             if value is not None and pa.types.is_date32(self._schema.field(name).type):
                 values.append(_EPOCH + timedelta(days=value))
             else:
@@ -506,14 +507,14 @@ def _has_naive_timestamps(schema: Schema) -> bool:
 def _has_variant(declared: str | dict[str, Any]) -> bool:
     if isinstance(declared, str):
         return declared == "variant"
-    inner = [declared[key] for key in ("elementType", "keyType", "valueType") if key in declared]
-    inner += [field["type"] for field in declared.get("fields", ())]
-    return any(map(_has_variant, inner))
+    child_types = [declared[key] for key in ("elementType", "keyType", "valueType") if key in declared]
+    child_types += [field["type"] for field in declared.get("fields", ())]
+    return any(map(_has_variant, child_types))
 
 
 def _commit_properties(mark: JobMark, change: TableChange) -> CommitProperties:
     """Return the properties of a commit without retries. Its transactions have no timestamp, so they never expire."""
-    info = {_JOB: mark.job, _OUTCOME: mark.outcome.value}
+    info = {_JOB_KEY: mark.job, _OUTCOME_KEY: mark.outcome.value}
     transactions = [Transaction(mark.job, _MARKS[mark.outcome])]
     transactions += [Transaction(VERSION_PREFIX + name, version) for name, version in change.versions.items()]
     return CommitProperties(info, max_commit_retries=0, app_transactions=transactions)
@@ -578,15 +579,15 @@ def _send(url: str, call: Callable[[dict[str, str]], T]) -> T:
         except Exception as error:
             text = describe_error(error)
             failures.append(text)
-            if options and _MISDIRECTED.search(text):  # There may be new credentials, or another region.
+            if options and _WRONG_REGION_ERROR.search(text):  # There may be new credentials, or another region.
                 filesystem, path = open_filesystem(url)
                 filesystem.access.reload()
                 filesystem.access.find_region(bucket=path.partition("/")[0])
-            if _BUSY.search(text) or _BROKEN.search(text):
-                raise TransientError(text, is_busy=bool(_BUSY.search(text))) from error
-            if _storage_options(url) != options and not any(map(_DENIED.match, failures[:-1])):
+            if _BUSY_ERROR.search(text) or _TRANSIENT_ERROR.search(text):
+                raise TransientError(text, is_busy=bool(_BUSY_ERROR.search(text))) from error
+            if _storage_options(url) != options and not any(map(_DENIED_ERROR.match, failures[:-1])):
                 raise TransientError(text) from error
-            if all(map(_DENIED.match, failures)):
+            if all(map(_DENIED_ERROR.match, failures)):
                 raise RequestDenied(text) from error
             raise
 

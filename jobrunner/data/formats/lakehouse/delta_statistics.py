@@ -27,12 +27,12 @@ _LAST_CHARACTER = chr(sys.maxunicode)
 _EPOCH = datetime(1970, 1, 1)
 
 _Path: TypeAlias = tuple[str, ...]
-_Stored: TypeAlias = int | float | bytes | str  # A physical value of Parquet.
+_PhysicalValue: TypeAlias = int | float | bytes | str  # A value as Parquet stores it.
 
 
 def encode_statistics(footer: pq.FileMetaData) -> str:
     """Return the `stats` of an add action, for a file that a DataFileWriter has written."""
-    with_nan = json.loads((footer.metadata or {}).get(NAN_COLUMNS, "[]"))
+    nan_columns = json.loads((footer.metadata or {}).get(NAN_COLUMNS, "[]"))
     groups = list(map(footer.row_group, range(footer.num_row_groups)))
     stats: dict[str, Any] = {"numRecords": footer.num_rows}
     leaves = enumerate(_leaves(list(footer.schema.to_arrow_schema()), ()))
@@ -40,15 +40,15 @@ def encode_statistics(footer: pq.FileMetaData) -> str:
         chunks = [group.column(number).statistics for group in groups]
         if not all(chunk is not None and chunk.has_null_count for chunk in chunks):
             continue
-        _put(stats, ("nullCount", *path), sum(chunk.null_count for chunk in chunks))
-        if pa.types.is_floating(kind) and path[0] in with_nan:  # Engines disagree on the order of NaN.
+        _set_nested(stats, ("nullCount", *path), sum(chunk.null_count for chunk in chunks))
+        if pa.types.is_floating(kind) and path[0] in nan_columns:  # Engines disagree on the order of NaN.
             continue
         chunks = [chunk for chunk in chunks if chunk.num_values]
         if chunks and all(chunk.has_min_max for chunk in chunks):  # Parquet omits the bounds of very long strings.
-            low = min(_ordered(chunk.min_raw, kind) for chunk in chunks)
-            high = max(_ordered(chunk.max_raw, kind) for chunk in chunks)
-            _put(stats, ("minValues", *path), _bound(low, kind, is_upper=False))
-            _put(stats, ("maxValues", *path), _bound(high, kind, is_upper=True))
+            low = min(_sortable(chunk.min_raw, kind) for chunk in chunks)
+            high = max(_sortable(chunk.max_raw, kind) for chunk in chunks)
+            _set_nested(stats, ("minValues", *path), _bound(low, kind, is_upper=False))
+            _set_nested(stats, ("maxValues", *path), _bound(high, kind, is_upper=True))
     return msgspec.json.encode(stats).decode()
 
 
@@ -56,16 +56,16 @@ def _leaves(fields: Sequence[pa.Field], parent: _Path) -> Iterator[tuple[_Path, 
     """Yield the path and type of each Parquet column, or None if it is inside a list or a map."""
     for field in fields:
         path = (*parent, field.name)
-        inner = children(field.type)
-        if not inner:
+        child_fields = children(field.type)
+        if not child_fields:
             yield path, field.type
         elif pa.types.is_struct(field.type):
-            yield from _leaves(inner, path)
+            yield from _leaves(child_fields, path)
         else:
-            yield from (None for _ in _leaves(inner, path))
+            yield from (None for _ in _leaves(child_fields, path))
 
 
-def _put(tree: dict[str, Any], path: _Path, value: object) -> None:
+def _set_nested(tree: dict[str, Any], path: _Path, value: object) -> None:
     if value is None:
         return
     for name in path[:-1]:
@@ -73,7 +73,7 @@ def _put(tree: dict[str, Any], path: _Path, value: object) -> None:
     tree[path[-1]] = value
 
 
-def _ordered(value: _Stored, data_type: pa.DataType) -> Any:
+def _sortable(value: _PhysicalValue, data_type: pa.DataType) -> Any:
     """Return a physical value in a form that sorts like the logical one."""
     if pa.types.is_decimal(data_type) and isinstance(value, bytes):
         return int.from_bytes(value, "big", signed=True)
@@ -81,7 +81,7 @@ def _ordered(value: _Stored, data_type: pa.DataType) -> Any:
 
 
 def _bound(value: Any, data_type: pa.DataType, *, is_upper: bool) -> object:
-    """Return a result of `_ordered` as a JSON value, rounded outwards, or None if it has no portable form."""
+    """Return a result of `_sortable` as a JSON value, rounded outwards, or None if it has no portable form."""
     if pa.types.is_integer(data_type) or (pa.types.is_floating(data_type) and math.isfinite(value)):
         return value
     if pa.types.is_decimal(data_type):

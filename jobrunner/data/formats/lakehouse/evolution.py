@@ -30,14 +30,14 @@ from jobrunner.support.errors import SpecError
 
 def fitted_schema(target: LakehouseTarget, rows: pa.Schema) -> pa.Schema:
     """Return the schema to which rows are converted. New fields have no ids yet, and may have the type null."""
-    given = with_stored_types(rows, target.address.kind)
+    stored_schema = with_stored_types(rows, target.address.kind)
     if target.schema_mode == "merge":
-        nullable = [rebuild(field, lambda inner: inner.with_nullable(True)) for field in given]
+        nullable = [rebuild(field, lambda inner: inner.with_nullable(True)) for field in stored_schema]
         return _extended(_existing_schema(target), pa.schema(nullable))
     if target.layout is None:
-        return given
-    old = {field.name: field for field in target.layout.schema}
-    return pa.schema([_replacement(target, field, old.get(field.name)) for field in given])
+        return stored_schema
+    old_fields = {field.name: field for field in target.layout.schema}
+    return pa.schema([_replacement(target, field, old_fields.get(field.name)) for field in stored_schema])
 
 
 def _existing_schema(target: LakehouseTarget) -> pa.Schema:
@@ -46,8 +46,8 @@ def _existing_schema(target: LakehouseTarget) -> pa.Schema:
     return target.layout.schema
 
 
-def _extended(known: pa.Schema, other: pa.Schema) -> pa.Schema:
-    return pa.schema(list(extended(pa.struct(list(known)), pa.struct(list(other)))))
+def _extended(base: pa.Schema, other: pa.Schema) -> pa.Schema:
+    return pa.schema(list(extended(pa.struct(list(base)), pa.struct(list(other)))))
 
 
 def _replacement(target: LakehouseTarget, new: pa.Field, old: pa.Field | None) -> pa.Field:
@@ -81,18 +81,18 @@ def typed_fields(fields: list[pa.Field]) -> list[pa.Field]:
     def change(field: pa.Field) -> pa.Field:
         if not pa.types.is_struct(field.type):
             return field
-        return field.with_type(with_children(field.type, _with_values(children(field.type))))
+        return field.with_type(with_children(field.type, _fields_with_known_types(children(field.type))))
 
-    return _with_values([rebuild(field, change) for field in fields])
-
-
-def _with_values(fields: list[pa.Field]) -> list[pa.Field]:
-    return [field for field in fields if _has_values(field.type)]
+    return _fields_with_known_types([rebuild(field, change) for field in fields])
 
 
-def _has_values(data_type: pa.DataType) -> bool:
+def _fields_with_known_types(fields: list[pa.Field]) -> list[pa.Field]:
+    return [field for field in fields if _has_known_type(field.type)]
+
+
+def _has_known_type(data_type: pa.DataType) -> bool:
     if pa.types.is_nested(data_type):
-        return any(_has_values(child.type) for child in children(data_type))
+        return any(_has_known_type(child.type) for child in children(data_type))
     return not pa.types.is_null(data_type)
 
 
@@ -135,12 +135,12 @@ def next_layout(target: LakehouseTarget, written: TableLayout, current: TableLay
 
 def _field_id_conflict(target: LakehouseTarget, schema: pa.Schema, current: TableLayout) -> str:
     """Return an error message if another writer has assigned a new field's id to a different field, or else ""."""
-    first_new = 1
+    first_new_id = 1
     if target.layout is not None:
-        first_new = target.layout.last_field_id + 1
-    known = {(path, field_id(field), field.type.id) for path, field in walk(list(current.schema))}
+        first_new_id = target.layout.last_field_id + 1
+    current_fields = {(path, field_id(field), field.type.id) for path, field in walk(list(current.schema))}
     for path, field in walk(list(schema)):
-        is_taken = first_new <= int(field_id(field) or 0) <= current.last_field_id
-        if is_taken and (path, field_id(field), field.type.id) not in known:
+        is_taken = first_new_id <= int(field_id(field) or 0) <= current.last_field_id
+        if is_taken and (path, field_id(field), field.type.id) not in current_fields:
             return f"it has given the field id of the new column {path!r} to another column"
     return ""

@@ -27,7 +27,7 @@ _PHYSICAL_NAME = b"delta.columnMapping.physicalName"
 _TEXT_TYPES = (pa.string(), pa.binary())
 _AFTER_ALL_TEXT = b"\xff"  # This byte never occurs in UTF-8.
 _TIE_BREAKER = re.compile(b"(\x7f|\xef\xbf\xbd|\xf4\x8f\xbf\xbf)+\\Z")  # What Spark appends to a truncated maximum.
-_EXACT_IN_FLOAT = 10**15
+_EXACT_IN_FLOAT_MAX = 10**15
 _FLOAT32_ERROR = 1e-6
 _FLOAT32_TINY = 1e-37
 _MILLISECOND_US = 1_000
@@ -86,21 +86,20 @@ def _widened(bound: Any, data_type: pa.DataType, *, sign: int) -> Bound:
     if pa.types.is_floating(data_type):  # The bound may have been written as a float32, before the column was widened.
         return float(bound + sign * (abs(bound) * _FLOAT32_ERROR + _FLOAT32_TINY))
     if pa.types.is_decimal(data_type):  # The writer may have rounded the bound to a float.
-        if abs(bound) >= _EXACT_IN_FLOAT:
+        if abs(bound) >= _EXACT_IN_FLOAT_MAX:
             return None
         return fitting_bound(bound + sign, data_type)
     if pa.types.is_timestamp(data_type):  # The log has only millisecond precision.
-        return _outside_legacy_times(
-            fitting_bound(bound + sign * _MILLISECOND_US, data_type), per_day=DAY_US, sign=sign
-        )
+        widened = fitting_bound(bound + sign * _MILLISECOND_US, data_type)
+        return _widen_if_before_1900(widened, per_day=DAY_US, sign=sign)
     if data_type == pa.date32():
-        return _outside_legacy_times(bound, per_day=1, sign=sign)
+        return _widen_if_before_1900(bound, per_day=1, sign=sign)
     if pa.types.is_integer(data_type) or data_type == pa.bool_():
         return int(bound)
     return None
 
 
-def _outside_legacy_times(bound: int | None, *, per_day: int, sign: int) -> int | None:
+def _widen_if_before_1900(bound: int | None, *, per_day: int, sign: int) -> int | None:
     """Widen a bound before 1900, which may be in a different calendar from the values that are read."""
     first = ZONE_RULES_START_US // DAY_US * per_day
     if bound is None or bound >= first:
@@ -117,12 +116,12 @@ def iceberg_range(
     data_type: pa.DataType, *, lower: bytes | None, upper: bytes | None, nulls: int | None, rows: int
 ) -> ValueRange:
     """Return the range for the metrics of a manifest entry."""
-    low = _decoded(lower, data_type, sign=-1)
-    high = _decoded(upper, data_type, sign=1)
+    low = _decode_bound(lower, data_type, sign=-1)
+    high = _decode_bound(upper, data_type, sign=1)
     return value_range(low=low, high=high, nulls=nulls, rows=rows)
 
 
-def _decoded(data: bytes | None, data_type: pa.DataType, *, sign: int) -> Bound:
+def _decode_bound(data: bytes | None, data_type: pa.DataType, *, sign: int) -> Bound:
     """Decode Iceberg's single-value serialization. A value keeps its width when its column is promoted."""
     if data is None:
         return None
@@ -142,17 +141,16 @@ def _decoded(data: bytes | None, data_type: pa.DataType, *, sign: int) -> Bound:
     if 8 * len(data) != data_type.bit_width:
         return None
     if data_type == pa.date32():
-        return _outside_legacy_times(number, per_day=1, sign=sign)
+        return _widen_if_before_1900(number, per_day=1, sign=sign)
     if pa.types.is_timestamp(data_type) and data_type.unit == "us":
-        return _outside_legacy_times(number, per_day=DAY_US, sign=sign)
+        return _widen_if_before_1900(number, per_day=DAY_US, sign=sign)
     return None
 
 
 def within_partition(recorded: ValueRange, data_type: pa.DataType, partition: Mapping[str, Any]) -> ValueRange:
     """Narrow a column's range by a file's partition values. `partition` maps transform names to these values."""
-    if "identity" in partition and not pa.types.is_floating(
-        data_type
-    ):  # See findings/iceberg_doubles_read_as_floats.sh.
+    # pyiceberg rounds float partition values. See findings/iceberg_doubles_read_as_floats.sh.
+    if "identity" in partition and not pa.types.is_floating(data_type):
         return constant_range(stored_bound(partition["identity"], data_type))
     if recorded.low is not None and recorded.high is not None:
         return recorded

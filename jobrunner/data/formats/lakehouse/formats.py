@@ -46,13 +46,13 @@ logger = logging.getLogger(__name__)
 ADDRESS_FILE = "_jobrunner/table/address.json"  # In the directory of a table that a job has committed to.
 
 _TINY_FILE_BYTES = 4 << 20
-_SPARE_FILES_MAX = 100  # Suggest a compaction if it would eliminate more tiny files than this.
+_EXCESS_FILES_MAX = 100  # Suggest a compaction if it would eliminate more tiny files than this.
 _IDENTIFIER = re.compile(r"[\w-]+(\.[\w-]+)+")
 _TRANSFORM = re.compile(
     r"(?P<name>year|month|day|hour)s?\(\s*(?P<column>.+?)\s*\)|"
     r"(?P<sized>bucket|truncate)\(\s*(?P<size>[1-9]\d*)\s*,\s*(?P<source>.+?)\s*\)"
 )
-_CALL = re.compile(r"\w+\(.*\)")
+_FUNCTION_CALL = re.compile(r"\w+\(.*\)")
 _SECRET = re.compile(r"secret|passw|credential|token|key|auth|signature", re.IGNORECASE)
 
 
@@ -146,7 +146,7 @@ class LakehouseFormat(TableFormat, InputFormat, frozen=True, kw_only=True):
     # --- output ---
 
     def _new_table_output(self) -> LakehouseOutput:
-        """Return the output for a run that never looks at the table, such as `run_inline`."""
+        """Return the output for a run that never opens the table, such as `run_inline`."""
         return output_for(self, LakehouseTarget(TableAddress(self._kind, ""), self.mode, self._partition_fields()))
 
     def check_output_options(self) -> None:
@@ -190,13 +190,13 @@ def scan_table(
 
 
 def _suggest_compaction(address: TableAddress, snapshot: TableSnapshot, scan: SnapshotScan) -> None:
-    tiny = {file.url for file in scan.files if file.bytes < _TINY_FILE_BYTES}
-    if len(tiny) > _SPARE_FILES_MAX:
+    tiny_files = {file.url for file in scan.files if file.bytes < _TINY_FILE_BYTES}
+    if len(tiny_files) > _EXCESS_FILES_MAX:
         with suppress(SpecError, ValueError):  # jobrunner cannot compact every table that it can read.
             snapshot.compacted_schema()
-            partitions = [partition for url, partition in snapshot.compactable_files().items() if url in tiny]
-            if len(partitions) - len(set(partitions)) > _SPARE_FILES_MAX:
-                logger.warning("%s has %d small files: run `jobrunner compact` or jr.compact", address, len(tiny))
+            partitions = [partition for url, partition in snapshot.compactable_files().items() if url in tiny_files]
+            if len(partitions) - len(set(partitions)) > _EXCESS_FILES_MAX:
+                logger.warning("%s has %d small files: run `jobrunner compact` or jr.compact", address, len(tiny_files))
 
 
 def output_for(format: LakehouseFormat, target: LakehouseTarget) -> LakehouseOutput:
@@ -281,7 +281,7 @@ class Iceberg(LakehouseFormat, frozen=True, kw_only=True):
         LakehouseFormat.__post_init__(self)
         force_setattr(self, "catalog", _checked_catalog(self.catalog))
         for text in self.partition_by:
-            if _CALL.fullmatch(text) and not _TRANSFORM.fullmatch(text):
+            if _FUNCTION_CALL.fullmatch(text) and not _TRANSFORM.fullmatch(text):
                 expected = "a column c, year(c), month(c), day(c), hour(c), bucket(N, c) or truncate(N, c)"
                 raise SpecError(f"Iceberg: an item of partition_by= must be {expected}, not {text!r}")
 

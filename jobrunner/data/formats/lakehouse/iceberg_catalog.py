@@ -94,17 +94,17 @@ _ListedEntries = dict[manifest.ManifestFile, list[manifest.ManifestEntry]]
 DEFAULT_WAREHOUSE = "warehouse"
 
 _CATALOG_FILE = "catalog.db"
-_MARK = "jobrunner.job."  # Followed by the job id.
+_MARK_PREFIX = "jobrunner.job."  # Followed by the job id.
 # The keys in a snapshot's summary.
-_JOB = "jobrunner.job"
-_OUTCOME = "jobrunner.outcome"
-_TRANSACTION = "jobrunner.transaction"
+_JOB_KEY = "jobrunner.job"
+_OUTCOME_KEY = "jobrunner.outcome"
+_TRANSACTION_KEY = "jobrunner.transaction"
 _RECORDED_PROPERTIES = ("type", "uri", "warehouse")  # The properties of a configured catalog that the plan records.
 _UNKNOWN_TYPE = re.compile(r"(Unsupported field type: '|Type not recognized: |Could not parse )(?P<name>\w+)")
 _DATA_PATHS = ("write.data.path", "write.object-storage.path", "write.folder-storage.path")  # The last two are older.
 _JAVA_LOCATION_PROVIDER = "write.location-provider.impl"
-# Each metadata file repeats all snapshots and marks, so keeping all of these files would take quadratic space.
-_DROPS_METADATA = TableProperties.METADATA_DELETE_AFTER_COMMIT_ENABLED
+# Each metadata file repeats all snapshots and marks, so keeping the old files would take quadratic space.
+_DELETE_OLD_METADATA = TableProperties.METADATA_DELETE_AFTER_COMMIT_ENABLED
 
 
 def catalog_properties(catalog: str | Mapping[str, str] | None) -> dict[str, str]:
@@ -160,14 +160,14 @@ def _location_of(url: str) -> str:
 
 
 class IcebergCatalog(LakehouseTable):
-    _connected: Catalog | None = None
+    _connected_catalog: Catalog | None = None
 
     @property
     def _catalog(self) -> Catalog:
         """The catalog. Not a `cached_property`, whose global lock in Python 3.11 a hung request would hold forever."""
-        if self._connected is None:
-            self._connected = self._connect()
-        return self._connected
+        if self._connected_catalog is None:
+            self._connected_catalog = self._connect()
+        return self._connected_catalog
 
     def _connect(self) -> Catalog:
         properties = dict(self.address.catalog)
@@ -252,7 +252,7 @@ class IcebergCatalog(LakehouseTable):
         created = with_only_ids(transaction.table_metadata.schema().as_arrow())
         if reason := mismatch(list(layout.schema), list(created)):
             raise SpecError(f"the catalog would create {self.address} with another schema: {reason}")
-        transaction.set_properties({_DROPS_METADATA: "true"} | transaction.table_metadata.properties)
+        transaction.set_properties({_DELETE_OLD_METADATA: "true"} | transaction.table_metadata.properties)
         version, updates = _snapshot_updates(transaction.table_metadata, mark, change, removed={})
         self._write(transaction._apply(updates).commit_transaction)
         return version
@@ -287,24 +287,25 @@ def _snapshot_updates(
     operation = Operation.APPEND
     if removed:
         operation = Operation.OVERWRITE if change.changes_rows else Operation.REPLACE
-    summary = {_JOB: mark.job, _OUTCOME: mark.outcome.value, _TRANSACTION: str(mark.transaction)}
+    summary = {_JOB_KEY: mark.job, _OUTCOME_KEY: mark.outcome.value, _TRANSACTION_KEY: str(mark.transaction)}
     added = list(_data_files(metadata, change.added))
-    new = IcebergSnapshotWriter(metadata, mark.transaction, added=added, removed=removed).write(operation, summary)
-    head = update.SetSnapshotRefUpdate(snapshot_id=new.snapshot_id, ref_name=MAIN_BRANCH, type=SnapshotRefType.BRANCH)  # type: ignore[call-arg]
+    snapshot = IcebergSnapshotWriter(metadata, mark.transaction, added=added, removed=removed).write(operation, summary)
+    version = snapshot.snapshot_id
+    head = update.SetSnapshotRefUpdate(snapshot_id=version, ref_name=MAIN_BRANCH, type=SnapshotRefType.BRANCH)  # type: ignore[call-arg]
     if branch := metadata.refs.get(MAIN_BRANCH):  # Copy the retention settings, which the update would reset.
         retention = ("min_snapshots_to_keep", "max_snapshot_age_ms", "max_ref_age_ms")
         head = head.model_copy(update={name: getattr(branch, name) for name in retention})
-    versions = {VERSION_PREFIX + name: str(version) for name, version in change.versions.items()}
-    marks = update.SetPropertiesUpdate(updates={_MARK + mark.job: mark.outcome.value, **versions})
-    return new.snapshot_id, (update.AddSnapshotUpdate(snapshot=new), head, marks)
+    versions = {VERSION_PREFIX + name: str(number) for name, number in change.versions.items()}
+    marks = update.SetPropertiesUpdate(updates={_MARK_PREFIX + mark.job: mark.outcome.value, **versions})
+    return version, (update.AddSnapshotUpdate(snapshot=snapshot), head, marks)
 
 
 def _drop_old_metadata(before: TableMetadata, table: CommitTableResponse) -> None:
     """Delete the metadata files that a commit has dropped from the table's log, if its properties enable that."""
-    if table.metadata.properties.get(_DROPS_METADATA, "").lower() != "true":
+    if table.metadata.properties.get(_DELETE_OLD_METADATA, "").lower() != "true":
         return
-    kept = {table.metadata_location, *(entry.metadata_file for entry in table.metadata.metadata_log)}
-    for path in {entry.metadata_file for entry in before.metadata_log} - kept:
+    still_listed = {table.metadata_location, *(entry.metadata_file for entry in table.metadata.metadata_log)}
+    for path in {entry.metadata_file for entry in before.metadata_log} - still_listed:
         # The log of a copied table names the files of the original.
         if path.endswith(".metadata.json") and os.path.dirname(path) == os.path.dirname(table.metadata_location):
             with contextlib.suppress(OSError):
@@ -358,8 +359,8 @@ class _IcebergSnapshot(TableSnapshot):
         if self._snapshot is None:
             return {}
         io = self._table.io
-        manifests = [listed for listed in self._snapshot.manifests(io) if listed.content == content]
-        fetched = map_urls(lambda listed: listed.fetch_manifest_entry(io), manifests, urls=[self.location])
+        manifests = [file for file in self._snapshot.manifests(io) if file.content == content]
+        fetched = map_urls(lambda file: file.fetch_manifest_entry(io), manifests, urls=[self.location])
         return dict(zip(manifests, fetched, strict=True))
 
     @cached_property
@@ -513,8 +514,8 @@ class _IcebergSnapshot(TableSnapshot):
     def _check_earlier_partitionings(self, mode: Mode) -> None:
         """Raise SpecError if `mode` cannot remove the files that were written with another partitioning."""
         table = self._table
-        earlier = {file.spec_id for file in self._live_files()} - {table.spec().spec_id}
-        fields = [field for spec in sorted(earlier) for field in table.specs()[spec].fields]
+        earlier_specs = {file.spec_id for file in self._live_files()} - {table.spec().spec_id}
+        fields = [field for spec in sorted(earlier_specs) for field in table.specs()[spec].fields]
         for field in fields:
             if field.source_id not in table.schema().field_ids:
                 raise SpecError(
@@ -528,14 +529,14 @@ class _IcebergSnapshot(TableSnapshot):
                     f"{self._address} has files that are partitioned by a double ({field.name}), whose values "
                     f"pyiceberg would round to 32 bits: {REWRITE_FIX}"
                 )
-        if mode == "overwrite_partitions" and earlier:
+        if mode == "overwrite_partitions" and earlier_specs:
             raise SpecError(
                 f"{self._address} has files from an earlier partitioning, whose rows overwrite_partitions would miss: "
                 f"{REWRITE_FIX}"
             )
 
     def outcome(self, job: JobId) -> JobOutcome | None:
-        mark = self._table.properties.get(_MARK + job)
+        mark = self._table.properties.get(_MARK_PREFIX + job)
         if mark is None:
             return None
         if mark == JobOutcome.ABORTED:
@@ -551,7 +552,7 @@ class _IcebergSnapshot(TableSnapshot):
     def version_committed_by(self, job: JobId) -> int | None:
         for snapshot in self._table.snapshots():
             summary = snapshot.summary
-            if summary is not None and (summary[_JOB], summary[_OUTCOME]) == (job, JobOutcome.COMMITTED):
+            if summary is not None and (summary[_JOB_KEY], summary[_OUTCOME_KEY]) == (job, JobOutcome.COMMITTED):
                 return snapshot.snapshot_id
         return None
 
@@ -563,28 +564,28 @@ class _IcebergSnapshot(TableSnapshot):
     def is_placeholder(self) -> bool:
         summary = self._snapshot.summary if self._snapshot else None
         is_first = self._table.metadata.next_sequence_number() == 2  # Counting snapshots would miss expired ones.
-        return is_first and summary is not None and summary[_OUTCOME] == JobOutcome.ABORTED
+        return is_first and summary is not None and summary[_OUTCOME_KEY] == JobOutcome.ABORTED
 
     def commit(self, mark: JobMark, change: TableChange) -> int:
         check_no_plugin(self._address, self._table.properties)
-        old = []
+        files_to_remove = []
         if change.mode in OVERWRITING:
-            old = self._live_files()
+            files_to_remove = self._live_files()
         if change.mode == "overwrite_partitions":
-            written = {_partition_record(file) for file in change.added}
-            old = [file for file in old if file.partition in written]
+            written_partitions = {_partition_record(file) for file in change.added}
+            files_to_remove = [file for file in files_to_remove if file.partition in written_partitions]
         if urls := set(change.removed):
-            old = [file for file in self._live_files() if url_of(file.file_path) in urls]
+            files_to_remove = [file for file in self._live_files() if url_of(file.file_path) in urls]
         removed = {}
-        if unwanted := set(old):
-            for listed, entries in self._data_manifests.items():
+        if unwanted := set(files_to_remove):
+            for manifest_file, entries in self._data_manifests.items():
                 if files := unwanted.intersection(entry.data_file for entry in entries):
-                    removed[listed] = files
+                    removed[manifest_file] = files
         return self._owner.commit(self._table, mark, change, removed=removed)
 
     def delete_unapplied(self, job: JobId, transactions: Collection[UUID]) -> None:
         summaries = [snapshot.summary for snapshot in self._table.snapshots() if snapshot.summary is not None]
-        applied = {summary[_TRANSACTION] for summary in summaries if summary[_JOB] == job}
+        applied = {summary[_TRANSACTION_KEY] for summary in summaries if summary[_JOB_KEY] == job}
         if not applied:  # The job has no mark yet, or its snapshot expired and later snapshots use its manifests.
             return
         unapplied = set(map(str, transactions)) - applied
@@ -653,7 +654,7 @@ def _data_files(metadata: TableMetadata, files: Sequence[DataFile]) -> Iterator[
         statistics = arrow_io.data_file_statistics_from_parquet_metadata(file.footer, plan, ids)
         for path in _unbounded_columns(file.footer):
             statistics.column_aggregates.pop(ids[path], None)
-        described = manifest.DataFile.from_args(
+        data_file = manifest.DataFile.from_args(
             content=manifest.DataFileContent.DATA,
             file_path=f"{metadata.location.rstrip('/')}/{file.path}",
             file_format=manifest.FileFormat.PARQUET,
@@ -661,8 +662,8 @@ def _data_files(metadata: TableMetadata, files: Sequence[DataFile]) -> Iterator[
             file_size_in_bytes=file.bytes,
             **statistics.to_serialized_dict(),
         )
-        described.spec_id = metadata.default_spec_id if file.spec_id is None else file.spec_id
-        yield described
+        data_file.spec_id = metadata.default_spec_id if file.spec_id is None else file.spec_id
+        yield data_file
 
 
 def _unbounded_columns(footer: pq.FileMetaData) -> Iterator[str]:

@@ -79,7 +79,8 @@ def _summarize(table: Table, snapshot: Snapshot) -> HistoryEntry:
 
 def _ends_commit(table: Table, snapshot: Snapshot, *, child: Snapshot) -> bool:
     """Return True if the metadata shows that a snapshot and its child belong to separate commits."""
-    if snapshot.summary is not None and snapshot.summary["iceberg-version"]:  # Java logs each commit's last snapshot.
+    # The Java library wrote it, and logs only the last snapshot of each commit.
+    if snapshot.summary is not None and snapshot.summary["iceberg-version"]:
         return any(logged.snapshot_id == snapshot.snapshot_id for logged in table.history())
     commit_times = (logged.timestamp_ms for logged in table.metadata.metadata_log)
     return any(snapshot.timestamp_ms <= time_ms < child.timestamp_ms for time_ms in commit_times)

@@ -1,7 +1,7 @@
 """The manifests of a new Iceberg snapshot.
 
 pyiceberg's own writers have no operation "replace", add files only to the current partitioning, merge manifests only in
-appends, and repeat a commit that has lost a race.
+appends, and retry a commit after a conflict. This module replaces them.
 """
 
 from collections.abc import Iterable, Mapping, Sequence
@@ -50,29 +50,29 @@ class IcebergSnapshotWriter:
         self._metadata = metadata
         self._transaction = transaction
         self._added = added
-        self._changed = removed.keys()
+        self._changed_manifests = removed.keys()
         self._removed = {file for files in removed.values() for file in files}
-        self._id = metadata.new_snapshot_id()
+        self._snapshot_id = metadata.new_snapshot_id()
         self._parent = metadata.current_snapshot()
         self._io = StorageFileIO()
         self._locations = load_location_provider(metadata.location, metadata.properties)
         self._codec: Any = metadata.properties.get(TableProperties.WRITE_AVRO_COMPRESSION, "gzip")
-        self._numbers = count()
+        self._manifest_numbers = count()
 
     def write(self, operation: Operation, properties: Mapping[str, str]) -> Snapshot:
         manifests = []
         for spec_id in sorted({file.spec_id for file in self._added}):
             manifests.append(self._write_manifest(spec_id, added=[f for f in self._added if f.spec_id == spec_id]))
         manifests += self._inherited_manifests()
-        path = self._locations.new_metadata_location(f"snap-{self._id}-0-{self._transaction}.avro")
+        path = self._locations.new_metadata_location(f"snap-{self._snapshot_id}-0-{self._transaction}.avro")
         parent_id = self._parent.snapshot_id if self._parent else None
         sequence = self._metadata.next_sequence_number()
         version = self._metadata.format_version
         file = self._io.new_output(path)
-        with manifest.write_manifest_list(version, file, self._id, parent_id, sequence, self._codec) as writer:
+        with manifest.write_manifest_list(version, file, self._snapshot_id, parent_id, sequence, self._codec) as writer:
             writer.add_manifests(manifests)
         return Snapshot(  # type: ignore[call-arg]
-            snapshot_id=self._id,
+            snapshot_id=self._snapshot_id,
             parent_snapshot_id=parent_id,
             manifest_list=path,
             sequence_number=sequence,
@@ -82,35 +82,36 @@ class IcebergSnapshotWriter:
 
     def _inherited_manifests(self) -> list[ManifestFile]:
         """Return the parent's manifests. Rewrite those that list removed files, and merge many small manifests."""
-        old = self._parent.manifests(self._io) if self._parent else []
-        live = [listed for listed in old if listed.has_added_files() or listed.has_existing_files()]
+        parent_manifests = self._parent.manifests(self._io) if self._parent else []
+        live = [file for file in parent_manifests if file.has_added_files() or file.has_existing_files()]
         settings = self._metadata.properties
-        merges = property_as_bool(settings, TableProperties.MANIFEST_MERGE_ENABLED, True)
+        may_merge = property_as_bool(settings, TableProperties.MANIFEST_MERGE_ENABLED, True)
         count_min = max(2, int(settings.get(TableProperties.MANIFEST_MIN_MERGE_COUNT, _MERGED_COUNT_MIN)))
         bytes_max = int(settings.get(TableProperties.MANIFEST_TARGET_SIZE_BYTES, _MERGED_BYTES))
         packer = ListPacker[ManifestFile](target_weight=bytes_max, lookback=1, largest_bin_first=False)
-        replaced = set(self._changed)
-        new = []
+        replaced = set(self._changed_manifests)
+        rewritten = []
         for spec_id in self._metadata.specs():
             in_spec = [
                 file for file in live if file.partition_spec_id == spec_id and file.content == ManifestContent.DATA
             ]
             small = [file for file in in_spec if file.manifest_length < bytes_max // 2]
-            if merges and len(small) >= count_min and is_rewritable(self._metadata, spec_id):
+            if may_merge and len(small) >= count_min and is_rewritable(self._metadata, spec_id):
                 replaced.update(small)
             for group in packer.pack([file for file in in_spec if file in replaced], lambda file: file.manifest_length):
-                new.append(self._write_manifest(spec_id, old=group))
-        return new + [listed for listed in live if listed not in replaced]
+                rewritten.append(self._write_manifest(spec_id, old=group))
+        return rewritten + [manifest_file for manifest_file in live if manifest_file not in replaced]
 
     def _write_manifest(
         self, spec_id: int, *, added: Iterable[manifest.DataFile] = (), old: Sequence[ManifestFile] = ()
     ) -> ManifestFile:
-        path = self._locations.new_metadata_location(f"{self._transaction}-m{next(self._numbers)}.avro")
-        fetched = list(map_urls(lambda listed: listed.fetch_manifest_entry(self._io), old, urls=[url_of(path)]))
+        path = self._locations.new_metadata_location(f"{self._transaction}-m{next(self._manifest_numbers)}.avro")
+        fetched = list(map_urls(lambda file: file.fetch_manifest_entry(self._io), old, urls=[url_of(path)]))
         version = self._metadata.format_version
         spec = self._metadata.specs()[spec_id]
         output = self._io.new_output(path)
-        with manifest.write_manifest(version, spec, self._metadata.schema(), output, self._id, self._codec) as writer:
+        schema = self._metadata.schema()
+        with manifest.write_manifest(version, spec, schema, output, self._snapshot_id, self._codec) as writer:
             for file in added:
                 writer.add(ManifestEntry.from_args(data_file=file))
             for entry in (entry for entries in fetched for entry in entries):

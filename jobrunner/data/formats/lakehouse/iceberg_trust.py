@@ -20,22 +20,17 @@ from jobrunner.data.storage.urls import is_local, shown_url
 from jobrunner.support.errors import SpecError
 from jobrunner.support.system.ownership import other_writers
 
-_LOCATION_PROPERTIES = (
-    "name",
-    "type",
-    "uri",
-    "warehouse",
-)  # These properties only locate a catalog, and cannot load code.
+_LOCATION_PROPERTIES = ("name", "type", "uri", "warehouse")  # They only locate a catalog, and cannot load code.
 _LOCATION_PROVIDER = "write.py-location-provider.impl"
-_NAMED_MAX = 64
+_TRUSTED_CATALOGS_MAX = 64
 
-_named: deque[dict[str, str]] = deque(maxlen=_NAMED_MAX)  # The catalogs that the user has named in this process.
+_trusted_catalogs: deque[dict[str, str]] = deque(maxlen=_TRUSTED_CATALOGS_MAX)  # Those that the user has specified.
 
 
 def trust(properties: dict[str, str]) -> dict[str, str]:
     """Mark a user-specified catalog as trusted, so that this process also accepts it in a table's address file."""
-    if properties not in _named:
-        _named.append(properties)
+    if properties not in _trusted_catalogs:
+        _trusted_catalogs.append(properties)
     return properties
 
 
@@ -50,7 +45,7 @@ def trusted_config() -> Config:
 
 def trusted_catalog(address: TableAddress, record_url: str) -> dict[str, str]:
     """Return the properties of a recorded catalog that are safe to use. Raises SpecError if it must not be opened."""
-    if address.catalog in _named:
+    if address.catalog in _trusted_catalogs:
         return address.catalog
     properties = {key: value for key, value in address.catalog.items() if key in _LOCATION_PROPERTIES}
     name = properties.setdefault("name", "default")

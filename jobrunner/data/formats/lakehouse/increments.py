@@ -1,7 +1,7 @@
 """The rows that were appended to a table since a recorded version.
 
-They are read from the originally appended files even after a compaction, because compacted files mix new rows with old
-rows. The libraries' own incremental scans are not used, because they silently skip or repeat rows.
+The rows are read from the files that appended them, even after a compaction, because compacted files mix new rows with
+old rows. The libraries' own incremental scans are not used, because they silently skip or repeat rows.
 """
 
 from __future__ import annotations
@@ -26,7 +26,7 @@ if TYPE_CHECKING:
 
 logger = logging.getLogger(__name__)
 
-_NAMED_MAX = 4
+_COMMITS_SHOWN_MAX = 4
 
 
 class TableIncrement(msgspec.Struct, frozen=True):
@@ -55,10 +55,10 @@ def scan_appended(
     def files_at(version: int) -> dict[str, ScanFile]:
         return {file.url: file for file in load_snapshot(address, version).scan().files_named_as(latest)}
 
-    known = {file.url: file for file in latest.files}
+    known_files = {file.url: file for file in latest.files}
     for entry in reversed(history):  # Newest first, so that loading one version finds all files a compaction replaced.
-        if not all(url in known for url in entry.added):
-            known = files_at(entry.version) | known
+        if not all(url in known_files for url in entry.added):
+            known_files = files_at(entry.version) | known_files
     appended = dict[str, int]()  # The version that added each file.
     for number, entry in enumerate(history):
         appended |= dict.fromkeys(entry.added, entry.version)
@@ -67,18 +67,18 @@ def scan_appended(
         before = files_at(history[number - 1].version)
         after = files_at(entry.version)
         changed = {url for url in before if after.get(url) != before[url]}
-        if compacted := [known[url] for url in appended if url not in before]:
+        if compacted := [known_files[url] for url in appended if url not in before]:
             # Some appended files were compacted. Check whether the deletion touched a file that may have their rows.
-            copies = changed.difference(appended, files_at(appended[compacted[0].url]))
-            if any(before[url].may_share_partition(file) for url in copies for file in compacted):
+            possible_copies = changed.difference(appended, files_at(appended[compacted[0].url]))
+            if any(before[url].may_share_partition(file) for url in possible_copies for file in compacted):
                 raise BrokenHistoryError(f"was compacted before {entry.name} deleted rows")
-        known |= after
+        known_files |= after
         appended = {url: version for url, version in appended.items() if url in after or url not in before}
     urls = sorted(appended)
     for url, is_stored in zip(urls, map_urls(exists, urls, urls=[snapshot.location]), strict=True):
         if not is_stored:
             raise BrokenHistoryError(f"has lost the file {shown_url(url)}, as after a vacuum")
-    return replace(latest, files=[known[url] for url in urls])
+    return replace(latest, files=[known_files[url] for url in urls])
 
 
 def _check_removals(address: TableAddress, history: Sequence[HistoryEntry], on_changed: OnChanged) -> None:
@@ -88,7 +88,7 @@ def _check_removals(address: TableAddress, history: Sequence[HistoryEntry], on_c
             raise BrokenHistoryError(f"has changed or rewritten rows in {entry.name}")
     if not removals:
         return
-    names = first_few([entry.name for entry in removals], _NAMED_MAX)
+    names = first_few([entry.name for entry in removals], _COMMITS_SHOWN_MAX)
     problem = f"incremental: rows of {address} were deleted by {names}"
     if on_changed == "fail":
         raise SpecError(f'{problem}; to keep them in the output and go on, pass on_changed="skip" (--on-changed skip)')

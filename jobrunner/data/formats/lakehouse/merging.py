@@ -31,7 +31,7 @@ class TableFiles(msgspec.Struct, frozen=True):
     """The files of one version of a table."""
 
     scan: SnapshotScan
-    intervals: dict[str, list[Interval]]  # For each key column that `has_intervals`, the interval of each file.
+    intervals: dict[str, list[Interval]]  # Each file's interval, for the key columns that pass `has_intervals`.
 
     def candidates(self, keys: KeyRanges) -> list[int]:
         """Return the positions of the files that may hold one of the keys."""
@@ -89,10 +89,10 @@ def _overlaps(interval: Interval, others: Sequence[Interval]) -> bool:
 def united(ranges: KeyRanges | None, other: KeyRanges, *, intervals_max: int = INTERVALS_MAX) -> KeyRanges:
     """Return ranges that cover both `ranges` and `other`. The two must have the same columns."""
     earlier = ranges or {}
-    return {name: _covering([*earlier.get(name, ()), *other[name]], intervals_max) for name in other}
+    return {name: _covering_intervals([*earlier.get(name, ()), *other[name]], intervals_max) for name in other}
 
 
-def _covering(intervals: Iterable[Interval], count: int) -> list[Interval]:
+def _covering_intervals(intervals: Iterable[Interval], count: int) -> list[Interval]:
     """Return at most `count` intervals that cover the given ones, and leave out the widest gaps between them."""
     disjoint: list[Interval] = []
     for low, high in sorted(intervals):

@@ -42,10 +42,10 @@ from jobrunner.support.system.imports import pc
 if TYPE_CHECKING:
     import numpy.typing as npt
 
-_NAMES = b"names"
-_DEFAULT = b"default"  # The `stored_value` of a field in the files that lack it.
+_NAMES_KEY = b"names"
+_DEFAULT_KEY = b"default"  # The `stored_value` of a field in the files that lack it.
 _BATCH_ROWS = 1 << 17
-_OPEN_BYTES = 1 << 16  # The cost of opening a file, which limits the number of small files in a split.
+_OPENING_COST_BYTES = 1 << 16  # The cost of opening a file, which limits the number of small files in a split.
 
 
 class ScanFile(msgspec.Struct, frozen=True, omit_defaults=True):
@@ -67,10 +67,9 @@ class ScanFile(msgspec.Struct, frozen=True, omit_defaults=True):
         return InputFile(self.url, self.whole_bytes or self.bytes, -1)
 
     def may_share_partition(self, other: ScanFile) -> bool:
-        values = other.defaults | other.constants
-        return all(
-            repr(values.get(name, value)) == repr(value) for name, value in (self.defaults | self.constants).items()
-        )
+        other_values = other.defaults | other.constants
+        own_values = self.defaults | self.constants
+        return all(repr(other_values.get(name, value)) == repr(value) for name, value in own_values.items())
 
 
 class SnapshotScan(msgspec.Struct, frozen=True):
@@ -87,7 +86,7 @@ class SnapshotScan(msgspec.Struct, frozen=True):
     @property
     def schema(self) -> pa.Schema:
         """The schema of the rows."""
-        return pa.schema(map(_plain, self.stored_schema))
+        return pa.schema(map(_without_annotations, self.stored_schema))
 
     def select(self, columns: Sequence[str]) -> SnapshotScan:
         """Return a scan of some columns, or of all if `columns` is empty. Raises SpecError."""
@@ -103,7 +102,7 @@ class SnapshotScan(msgspec.Struct, frozen=True):
         """Return the files for use with the schema of a later version, which may have renamed partition columns."""
 
         def identity(field: pa.Field) -> object:
-            return field_id(field) or field.metadata[_NAMES]
+            return field_id(field) or field.metadata[_NAMES_KEY]
 
         later_names = {identity(field): field.name for field in later.stored_schema}
         names = {field.name: later_names.get(identity(field), "") for field in self.stored_schema}
@@ -139,7 +138,7 @@ def stored_as(
 
     If `names` is None, ids are required.
     """
-    metadata = {_NAMES: json.dumps(names), _DEFAULT: msgspec.msgpack.encode(default).hex()}
+    metadata = {_NAMES_KEY: json.dumps(names), _DEFAULT_KEY: msgspec.msgpack.encode(default).hex()}
     if number is not None:
         metadata[FIELD_ID] = str(number)
     return pa.field(field.name, field.type, metadata=metadata)
@@ -177,10 +176,10 @@ def plan_splits(
     """Divide large files and combine small ones, into splits of the context's size or else into about `tasks` splits.
 
     With `tasks` and `cuts_groups`, several splits may share a row group, which each of them must decode.
-    A split is named after its first file and `name`, the snapshot. Raises SpecError.
+    A split's name consists of its first file and `name`, which describes the snapshot. Raises SpecError.
     """
     scan.check_decodable()
-    open_bytes = _OPEN_BYTES
+    open_bytes = _OPENING_COST_BYTES
     total_bytes = sum(file.bytes for file in scan.files)
     if tasks:
         split_bytes = max(1, -(-total_bytes // tasks))
@@ -194,30 +193,30 @@ def plan_splits(
         )
         data = msgspec.msgpack.encode(content)
         if len(files) > 1:
-            more = f" and {len(files) - 1} more"
+            suffix = f" and {len(files) - 1} more"
         elif shards > 1:
-            more = f", {shard + 1} of {shards}"
+            suffix = f", {shard + 1} of {shards}"
         else:
-            more = ""
-        return InputSplit(f"{files[0].url}{more} ({name})", data, size=sum(file.bytes for file in files) // shards)
+            suffix = ""
+        return InputSplit(f"{files[0].url}{suffix} ({name})", data, size=sum(file.bytes for file in files) // shards)
 
     group: list[ScanFile] = []
-    filled = 0
+    group_bytes = 0
     for file in scan.files:
         added_bytes = file.bytes
-        if tasks:  # A split may then exceed its size by a little, rather than leave a file for an extra task.
+        if tasks:  # Add the file if half of it fits, to avoid leaving it for an extra task.
             added_bytes //= 2
-        if group and filled + added_bytes > split_bytes:
+        if group and group_bytes + added_bytes > split_bytes:
             yield split(group)
             group = []
-            filled = 0
+            group_bytes = 0
         shards = round(file.bytes / split_bytes)
         if shards > 1:
             for shard in range(shards):
                 yield split([file], shard, shards)
         else:
             group.append(file)
-            filled += max(file.bytes, open_bytes)
+            group_bytes += max(file.bytes, open_bytes)
     if group:
         yield split(group)
 
@@ -241,7 +240,7 @@ def _read(split: _ScanSplit, hints: ScanHints) -> Iterator[pa.RecordBatch]:
     for keys in hints.key_ranges:
         kind = split.scan.stored_schema.field(keys.column).type
         files = [file for file in files if not _is_partition_outside(file, keys, kind)]
-    with reading_ahead((file.stored, partial(_prepare, file, fields, split, hints)) for file in files):
+    with reading_ahead((file.stored, partial(_prefetch, file, fields, split, hints)) for file in files):
         for file in files:
             try:
                 yield from _read_file(file, fields, split, hints)
@@ -255,22 +254,22 @@ def _read(split: _ScanSplit, hints: ScanHints) -> Iterator[pa.RecordBatch]:
 
 
 def _is_partition_outside(file: ScanFile, keys: KeyRange, data_type: pa.DataType) -> bool:
-    return keys.column in file.constants and keys.excludes_constant(
-        _constant(file.constants[keys.column], data_type, 1)
-    )
+    if keys.column not in file.constants:
+        return False
+    return keys.excludes_constant(_constant(file.constants[keys.column], data_type, 1))
 
 
-def _prepare(file: ScanFile, fields: list[pa.Field], split: _ScanSplit, hints: ScanHints, remote: RemoteFile) -> None:
+def _prefetch(file: ScanFile, fields: list[pa.Field], split: _ScanSplit, hints: ScanHints, remote: RemoteFile) -> None:
     with borrowed_buffer(remote) as stream:
         source = open_parquet(stream)
         names = stored_names(file, fields, source.schema_arrow)
-        own_rows = _rows_within(source, _own_rows(source, file, split), hints, names)
-        RowGroupReader(stream, source, list(names.values())).expect(own_rows)
+        rows_by_group = _rows_within(source, _shard_rows(source, file, split), hints, names)
+        RowGroupReader(stream, source, list(names.values())).expect(rows_by_group)
 
 
 def _read_file(file: ScanFile, fields: list[pa.Field], split: _ScanSplit, hints: ScanHints) -> Iterator[pa.RecordBatch]:
     deleted = _deleted_rows(file)
-    schema = pa.schema(map(_plain, fields))
+    schema = pa.schema(map(_without_annotations, fields))
     with _open(file.stored) as stream:
         source = open_parquet(stream)
         footer = source.metadata
@@ -278,10 +277,10 @@ def _read_file(file: ScanFile, fields: list[pa.Field], split: _ScanSplit, hints:
             raise ValueError(f"it has {footer.num_rows} rows, but the table records {file.records}")
         names = stored_names(file, fields, source.schema_arrow)
         constants = file.defaults | file.constants
-        own_rows = _rows_within(source, _own_rows(source, file, split), hints, names)
+        rows_by_group = _rows_within(source, _shard_rows(source, file, split), hints, names)
         encoded = [names[name] for name in hints.encoded if name in names]
         reader = RowGroupReader(stream, source, list(names.values()), encoded)
-        for row, batch in _batches(reader, source, own_rows):
+        for row, batch in _batches(reader, source, rows_by_group):
             columns = []
             for field, kind in zip(fields, schema.types, strict=True):
                 if field.name in names:
@@ -290,8 +289,8 @@ def _read_file(file: ScanFile, fields: list[pa.Field], split: _ScanSplit, hints:
                     columns.append(column if stays_encoded else _table_column(column, field))
                 else:
                     columns.append(_constant(constants.get(field.name, _default(field)), kind, len(batch)))
-            named = dict(zip(schema.names, columns, strict=True))
-            yield without_rows(batch_of(named, len(batch)), deleted, row)
+            columns_by_name = dict(zip(schema.names, columns, strict=True))
+            yield without_rows(batch_of(columns_by_name, len(batch)), deleted, row)
 
 
 def stored_names(file: ScanFile, fields: Sequence[pa.Field], stored: pa.Schema) -> dict[str, str]:
@@ -299,21 +298,21 @@ def stored_names(file: ScanFile, fields: Sequence[pa.Field], stored: pa.Schema) 
     stored_fields = list(stored)
     names = {}
     for field in fields:
-        if field.name not in file.constants and (number := _find(field, stored_fields)) is not None:
+        if field.name not in file.constants and (number := _find_field(field, stored_fields)) is not None:
             names[field.name] = stored_fields[number].name
     return names
 
 
 def _batches(
-    reader: RowGroupReader, source: pq.ParquetFile, own_rows: dict[int, range]
+    reader: RowGroupReader, source: pq.ParquetFile, rows_by_group: dict[int, range]
 ) -> Iterator[tuple[int, pa.RecordBatch]]:
     """Yield the batches of a file that belong to a split, each with the position of its first row."""
     starts = [0, *accumulate(_row_counts(source))]
     calendar = ParquetCalendar(source)
-    reader.expect(own_rows)
-    for group, own in own_rows.items():
-        row = starts[group] + own.start
-        for batch in rows_between(map(calendar.restore, reader.read(group, _BATCH_ROWS)), own):
+    reader.expect(rows_by_group)
+    for group, rows in rows_by_group.items():
+        row = starts[group] + rows.start
+        for batch in rows_between(map(calendar.restore, reader.read(group, _BATCH_ROWS)), rows):
             yield row, batch
             row += len(batch)
 
@@ -322,7 +321,7 @@ def _row_counts(source: pq.ParquetFile) -> list[int]:
     return [source.metadata.row_group(group).num_rows for group in range(source.metadata.num_row_groups)]
 
 
-def _own_rows(source: pq.ParquetFile, file: ScanFile, split: _ScanSplit) -> dict[int, range]:
+def _shard_rows(source: pq.ParquetFile, file: ScanFile, split: _ScanSplit) -> dict[int, range]:
     """Return the range of rows that the split's shard reads from each row group, keyed by the group's index."""
     counts = _row_counts(source)
     groups = file.groups or range(len(counts))
@@ -333,11 +332,11 @@ def _own_rows(source: pq.ParquetFile, file: ScanFile, split: _ScanSplit) -> dict
     else:
         first = starts[len(groups) * split.shard // split.shards]
         end = starts[len(groups) * (split.shard + 1) // split.shards]
-    own_rows = {}
+    rows_by_group = {}
     for group, start in zip(groups, starts, strict=False):
         if rows := range(max(0, first - start), min(counts[group], end - start)):
-            own_rows[group] = rows
-    return own_rows
+            rows_by_group[group] = rows
+    return rows_by_group
 
 
 def _rows_within(
@@ -378,12 +377,12 @@ def without_rows(batch: pa.RecordBatch, deleted: npt.NDArray[np.int64], first_ro
     return batch.take(number_column(np.flatnonzero(is_kept)))
 
 
-def _plain(field: pa.Field) -> pa.Field:
+def _without_annotations(field: pa.Field) -> pa.Field:
     return rebuild(field, lambda inner: pa.field(inner.name, inner.type))
 
 
 def _default(field: pa.Field) -> object:
-    return msgspec.msgpack.decode(bytes.fromhex(field.metadata[_DEFAULT].decode()))
+    return msgspec.msgpack.decode(bytes.fromhex(field.metadata[_DEFAULT_KEY].decode()))
 
 
 def _constant(value: Any, data_type: pa.DataType, rows: int) -> pa.Array:
@@ -396,10 +395,10 @@ def _constant(value: Any, data_type: pa.DataType, rows: int) -> pa.Array:
     return pa.repeat(array_of_bounds([stored_bound(value, data_type)], data_type)[0], rows)
 
 
-def _find(field: pa.Field, stored: Sequence[pa.Field]) -> int | None:
+def _find_field(field: pa.Field, stored: Sequence[pa.Field]) -> int | None:
     """Return the index of a table's field among the fields of a file, or None if it was added after the file."""
     ids = [field_id(candidate) for candidate in stored]
-    names = json.loads(field.metadata[_NAMES])
+    names = json.loads(field.metadata[_NAMES_KEY])
     if field_id(field) and any(ids):
         if field_id(field) in ids:
             return ids.index(field_id(field))
@@ -415,7 +414,7 @@ def _find(field: pa.Field, stored: Sequence[pa.Field]) -> int | None:
 
 def _table_column(array: pa.Array, field: pa.Field) -> pa.Array:
     """Convert a file's column to the table's type. Raises ValueError if that would alter a value."""
-    return conform(_with_table_names(array, field), _plain(field).type, field.name, is_stored=True)
+    return conform(_with_table_names(array, field), _without_annotations(field).type, field.name, is_stored=True)
 
 
 def _with_table_names(array: pa.Array, field: pa.Field) -> pa.Array:
@@ -425,7 +424,7 @@ def _with_table_names(array: pa.Array, field: pa.Field) -> pa.Array:
     arrays = child_arrays(array)
     renamed = {}
     for position, child in enumerate(children(field.type)):
-        number = _find(child, children(array.type)) if pa.types.is_struct(array.type) else position
+        number = _find_field(child, children(array.type)) if pa.types.is_struct(array.type) else position
         if number is not None:
             renamed[child.name] = _with_table_names(arrays[number], child)
         elif _default(child) is not None:

@@ -1,6 +1,6 @@
 """The Arrow types that Delta and Iceberg can store, and the field ids with which Iceberg identifies columns.
 
-A parameter `format` is "delta" or "iceberg".
+In this module, the parameter `format` is "delta" or "iceberg".
 """
 
 from collections.abc import Callable, Iterator, Sequence
@@ -11,7 +11,7 @@ from jobrunner.data.columns.types import DIGITS_MAX, children
 
 FIELD_ID = b"PARQUET:field_id"
 
-_WIDER = {
+_STORED_TYPES = {
     pa.large_string(): pa.string(),
     pa.string_view(): pa.string(),
     pa.large_binary(): pa.binary(),
@@ -23,7 +23,7 @@ _WIDER = {
     pa.float16(): pa.float32(),
     pa.date64(): pa.date32(),
 }
-_IN_BOTH = (pa.bool_(), pa.int32(), pa.int64(), pa.float32(), pa.float64(), pa.string(), pa.binary(), pa.date32())
+_PORTABLE = (pa.bool_(), pa.int32(), pa.int64(), pa.float32(), pa.float64(), pa.string(), pa.binary(), pa.date32())
 
 
 def encode_schema(schema: pa.Schema) -> bytes:
@@ -43,8 +43,8 @@ def with_children(data_type: pa.DataType, fields: Sequence[pa.Field]) -> pa.Data
 
 def rebuild(field: pa.Field, change: Callable[[pa.Field], pa.Field]) -> pa.Field:
     """Apply `change` to a field and all fields in it, from the inside out."""
-    inner = [rebuild(child, change) for child in children(field.type)]
-    return change(field.with_type(with_children(field.type, inner)))
+    new_children = [rebuild(child, change) for child in children(field.type)]
+    return change(field.with_type(with_children(field.type, new_children)))
 
 
 def walk(fields: Sequence[pa.Field], prefix: str = "") -> Iterator[tuple[str, pa.Field]]:
@@ -78,23 +78,23 @@ def with_stored_types(schema: pa.Schema, format: str) -> pa.Schema:
     return pa.schema([rebuild(field, change) for field in schema])
 
 
-def _stored_type(given: pa.DataType, format: str) -> pa.DataType:
-    if pa.types.is_dictionary(given):
-        given = given.value_type
-    given = _WIDER.get(given, given)
-    if pa.types.is_timestamp(given):
-        return pa.timestamp("us", "UTC" if given.tz else None)
-    if pa.types.is_decimal(given) and given.precision <= DIGITS_MAX:
-        return pa.decimal128(given.precision, given.scale)
+def _stored_type(data_type: pa.DataType, format: str) -> pa.DataType:
+    if pa.types.is_dictionary(data_type):
+        data_type = data_type.value_type
+    data_type = _STORED_TYPES.get(data_type, data_type)
+    if pa.types.is_timestamp(data_type):
+        return pa.timestamp("us", "UTC" if data_type.tz else None)
+    if pa.types.is_decimal(data_type) and data_type.precision <= DIGITS_MAX:
+        return pa.decimal128(data_type.precision, data_type.scale)
     if format == "delta":
-        if pa.types.is_fixed_size_binary(given):
+        if pa.types.is_fixed_size_binary(data_type):
             return pa.binary()
-        return given
-    if pa.types.is_time(given):
+        return data_type
+    if pa.types.is_time(data_type):
         return pa.time64("us")
-    if given in (pa.int8(), pa.int16()):
+    if data_type in (pa.int8(), pa.int16()):
         return pa.int32()
-    return given
+    return data_type
 
 
 def numbered(fields: Sequence[pa.Field], numbers: Iterator[int]) -> list[pa.Field]:
@@ -127,23 +127,22 @@ def unstorable(schema: pa.Schema, format: str, *, is_final: bool = True) -> str:
     return "; ".join(reasons)
 
 
-def _is_storable(given: pa.DataType, format: str) -> bool:
-    if given in _IN_BOTH or given.num_fields or pa.types.is_timestamp(given):
+def _is_storable(data_type: pa.DataType, format: str) -> bool:
+    if data_type in _PORTABLE or data_type.num_fields or pa.types.is_timestamp(data_type):
         return True
-    if pa.types.is_decimal128(given):
-        return bool(0 <= given.scale <= given.precision)
+    if pa.types.is_decimal128(data_type):
+        return bool(0 <= data_type.scale <= data_type.precision)
     if format == "delta":
-        return given in (pa.int8(), pa.int16())
-    return bool(
-        pa.types.is_time(given) or pa.types.is_fixed_size_binary(given) or str(given) == "extension<arrow.uuid>"
-    )
+        return data_type in (pa.int8(), pa.int16())
+    is_uuid = str(data_type) == "extension<arrow.uuid>"
+    return bool(pa.types.is_time(data_type) or pa.types.is_fixed_size_binary(data_type) or is_uuid)
 
 
 def mismatch(written: Sequence[pa.Field], table: Sequence[pa.Field], prefix: str = "") -> str:
     """Return why files with the fields `written` do not match a table, or "". They may lack nullable fields."""
     written_by_name = {field.name: field for field in written}
-    known = {field.name for field in table}
-    if extra := [name for name in written_by_name if name not in known]:
+    table_names = {field.name for field in table}
+    if extra := [name for name in written_by_name if name not in table_names]:
         return f"it has no column {prefix + extra[0]!r}"
     for field in table:
         path = prefix + field.name
@@ -157,6 +156,6 @@ def mismatch(written: Sequence[pa.Field], table: Sequence[pa.Field], prefix: str
             return f"its column {path!r} has the type {field.type}, not {stored.type}"
         if field_id(stored) != field_id(field):
             return f"its column {path!r} has another field id"
-        if inner := mismatch(children(stored.type), children(field.type), f"{path}."):
-            return inner
+        if nested_reason := mismatch(children(stored.type), children(field.type), f"{path}."):
+            return nested_reason
     return ""

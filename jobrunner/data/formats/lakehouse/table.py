@@ -107,7 +107,7 @@ class TableLayout(msgspec.Struct, frozen=True):
 
 
 class Footprint(msgspec.Struct, frozen=True):
-    """The part of a table on which the result of a merge, or of one of its tasks, depends."""
+    """The read set of a merge, or of one of its tasks: the keys and files on which its result depends."""
 
     keys: KeyRanges | None = None  # None if there are no new rows.
     replaced: list[str] = []  # The URLs of the files whose remaining rows were written again.
@@ -162,7 +162,7 @@ class TableChange(msgspec.Struct, frozen=True):
     added: Sequence[DataFile]
     removed: Collection[str] = ()  # The `ScanFile.url` of live files to remove, besides those that `mode` replaces.
     new_layout: TableLayout | None = None  # Set if the transaction changes the schema.
-    versions: Mapping[str, int] = {}  # Named numbers to set, from 0 to 2**63 - 1. See `TableSnapshot.version_of`.
+    versions: Mapping[str, int] = {}  # The named versions to set, from 0 to 2**63 - 1. See `TableSnapshot.version_of`.
     changes_rows: bool = True  # False for a compaction, which incremental readers then ignore.
 
 
@@ -235,7 +235,7 @@ class TableSnapshot(ABC):
 
     @abstractmethod
     def version_of(self, name: str) -> int | None:
-        """Return the number most recently set for `name` through `TableChange.versions`, or None.
+        """Return a named version: the number most recently set for `name` in `TableChange.versions`, or None.
 
         The number survives compaction, vacuuming, the expiry of snapshots and log entries, and a rollback.
         """

@@ -40,7 +40,7 @@ from jobrunner.support.system.imports import pc
 NAN_COLUMNS = b"jobrunner.nan_columns"
 
 # The column types that each transform accepts. Directory names can hold only text, integers and dates.
-_SOURCES = {
+_SOURCE_TYPES = {
     "identity": ("string", "integer", "date32"),
     "void": ("string", "integer", "date32", "timestamp"),
     "truncate": ("string", "integer"),
@@ -50,7 +50,7 @@ _SOURCES = {
     "day": ("date32", "timestamp"),
     "bucket": ("string", "integer", "date32", "timestamp", "binary"),
 }
-_SHOWN = {"string": "text", "integer": "integers", "date32": "dates", "timestamp": "datetimes", "binary": "bytes"}
+_LABELS = {"string": "text", "integer": "integers", "date32": "dates", "timestamp": "datetimes", "binary": "bytes"}
 
 
 # --- in the submitter ------------------------------------------------------------------------------------------------
@@ -73,7 +73,8 @@ def plan_layout(target: LakehouseTarget, *, declared: pa.Schema | None, derived:
     if rows is None:
         return target
     layout = target.layout
-    if declared is None and target.schema_mode != "merge":  # Untyped columns become strings; only "merge" defers them.
+    # Untyped columns become strings. With "merge", they are added once they have a value.
+    if declared is None and target.schema_mode != "merge":
         untyped = {field.name for field in fitted_schema(target, rows) if pa.types.is_null(field.type)}
         rows = pa.schema([field.with_type(pa.string()) if field.name in untyped else field for field in rows])
     if layout is None or target.schema_mode:
@@ -91,7 +92,7 @@ def _check_partitioning(target: LakehouseTarget, layout: TableLayout) -> None:
         requested = ", ".join(map(str, target.partition))
         existing = ", ".join(map(str, layout.partition)) or "none"
         raise SpecError(f"partition_by= must match the partitioning of {address}, which is {existing}, not {requested}")
-    if reason := _unpartitionable(layout.schema, layout.partition):
+    if reason := _partitioning_problem(layout.schema, layout.partition):
         raise SpecError(f"{address} cannot be written by jobrunner: {reason}")
     if address.kind == "delta":
         check_partition_names(str(address), [field.column for field in layout.partition])
@@ -116,22 +117,22 @@ def _evolved_layout(target: LakehouseTarget, rows: pa.Schema) -> TableLayout:
     if old is None:
         if not schema.names:
             reason = "no column has a value, so the types are unknown: declare them with schema="
-        if reason := reason or _unpartitionable(schema, target.partition):
+        if reason := reason or _partitioning_problem(schema, target.partition):
             raise SpecError(f"{target.address} cannot be created: {reason}")
         return TableLayout(encode_schema(schema), target.partition)
-    if reason := reason or missing_column(old, schema) or _unpartitionable(schema, target.partition):
+    if reason := reason or missing_column(old, schema) or _partitioning_problem(schema, target.partition):
         raise SpecError(f"schema_mode: {target.address} cannot get the schema of the rows: {reason}")
     return replace(old, encoded_schema=encode_schema(schema))
 
 
-def _unpartitionable(schema: pa.Schema, partition: Sequence[PartitionField]) -> str:
+def _partitioning_problem(schema: pa.Schema, partition: Sequence[PartitionField]) -> str:
     for field in partition:
         if field.column not in schema.names:
             return f"partition_by has {field}, but there is no column {field.column!r}"
         kind = schema.field(field.column).type
-        sources = _SOURCES[field.transform.partition("[")[0]]
+        sources = _SOURCE_TYPES[field.transform.partition("[")[0]]
         if not any(getattr(pa.types, f"is_{source}")(kind) for source in (*sources, "null")):
-            return f"partitioning by {field} needs {' or '.join(_SHOWN[source] for source in sources)}, not {kind}"
+            return f"partitioning by {field} needs {' or '.join(_LABELS[source] for source in sources)}, not {kind}"
     return ""
 
 
@@ -144,38 +145,38 @@ class DataFileWriter(ParquetRowWriter):
     def __init__(
         self, stream: BinaryIO, schema: pa.Schema, target: LakehouseTarget, compression: Compression = "snappy"
     ) -> None:
-        self._with_nan = set[str]()
-        self._stored = None
+        self._nan_columns = set[str]()
+        self._stored_schema = None
         if target.layout is None or target.schema_mode:
             names = set(schema.names)  # Delta's files lack the partition columns.
             evolved = evolved_schema(target, schema)
-            schema = self._stored = pa.schema([field for field in evolved if field.name in names])
+            schema = self._stored_schema = pa.schema([field for field in evolved if field.name in names])
             is_known = target.layout is not None and not mismatch(list(schema), list(target.layout.schema))
             if not is_known and (reason := unstorable(schema, target.address.kind, is_final=False)):
                 raise BadOutput(reason)
         super().__init__(stream, schema, compression)
 
     def write_batch(self, batch: pa.RecordBatch) -> None:
-        if self._stored is not None:
-            columns = [_conformed(batch, field) for field in self._stored]
-            batch = pa.RecordBatch.from_arrays(columns, schema=self._stored)
+        if self._stored_schema is not None:
+            columns = [_conformed(batch, field) for field in self._stored_schema]
+            batch = pa.RecordBatch.from_arrays(columns, schema=self._stored_schema)
         self.note_nan(batch)
-        if self._with_nan and self._writer is None:
+        if self._nan_columns and self._writer is None:
             leaves = leaf_columns(self._schema)
-            self._statistics = sorted({leaf.path for leaf in leaves} - float_leaves(leaves, self._with_nan))
+            self._statistics = sorted({leaf.path for leaf in leaves} - float_leaves(leaves, self._nan_columns))
         super().write_batch(batch)
 
     def needs_new_file(self, batch: pa.RecordBatch) -> bool:
         """Return whether the batch has a column's first NaN. Statistics cannot be disabled once a file is open."""
-        return any(_has_nan(batch.column(name)) for name in batch.schema.names if name not in self._with_nan)
+        return any(_has_nan(batch.column(name)) for name in batch.schema.names if name not in self._nan_columns)
 
     def note_nan(self, batch: pa.RecordBatch) -> None:
-        """Record the columns with NaN. They are written without bounds, which would make Spark skip the NaN rows."""
-        self._with_nan.update(name for name in batch.schema.names if _has_nan(batch.column(name)))
+        """Record the columns with NaN. They get no bounds, since bounds would make Spark skip the NaN rows."""
+        self._nan_columns.update(name for name in batch.schema.names if _has_nan(batch.column(name)))
 
     def close(self) -> None:
-        if self._with_nan:
-            self._opened().add_key_value_metadata({NAN_COLUMNS: json.dumps(sorted(self._with_nan))})
+        if self._nan_columns:
+            self._opened().add_key_value_metadata({NAN_COLUMNS: json.dumps(sorted(self._nan_columns))})
         super().close()
 
 
@@ -194,9 +195,9 @@ def _has_nan(column: pa.Array) -> bool:
 
 def _conformed(batch: pa.RecordBatch, field: pa.Field) -> pa.Array:
     column = batch.column(field.name)
-    given = batch.schema.field(field.name)
-    if len(list(walk([given]))) > len(list(walk([field]))):  # The table omits struct fields that have only None.
-        (typed,) = typed_fields([rebuild(given, lambda inner: inner.with_nullable(True))])
+    batch_field = batch.schema.field(field.name)
+    if len(list(walk([batch_field]))) > len(list(walk([field]))):  # The table omits struct fields that have only None.
+        (typed,) = typed_fields([rebuild(batch_field, lambda inner: inner.with_nullable(True))])
         column = column.cast(typed.type)
     with as_bad_output():
         return conform(column, field.type, field.name)
@@ -210,7 +211,7 @@ def partition_values(batch: pa.RecordBatch, partition: Sequence[PartitionField])
             arrays.append(pa.nulls(len(batch)))
             continue
         source = with_stored_types(pa.schema([batch.schema.field(field.column)]), "iceberg")
-        if reason := _unpartitionable(source, [field]):
+        if reason := _partitioning_problem(source, [field]):
             raise BadOutput(reason)
         arrays.append(_transformed(_conformed(batch, source.field(0)), field.transform))
     return arrays

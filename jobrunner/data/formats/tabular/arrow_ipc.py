@@ -45,7 +45,7 @@ class Arrow(TableFormat, ColumnFormat, frozen=True, kw_only=True, omit_defaults=
 
     extension = ".arrow"
     _magic = _FILE_MAGIC
-    _seam = b"\0ARROW1ARROW1\0\0"
+    _concatenation_marker = b"\0ARROW1ARROW1\0\0"
     description = "Arrow IPC files and streams"
 
     def validate(self, file: InputFile, head: bytes) -> None:
@@ -135,12 +135,12 @@ class ArrowReader(ColumnarReader):
         schema, undecoded = self._stored_columns()
         names = schema.names
         if is_file and not self._range.start:
-            self._check_single(self._described_bytes())
+            self._refuse_concatenated(self._described_bytes())
         columns = self._options._columns_to_read(self.file, names, undecoded, self._wanted)
-        included = columns
+        read_names = columns
         if columns == []:  # Only the number of rows is needed.
-            included = names[:1]
-        source = self._open(is_file, [index for index, name in enumerate(names) if name in (included or ())])
+            read_names = names[:1]
+        source = self._open(is_file, [index for index, name in enumerate(names) if name in (read_names or ())])
         if not self._range.start:  # Row numbers are known only in the first range: the footer has no row counts.
             self._rows_before = 0
         batches = self._file_batches(source) if is_file else source
@@ -161,25 +161,25 @@ class ArrowReader(ColumnarReader):
         return pa.ipc.open_stream(self._stream, options=options)
 
     def _described_bytes(self) -> int:
-        """Return the end of the last batch plus the size of the footer, a FlatBuffer that pyarrow has verified."""
+        """Return the end of the last batch plus the footer's size. pyarrow has already verified the footer."""
         end = self.file.bytes - len(_FILE_MAGIC) - 4
         self._stream.seek(end)
         size = int.from_bytes(self._stream.read(4), "little")
         self._stream.seek(end - size)
         footer = self._stream.read(size)
 
-        def number(code: str, offset: int) -> int:
+        def read_integer(code: str, offset: int) -> int:
             return int(struct.unpack_from("<" + code, footer, offset)[0])
 
-        table = number("I", 0)
-        vtable = table - number("i", table)
-        if number("H", vtable) <= _BATCHES_SLOT:  # The vtable is too short to have the field.
+        table = read_integer("I", 0)
+        vtable = table - read_integer("i", table)
+        if read_integer("H", vtable) <= _BATCHES_SLOT:  # The vtable is too short to have the field.
             return size
-        field = number("H", vtable + _BATCHES_SLOT)
+        field = read_integer("H", vtable + _BATCHES_SLOT)
         if not field:
             return size
-        vector = table + field + number("I", table + field)
-        blocks = footer[vector + 4 :][: number("I", vector) * _BLOCK.size]
+        vector = table + field + read_integer("I", table + field)
+        blocks = footer[vector + 4 :][: read_integer("I", vector) * _BLOCK.size]
         return size + int(max(map(sum, _BLOCK.iter_unpack(blocks)), default=0))
 
     def _file_batches(self, source: pa.RecordBatchFileReader) -> Iterator[pa.RecordBatch]:

@@ -44,13 +44,14 @@ from jobrunner.support.spec.plan_values import InputFile
 MAGIC = b"Obj\x01"
 _EXTRA = Extra("avro", ("fastavro",))
 _MARKER_BYTES = 16
-_INTEGERS = {"uint": int, "bigint": int}  # The column types that are stored as decimals.
+_DURATION_FIELDS = ("months", "days", "milliseconds")
+_LARGE_INTEGER_RESTORERS = {"uint": int, "bigint": int}  # The column types that are stored as decimals.
 _STREAM_CODECS = {"bzip2": "bz2", "xz": "xz", "zstandard": "zstd"}
 _CODECS = ("null", "deflate", "snappy", *_STREAM_CODECS)
-_CORRUPT = (EOFError, ValueError, LookupError, OverflowError, struct.error, zlib.error)
+_DATA_ERRORS = (EOFError, ValueError, LookupError, OverflowError, struct.error, zlib.error)
 _EPOCH = datetime(1970, 1, 1, tzinfo=UTC)
 _LOCAL_EPOCH = datetime(1970, 1, 1)
-_CONVERTED = "jobrunner"  # Our own logical type, and the schema key that stores its conversion function.
+_CUSTOM_LOGICAL_TYPE = "jobrunner"  # Our own logical type, and the schema key that stores its conversion function.
 
 Converters = dict[tuple[str, str], Callable[[Any], Any] | None]  # By type and logical type. None keeps the value.
 
@@ -101,7 +102,7 @@ class Avro(TableFormat, ColumnFormat, frozen=True, kw_only=True):
 
     def _read_back(self, part: StoredPart) -> Iterator[Any]:
         pairs = ((record["key"], record["value"]) for record in self._stored_records(part))
-        return map(value_types.restorer(["tuple", *part.types], _INTEGERS) or tuple, pairs)
+        return map(value_types.restorer(["tuple", *part.types], _LARGE_INTEGER_RESTORERS) or tuple, pairs)
 
     def open_rows(self, stream: BinaryIO, schema: pa.Schema) -> RowWriter:
         return AvroRowWriter(stream, schema)
@@ -112,7 +113,7 @@ class Avro(TableFormat, ColumnFormat, frozen=True, kw_only=True):
 
     def _read_rows(self, part: StoredPart) -> Iterator[Any]:
         types = {name: kind for name, kind in part.columns.items() if name not in self.partition_by}
-        return map(value_types.restorer(types, _INTEGERS) or dict, self._stored_records(part))
+        return map(value_types.restorer(types, _LARGE_INTEGER_RESTORERS) or dict, self._stored_records(part))
 
     def _stored_records(self, part: StoredPart) -> Iterator[Any]:
         _EXTRA.require("the format Avro")
@@ -158,7 +159,7 @@ class AvroReader(ColumnarReader):
             try:
                 batch = avro_types.batch_of_records(records, schema)
             except ValueError as error:
-                raise self._bad(str(error)) from error
+                raise self._error(str(error)) from error
             yield batch
 
     def _stored_columns(self) -> tuple[pa.Schema, dict[str, str]]:
@@ -171,22 +172,22 @@ class AvroReader(ColumnarReader):
         with self._data_errors():
             declared = json.loads(self._read_metadata(self._stream)["avro.schema"])
             try:
-                return avro_types.arrow_schema(declared, names), _undecoded(declared["fields"])
+                return avro_types.arrow_schema(declared, names), _undecodable_columns(declared["fields"])
             except avro_types.NoArrowType as error:
-                raise self._bad(str(error)) from error
+                raise self._error(str(error)) from error
 
     @contextmanager
     def _data_errors(self) -> Iterator[None]:
         try:
             yield
-        except (*_CORRUPT, fastavro.schema.SchemaParseException, OSError) as error:
+        except (*_DATA_ERRORS, fastavro.schema.SchemaParseException, OSError) as error:
             if isinstance(error, OSError) and error.errno is not None:
                 raise  # A real I/O error. For corrupt data, Arrow's codecs raise OSError without an errno.
-            raise self._bad(f"corrupt or truncated: {str(error) or 'unexpected end of file'}") from error
+            raise self._error(f"corrupt or truncated: {str(error) or 'unexpected end of file'}") from error
 
     def _read_metadata(self, file: BinaryIO) -> dict[str, bytes]:
         if file.read(len(MAGIC)) != MAGIC:
-            raise self._bad("not an Avro file")
+            raise self._error("not an Avro file")
         return cast(dict[str, bytes], fastavro.schemaless_reader(file, {"type": "map", "values": "bytes"}))
 
     def _blocks(self, file: BinaryIO) -> Iterator[list[Any]]:
@@ -194,7 +195,7 @@ class AvroReader(ColumnarReader):
         marker = _read_bytes(file, _MARKER_BYTES)
         codec = metadata.get("avro.codec", b"null").decode()
         if codec not in _CODECS:
-            raise self._bad(f"it is compressed by {codec}, but jobrunner reads only {', '.join(_CODECS)}")
+            raise self._error(f"it is compressed by {codec}, but jobrunner reads only {', '.join(_CODECS)}")
         decoder = _AvroBlockDecoder(metadata, self._range, self._options, self._wanted)
         end = self._range.end
         first = find_marker(file, marker, start=max(self._range.start, file.tell() - _MARKER_BYTES), end=end)
@@ -210,7 +211,7 @@ class AvroReader(ColumnarReader):
             if _read_bytes(file, _MARKER_BYTES) != marker:
                 raise ValueError("the sync marker does not match the header")
             if file.tell() > end and marker in data:  # The next task would mistake it for a block boundary.
-                raise self._bad(
+                raise self._error(
                     "a record contains the file's sync marker, so it cannot be split: raise input.split_bytes"
                 )
             yield decoder.decode(self._decompress(data, codec), count, self._offset)
@@ -228,8 +229,8 @@ class AvroReader(ColumnarReader):
             return zlib.decompress(data, -zlib.MAX_WBITS)
         return data
 
-    def _bad(self, reason: str) -> BadInput:
-        return super()._bad(f"Avro, from byte {self._offset}: {reason}")
+    def _error(self, reason: str) -> BadInput:
+        return super()._error(f"Avro, from byte {self._offset}: {reason}")
 
 
 class _AvroBlockDecoder:
@@ -239,7 +240,7 @@ class _AvroBlockDecoder:
         self, metadata: dict[str, bytes], byte_range: ByteRange, options: Avro, wanted: pa.Schema | None
     ) -> None:
         for kind in ("int", "long", "fixed"):
-            fastavro.read.LOGICAL_READERS[f"{kind}-{_CONVERTED}"] = _convert
+            fastavro.read.LOGICAL_READERS[f"{kind}-{_CUSTOM_LOGICAL_TYPE}"] = _convert
         self._url = byte_range.file.url
         self._context = byte_range.context
         self._schema = json.loads(metadata["avro.schema"])
@@ -247,22 +248,22 @@ class _AvroBlockDecoder:
         if isinstance(self._schema, dict):
             fields = self._schema.get("fields", [])
         self._columns = options._columns_to_read(
-            byte_range.file, [field["name"] for field in fields], _undecoded(fields), wanted
+            byte_range.file, [field["name"] for field in fields], _undecodable_columns(fields), wanted
         )
         converters = _converters(metadata, options)
         schema: Any = _rewritten(self._schema, converters)
         for number, field in enumerate(fields):
             if self._columns is not None and field["name"] not in self._columns:  # Skip converting unused fields.
                 schema["fields"][number]["type"] = _rewritten(field["type"], None, named=converters)
-        # A block has the encoding of an array, and one call for all its records is much faster.
+        # A block is encoded like an array. Decoding it as one is much faster than decoding each record.
         records = {"name": "records", "type": {"type": "array", "items": schema}}
         self._block_schema = fastavro.parse_schema({"type": "record", "name": "JobrunnerBlock", "fields": [records]})
 
     def decode(self, data: bytes, count: int, offset: int) -> list[Any]:
-        """Return the records of a block, except for bad ones that the job skips. Raises BadRecord, _CORRUPT."""
+        """Return the records of a block, except for bad ones that the job skips. Raises BadRecord, _DATA_ERRORS."""
         try:
             records = self._decode(data, count) if count else []
-        except _CORRUPT:
+        except _DATA_ERRORS:
             records = list(self._decode_each(data, count, offset))
         if self._columns is None:
             return records
@@ -293,7 +294,7 @@ class _AvroBlockDecoder:
         return fastavro.parse_schema(_rewritten(self._schema, None))
 
 
-def _undecoded(fields: list[dict[str, Any]]) -> dict[str, str]:
+def _undecodable_columns(fields: list[dict[str, Any]]) -> dict[str, str]:
     variants: set[str] = set()
     return {field["name"]: VARIANT for field in fields if _has_variant(field["type"], variants)}
 
@@ -307,16 +308,16 @@ def _has_variant(schema: Any, known: set[str]) -> bool:
         return any(results)
     if not isinstance(schema, dict):  # fastavro rejects it.
         return False
-    inner = [schema[key] for key in ("type", "items", "values") if key in schema]
-    inner += [field["type"] for field in schema.get("fields", ())]
-    has_variant = _has_variant(inner, known) or logical_type(schema) == "variant"
+    child_types = [schema[key] for key in ("type", "items", "values") if key in schema]
+    child_types += [field["type"] for field in schema.get("fields", ())]
+    has_variant = _has_variant(child_types, known) or logical_type(schema) == "variant"
     if has_variant and "name" in schema:
         known.add(schema["name"].rpartition(".")[2])
     return has_variant
 
 
 def _convert(value: Any, writer_schema: Any, reader_schema: Any) -> Any:
-    return writer_schema[_CONVERTED](value)
+    return writer_schema[_CUSTOM_LOGICAL_TYPE](value)
 
 
 def _rewritten(schema: Any, converters: Converters | None, *, named: Converters | None = None) -> Any:
@@ -342,7 +343,7 @@ def _rewritten(schema: Any, converters: Converters | None, *, named: Converters 
     if converters is None or (str(schema["type"]), logical) in converters:
         result.pop("logicalType", None)
         if converters and (convert := converters[schema["type"], logical]):
-            result |= {"logicalType": _CONVERTED, _CONVERTED: convert}
+            result |= {"logicalType": _CUSTOM_LOGICAL_TYPE, _CUSTOM_LOGICAL_TYPE: convert}
     return result
 
 
@@ -351,7 +352,7 @@ def _converters(metadata: dict[str, bytes], options: Avro) -> Converters:
 
     def from_nanoseconds(epoch: datetime, nanoseconds: int) -> datetime:
         if nanoseconds % 1_000 and options.nanoseconds != "drop":
-            raise ValueError(f"a timestamp has sub-microsecond precision; {options._time_help()}")
+            raise ValueError(f"a timestamp has sub-microsecond precision; {options._time_advice()}")
         return epoch + timedelta(microseconds=nanoseconds // 1_000)
 
     converters: Converters = {
@@ -361,9 +362,7 @@ def _converters(metadata: dict[str, bytes], options: Avro) -> Converters:
         ("string", "uuid"): None,  # Keys, columns and outputs have no type for a UUID.
         ("fixed", "uuid"): lambda value: str(UUID(bytes=value)),
         # fastavro counts every month as 30 days.
-        ("fixed", "duration"): lambda value: dict(
-            zip(("months", "days", "milliseconds"), struct.unpack("<3I", value), strict=True)
-        ),
+        ("fixed", "duration"): lambda value: dict(zip(_DURATION_FIELDS, struct.unpack("<3I", value), strict=True)),
     }
     is_old_spark = metadata.get("org.apache.spark.version", b"").startswith(b"2.")
     is_declared_legacy = "org.apache.spark.legacyDateTime" in metadata or metadata.get("writer.proleptic") == b"false"

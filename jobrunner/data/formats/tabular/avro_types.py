@@ -20,7 +20,7 @@ _PRIMITIVES = {
     "bytes": pa.binary(),
     "string": pa.string(),
 }
-_LOGICAL = {
+_LOGICAL_TYPES = {
     ("int", "date"): pa.date32(),
     ("int", "time-millis"): pa.time32("ms"),
     ("long", "time-micros"): pa.time64("us"),
@@ -34,7 +34,7 @@ _LOGICAL = {
     ("fixed", "uuid"): pa.string(),
     ("fixed", "duration"): pa.struct(dict.fromkeys(("months", "days", "milliseconds"), pa.int64())),
 }
-_NAMED = ("record", "error", "enum", "fixed")
+_NAMED_TYPES = ("record", "error", "enum", "fixed")
 
 
 class NoArrowType(Exception):
@@ -67,7 +67,7 @@ class _ArrowTypeMapper:
     """The types of one schema, in which a name can refer to a type that another field defines."""
 
     def __init__(self, declared: dict[str, Any]) -> None:
-        self._named: dict[str, list[dict[str, Any]]] = {}  # By name without namespace.
+        self._definitions: dict[str, list[dict[str, Any]]] = {}  # By name without namespace.
         self._collect(declared)
 
     def _collect(self, declared: Any) -> None:
@@ -75,8 +75,8 @@ class _ArrowTypeMapper:
             for branch in declared:
                 self._collect(branch)
         elif isinstance(declared, dict):
-            if declared["type"] in _NAMED:
-                self._named.setdefault(_short_name(declared["name"]), []).append(declared)
+            if declared["type"] in _NAMED_TYPES:
+                self._definitions.setdefault(_short_name(declared["name"]), []).append(declared)
             self._collect([declared.get(key) for key in ("type", "items", "values")])
             self._collect([field["type"] for field in declared.get("fields", ())])
 
@@ -84,19 +84,20 @@ class _ArrowTypeMapper:
         """Return the Arrow type of an Avro type. `enclosing` has the ids of the records that contain it."""
         if isinstance(declared, list):
             branches = {self.arrow_type(branch, enclosing) for branch in declared} - {pa.null()}
-            return _only(branches or {pa.null()}, "Arrow has no type for a union of several types")
+            return _single_type(branches or {pa.null()}, "Arrow has no type for a union of several types")
         if isinstance(declared, str):
             if declared in _PRIMITIVES:
                 return _PRIMITIVES[declared]
-            candidates = {self.arrow_type(definition, enclosing) for definition in self._named[_short_name(declared)]}
-            return _only(candidates, f"several namespaces have a type {_short_name(declared)}")
+            definitions = self._definitions[_short_name(declared)]
+            candidates = {self.arrow_type(definition, enclosing) for definition in definitions}
+            return _single_type(candidates, f"several namespaces have a type {_short_name(declared)}")
         return self._complex_type(declared, enclosing)
 
     def _complex_type(self, declared: dict[str, Any], enclosing: tuple[int, ...]) -> pa.DataType:
         kind = declared["type"]
         logical = logical_type(declared)
-        if (str(kind), logical) in _LOGICAL:
-            return _LOGICAL[kind, logical]
+        if (str(kind), logical) in _LOGICAL_TYPES:
+            return _LOGICAL_TYPES[kind, logical]
         if logical == "decimal" and kind in ("bytes", "fixed"):
             return _decimal_type(declared)
         if kind == "enum":
@@ -111,8 +112,8 @@ class _ArrowTypeMapper:
             return self.arrow_type(kind, enclosing)
         if id(declared) in enclosing:
             raise NoArrowType("Arrow has no type for a record that contains itself")
-        inside = (*enclosing, id(declared))
-        return pa.struct([(field["name"], self.arrow_type(field["type"], inside)) for field in declared["fields"]])
+        ancestors = (*enclosing, id(declared))
+        return pa.struct([(field["name"], self.arrow_type(field["type"], ancestors)) for field in declared["fields"]])
 
 
 def _decimal_type(declared: dict[str, Any]) -> pa.DataType:
@@ -122,7 +123,7 @@ def _decimal_type(declared: dict[str, Any]) -> pa.DataType:
     return decimal
 
 
-def _only(types: set[pa.DataType], reason: str) -> pa.DataType:
+def _single_type(types: set[pa.DataType], reason: str) -> pa.DataType:
     if len(types) > 1:
         raise NoArrowType(reason)
     return types.pop()

@@ -69,11 +69,11 @@ class _AvroTypeMapper:
     """The conversion of one Arrow schema. Methods return an Avro type and its `Convert`, and raise BadOutput."""
 
     def __init__(self) -> None:
-        self._numbers = count()  # Records need unique names.
+        self._record_numbers = count()  # Records need unique names.
 
     def record(self, fields: list[pa.Field], path: str) -> tuple[AvroType, Convert]:
-        name = f"Record{next(self._numbers) or ''}"
-        converted = []
+        name = f"Record{next(self._record_numbers) or ''}"
+        avro_fields = []
         converters = dict[str, Any]()
         for field in fields:
             field_path = f"{path}.{field.name}" if path else field.name
@@ -82,17 +82,17 @@ class _AvroTypeMapper:
                     f"field {field_path!r}: Avro names have only ASCII letters, _ and, after the first, digits"
                 )
             kind, convert = self._field(field, field_path)
-            described: dict[str, object] = {"name": field.name, "type": kind}
+            avro_field: dict[str, object] = {"name": field.name, "type": kind}
             if field.nullable:
-                described["default"] = None
-            converted.append(described)
+                avro_field["default"] = None
+            avro_fields.append(avro_field)
             if convert:
                 converters[field.name] = convert
 
         def convert_fields(row: dict[str, Any]) -> dict[str, Any]:
             return row | {name: convert(row[name]) for name, convert in converters.items()}
 
-        schema: AvroType = {"type": "record", "name": name, "fields": converted}
+        schema: AvroType = {"type": "record", "name": name, "fields": avro_fields}
         if not converters:
             return schema, None
         return schema, convert_fields

@@ -51,7 +51,7 @@ class ColumnFormat(SeekingFormat):
     has_large_blocks: ClassVar[bool] = True
     head_bytes: ClassVar[int] = HEAD_BYTES
     _magic: ClassVar[bytes] = b""  # A complete file has these bytes near its end.
-    _seam: ClassVar[bytes] = b""  # The bytes at the boundary of two concatenated files, for formats with a footer.
+    _concatenation_marker: ClassVar[bytes] = b""  # The bytes where two files meet, for formats with a footer.
     _measured_bytes_max: ClassVar[int] = 16 << 20  # `_table_size` reads no more than this.
     columns: tuple[str, ...]
     nanoseconds: str
@@ -120,7 +120,7 @@ class ColumnFormat(SeekingFormat):
     def check_files(self, files: Sequence[InputFile], context: ReadContext) -> set[int]:
         if getattr(self, "schema", None) is not None:
             raise SpecError(f"input_format: {type(self).__name__}(schema=...) is only for output")
-        whole = super().check_files(files, context)
+        unsplittable = super().check_files(files, context)
         concatenated = [
             f"{file.url} holds several files"
             for file in files
@@ -133,7 +133,7 @@ class ColumnFormat(SeekingFormat):
         if self.columns:
             expected += " with the requested columns"
         refuse_files(list(self._footer_problems(files, context)), expected)
-        return whole
+        return unsplittable
 
     def _footer_problems(self, files: Sequence[InputFile], context: ReadContext) -> Iterator[str]:
         """Yield the problems of local files that look truncated, and of the first file if `columns` is set."""
@@ -152,12 +152,12 @@ class ColumnFormat(SeekingFormat):
                     continue
 
     def _is_concatenated(self, file: InputFile) -> bool:
-        """Return True for the result of `cat *.parquet`, which looks like a valid file with fewer rows."""
+        """Return True for concatenated files, as from `cat *.parquet`, which look like one file with fewer rows."""
         with open_input(file) as stream:
             end = 0
-            if self._seam:
-                end = file.bytes - len(self._seam) - 1
-            return find_marker(stream, self._seam, start=0, end=end) is not None
+            if self._concatenation_marker:
+                end = file.bytes - len(self._concatenation_marker) - 1
+            return find_marker(stream, self._concatenation_marker, start=0, end=end) is not None
 
     def _columns_to_read(
         self, file: InputFile, names: Sequence[str], undecoded: Mapping[str, str], wanted: pa.Schema | None
@@ -185,8 +185,7 @@ class ColumnFormat(SeekingFormat):
                 reason = describe_undecoded(name, type_name=type_name, format_name=type(self).__name__)
                 raise BadInput(f"{shown_url(file.url)}: {reason}", url=file.url, offset=0)
 
-    def _time_help(self) -> str:
-        """Return the advice for a time that Python cannot represent."""
+    def _time_advice(self) -> str:
         name = type(self).__name__
         return f"{name}(nanoseconds='drop') truncates such times, {name}(columns=...) omits columns"
 
@@ -225,7 +224,7 @@ class ColumnarReader(RecordReader):
         self._stream = stream
         self._range = byte_range
         self._options = options
-        self._drops = options.nanoseconds == "drop"
+        self._drops_nanoseconds = options.nanoseconds == "drop"
         self._offset = byte_range.start
         self._rows_before: int | None = None  # The file's rows before the current batch.
 
@@ -254,19 +253,19 @@ class ColumnarReader(RecordReader):
         """Return the schema of all columns as `_read` yields them, and the type names of undecodable columns."""
         raise NotImplementedError
 
-    def _check_single(self, described_bytes: int) -> None:
+    def _refuse_concatenated(self, described_bytes: int) -> None:
         """Raise BadInput for concatenated files, given a lower bound on the size of the file that the footer describes.
 
         The footer belongs to the last file, so the boundary can only lie before the final `described_bytes`. That
         prefix is normally short or empty. Only the reader of the first byte range needs to call this.
         """
         end = self.file.bytes - described_bytes
-        if find_marker(self._stream, self._options._seam, start=0, end=end) is not None:
-            raise self._bad("holds several concatenated files, of which only one would be read; pass the originals")
+        if find_marker(self._stream, self._options._concatenation_marker, start=0, end=end) is not None:
+            raise self._error("holds several concatenated files, of which only one would be read; pass the originals")
 
     def _batches(self, rows: int) -> Iterator[pa.RecordBatch]:
         with self._data_errors():
-            for batch in map(self._dropped, filter(len, self._read(rows))):
+            for batch in map(self._drop_nanoseconds, filter(len, self._read(rows))):
                 yield batch
                 if self._rows_before is not None:
                     self._rows_before += len(batch)
@@ -290,20 +289,20 @@ class ColumnarReader(RecordReader):
                     f"rename one, omit both with {name}(columns=...), or read them by position in a @batch function"
                 )
             else:
-                advice = self._options._time_help()
-            raise self._bad(f"{error}; {advice}") from error
+                advice = self._options._time_advice()
+            raise self._error(f"{error}; {advice}") from error
 
-    def _dropped(self, batch: pa.RecordBatch) -> pa.RecordBatch:
+    def _drop_nanoseconds(self, batch: pa.RecordBatch) -> pa.RecordBatch:
         """Truncate times to microseconds if `nanoseconds="drop"` is set."""
-        if not (self._drops and batch.num_columns):
+        if not (self._drops_nanoseconds and batch.num_columns):
             return batch
         columns = [column.cast(arrow.in_microseconds(column.type), safe=False) for column in batch.columns]
         return pa.RecordBatch.from_arrays(columns, names=batch.schema.names)
 
     def _invalid(self, reason: object) -> BadInput:
-        return self._bad(f"invalid {type(self._options).__name__} data at byte {self._offset}: {reason}")
+        return self._error(f"invalid {type(self._options).__name__} data at byte {self._offset}: {reason}")
 
-    def _bad(self, reason: str) -> BadInput:
+    def _error(self, reason: str) -> BadInput:
         return BadInput(f"{shown_url(self.url)}: {reason}", url=self.url, offset=self._offset)
 
 

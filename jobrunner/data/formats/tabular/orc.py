@@ -32,7 +32,7 @@ from jobrunner.support.spec.plan_values import InputFile
 
 _TIMESTAMPS = (OrcTypeKind.TIMESTAMP, OrcTypeKind.TIMESTAMP_INSTANT)
 _INTEGER_BITS: dict[int, int] = {OrcTypeKind.SHORT: 16, OrcTypeKind.INT: 32}
-_ARROW_MS_MAX = (1 << 63) // 1_000_000 - 2 * DAY_US // 1_000  # pyarrow reads nanoseconds, so the years 1677 to 2262.
+_ARROW_MS_MAX = (1 << 63) // 1_000_000 - 2 * DAY_US // 1_000  # pyarrow's nanoseconds span the years 1677 to 2262.
 _UNCERTAIN_HELP = "Orc(uncertain_times='read') reads what is stored, Orc(columns=...) omits columns"
 
 
@@ -54,7 +54,7 @@ class Orc(msgspec.Struct, ColumnFormat, frozen=True, kw_only=True):
     uncertain_times: Literal["fail", "read"] = "fail"
 
     _magic = b"ORC"
-    _seam = b"\x82\xf4\x03\x03ORC"  # The last field of the postscript. Only its length may follow.
+    _concatenation_marker = b"\x82\xf4\x03\x03ORC"  # The last field of the postscript. Only its length may follow.
     description = "ORC files"
     preload = ("pyarrow.orc", "pyorc")
     _required_extra = Extra("orc", ("pyorc",))
@@ -83,7 +83,6 @@ class OrcReader(ColumnarReader):
     _options: Orc
 
     def _open(self) -> tuple[OrcFooter, Any]:
-        """Return the footer and pyarrow's reader."""
         from pyarrow.orc import ORCFile
 
         if not hasattr(ORCFile, "iter_batches"):
@@ -93,11 +92,11 @@ class OrcReader(ColumnarReader):
         try:
             footer = OrcFooter(self._stream, self.file.bytes)
         except NotImplementedError as error:
-            raise self._bad(f"ORC: {error}; write the file again without that option") from error
+            raise self._error(f"ORC: {error}; write the file again without that option") from error
         except (ValueError, IndexError, TypeError) as error:
             raise self._invalid(f"the file is truncated or corrupt: {error}") from error
         if not self._range.start:
-            self._check_single(footer.described_bytes)
+            self._refuse_concatenated(footer.described_bytes)
         return footer, ORCFile(self._stream)
 
     def _stored_columns(self) -> tuple[pa.Schema, dict[str, str]]:
@@ -105,12 +104,12 @@ class OrcReader(ColumnarReader):
         decoder = _StripeDecoder(footer, "UTC", self._options)
         columns = zip(source.schema, footer.columns, strict=True)
         fields = [field.with_type(decoder.restored_type(field.type, kind)) for field, kind in columns]
-        return pa.schema(fields), _undecoded(source.schema.names, footer)
+        return pa.schema(fields), _undecodable_columns(source.schema.names, footer)
 
     def _read(self, rows: int) -> Iterator[pa.RecordBatch]:
         footer, source = self._open()
         names = source.schema.names
-        selected = self._options._columns_to_read(self.file, names, _undecoded(names, footer), self._wanted)
+        selected = self._options._columns_to_read(self.file, names, _undecodable_columns(names, footer), self._wanted)
         columns = dict(enumerate(footer.columns))
         if selected is not None:
             columns = {index: columns[index] for index in map(names.index, selected)}
@@ -130,20 +129,20 @@ class OrcReader(ColumnarReader):
     ) -> Iterator[pa.RecordBatch]:
         """Yield the batches of a stripe. `columns` has the types of the wanted columns, by their index in the file."""
         schema = source.schema
-        by_pyorc = {index for index, kind in columns.items() if decoder.needs_pyorc(kind)}
-        by_pyarrow = sorted(columns.keys() - by_pyorc)
+        pyorc_indices = {index for index, kind in columns.items() if decoder.needs_pyorc(kind)}
+        pyarrow_indices = sorted(columns.keys() - pyorc_indices)
         readers = {
             index: _PyorcColumn(
-                file=self._stream, stripe=number, column=index, kind=schema.field(index).type, values=decoder
+                file=self._stream, stripe=number, column=index, kind=schema.field(index).type, decoder=decoder
             )
-            for index in by_pyorc
+            for index in pyorc_indices
         }
-        names = [schema.field(index).name for index in by_pyarrow]
+        names = [schema.field(index).name for index in pyarrow_indices]
         selection = None if len(names) == len(schema) else names
         for batch in source.iter_batches(rows, [number], selection):
             if batch.schema.names != names:
-                raise self._bad(f"the column names {', '.join(names)} are ambiguous: rename those that have a dot")
-            stored = dict(zip(by_pyarrow, batch.columns, strict=True))
+                raise self._error(f"the column names {', '.join(names)} are ambiguous: rename those that have a dot")
+            stored = dict(zip(pyarrow_indices, batch.columns, strict=True))
             restored = []
             for index, kind in columns.items():
                 try:
@@ -151,14 +150,14 @@ class OrcReader(ColumnarReader):
                         stored[index] = readers[index].read(len(batch))
                     restored.append(decoder.restore(stored[index], kind))
                 except _UnreadableValueError as error:
-                    raise self._bad(f"column {schema.field(index).name}: {error}") from error
+                    raise self._error(f"column {schema.field(index).name}: {error}") from error
             if columns:
                 yield pa.RecordBatch.from_arrays(restored, [schema.field(index).name for index in columns])
             else:
-                yield batch  # It still has the number of rows.
+                yield batch  # A batch without columns still has a length.
 
 
-def _undecoded(names: list[str], footer: OrcFooter) -> dict[str, str]:
+def _undecodable_columns(names: list[str], footer: OrcFooter) -> dict[str, str]:
     columns = zip(names, footer.columns, strict=True)
     return {name: VARIANT for name, column in columns if any(kind.is_variant for kind in column.walk())}
 
@@ -166,10 +165,10 @@ def _undecoded(names: list[str], footer: OrcFooter) -> dict[str, str]:
 class _PyorcColumn:
     """One column of a stripe, read by pyorc with the types that pyarrow would give, but in microseconds."""
 
-    def __init__(self, file: BinaryIO, stripe: int, column: int, kind: pa.DataType, values: _StripeDecoder) -> None:
+    def __init__(self, file: BinaryIO, stripe: int, column: int, kind: pa.DataType, decoder: _StripeDecoder) -> None:
         self._arguments = (file, stripe, column)
         self._type = arrow.in_microseconds(kind)
-        self._values = values
+        self._decoder = decoder
         self._stripe: Any = None
 
     def read(self, rows: int) -> pa.Array:
@@ -186,13 +185,13 @@ class _PyorcColumn:
     def _open(self, file: BinaryIO, stripe: int, column: int) -> None:
         import pyorc
 
-        timestamps = SimpleNamespace(from_orc=self._values.microseconds, to_orc=None)
+        timestamps = SimpleNamespace(from_orc=self._decoder.microseconds, to_orc=None)
         dates = SimpleNamespace(from_orc=int, to_orc=None)
         converters: Any = {pyorc.TypeKind.TIMESTAMP: timestamps, pyorc.TypeKind.DATE: dates}
         self._reader: Any = pyorc.Reader(
             file,
             column_indices=[column],
-            timezone=self._values.reader_zone(column),
+            timezone=self._decoder.reader_zone(column),
             struct_repr=pyorc.StructRepr.DICT,
             converters=converters,
         )
@@ -211,12 +210,12 @@ class _StripeDecoder:
         self._footer = footer
         self._zone = zone
         self._options = options
-        self._is_local = bool(zone) and zone not in UTC_NAMES
+        self._has_local_zone = bool(zone) and zone not in UTC_NAMES
 
     def needs_pyorc(self, column: OrcType) -> bool:
         """Return True if a column has timestamps that may be out of pyarrow's range, or that need the writer's zone."""
         timestamps = [kind for kind in column.walk() if kind.kind in _TIMESTAMPS]
-        if timestamps and self._footer.is_spark and self._is_local:
+        if timestamps and self._footer.is_spark and self._has_local_zone:
             return True
         return any(not kind.bounds or max(map(abs, kind.bounds)) > _ARROW_MS_MAX for kind in timestamps)
 
@@ -224,7 +223,7 @@ class _StripeDecoder:
         """Return the zone in which to read the column with this index."""
         zoned = [kind for kind in self._footer.columns[column].walk() if kind.kind == OrcTypeKind.TIMESTAMP]
         instants = [kind for kind in zoned if self._is_instant(kind)]
-        if not (instants and self._is_local):
+        if not (instants and self._has_local_zone):
             return ZoneInfo("UTC")
         if len(instants) < len(zoned):
             raise _UnreadableValueError(
@@ -240,7 +239,7 @@ class _StripeDecoder:
 
     def microseconds(self, seconds: int, nanoseconds: int, zone: object) -> int:
         if nanoseconds % 1_000:
-            self._drop_nanoseconds()
+            self._check_may_drop_nanoseconds()
         return seconds * 1_000_000 + nanoseconds // 1_000
 
     def restored_type(self, stored: pa.DataType, kind: OrcType) -> pa.DataType:
@@ -251,9 +250,9 @@ class _StripeDecoder:
     def restore(self, array: pa.Array, kind: OrcType) -> pa.Array:
         """Convert an array that has not been sliced."""
         if kind.children:
-            return self._nested(array, kind)
+            return self._restore_nested(array, kind)
         if kind.kind in _TIMESTAMPS:
-            return self._timestamps(array, kind)
+            return self._restore_timestamps(array, kind)
         if kind.kind == OrcTypeKind.DATE and self._footer.is_julian:
             days = from_julian(arrow.integers_of(array)).astype(np.int32)
             return arrow.array_of(days, array.type, arrow.validity(array))
@@ -269,7 +268,7 @@ class _StripeDecoder:
             )
         return array
 
-    def _nested(self, array: pa.Array, kind: OrcType) -> pa.Array:
+    def _restore_nested(self, array: pa.Array, kind: OrcType) -> pa.Array:
         if pa.types.is_map(array.type):
             stored = [array.keys, array.items]
         elif pa.types.is_list(array.type):
@@ -288,30 +287,30 @@ class _StripeDecoder:
             return pa.StructArray.from_arrays(children, [field.name for field in array.type], mask=array.is_null())
         return type(array).from_arrays(array.offsets, *children, mask=array.is_null())
 
-    def _timestamps(self, array: pa.Array, kind: OrcType) -> pa.Array:
+    def _restore_timestamps(self, array: pa.Array, kind: OrcType) -> pa.Array:
         numbers = arrow.integers_of(array)
         if array.type.unit == "ns":
             numbers, rest = np.divmod(numbers, 1_000)
             if rest.any():
-                self._drop_nanoseconds()
+                self._check_may_drop_nanoseconds()
         has_zone = kind.kind == OrcTypeKind.TIMESTAMP
         is_instant = self._is_instant(kind)
         if self._options.uncertain_times == "fail" and array.null_count < len(array):
-            self._check_certain(numbers, has_zone=has_zone, is_instant=is_instant)
+            self._check_unambiguous(numbers, has_zone=has_zone, is_instant=is_instant)
         if self._footer.is_julian:
             numbers = from_julian(numbers, per_day=DAY_US)
         return arrow.array_of(numbers, pa.timestamp("us", "UTC" if is_instant else None), arrow.validity(array))
 
-    def _check_certain(self, numbers: arrow.Integers, *, has_zone: bool, is_instant: bool) -> None:
+    def _check_unambiguous(self, numbers: arrow.Integers, *, has_zone: bool, is_instant: bool) -> None:
         if has_zone and not self._zone:
             raise _UnreadableValueError(
                 f"has timestamps, but the file does not record their time zone; {_UNCERTAIN_HELP}"
             )
-        if has_zone and self._is_local and self._footer.is_java and numbers.min() < ZONE_RULES_START_US:
+        if has_zone and self._has_local_zone and self._footer.is_java and numbers.min() < ZONE_RULES_START_US:
             reason = f"has a timestamp before 1900, when Java's rules for {self._zone} differ from everyone else's"
             raise _UnreadableValueError(f"{reason}; {_UNCERTAIN_HELP}")
         epoch = 0
-        if self._is_local and not is_instant:
+        if self._has_local_zone and not is_instant:
             offset = datetime.fromtimestamp(0, self._writer_zone()).utcoffset() or timedelta()
             epoch = offset // timedelta(microseconds=1)
         # Writers round the seconds towards zero, so they store 0.5 s before the epoch like 0.5 s after it.
@@ -327,9 +326,10 @@ class _StripeDecoder:
         except (KeyError, ValueError) as error:
             raise _UnreadableValueError(f"has the time zone {self._zone}, which this worker's tzdata lacks") from error
 
-    def _drop_nanoseconds(self) -> None:
+    def _check_may_drop_nanoseconds(self) -> None:
         if self._options.nanoseconds != "drop":
-            raise _UnreadableValueError(f"has timestamps with sub-microsecond precision; {self._options._time_help()}")
+            advice = self._options._time_advice()
+            raise _UnreadableValueError(f"has timestamps with sub-microsecond precision; {advice}")
 
 
 def _without_bounds(kind: OrcType) -> OrcType:

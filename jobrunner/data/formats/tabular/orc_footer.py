@@ -109,12 +109,12 @@ class OrcFooter:
 
     def spans(self, stripe: Stripe, columns: Iterable[OrcType]) -> list[Span]:
         """Return the byte ranges of a stripe's footer and of the streams of these columns."""
-        wanted = {0, *(kind.number for column in columns for kind in column.walk())}
+        column_numbers = {0, *(kind.number for column in columns for kind in column.walk())}
         spans = [(stripe.footer_offset, stripe.footer_offset + stripe.footer_bytes)]
         start = stripe.offset
         for stream in self._message(stripe.footer_offset, stripe.footer_bytes).each(1):
             end = min(start + stream.get(3), stripe.footer_offset)
-            if stream.get(2) in wanted:
+            if stream.get(2) in column_numbers:
                 spans.append((start, end))
             start = end
         return spans
@@ -155,8 +155,8 @@ def _type(number: int, types: "list[_ProtobufMessage]", statistics: "list[_Proto
     attributes = {pair.get(1): pair.get(2, b"") for pair in message.each(7)}
     spark_type = attributes.get(b"spark.sql.catalyst.type", b"").decode()
     is_variant = spark_type == "variant" or attributes.get(b"iceberg.struct-type") == b"VARIANT"
-    inner = tuple(_type(child, types, statistics) for child in children)
-    return OrcType(message.get(1), inner, spark_type, bounds, is_variant=is_variant, number=number)
+    child_types = tuple(_type(child, types, statistics) for child in children)
+    return OrcType(message.get(1), child_types, spark_type, bounds, is_variant=is_variant, number=number)
 
 
 def _bounds(statistics: "_ProtobufMessage") -> tuple[int, int] | None:

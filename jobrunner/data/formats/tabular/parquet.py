@@ -40,7 +40,7 @@ Compression = Literal["snappy", "zstd", "gzip", "lz4", "brotli", "none"]
 
 _FILE_BYTES_MIN = 1 << 16
 _SAMPLE_ROWS = 4_096
-_DISTINCT_SHARE = 7 / 8  # A column gets no dictionary if a larger share of its sample is distinct.
+_DISTINCT_SHARE_MAX = 7 / 8  # A column gets no dictionary if a larger share of its sample is distinct.
 
 
 class Parquet(TableFormat, ColumnOptions, ColumnFormat, frozen=True):
@@ -69,7 +69,7 @@ class Parquet(TableFormat, ColumnOptions, ColumnFormat, frozen=True):
 
     extension = ".parquet"
     _magic = b"PAR1"
-    _seam = b"\0PAR1PAR1\x15"  # The last byte of a footer's length, two magic numbers, and a page header's start.
+    _concatenation_marker = b"\0PAR1PAR1\x15"  # The end of a footer's length, two magic numbers, and a page's start.
     description = "Parquet files"
     preload = ("pyarrow.parquet",)
 
@@ -95,8 +95,8 @@ class Parquet(TableFormat, ColumnOptions, ColumnFormat, frozen=True):
         declared = {name: value_texts.named_type(kind) for name, kind in self.types.items()}
         selected = super()._selected_schema(file, stored, undecoded)
         retyped = pa.schema([field.with_type(declared.get(field.name, field.type)) for field in selected])
-        kept = {name: column for name, column in metadata_of(selected).items() if name not in declared}
-        return with_metadata(retyped, kept)
+        kept_metadata = {name: column for name, column in metadata_of(selected).items() if name not in declared}
+        return with_metadata(retyped, kept_metadata)
 
     @property
     def _shares_rows(self) -> bool:
@@ -149,9 +149,9 @@ class ParquetRowWriter(RowWriter):
     def __init__(
         self, stream: BinaryIO, schema: pa.Schema, compression: Compression = "snappy", *, is_exact: bool = False
     ) -> None:
-        self._has_empty = not is_exact and "struct<>" in str(schema.types)
-        if self._has_empty:
-            fields = [field.with_type(_filled(pa.nulls(0, field.type)).type) for field in schema]
+        self._has_empty_structs = not is_exact and "struct<>" in str(schema.types)
+        if self._has_empty_structs:
+            fields = [field.with_type(_null_empty_structs(pa.nulls(0, field.type)).type) for field in schema]
             schema = pa.schema(fields, schema.metadata)
         self._stream = stream
         self._schema = schema
@@ -160,8 +160,8 @@ class ParquetRowWriter(RowWriter):
         self._writer: pq.ParquetWriter | None = None
 
     def write_batch(self, batch: pa.RecordBatch) -> None:
-        if self._has_empty:
-            batch = pa.RecordBatch.from_arrays(list(map(_filled, batch.columns)), names=batch.schema.names)
+        if self._has_empty_structs:
+            batch = pa.RecordBatch.from_arrays(list(map(_null_empty_structs, batch.columns)), names=batch.schema.names)
         self._opened(batch).write_batch(batch)
 
     def close(self) -> None:
@@ -177,7 +177,7 @@ class ParquetRowWriter(RowWriter):
                 compression=self._compression,
                 use_dictionary=_dictionary_columns(first),
                 write_statistics=self._statistics,
-                store_decimal_as_integer=True,  # Faster, and as Spark and the Iceberg specification do.
+                store_decimal_as_integer=True,  # This is faster, and matches Spark and the Iceberg specification.
             )
         except (pa.ArrowException, OSError) as error:  # If the stream has failed, the caller reports that instead.
             columns = ", ".join(f"{field.name!r} ({field.type})" for field in self._schema)
@@ -188,13 +188,13 @@ class ParquetRowWriter(RowWriter):
 def _dictionary_columns(batch: pa.RecordBatch | None) -> list[str] | bool:
     """Return the paths of the columns that a dictionary may make smaller, or True for all.
 
-    Parquet gives up on a dictionary only once it is large, and tries again in each row group.
+    The Parquet writer abandons a useless dictionary only once it is large, and starts a new one in each row group.
     """
     if batch is None or len(batch) < _SAMPLE_ROWS:
         return True
     sample = batch.slice(0, _SAMPLE_ROWS)
-    distinct = {name for name in sample.schema.names if _is_mostly_distinct(sample.column(name))}
-    return [leaf.path for leaf in leaf_columns(batch.schema) if leaf.path not in distinct]
+    distinct_columns = {name for name in sample.schema.names if _is_mostly_distinct(sample.column(name))}
+    return [leaf.path for leaf in leaf_columns(batch.schema) if leaf.path not in distinct_columns]
 
 
 def leaf_columns(schema: pa.Schema) -> pq.ParquetSchema:
@@ -207,7 +207,7 @@ def _is_mostly_distinct(column: pa.Array) -> bool:
     if column.type.num_fields or isinstance(column.type, pa.DictionaryType | pa.BaseExtensionType):
         return False
     try:
-        return len(column.unique()) > _DISTINCT_SHARE * len(column)
+        return len(column.unique()) > _DISTINCT_SHARE_MAX * len(column)
     except pa.ArrowNotImplementedError:
         return False
 
@@ -219,32 +219,32 @@ def _read_batches(file: BinaryIO) -> Iterator[pa.RecordBatch]:
         yield from source.iter_batches(row_groups=[number])
 
 
-def _filled(column: pa.Array) -> pa.Array:
+def _null_empty_structs(column: pa.Array) -> pa.Array:
     """Replace the structs without fields in an array by nulls."""
     kind = column.type
     if pa.types.is_struct(kind) and not kind.num_fields:
         return pa.nulls(len(column))
     if pa.types.is_struct(kind):
-        children = list(map(_filled, column.flatten()))
+        children = list(map(_null_empty_structs, column.flatten()))
         return pa.StructArray.from_arrays(children, [field.name for field in kind], mask=column.is_null())
     if pa.types.is_list(kind):
         column = pa.concat_arrays([column])  # `from_arrays` rejects the offsets of a slice.
-        return pa.ListArray.from_arrays(column.offsets, _filled(column.values), mask=column.is_null())
+        return pa.ListArray.from_arrays(column.offsets, _null_empty_structs(column.values), mask=column.is_null())
     return column
 
 
 class ParquetReader(ColumnarReader):
-    """A reader of lists of dicts or record batches."""
+    """A reader of the row groups that start in a byte range."""
 
     def _batches(self, rows: int) -> Iterator[pa.RecordBatch]:
         types = getattr(self._options, "types", {})
         for batch in super()._batches(rows):
-            declared = batch
+            retyped = batch
             for index, name in enumerate(batch.schema.names):
                 if name in types:
                     column = self._converted(name, batch.column(index), value_texts.named_type(types[name]))
-                    declared = declared.set_column(index, name, column)
-            yield declared
+                    retyped = retyped.set_column(index, name, column)
+            yield retyped
 
     def _converted(self, name: str, column: pa.Array, data_type: pa.DataType) -> pa.Array:
         string_types = (pa.string(), pa.large_string(), pa.string_view())
@@ -254,9 +254,9 @@ class ParquetReader(ColumnarReader):
                 return value_texts.parse_texts(column.cast(pa.string()), data_type)
             return conversion.conform(column, data_type, name)
         except value_texts.TextParseError as error:
-            raise self._bad(f"column {name}: {error.text!r:.100} is not a valid {data_type}") from None
+            raise self._error(f"column {name}: {error.text!r:.100} is not a valid {data_type}") from None
         except arrow_types.ColumnTypeError as error:
-            raise self._bad(f"{error}; leave it out of types=, and use cast()") from None
+            raise self._error(f"{error}; leave it out of types=, and use cast()") from None
 
     def _stored_columns(self) -> tuple[pa.Schema, dict[str, str]]:
         types = ParquetTypes(open_parquet(self._stream))
@@ -270,15 +270,15 @@ class ParquetReader(ColumnarReader):
         columns = self._options._columns_to_read(self.file, types.schema.names, types.undecoded, self._wanted)
         groups = RowGroupReader(self._stream, source, columns, self._range.context._hints.encoded)
         head_bytes = 0
-        if not self._range.start:  # For `_check_single`.
+        if not self._range.start:  # For `_refuse_concatenated`.
             head_bytes = self.file.bytes - _described_bytes(metadata)
-        group_numbers = self._own_groups(source)
-        groups.expect(group_numbers, head_bytes=head_bytes and head_bytes + len(self._options._seam))
+        group_numbers = self._groups_to_read(source)
+        groups.expect(group_numbers, head_bytes=head_bytes and head_bytes + len(self._options._concatenation_marker))
         return source, types, groups, group_numbers
 
-    def _own_groups(self, source: pq.ParquetFile) -> Sequence[int]:
+    def _groups_to_read(self, source: pq.ParquetFile) -> Sequence[int]:
         groups = map(source.metadata.row_group, range(source.num_row_groups))
-        numbers = [number for number, group in enumerate(groups) if self._is_own(first_byte(group))]
+        numbers = [number for number, group in enumerate(groups) if self._should_read(first_byte(group))]
         declared = getattr(self._options, "types", {})
         if key_ranges := [keys for keys in self._range.context._hints.key_ranges if keys.column not in declared]:
             from jobrunner.data.formats.tabular.parquet_footers import groups_within  # It imports pyarrow.
@@ -289,7 +289,7 @@ class ParquetReader(ColumnarReader):
     def _read(self, rows: int) -> Iterator[pa.RecordBatch]:
         source, types, groups, group_numbers = self.open_groups()
         if not self._range.start:
-            self._check_single(_described_bytes(source.metadata))
+            self._refuse_concatenated(_described_bytes(source.metadata))
         calendar = ParquetCalendar(source)
         counts = (source.metadata.row_group(number).num_rows for number in range(source.num_row_groups))
         rows_before = [0, *accumulate(counts)]
@@ -299,58 +299,58 @@ class ParquetReader(ColumnarReader):
             self._check_int96(self._stream, source, number, groups.leaves)
             try:
                 restored = map(types.restore, map(calendar.restore, groups.read(number, rows)))
-                yield from self._own_rows(restored)
+                yield from self._slice_to_row_range(restored)
             except UncertainTime as error:
-                raise self._bad(str(error)) from error
+                raise self._error(str(error)) from error
 
-    def _is_own(self, offset: int) -> bool:
+    def _should_read(self, offset: int) -> bool:
         """Return True if the row group at an offset is in the byte range, and no filter has ruled it out."""
-        if self._shares is not None:
-            return offset in self._shares
-        return self._range.start <= offset < self._range.end and self._is_wanted(offset)
+        if self._row_ranges is not None:
+            return offset in self._row_ranges
+        return self._range.start <= offset < self._range.end and self._passes_filters(offset)
 
-    def _is_wanted(self, offset: int) -> bool:
+    def _passes_filters(self, offset: int) -> bool:
         return not self.file.spans or any(start <= offset < end for start, end in self.file.spans)
 
     @cached_property
-    def _shares(self) -> dict[int, range] | None:
+    def _row_ranges(self) -> dict[int, range] | None:
         """This task's rows in the row group at each offset, or None if it reads whole row groups."""
         if not isinstance(self.file.cut, RecordShares) or self._range.end - self._range.start >= self.file.bytes:
             return None
         metadata = open_parquet(self._stream).metadata
         groups = map(metadata.row_group, range(metadata.num_row_groups))
-        wanted = [group for group in groups if self._is_wanted(first_byte(group))]
-        first, end = record_share(self._range, sum(group.num_rows for group in wanted))
-        shares = {}
-        for group in wanted:
+        filtered_groups = [group for group in groups if self._passes_filters(first_byte(group))]
+        first, end = record_share(self._range, sum(group.num_rows for group in filtered_groups))
+        row_ranges = {}
+        for group in filtered_groups:
             if rows := range(max(0, first), min(group.num_rows, end)):
-                shares[first_byte(group)] = rows
+                row_ranges[first_byte(group)] = rows
             first -= group.num_rows
             end -= group.num_rows
-        return shares
+        return row_ranges
 
-    def _own_rows(self, batches: Iterator[pa.RecordBatch]) -> Iterator[pa.RecordBatch]:
-        if self._shares is None:
+    def _slice_to_row_range(self, batches: Iterator[pa.RecordBatch]) -> Iterator[pa.RecordBatch]:
+        if self._row_ranges is None:
             return batches
-        rows = self._shares[self._offset]
+        rows = self._row_ranges[self._offset]
         assert self._rows_before is not None
         self._rows_before += rows.start
         return rows_between(batches, rows)
 
     def _check_int96(self, file: BinaryIO, source: pq.ParquetFile, number: int, leaves: Sequence[int]) -> None:
         """Raise BadInput if a row group has INT96 timestamps with sub-microsecond precision."""
-        if self._drops:
+        if self._drops_nanoseconds:
             return
         names = [leaf.path for leaf in map(source.schema.column, leaves) if leaf.physical_type == "INT96"]
         for name in names:
             exact = pq.ParquetFile(file).read_row_group(number, [name], use_threads=False)
             coarse = source.read_row_group(number, [name], use_threads=False)
-            if (_numbers(exact) != _numbers(coarse) * 1_000).any():  # Both overflow in the same way.
-                advice = self._options._time_help()
-                raise self._bad(f"column {name}: INT96 timestamps with sub-microsecond precision; {advice}")
+            if (_leaf_integers(exact) != _leaf_integers(coarse) * 1_000).any():  # Both overflow in the same way.
+                advice = self._options._time_advice()
+                raise self._error(f"column {name}: INT96 timestamps with sub-microsecond precision; {advice}")
 
 
-def _numbers(table: pa.Table) -> arrow.Integers:
+def _leaf_integers(table: pa.Table) -> arrow.Integers:
     """Return the leaf values of a table's only column as an int64 array."""
     column = table.column(0).combine_chunks()
     while pa.types.is_nested(column.type):

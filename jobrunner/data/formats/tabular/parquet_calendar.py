@@ -13,7 +13,7 @@ from collections.abc import Iterator
 from jobrunner.data.formats.lazy_imports import arrow, np, pa, pq
 from jobrunner.data.formats.tabular.calendars import DAY_US, UTC_NAMES, ZONE_RULES_START_US, from_julian
 
-_Path = tuple[str, ...]  # The names of a column and of the fields in it that lead to a value.
+_Path = tuple[str, ...]  # A column's name, followed by the names of nested fields.
 _TICKS_PER_DAY = {"ms": DAY_US // 1_000, "us": DAY_US, "ns": DAY_US * 1_000}
 
 

@@ -57,12 +57,12 @@ class Footer:
         with open_input(file) as stream:
             stream.seek(size - guessed_bytes)
             tail = read_exactly(stream, guessed_bytes)
-            needed = int.from_bytes(tail[-TRAILER_BYTES:-4], "little") + TRAILER_BYTES
-            if len(tail) < needed <= size and tail.endswith(b"PAR1"):
-                stream.seek(size - needed)
-                tail = read_exactly(stream, needed)
+            footer_bytes = int.from_bytes(tail[-TRAILER_BYTES:-4], "little") + TRAILER_BYTES
+            if len(tail) < footer_bytes <= size and tail.endswith(b"PAR1"):
+                stream.seek(size - footer_bytes)
+                tail = read_exactly(stream, footer_bytes)
         try:
-            self.source = pq.ParquetFile(pa.BufferReader(tail[-needed:]), coerce_int96_timestamp_unit="us")
+            self.source = pq.ParquetFile(pa.BufferReader(tail[-footer_bytes:]), coerce_int96_timestamp_unit="us")
         except (pa.ArrowException, OSError, UnicodeDecodeError) as error:
             raise BadInput(f"{shown_url(url)}: invalid Parquet data: {error}", url=url, offset=0) from error
         self.metadata = self.source.metadata
@@ -96,10 +96,10 @@ class Footer:
     def spans(self, groups: Sequence[int]) -> tuple[tuple[int, int], ...]:
         """Return the byte ranges [start, end) in which these row groups lie, in order. Neighbours are joined."""
         starts = [first_byte(group) for group in self.groups]
-        wanted = {starts[number] for number in groups}
+        wanted_starts = {starts[number] for number in groups}
         spans: list[tuple[int, int]] = []
         for start, end in pairwise([*sorted(set(starts)), self.size]):
-            if start not in wanted:
+            if start not in wanted_starts:
                 continue
             if spans and spans[-1][1] == start:
                 spans[-1] = (spans[-1][0], end)
@@ -210,12 +210,12 @@ class Footers:
         self._format = format
         self._columns: dict[InputFile, pa.Schema] = {}
         self.groups: dict[InputFile, int] = {}
-        self._kept: dict[InputFile, Footer] = {}
+        self._cache: dict[InputFile, Footer] = {}
 
     def load(self, files: Sequence[InputFile]) -> None:
         """Read the footers of `files`, which must include the files of any earlier call."""
         self._columns.clear()  # The insertion order determines the column order of `united_schema`.
-        kept_bytes = 0
+        cached_bytes = 0
         previous = None
         for file, footer in zip(files, self.of(files), strict=True):
             types = types_of(footer.source)
@@ -224,9 +224,9 @@ class Footers:
                 previous = types
             self._columns[file] = schema
             self.groups[file] = footer.metadata.num_row_groups
-            kept_bytes += footer.metadata.serialized_size
-            if kept_bytes <= _CACHED_BYTES_MAX:
-                self._kept[file] = footer
+            cached_bytes += footer.metadata.serialized_size
+            if cached_bytes <= _CACHED_BYTES_MAX:
+                self._cache[file] = footer
 
     def united_schema(self) -> pa.Schema:
         """Return one schema for all files. Raises SpecError if the types of a column conflict."""
@@ -236,6 +236,6 @@ class Footers:
         return bool(self._columns[file].get_field_index(name) >= 0)
 
     def of(self, files: Sequence[InputFile]) -> Iterator[Footer]:
-        kept = list(map(self._kept.get, files))
-        others = map_files(Footer, [file for file, footer in zip(files, kept, strict=True) if footer is None])
-        return (footer or next(others) for footer in kept)
+        cached = list(map(self._cache.get, files))
+        uncached = map_files(Footer, [file for file, footer in zip(files, cached, strict=True) if footer is None])
+        return (footer or next(uncached) for footer in cached)

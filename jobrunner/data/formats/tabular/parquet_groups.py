@@ -21,7 +21,7 @@ _OFFSET_BYTES = 4
 _TRUNCATED_BYTES = 64  # The length to which most writers truncate statistics.
 _LONG_VALUE_BYTES = 1_024
 _PROBED_ROWS = 16
-_FEW_ROWS = 1 << 11  # For a smaller row group, opening the file again does not pay off.
+_SMALL_GROUP_ROWS = 1 << 11  # For a smaller row group, opening the file again does not pay off.
 _ENCODED_BATCH_ROWS = 1 << 17  # Batches are large, because each gets a copy of the dictionary.
 _DICTIONARY_BYTES_MAX = 5 << 18  # Most writers stop adding to a dictionary soon after 1 MiB.
 _INDEX_BITS_MAX = 12
@@ -75,8 +75,8 @@ class RowGroupReader:
         self.leaves = [index for index, path in enumerate(paths) if columns is None or path[0] in columns]
         byte_strings = (pa.string(), pa.binary(), pa.large_string(), pa.large_binary())
         texts = {field.name: field for field in schema if field.type in byte_strings}
-        unique = {name for name in texts if schema.get_field_index(name) >= 0}
-        self._texts = {leaf: texts[paths[leaf][0]] for leaf in self.leaves if paths[leaf][0] in unique}
+        unique_names = {name for name in texts if schema.get_field_index(name) >= 0}
+        self._text_fields = {leaf: texts[paths[leaf][0]] for leaf in self.leaves if paths[leaf][0] in unique_names}
 
     def expect(self, numbers: Iterable[int], *, head_bytes: int = 0) -> None:
         """If the file is remote, request its first `head_bytes`, and then the column chunks of these row groups."""
@@ -99,23 +99,23 @@ class RowGroupReader:
         """Yield a row group in batches of `rows` rows, or fewer if they are wide."""
         source = self._source
         group = source.metadata.row_group(number)
-        repetitive = [leaf for leaf in self._texts if _has_few_values(group.column(leaf))]
+        dictionary_leaves = [leaf for leaf in self._text_fields if _has_few_values(group.column(leaf))]
         buffer_bytes = 0
         if sum(group.column(leaf).total_compressed_size for leaf in self.leaves) > _LOADED_BYTES_MAX:
             buffer_bytes = _LOADED_BYTES_MAX // len(self.leaves)
-        if buffer_bytes or repetitive:
-            source = open_parquet(self._stream, source.metadata, buffer_bytes=buffer_bytes, encoded=repetitive)
-        others = [group.column(leaf) for leaf in self.leaves if leaf not in repetitive]
-        is_unprobed = self._probed_row_bytes is None and group.num_rows > _FEW_ROWS
-        if any(map(_is_text_dictionary if is_unprobed else _may_repeat_long_values, others)):
+        if buffer_bytes or dictionary_leaves:
+            source = open_parquet(self._stream, source.metadata, buffer_bytes=buffer_bytes, encoded=dictionary_leaves)
+        other_chunks = [group.column(leaf) for leaf in self.leaves if leaf not in dictionary_leaves]
+        is_unprobed = self._probed_row_bytes is None and group.num_rows > _SMALL_GROUP_ROWS
+        if any(map(_is_text_dictionary if is_unprobed else _may_repeat_long_values, other_chunks)):
             self._probed_row_bytes = self._first_row_bytes(number)
         size = max(memory_bytes(group, self.leaves), (self._probed_row_bytes or 0) * group.num_rows)
         batches = 1 + size // _BATCH_BYTES_MAX
         fitting_rows = -(-group.num_rows // batches)
-        batch_rows = max(1, min(_ENCODED_BATCH_ROWS if repetitive else rows, fitting_rows))
+        batch_rows = max(1, min(_ENCODED_BATCH_ROWS if dictionary_leaves else rows, fitting_rows))
         for batch in source.iter_batches(batch_rows, [number], self._columns, use_threads=False):
-            if repetitive:
-                yield from self._decoded(batch, [self._texts[leaf] for leaf in repetitive], rows)
+            if dictionary_leaves:
+                yield from self._decoded(batch, [self._text_fields[leaf] for leaf in dictionary_leaves], rows)
             else:
                 yield batch
 
@@ -194,7 +194,7 @@ def _is_text_dictionary(chunk: pq.ColumnChunkMetaData) -> bool:
 
 def _has_few_values(chunk: pq.ColumnChunkMetaData) -> bool:
     """Return whether the dictionary is small, and the data pages are so small that they mostly hold its indices."""
-    if not _is_text_dictionary(chunk) or chunk.num_values <= _FEW_ROWS:
+    if not _is_text_dictionary(chunk) or chunk.num_values <= _SMALL_GROUP_ROWS:
         return False
     if any(encoding.startswith("DELTA") for encoding in chunk.encodings):  # Not readable as a dictionary.
         return False

@@ -62,18 +62,18 @@ class ParquetTypes:
         return pa.RecordBatch.from_arrays(columns, schema=pa.schema(fields))
 
 
-_latest: list[tuple[object, ParquetTypes]] = []
+_last_result: list[tuple[object, ParquetTypes]] = []
 
 
 def types_of(source: pq.ParquetFile) -> ParquetTypes:
     """Return a file's types. The previous result is reused if the columns are the same, which is much faster."""
     # The repr starts with a line that has a memory address. ParquetSchema.equals ignores struct and list names.
     columns = (repr(source.schema).partition("\n")[2], source.metadata.metadata)
-    for known, types in _latest:
-        if known == columns:
+    for last_columns, types in _last_result:
+        if last_columns == columns:
             return types
     types = ParquetTypes(source)
-    _latest[:] = [(columns, types)]
+    _last_result[:] = [(columns, types)]
     return types
 
 

@@ -1,7 +1,7 @@
 """The common part of table formats, which store rows in their own columns, and pairs in the columns `key` and `value`.
 
 All part files of an output share one schema, although separate tasks write them. `formats.values.row_buffer` explains
-how, and `formats.values.pairs` what is different for pairs.
+how this works for rows, and `formats.values.pairs` for pairs.
 """
 
 from __future__ import annotations

@@ -37,4 +37,5 @@ def united_schema(schemas: Iterable[tuple[str, pa.Schema]]) -> pa.Schema:
                 ) from None
             if types[field.name] != known:
                 origins[field.name] = url
-    return with_metadata(pa.schema(types), {name: common_metadata(name, found) for name, found in sources.items()})
+    metadata = {name: common_metadata(name, column_sources) for name, column_sources in sources.items()}
+    return with_metadata(pa.schema(types), metadata)

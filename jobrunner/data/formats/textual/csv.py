@@ -46,7 +46,7 @@ from jobrunner.support.spec.plan_values import InputFile
 
 _CRLF = "\r\n"  # Makes csv quote fields that contain \r or \n, both of which readers treat as line terminators.
 
-_WRITTEN_ROWS = 1 << 14
+_ROWS_PER_WRITE = 1 << 14
 _PLAIN_PLACES_MAX = 6  # A decimal with more places may be written with an exponent.
 _DATASET_TYPES = {"int": "int64", "float": "float64", "bool": "bool", "date": "date32"}  # Others are read as text.
 
@@ -86,12 +86,12 @@ class Csv(CsvOptions, frozen=True):
         return CsvReader(stream, byte_range, self)
 
     def check_files(self, files: Sequence[InputFile], context: ReadContext) -> set[int]:
-        whole = super().check_files(files, context)
+        unsplittable = super().check_files(files, context)
         if self._hints.typed_columns is None:  # Otherwise `table_schema` has checked all files.
             if self.infer_types:
                 refuse_inference(self, files, context)
             check_columns(self, files, context)
-        return whole
+        return unsplittable
 
     def table_schema(self, files: Sequence[InputFile], context: ReadContext) -> pa.Schema | None:
         LineFormat.check_files(self, files, msgspec.structs.replace(context, split_bytes=ENDLESS))
@@ -132,10 +132,8 @@ class Csv(CsvOptions, frozen=True):
         types = {name: kind for name, kind in part.columns.items() if name not in self.partition_by}
         parsers = [value_types.text_restorer("str" if kind == value_types.MIXED else kind) for kind in types.values()]
         for fields in islice(_written_fields(part.blocks(), self._delimiter), self.header is not False, None):
-            yield {
-                name: None if text is None else make(text)
-                for name, make, text in zip(types, parsers, fields, strict=True)
-            }
+            columns = zip(types, parsers, fields, strict=True)
+            yield {name: None if text is None else parse(text) for name, parse, text in columns}
 
     def _dataset_format(self, columns: dict[str, Any] | None) -> Any:
         import pyarrow.dataset
@@ -180,20 +178,20 @@ class CsvWriter(TypeRecordingWriter):
         super().__init__(file, value_types.PairTypes(cells=True))
         self._delimiter = delimiter
 
-    def _form(self, key: Any, value: Any) -> list[str | None]:
+    def _convert_pair(self, key: Any, value: Any) -> list[str | None]:
         fields = [*_fields(key), *_fields(value)]
         self._width = self._width or len(fields)
         if len(fields) != self._width:
             raise BadOutput(f"{(key, value)!r:.200} produces a row of {len(fields)} fields, expected {self._width}")
         return fields
 
-    def _write_chunk(self, forms: list[list[str | None]]) -> None:
+    def _write_chunk(self, field_lists: list[list[str | None]]) -> None:
         rows = _RowCollector()
-        csv.writer(rows, delimiter=self._delimiter, lineterminator=_CRLF).writerows(forms)
+        csv.writer(rows, delimiter=self._delimiter, lineterminator=_CRLF).writerows(field_lists)
         lines = [row.removesuffix(_CRLF) for row in rows]
-        for number, form in enumerate(forms):
-            if "" in form:
-                lines[number] = self._delimiter.join(map(self._field, form))
+        for number, fields in enumerate(field_lists):
+            if "" in fields:
+                lines[number] = self._delimiter.join(map(self._field, fields))
         self._file.write(encode_text("\n".join([*lines, ""])))
 
     def _field(self, text: str | None) -> str:
@@ -211,14 +209,14 @@ class CsvTexts(RowTexts):
 
     def encode(self, rows: list[dict[str, Any]], omitted: Sequence[str]) -> dict[str, Any]:
         columns = row_values.transpose(rows)
-        self._note(columns)
+        self._record_types(columns)
         return {name: None if name in omitted else _text_column(name, values) for name, values in columns.items()}
 
     def encode_batch(self, batch: pa.RecordBatch, omitted: Sequence[str]) -> dict[str, Any]:
         self._merge(dict.fromkeys(batch.schema.names, "null"))  # Records the order of the fields.
-        direct = pa.schema([field for field in batch.schema if _has_same_arrow_text(field.type)])
-        self.declare(direct)
-        columns = {name: batch.column(name).cast(pa.string()) for name in direct.names}
+        castable = pa.schema([field for field in batch.schema if _has_same_arrow_text(field.type)])
+        self.declare(castable)
+        columns = {name: batch.column(name).cast(pa.string()) for name in castable.names}
         if others := [name for name in batch.schema.names if name not in columns]:
             columns |= self.encode(self._captured_rows(batch.select(others)), omitted)
         return {name: columns[name] for name in batch.schema.names}
@@ -228,12 +226,8 @@ def _has_same_arrow_text(data_type: pa.DataType) -> bool:
     """Return True if Arrow writes the values of a type as `_field` does."""
     if pa.types.is_decimal128(data_type):
         return bool(0 <= data_type.scale <= _PLAIN_PLACES_MAX)
-    return bool(pa.types.is_integer(data_type)) or data_type in (
-        pa.string(),
-        pa.large_string(),
-        pa.bool_(),
-        pa.date32(),
-    )
+    other_types = (pa.string(), pa.large_string(), pa.bool_(), pa.date32())
+    return bool(pa.types.is_integer(data_type)) or data_type in other_types
 
 
 def _text_column(name: str, values: list[Any]) -> Any:
@@ -258,37 +252,37 @@ class CsvRowWriter(RowWriter):
             self._write([arrow.text_column([name]) for name in header])
 
     def write_batch(self, batch: pa.RecordBatch) -> None:
-        for start in range(0, len(batch), _WRITTEN_ROWS):
-            self._write(batch.slice(start, _WRITTEN_ROWS).columns)
+        for start in range(0, len(batch), _ROWS_PER_WRITE):
+            self._write(batch.slice(start, _ROWS_PER_WRITE).columns)
 
     def _write(self, columns: list[pa.Array]) -> None:
-        nothing, end, delimiter = map(arrow.text_scalar, ("", "\n", self._delimiter))
-        fields = [pc.coalesce(self._quoted(column), nothing) for column in columns]
+        empty, newline, delimiter = map(arrow.text_scalar, ("", "\n", self._delimiter))
+        fields = [pc.coalesce(self._quoted(column), empty) for column in columns]
         lines = pc.binary_join_element_wise(*fields, delimiter)
-        write_lines(self._stream, pc.binary_join_element_wise(lines, nothing, end))
+        write_lines(self._stream, pc.binary_join_element_wise(lines, empty, newline))
 
     def _quoted(self, column: pa.Array) -> pa.Array:
-        special = pc.match_substring_regex(column.view(pa.binary()), f'^$|["\\r\\n\\x{ord(self._delimiter):02x}]')
-        if not special.true_count:
+        needs_quotes = pc.match_substring_regex(column.view(pa.binary()), f'^$|["\\r\\n\\x{ord(self._delimiter):02x}]')
+        if not needs_quotes.true_count:
             return column
-        nothing = arrow.text_scalar("")
+        empty = arrow.text_scalar("")
         quote = arrow.text_scalar('"')
-        quoted = pc.binary_join_element_wise(quote, pc.replace_substring(column, '"', '""'), quote, nothing)
-        return pc.if_else(special, quoted, column)
+        quoted = pc.binary_join_element_wise(quote, pc.replace_substring(column, '"', '""'), quote, empty)
+        return pc.if_else(needs_quotes, quoted, column)
 
 
 def _written_fields(blocks: Iterable[bytes], delimiter: str) -> Iterator[list[str | None]]:
     """Parse the rows that CsvRowWriter wrote. The `csv` module cannot distinguish a quoted empty field from None."""
     field = re.compile(f'"((?:[^"]++|"")*+)"|([^{re.escape(delimiter)}]*)')
-    held: list[str] = []
+    row_lines: list[str] = []
     quotes = 0
     for data in split_lines(blocks):
-        held.append(data.decode("utf-8", "surrogateescape"))
-        quotes += held[-1].count('"')
+        row_lines.append(data.decode("utf-8", "surrogateescape"))
+        quotes += row_lines[-1].count('"')
         if quotes % 2:  # A quoted field continues in the next line.
             continue
-        line = "\n".join(held)
-        held = []
+        line = "\n".join(row_lines)
+        row_lines = []
         if '"' not in line:
             yield [text or None for text in line.split(delimiter)]
             continue
@@ -324,12 +318,12 @@ def _field(value: object) -> str:
 
 def _csv_pairs(blocks: Iterable[bytes], types: Sequence[ColumnType], delimiter: str) -> Iterator[tuple[Any, Any]]:
     """Yield the pairs of CSV data. The leading fields of a row are the key; a row may span lines."""
-    make_key, width = _field_reader(types[0])
-    make_value, _ = _field_reader(types[1])
+    parse_key, width = _field_reader(types[0])
+    parse_value, _ = _field_reader(types[1])
     lines = (line.decode("utf-8", "surrogateescape") + "\n" for line in split_lines(blocks))
     csv.field_size_limit(sys.maxsize)
     for row in csv.reader(lines, delimiter=delimiter, strict=True):
-        yield make_key(row[:width]), make_value(row[width:])
+        yield parse_key(row[:width]), parse_value(row[width:])
 
 
 def _field_reader(kind: ColumnType) -> tuple[Callable[[list[str]], Any], int]:
@@ -337,8 +331,7 @@ def _field_reader(kind: ColumnType) -> tuple[Callable[[list[str]], Any], int]:
     if isinstance(kind, list) and kind[0] in ("tuple of", "list of"):
         parsers = list(map(value_types.text_restorer, kind[1:]))
         container = tuple if kind[0] == "tuple of" else list
-        return lambda fields: container([make(field) for make, field in zip(parsers, fields, strict=True)]), len(
-            parsers
-        )
-    make_one = value_types.text_restorer(kind)
-    return lambda fields: make_one(fields[0]), 1
+        width = len(parsers)
+        return lambda fields: container([parse(field) for parse, field in zip(parsers, fields, strict=True)]), width
+    parse_single = value_types.text_restorer(kind)
+    return lambda fields: parse_single(fields[0]), 1

@@ -46,11 +46,8 @@ class CsvOptions(_CsvKeywords, ColumnOptions, LineFormat, frozen=True):
 
     def __post_init__(self) -> None:
         super().__post_init__()
-        for option, character in (
-            ("delimiter", self.delimiter or ","),
-            ("quote", self.quote or "'"),
-            ("escape", self.escape or "\\"),
-        ):
+        characters = {"delimiter": self.delimiter or ",", "quote": self.quote or "'", "escape": self.escape or "\\"}
+        for option, character in characters.items():
             is_character = isinstance(character, str) and len(character) == 1
             if not is_character or not character.isascii() or character in "\n\r":
                 raise SpecError(f"Csv: {option}= must be one ASCII character other than a newline, not {character!r}")
@@ -80,8 +77,8 @@ class CsvOptions(_CsvKeywords, ColumnOptions, LineFormat, frozen=True):
         return not self.multiline
 
     def with_columns(self, schema: pa.Schema) -> Self:
-        scanned = tuple((field.name, value_texts.type_name(field.type)) for field in schema)
-        return with_hints(self, typed_columns=scanned)
+        typed_columns = tuple((field.name, value_texts.type_name(field.type)) for field in schema)
+        return with_hints(self, typed_columns=typed_columns)
 
     def _count_line_ends(self, data: bytes, before: bytes) -> int:
         """In CSV, a lone \\r also terminates a line, and \\r\\n counts once."""

@@ -47,9 +47,9 @@ NULL_SPELLINGS = ("NA", "N/A", "n/a", "#N/A", "NULL", "null", "None", "\\N", "-"
 SAMPLE_BLOCK_BYTES = 1 << 18  # The size of a read when rows are sampled.
 
 _LINE = re.compile(rb"[^\r\n]*(?:\r\n|\r|\n)|[^\r\n]+")
-_CUT = "if quoted fields contain newlines, use Csv(multiline=True) to read the file without splitting it"
+_MULTILINE_ADVICE = "if quoted fields contain newlines, use Csv(multiline=True) to read the file without splitting it"
 _HEADER_BYTES = 1 << 14  # The first read for a header.
-_TEXT = "string"
+_STRING = "string"
 
 
 class _ParserState(msgspec.Struct):
@@ -63,10 +63,10 @@ class _ParserState(msgspec.Struct):
 class _CsvReaderBase(LineReader):
     """Base class of the CSV readers."""
 
-    _progress: _ParserState
+    _state: _ParserState
     _names: tuple[str, ...] | None = None
-    _started = 0  # Start offset of the byte range.
-    _is_last = False  # The current block is the last one of the byte range.
+    _range_start = 0
+    _is_last_block = False  # The current block is the last one of the byte range.
     _has_misquoted_row = False  # A row in the byte range was skipped because of malformed quoting.
 
     def __init__(self, stream: BinaryIO, byte_range: ByteRange, options: CsvOptions) -> None:
@@ -78,7 +78,7 @@ class _CsvReaderBase(LineReader):
         csv.field_size_limit(sys.maxsize)  # input.line_bytes_max limits the size of a row.
 
     def position(self, record: int) -> RecordPosition:
-        return super().position(self._progress.skipped + record)
+        return super().position(self._state.skipped + record)
 
     def _record_starts(self) -> list[int]:
         """Reparse the block for its row offsets, followed by the offset of a malformed row or of the block's end."""
@@ -101,40 +101,40 @@ class _CsvReaderBase(LineReader):
 
     def _whole_lines(self, file: BinaryIO, size: int, start: int, end: int) -> Iterator[bytes]:
         """Yield blocks of complete lines. An incomplete last row is carried over to the next block."""
-        self._started = start
-        self._is_last = False
+        self._range_start = start
+        self._is_last_block = False
         self._has_misquoted_row = False
-        self._progress = _ParserState(is_header_due=start == 0 and self.options._has_header)
-        held: list[bytes] = []
-        held_bytes = 0
+        self._state = _ParserState(is_header_due=start == 0 and self.options._has_header)
+        pending: list[bytes] = []
+        pending_bytes = 0
         reparse_bytes = 0
         for data in super()._whole_lines(file, size, start, end):
-            held.append(data)
-            held_bytes += len(data)
-            held_end = self._offset + held_bytes
-            if held_bytes < reparse_bytes and self._side(held_end - len(data)) == self._side(held_end):
+            pending.append(data)
+            pending_bytes += len(data)
+            pending_end = self._offset + pending_bytes
+            if pending_bytes < reparse_bytes and self._side(pending_end - len(data)) == self._side(pending_end):
                 continue
-            data = b"".join(held)
-            self._progress.rest = 0
+            data = b"".join(pending)
+            self._state.rest = 0
             yield data
-            held_bytes = self._progress.rest
-            held = []
-            if held_bytes:
-                held.append(data[-held_bytes:])
-            reparse_bytes = 2 * held_bytes  # Doubling avoids reparsing a long row once per block.
-            self._offset -= held_bytes
-            if held_bytes > self._line_bytes_max:
+            pending_bytes = self._state.rest
+            pending = []
+            if pending_bytes:
+                pending.append(data[-pending_bytes:])
+            reparse_bytes = 2 * pending_bytes  # Doubling avoids reparsing a long row once per block.
+            self._offset -= pending_bytes
+            if pending_bytes > self._line_bytes_max:
                 self._refuse_long_line(self._offset)
-        if held:
-            self._is_last = True
-            yield b"".join(held)
+        if pending:
+            self._is_last_block = True
+            yield b"".join(pending)
 
     def _discard(self, data: bytes) -> None:
         """Track the parser state through a block of an earlier range, without reporting that range's bad records."""
         is_simple = self._text.encoding == "utf-8" and not self._has_escapes(data)
         if is_simple and self._is_clean(data):
-            if self._progress.is_header_due and data.strip(b"\r\n"):
-                self._progress.is_header_due = False
+            if self._state.is_header_due and data.strip(b"\r\n"):
+                self._state.is_header_due = False
             return
 
         def parse(block: bytes) -> Iterable[object]:
@@ -218,16 +218,16 @@ class _CsvReaderBase(LineReader):
         """Parse text into one sequence of fields per column, or [] if it has no rows. Raises BadInput."""
         options = self.options
         width = len(self.names())
-        progress = self._progress
-        progress.skipped = 0
+        state = self._state
+        state.skipped = 0
         if self._has_misquoted_row and not self._lines_are_rows():
             raise self._fatal_row_error(0, "unbalanced quotes, after a row that was skipped for malformed quoting")
         is_quoted = any(special in text for special in (options.quote, options.escape) if special)
         if is_quoted or (columns := _split_columns(text, self._delimiter, width)) is None:
             return list(zip(*self._rows(text), strict=True))
-        if progress.is_header_due:
-            progress.skipped = 1
-            progress.is_header_due = False
+        if state.is_header_due:
+            state.skipped = 1
+            state.is_header_due = False
             if len(columns[0]) == 1:
                 return []
             columns = [column[1:] for column in columns]
@@ -243,13 +243,13 @@ class _CsvReaderBase(LineReader):
             rows = self._with_nulls(rows, text)
             blank = [None]
         width = len(self.names())
-        progress = self._progress
-        if progress.is_header_due and any(rows):
+        state = self._state
+        if state.is_header_due and any(rows):
             header = next(number for number, row in enumerate(rows) if row)
-            progress.skipped = 1
+            state.skipped = 1
             if width == 1:  # Blank lines are rows too.
-                progress.skipped += header
-            progress.is_header_due = False
+                state.skipped += header
+            state.is_header_due = False
             del rows[: header + 1]
         if not all(rows):
             if width == 1:
@@ -257,7 +257,7 @@ class _CsvReaderBase(LineReader):
             else:
                 rows = list(filter(None, rows))
         if set(map(len, rows)) - {width}:
-            return [row if len(row) == width else self._fitted(number, row, width) for number, row in enumerate(rows)]
+            return [row if len(row) == width else self._fit_row(number, row, width) for number, row in enumerate(rows)]
         return rows
 
     def _with_nulls(self, rows: list[list[str]], text: str) -> list[list[str | None]]:
@@ -268,21 +268,20 @@ class _CsvReaderBase(LineReader):
         quotes = 2 * self.options.quote
         if not quotes or quotes not in text:
             return [[field or None for field in row] for row in rows]
-        inside = f"[^{re.escape(self._delimiter)}\r\n]"
-        marked = re.sub(
-            f"(?<!{inside}){re.escape(quotes)}(?!{inside})", r"\g<0>é", text
-        )  # The marker é cannot be a delimiter, quote or escape, which are ASCII.
+        field_character = f"[^{re.escape(self._delimiter)}\r\n]"
+        empty_field = f"(?<!{field_character}){re.escape(quotes)}(?!{field_character})"
+        marked = re.sub(empty_field, r"\g<0>é", text)  # é cannot be a delimiter, quote or escape, which are ASCII.
         copies = csv.reader(io.StringIO(marked, newline=""), **{**self._dialect(), "strict": False})
         return [[field if copy else None for field, copy in zip(row, next(copies), strict=True)] for row in rows]
 
-    def _fitted(self, number: int, row: list[str], width: int) -> Sequence[str | None]:
+    def _fit_row(self, number: int, row: list[str], width: int) -> Sequence[str | None]:
         """Pad or trim a row to the number of columns, if `options.ragged` allows it."""
         if self.options.ragged == "fill" and not any(row[width:]):
             padding = [None] * (width - len(row))
             return [*row[:width], *padding]
         reason = f"{len(row)} fields, expected {width}"
-        if self._started:
-            reason += f"; {_CUT}"
+        if self._range_start:
+            reason += f"; {_MULTILINE_ADVICE}"
         raise self._bad_row(number, reason)
 
     def _split_rows(self, text: str) -> list[list[str]]:
@@ -307,10 +306,11 @@ class _CsvReaderBase(LineReader):
                 if self._lines_are_rows():
                     raise self._bad_row(self._count_records(rows), reason) from error
                 raise self._fatal_row_error(self._count_records(rows), reason) from error
-            if self._is_last:
-                raise self._fatal_row_error(self._count_records(rows), f"unterminated quoted field; {_CUT}") from error
+            if self._is_last_block:
+                reason = f"unterminated quoted field; {_MULTILINE_ADVICE}"
+                raise self._fatal_row_error(self._count_records(rows), reason) from error
             rest = b"".join(_LINE.findall(self._data)[lines_read:])
-            self._progress.rest = len(rest)
+            self._state.rest = len(rest)
             _, undecodable = self._text.keep(rest)
             if undecodable:  # These lines will be counted again with the next block.
                 self._counters[UNDECODABLE] = self._counters.get(UNDECODABLE, 0) - undecodable
@@ -322,7 +322,7 @@ class _CsvReaderBase(LineReader):
             count = len(rows)
         else:
             count = sum(map(bool, rows))
-        if self._progress.is_header_due and count:
+        if self._state.is_header_due and count:
             return count - 1
         return count
 
@@ -367,7 +367,7 @@ class _CsvReaderBase(LineReader):
         return row_ends
 
     def _skip_record(self, data: bytes, error: BadRecord) -> None:
-        if self._progress.is_header_due:  # If the header were skipped, the next row would replace it.
+        if self._state.is_header_due:  # If the header were skipped, the next row would replace it.
             raise error.as_fatal() from error
         if isinstance(error.__cause__, csv.Error):
             self._has_misquoted_row = True
@@ -378,18 +378,18 @@ class _CsvReaderBase(LineReader):
         return self._bad_row(number, reason).as_fatal()
 
     def _bad_row(self, number: int, reason: str) -> BadRecord:
-        if self._progress.is_header_due:
-            self._progress.skipped = 1
-        return self._bad(number, reason)
+        if self._state.is_header_due:
+            self._state.skipped = 1
+        return self._error(number, reason)
 
     @cached_property
-    def _wanted(self) -> dict[str, str]:
+    def _column_types(self) -> dict[str, str]:
         """The columns to convert, with the names of their types. The file may lack those of `options.columns`."""
         options = self.options
         names = self.names()
         if options._hints.typed_columns is None:
             in_path = file_columns(self._range.file).keys() - set(names)
-            return {name: options.types.get(name, _TEXT) for name in options.columns or names if name not in in_path}
+            return {name: options.types.get(name, _STRING) for name in options.columns or names if name not in in_path}
         wanted = dict(options._hints.typed_columns)
         if self.skip_record is not None:  # Convert all typed columns, so that column pruning skips the same rows.
             declared = {name: kind for name, kind in options.types.items() if name in (options.columns or names)}
@@ -401,35 +401,36 @@ class _CsvReaderBase(LineReader):
         columns = self._fields(text)
         if not columns:
             return {}, 0
-        fields = {name: column for name, column in zip(self.names(), columns, strict=True) if name in self._wanted}
+        all_fields = zip(self.names(), columns, strict=True)
+        fields = {name: column for name, column in all_fields if name in self._column_types}
         if nulls := frozenset(self.options.null_values):
             for name, column in fields.items():
                 fields[name] = [None if field in nulls else field for field in column]
         return fields, len(columns[0])
 
-    def _typed(self, name: str, texts: pa.Array) -> pa.Array:
+    def _convert_column(self, name: str, texts: pa.Array) -> pa.Array:
         """Convert a wanted column to its type. Raises BadInput."""
-        kind = value_texts.named_type(self._wanted[name])
+        kind = value_texts.named_type(self._column_types[name])
         is_inferred = name not in self.options.types
         try:
             return value_texts.parse_texts(texts, kind, is_inferred=is_inferred)
         except value_texts.TextParseError as error:
             if is_inferred:
-                raise self._wrongly_inferred(name, error, texts) from None
+                raise self._inference_error(name, error, texts) from None
             reason = f"column {name}: {error.text!r:.100} is not a valid {_shown_type(kind)}"
             if error.text in NULL_SPELLINGS and self.skip_record is None:
                 reason += f"; {self._null_advice(error.text)}"
             raise self._bad_row(error.row, reason) from None
 
-    def _wrongly_inferred(self, name: str, error: value_texts.TextParseError, texts: pa.Array) -> BadInput:
+    def _inference_error(self, name: str, error: value_texts.TextParseError, texts: pa.Array) -> BadInput:
         """Return the error for a value that does not fit the inferred type. It is fatal, because the row is valid."""
         offset = self.position(error.row).offset
         (line,) = line_numbers(self.url, self.options, [offset], encoding=self._encoding)
         location = f"line {line}"
         if line is None:
             location = f"the line at byte {offset}"
-        inferred = _shown_type(value_texts.named_type(self._wanted[name]))
-        wider = _TEXT
+        inferred = _shown_type(value_texts.named_type(self._column_types[name]))
+        wider = _STRING
         if inferred == "int64" and value_texts.infer_type(texts[: error.row + 1]) == pa.float64():
             wider = "float64"
         advice = f"declare its type, as in types={{{name!r}: {wider!r}}}"
@@ -452,74 +453,75 @@ class CsvReader(_CsvReaderBase):
 
     def _decode(self, data: bytes) -> list[Any]:
         fields, rows = self._text_fields(self._decode_text(data))
-        if not rows or not self._wanted:
+        if not rows or not self._column_types:
             return [{} for _ in range(rows)]
         columns: list[Sequence[object]] = []
-        for name, kind in self._wanted.items():
+        for name, kind in self._column_types.items():
             if name not in fields:
                 columns.append([None] * rows)
-            elif kind == _TEXT:
+            elif kind == _STRING:
                 columns.append(fields[name])
             else:
-                columns.append(arrow.python_values(self._typed(name, arrow.text_column(fields[name]))))
-        return dicts_of(list(self._wanted), columns)
+                columns.append(arrow.python_values(self._convert_column(name, arrow.text_column(fields[name]))))
+        return dicts_of(list(self._column_types), columns)
 
 
 class CsvBatchReader(_CsvReaderBase, BatchReader):
     """A reader of record batches."""
 
     def _batches(self, data: bytes) -> Iterable[pa.RecordBatch]:
-        data = self._valid(data)
+        data = self._as_utf8(data)
         # Null detection slows Arrow down, so enable it only if quoted and unquoted empty fields must be distinguished.
-        minds_quotes = self._empty_is_null and self.options.quote.encode() in data
-        table = self._by_arrow(data, self.names(), minds_quotes=minds_quotes)
+        detects_nulls = self._empty_is_null and self.options.quote.encode() in data
+        table = self._parse_with_arrow(data, self.names(), detects_nulls=detects_nulls)
         if table is None:
             fields, rows = self._text_fields(data.decode("utf-8", "surrogatepass"))
             texts = {name: arrow.text_column(column) for name, column in fields.items()}
         else:
             rows = len(table)
             texts = {name: arrow.as_array(table[name]) for name in table.column_names}
-            if self._empty_is_null and not minds_quotes:
+            if self._empty_is_null and not detects_nulls:
                 texts = {name: value_texts.blank_as_null(column) for name, column in texts.items()}
-            elif minds_quotes and self.options.null_values:
+            elif detects_nulls and self.options.null_values:
                 spellings = arrow.text_column(self.options.null_values)  # Arrow matched only the unquoted null values.
                 nulls = pa.nulls(rows, pa.string())
                 texts = {name: pc.if_else(pc.is_in(column, spellings), nulls, column) for name, column in texts.items()}
         if not rows:
             return
         columns = {}
-        for name, kind in self._wanted.items():
+        for name, kind in self._column_types.items():
             if name in texts:
-                columns[name] = self._typed(name, texts[name])
+                columns[name] = self._convert_column(name, texts[name])
             else:
                 columns[name] = pa.nulls(rows, value_texts.named_type(kind))
         yield pa.RecordBatch.from_struct_array(arrow.struct_of(columns, rows))
 
-    def _by_arrow(self, data: bytes, names: Sequence[str], *, minds_quotes: bool) -> pa.Table | None:
+    def _parse_with_arrow(self, data: bytes, names: Sequence[str], *, detects_nulls: bool) -> pa.Table | None:
         """Parse the wanted columns with Arrow, as text. Return None if Arrow might disagree with `csv`."""
         options = self.options
-        progress = self._progress
+        state = self._state
         if self._has_misquoted_row or self._has_escapes(data) or not self._is_clean(data):
             return None
-        if progress.is_header_due and data[:1] in (b"\n", b"\r"):
+        if state.is_header_due and data[:1] in (b"\n", b"\r"):
             return None
         pa.enable_signal_handlers(False)  # Otherwise Arrow intercepts Ctrl-C while reading CSV.
         null_values = list(options.null_values)
-        if minds_quotes:
+        if detects_nulls:
             null_values.append("")
         convert = pa_csv.ConvertOptions(
             column_types=dict.fromkeys(names, pa.string()),
-            include_columns=[name for name in names if name in self._wanted] or names[:1],  # Empty would mean all.
+            # Empty would mean all.
+            include_columns=[name for name in names if name in self._column_types] or names[:1],
             null_values=null_values,
             strings_can_be_null=bool(null_values),
-            quoted_strings_can_be_null=not minds_quotes,
+            quoted_strings_can_be_null=not detects_nulls,
             check_utf8=False,
         )
         read = pa_csv.ReadOptions(
             use_threads=False,
             block_size=len(data) + 1,
             column_names=list(names),
-            skip_rows_after_names=progress.is_header_due,
+            skip_rows_after_names=state.is_header_due,
         )
         parse = pa_csv.ParseOptions(
             delimiter=self._delimiter,
@@ -531,8 +533,8 @@ class CsvBatchReader(_CsvReaderBase, BatchReader):
             table = pa_csv.read_csv(pa.BufferReader(data), read, parse, convert)
         except pa.ArrowInvalid:  # A row has the wrong number of fields; `_rows` handles that.
             return None
-        progress.skipped = int(progress.is_header_due)
-        progress.is_header_due = False
+        state.skipped = int(state.is_header_due)
+        state.is_header_due = False
         return table
 
 

@@ -40,21 +40,21 @@ def check_columns(options: CsvOptions, files: Sequence[InputFile], context: Read
     """Raise SpecError if the options name columns that no file has. Usually reads at most one header."""
     files = [file for file in files if file.bytes]
     sample = sample_of(files[::-1])  # Newer files tend to sort last, and to have more columns.
-    named = {*options.types, *options.columns}
-    if not named and not options.names:
+    named_columns = {*options.types, *options.columns}
+    if not named_columns and not options.names:
         return
-    known: dict[str, object] = {}
+    known_columns: dict[str, object] = {}
     for file in sample:
         try:
             names = _names_of(options, context, file)
         except (PermissionError, TaskError):  # The task that reads the file reports this.
             return
         if names:
-            known |= dict.fromkeys([*names, *file_columns(file)])
-        if known.keys() >= named:
+            known_columns |= dict.fromkeys([*names, *file_columns(file)])
+        if known_columns.keys() >= named_columns:
             return
-    if known:
-        problem = _describe_unknown(options, known)
+    if known_columns:
+        problem = _describe_unknown(options, known_columns)
         if len(sample) == len(files):
             raise SpecError(problem)
         logger.warning("%s, based on %d of %d files", problem, len(sample), len(files))
@@ -85,19 +85,19 @@ def infer_schema(options: CsvOptions, files: Sequence[InputFile], context: ReadC
     names = list(first_files or options.names)
     if not names:
         return None
-    known = dict.fromkeys([*names, *(name for file in files for name in options._path_texts(file))])
-    known |= dict.fromkeys(context._expected.optional)
-    if not known.keys() >= {*options.types, *options.columns}:
-        raise SpecError(_describe_unknown(options, known))
+    known_columns = dict.fromkeys([*names, *(name for file in files for name in options._path_texts(file))])
+    known_columns |= dict.fromkeys(context._expected.optional)
+    if not known_columns.keys() >= {*options.types, *options.columns}:
+        raise SpecError(_describe_unknown(options, known_columns))
     if options.columns:
         names = [name for name in options.columns if name in names]
     if invalid := [name for name in names if not is_text(name)]:
         raise SpecError(f'Csv: the column name {invalid[0]!r:.100} is not UTF-8; pass encoding=, such as "cp1252"')
     types = {name: value_texts.named_type(kind) for name, kind in options.types.items()}
-    unknown = [name for name in names if name not in types and name not in context._expected.unparsed]
-    if unknown and options.infer_types is not False:
-        sampled = _sampled_files(files, required={first_files[name] for name in unknown if files})
-        sample, is_whole = _sample(options, sampled, unknown, context)
+    untyped_names = [name for name in names if name not in types and name not in context._expected.unparsed]
+    if untyped_names and options.infer_types is not False:
+        sampled = _sampled_files(files, required={first_files[name] for name in untyped_names if files})
+        sample, is_whole = _sample(options, sampled, untyped_names, context)
         expected = context._expected
         for name, texts in sample.items():
             inferred = value_texts.infer_type(texts)
@@ -125,12 +125,12 @@ def _names_of(options: CsvOptions, context: ReadContext, file: InputFile) -> Seq
     return reader.names()
 
 
-def _describe_unknown(options: CsvOptions, known: Mapping[str, object]) -> str:
-    columns = f"its columns are {', '.join(map(repr, known)):.500}"
-    if unknown := [name for name in options.columns if name not in known]:
+def _describe_unknown(options: CsvOptions, known_columns: Mapping[str, object]) -> str:
+    columns = f"its columns are {', '.join(map(repr, known_columns)):.500}"
+    if unknown := [name for name in options.columns if name not in known_columns]:
         fix = "names= gives names to the columns of files without a header"
         return f"Csv: columns= names {', '.join(map(repr, unknown))}, which the input lacks; {columns}; {fix}"
-    unknown = [name for name in options.types if name not in known]
+    unknown = [name for name in options.types if name not in known_columns]
     return f"Csv: types= names {', '.join(map(repr, unknown))}, which the input lacks; {columns}"
 
 
@@ -183,13 +183,13 @@ def _sample(
     untyped = replace(options, types={}).with_columns(pa.schema([(name, pa.string()) for name in names]))
     chunks = {name: [arrow.text_column([])] for name in names}
     is_whole = True
-    left = SAMPLE_BYTES
+    remaining_bytes = SAMPLE_BYTES
     with reading_ahead((file, RemoteFile.expect_start) for file in files):
         for number, file in enumerate(files):
-            share = max(SAMPLE_BLOCK_BYTES, left // (len(files) - number))
+            share = max(SAMPLE_BLOCK_BYTES, remaining_bytes // (len(files) - number))
             with open_input(file) as stream:
                 batches, text_bytes, is_at_end = _sample_file(untyped, stream, file, share, context)
-            left -= text_bytes
+            remaining_bytes -= text_bytes
             is_whole &= is_at_end
             for batch in batches:
                 for name, column in zip(batch.schema.names, batch.columns, strict=True):
@@ -201,8 +201,8 @@ def _sample_file(
     options: CsvOptions, stream: BinaryIO, file: InputFile, share: int, context: ReadContext
 ) -> tuple[list[pa.RecordBatch], int, bool]:
     """Return about `share` bytes of a file's rows, the number of bytes used, and whether the whole file was read."""
-    lenient = replace(context, counters={}, skip_record=ignore_record)
-    head = _SampleReader(stream, ByteRange(file, 0, ENDLESS, lenient), options)
+    lenient_context = replace(context, counters={}, skip_record=ignore_record)
+    head = _SampleReader(stream, ByteRange(file, 0, ENDLESS, lenient_context), options)
     is_seekable = file.bytes != UNSIZED and not is_file_server(file.url)
     is_splittable = options.is_splittable(file, read_exactly(stream, HEAD_BYTES))
     stream.seek(0)
@@ -212,12 +212,12 @@ def _sample_file(
     batches = head.first_batches(window_bytes)
     if head.has_line_breaks:
         return batches, share, False
-    strict = replace(context, counters={}, skip_record=None)
+    strict_context = replace(context, counters={}, skip_record=None)
     windows = max(2, share // window_bytes)
     for window in range(1, windows):
         start = (file.bytes - window_bytes) * window // (windows - 1)
         stream.seek(0)
-        reader = _SampleReader(stream, ByteRange(file, start, start + window_bytes, strict), options)
+        reader = _SampleReader(stream, ByteRange(file, start, start + window_bytes, strict_context), options)
         reader._names = head._names  # Reading the header again could download the whole file.
         rows = reader.first_batches(window_bytes)
         if not reader.has_line_breaks:

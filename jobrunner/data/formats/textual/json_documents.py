@@ -56,7 +56,7 @@ class DocumentLines:
     def read(self, size: int) -> bytes:
         data = self._file.read(size)
         if not data and (self._depth or self._is_in_string):
-            raise self._broken(0, "the file ends inside a value")
+            raise self._syntax_error(0, "the file ends inside a value")
         return self.convert(data)
 
     def convert(self, data: bytes) -> bytes:
@@ -76,7 +76,7 @@ class DocumentLines:
             self._check_end(data, indices[is_end].tolist())
         if len(depths):
             if depths.min() < 0:
-                raise self._broken(int(indices[depths.argmin()]), "a bracket closes nothing")
+                raise self._syntax_error(int(indices[depths.argmin()]), "a bracket closes nothing")
             self._depth = int(depths[-1])
         self._offset += len(data)
         return lines.tobytes()
@@ -95,7 +95,7 @@ class DocumentLines:
         is_quote = marks == ord('"')
         is_quoted = np.logical_xor.accumulate(is_quote) ^ self._is_in_string
         if len(quoted_newlines := indices[is_quoted & (marks == ord("\n"))]):
-            raise self._broken(int(quoted_newlines[0]), "a string does not end in its line")
+            raise self._syntax_error(int(quoted_newlines[0]), "a string does not end in its line")
         if len(marks):
             self._is_in_string = bool(is_quoted[-1])
         is_outside = ~is_quoted & ~is_quote
@@ -110,9 +110,9 @@ class DocumentLines:
             after = ends[0] + 1
             self._is_closed = True
         if data[after:].strip():
-            raise self._broken(after, "more follows the array; if each line is a record, name the file *.jsonl")
+            raise self._syntax_error(after, "more follows the array; if each line is a record, name the file *.jsonl")
 
-    def _broken(self, index: int, reason: str) -> BadInput:
+    def _syntax_error(self, index: int, reason: str) -> BadInput:
         offset = self._offset + index
         content = "array" if self._value_depth else "objects"
         message = f"{shown_url(self._url)}: invalid JSON {content} at byte {offset}: {reason}"

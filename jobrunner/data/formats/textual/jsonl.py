@@ -66,7 +66,7 @@ from jobrunner.support.spec.plan_values import InputFile
 
 T = TypeVar("T")
 
-_NUMBERS = {"float64": float, "int64": int}
+_NUMBER_CLASSES = {"float64": float, "int64": int}
 _encode = json_encoder(allow_nan=False)
 _BLANK = " \t\r"  # JSON whitespace, except newline.
 _FLOAT_INTEGER_MAX = 1 << 53  # A float represents every integer up to this one exactly.
@@ -187,7 +187,7 @@ class JsonReader(LineReader):
         super().__init__(stream, byte_range, options.encoding)
         self.options = options
         self._hints = options._hints
-        self._gives_structs = self._hints.wants_long_lists and not (options.types or self._hints.path_column)
+        self._decodes_structs = self._hints.wants_long_lists and not (options.types or self._hints.path_column)
         self._unseen_fields = set(self._hints.used_fields or ()) - {self._hints.path_column}
 
     def _divide(self, data: bytes) -> Iterator[bytes]:
@@ -240,7 +240,7 @@ class JsonReader(LineReader):
             for number, value in enumerate(values):
                 if type(value) is not dict or path_column in value:
                     reason = f"include_file_paths needs an object without the field {path_column!r}"
-                    raise self._bad(number, reason).as_fatal()
+                    raise self._error(number, reason).as_fatal()
                 value[path_column] = path
         if defaults := self._defaults:
             return [defaults | value if type(value) is dict else value for value in values]
@@ -253,10 +253,10 @@ class JsonReader(LineReader):
             with suppress(msgspec.DecodeError, RecursionError, UnicodeDecodeError):
                 if not data.isascii():
                     data.decode()  # msgspec does not check the text that it skips.
-                if self._gives_structs and not self._defaults:
+                if self._decodes_structs and not self._defaults:
                     with suppress(msgspec.ValidationError):
                         return _decode_lines(data, _struct_decoder(used))
-                    self._gives_structs = False  # Structs require every field, and an object lacks one.
+                    self._decodes_structs = False  # Structs require every field, and an object lacks one.
                 return _decode_lines(data, _decoder((*used, *self.options.types), None))
         values = self._values(data)
         for name in tuple(self._unseen_fields):
@@ -267,21 +267,21 @@ class JsonReader(LineReader):
     def _convert_field(self, data: bytes, values: list[Any], name: str, kind: str) -> None:
         """Give a field its declared type, in the `values` of a block that have it. Raises BadInput."""
         numbers = [number for number, value in enumerate(values) if type(value) is dict and name in value]
-        if kind in _NUMBERS:
+        if kind in _NUMBER_CLASSES:
             for number in numbers:
                 value = values[number][name]
                 if type(value) in (str, bool):
-                    raise self._bad(number, f"{name}: {value!r:.100} is not a valid {kind}")
-                values[number][name] = self._typed(value, kind, number, name)
+                    raise self._error(number, f"{name}: {value!r:.100} is not a valid {kind}")
+                values[number][name] = self._convert_numbers(value, kind, number, name)
             return
         field = pa.field(name, value_texts.named_type(kind))
         source = self._values(data, str) if pa.types.is_decimal(field.type) else values
-        given = [source[number][name] for number in numbers]
-        column = self._converted(numbers, lambda start, end: json_columns.json_column(given[start:end], field))
+        inputs = [source[number][name] for number in numbers]
+        column = self._convert_all(numbers, lambda start, end: json_columns.json_column(inputs[start:end], field))
         for number, value in zip(numbers, arrow.python_values(column), strict=True):
             values[number][name] = value
 
-    def _converted(self, numbers: Sequence[int], convert: Callable[[int, int], T]) -> T:
+    def _convert_all(self, numbers: Sequence[int], convert: Callable[[int, int], T]) -> T:
         """Return `convert(0, len(numbers))`, or raise BadInput for the first bad record.
 
         `numbers` are indices in the block.
@@ -292,7 +292,7 @@ class JsonReader(LineReader):
         try:
             convert(first, first + 1)
         except arrow_types.ColumnTypeError as error:
-            raise self._bad(numbers[first], str(error)) from None
+            raise self._error(numbers[first], str(error)) from None
         return convert(0, len(numbers))  # No single record is at fault, so this raises the first error again.
 
     def _values(self, data: bytes, parse_float: type[str] | None = None) -> list[Any]:
@@ -307,35 +307,35 @@ class JsonReader(LineReader):
             return values
         for number, value in enumerate(values):
             if not isinstance(value, dict):
-                raise self._bad(number, f"{value!r:.100} is not an object, and only an object has columns")
+                raise self._error(number, f"{value!r:.100} is not an object, and only an object has columns")
             values[number] = {name: value[name] for name in columns if name in value}
         return values
 
     def _value(self, number: int, line: str, parse_float: Callable[[str], object] | None) -> object:
-        """Decode a line with the `json` module, which accepts the NaN and lone surrogates that it writes."""
+        """Decode a line with the `json` module, which unlike msgspec accepts NaN and lone surrogates."""
         try:
             return json.loads(line, parse_float=parse_float)
         except (ValueError, RecursionError) as error:
-            raise self._bad(number, str(error)) from error
+            raise self._error(number, str(error)) from error
 
-    def _typed(self, value: object, kind: str, number: int, name: str) -> object:
+    def _convert_numbers(self, value: object, kind: str, number: int, name: str) -> object:
         """Convert all numbers in a value to one type. Raises BadInput if the conversion is lossy."""
         if type(value) is list:
-            return [self._typed(item, kind, number, name) for item in value]
+            return [self._convert_numbers(item, kind, number, name) for item in value]
         if type(value) is dict:
-            return {key: self._typed(item, kind, number, name) for key, item in value.items()}
+            return {key: self._convert_numbers(item, kind, number, name) for key, item in value.items()}
         if type(value) is int and kind == "float64" and abs(value) <= _FLOAT_INTEGER_MAX:
             return float(value)
         if type(value) is float and kind == "int64" and value.is_integer():
             return int(value)
-        if type(value) in (int, float) and type(value) is not _NUMBERS[kind]:
-            raise self._bad(number, f"{name}: {value!r:.100} is not a valid {kind}")
+        if type(value) in (int, float) and type(value) is not _NUMBER_CLASSES[kind]:
+            raise self._error(number, f"{name}: {value!r:.100} is not a valid {kind}")
         return value
 
 
 @lru_cache(maxsize=64)
 def _decoder(columns: tuple[str, ...] | None, parse_float: type[str] | None) -> msgspec.json.Decoder[Any]:
-    """Return a decoder that skips all fields but `columns`, if their names are ASCII."""
+    """Return a decoder. If all names in `columns` are ASCII, it skips the other fields."""
     kind: Any = Any
     if columns is not None and "".join(columns).isascii():  # msgspec 0.23 silently drops other keys of a TypedDict.
         kind = cast(Any, TypedDict)("Columns", dict.fromkeys(map(sys.intern, columns), Any), total=False)
@@ -391,7 +391,7 @@ class JsonBatchReader(JsonReader, BatchReader):
                 self._earlier_records += len(batch)
         except value_batches.BatchConversionError as error:
             advice = 'JsonLines(types={"a": "float64"}) reads all numbers in column a as floats'
-            raise self._bad(0, f"at or after this line: {error}; {advice}").as_fatal() from error
+            raise self._error(0, f"at or after this line: {error}; {advice}").as_fatal() from error
 
 
 class TypedJsonReader(JsonReader, BatchReader):
@@ -423,7 +423,7 @@ class TypedJsonReader(JsonReader, BatchReader):
         def convert(start: int, end: int) -> pa.RecordBatch:
             return self._batch_of(rows[start:end], exact_rows[start:end])
 
-        return [self._converted(range(len(rows)), convert)]
+        return [self._convert_all(range(len(rows)), convert)]
 
     def _batch_of(self, rows: list[Any], exact_rows: list[Any]) -> pa.RecordBatch:
         """Convert objects to a batch. `exact_rows` is `rows` with floats kept as strings. Raises ColumnTypeError."""
@@ -458,14 +458,14 @@ class JsonWriter(TypeRecordingWriter):
     def __init__(self, file: BinaryIO) -> None:
         super().__init__(file, value_types.PairTypes(blank=False))
 
-    def _form(self, key: Any, value: Any) -> bytes:
-        return _line({"key": key, "value": value}, (key, value))
+    def _convert_pair(self, key: Any, value: Any) -> bytes:
+        return _encode_line({"key": key, "value": value}, (key, value))
 
-    def _write_chunk(self, forms: list[bytes]) -> None:
-        self._file.write(b"".join(forms))
+    def _write_chunk(self, lines: list[bytes]) -> None:
+        self._file.write(b"".join(lines))
 
 
-def _line(value: object, shown: object) -> bytes:
+def _encode_line(value: object, shown: object) -> bytes:
     """Encode a value as a line. Raises BadOutput, whose message has `shown`."""
     try:
         return _encode(value).encode() + b"\n"
@@ -483,15 +483,15 @@ class JsonTexts(RowTexts):
 
     def encode(self, rows: list[dict[str, Any]], omitted: Sequence[str]) -> dict[str, Any]:
         columns = row_values.transpose(rows)
-        self._note(columns)
+        self._record_types(columns)
         if omitted:
             rows = [{name: value for name, value in row.items() if name not in omitted} for row in rows]
         try:
-            lines = list(map(_line, rows, rows))
+            lines = list(map(_encode_line, rows, rows))
         except BadOutput:
             for name, values in columns.items():  # Find the failing field, to name it in the error.
                 for value in values:
-                    _line(value, {name: value})
+                    _encode_line(value, {name: value})
             raise
         return {WHOLE_ROW: arrow.binary_column(lines).view(pa.string())}
 
@@ -508,8 +508,7 @@ class JsonRowWriter(RowWriter):
 
 
 def _json_pairs(lines: Iterable[bytes], types: Sequence[ColumnType]) -> Iterator[tuple[Any, Any]]:
-    make_key, make_value = (
-        value_types.restorer(kind, value_types.FROM_JSON) or value_types.unchanged for kind in types
-    )
+    restorers = [value_types.restorer(kind, value_types.FROM_JSON) or value_types.unchanged for kind in types]
+    restore_key, restore_value = restorers
     for pair in map(json.loads, lines):
-        yield make_key(pair["key"]), make_value(pair["value"])
+        yield restore_key(pair["key"]), restore_value(pair["value"])

@@ -56,7 +56,7 @@ from jobrunner.support.spec.plan_values import UNSIZED, InputFile, TextRanges
 BLOCK_BYTES = 1 << 20
 LIST_BYTES = 1 << 16  # Sized so that the parsed records are still in the CPU cache when they are mapped.
 
-SKIPPED_CHARS_MAX = 65_536  # Characters kept per record. SkipRecord receives more, so it can detect truncation.
+SKIPPED_CHARS_MAX = 65_536  # The characters kept of a bad record. SkipRecord gets more, to detect truncation.
 
 _BEFORE, _INSIDE, _AFTER = range(3)  # Where a line starts, relative to the reader's part of a compressed file.
 
@@ -143,10 +143,10 @@ class LineReader(RecordReader):
         self._text: TextFile
         self._data = b""  # The block of complete lines being decoded.
         self._offset = 0  # File offset of `_data`.
-        self._indexed: bytes | None = None  # The block that `_starts` describes.
+        self._indexed_block: bytes | None = None  # The block that `_starts` describes.
         self._starts: list[int] = []
         self._bounds = _text_bounds(byte_range)
-        self._progress: Any = None  # A subclass's mutable parser state, as one copyable value.
+        self._state: Any = None  # A subclass's mutable parser state, as one copyable value.
         self.skip_record = context.skip_record  # If None, bad records raise BadRecord.
 
     def __iter__(self) -> Iterator[list[Any]]:
@@ -154,9 +154,9 @@ class LineReader(RecordReader):
 
     def position(self, record: int) -> RecordPosition:
         """Return the position of a record by its index in the last list. The first call for a block is slow."""
-        if self._indexed is not self._data:
+        if self._indexed_block is not self._data:
             self._starts = self._record_starts()
-            self._indexed = self._data
+            self._indexed_block = self._data
         return RecordPosition(self.url, self._offset + self._starts[min(record, len(self._starts) - 1)])
 
     def _record_starts(self) -> list[int]:
@@ -165,7 +165,7 @@ class LineReader(RecordReader):
 
     def positions(self, count: int) -> RecordReader:
         frozen = copy(self)
-        frozen._progress = copy(self._progress)
+        frozen._state = copy(self._state)
         return frozen
 
     def _decode_blocks(self, decode: Callable[[bytes], Iterable[T]]) -> Iterator[T]:
@@ -179,15 +179,15 @@ class LineReader(RecordReader):
 
         `position` remains valid for everything yielded.
         """
-        progress = copy(self._progress)
-        counters = dict(self._counters)
+        saved_state = copy(self._state)
+        saved_counters = dict(self._counters)
         try:
             decoded = iter(decode(data))
             first = next(decoded, None)  # A bad record raises here, before anything is yielded.
         except BadRecord as error:
-            self._progress = progress
+            self._state = saved_state
             self._counters.clear()
-            self._counters.update(counters)
+            self._counters.update(saved_counters)
             ends = self._record_ends(data)
             if len(ends) < 2:
                 self._skip_record(data, error)
@@ -205,7 +205,7 @@ class LineReader(RecordReader):
             yield first
             yield from decoded
 
-    def _bad(self, number: int, reason: str) -> BadRecord:
+    def _error(self, number: int, reason: str) -> BadRecord:
         """Return the error for a record, given its index in `_data`."""
         offset = self.position(number).offset
         return BadRecord(f"{self.url}: the line at byte {offset}: {reason}", url=self.url, offset=offset, reason=reason)
@@ -239,10 +239,11 @@ class LineReader(RecordReader):
             self._offset += len(data)
 
     def _side(self, offset: int) -> int:
+        """Return _BEFORE, _INSIDE or _AFTER for the line that starts at this offset."""
         return bisect_right(self._bounds, offset)
 
     def _discard(self, data: bytes) -> None:
-        """Update the parser's state for a block that an earlier range owns."""
+        """Update the parser's state for a block that belongs to an earlier range."""
 
     def _open(self) -> tuple[BinaryIO, int, int, int]:
         """Return the text stream, its size, and the offset range in which its lines start. Raises BadInput."""
@@ -274,30 +275,30 @@ class LineReader(RecordReader):
         if position >= end:
             return
         self._offset = position
-        held: list[bytes] = []  # The start of a line whose end has not been read yet.
-        held_bytes = 0
+        pending: list[bytes] = []  # The start of a line whose end has not been read yet.
+        pending_bytes = 0
         while True:
-            block += self._read_block(file, size - position - len(block), have=len(block))
+            block += self._read_block(file, size - position - len(block), buffered=len(block))
             position += len(block)
             if not block and position < size < ENDLESS:
                 raise changed(self.url, f"ends at {position} of {size} bytes")
             cut = _end_of_lines(block, excess=position - end)
             first_line_bytes = block.find(b"\n") if cut else len(block)
-            if held_bytes + first_line_bytes > self._line_bytes_max:
+            if pending_bytes + first_line_bytes > self._line_bytes_max:
                 self._refuse_long_line(self._offset)
             if cut == 0 and block:
-                held.append(block)
-                held_bytes += len(block)
+                pending.append(block)
+                pending_bytes += len(block)
                 block = b""
                 continue
-            data = b"".join([*held, memoryview(block)[:cut]])  # The memoryview avoids a copy.
-            held = [block[cut:]]
-            held_bytes = len(block) - cut
+            data = b"".join([*pending, memoryview(block)[:cut]])  # The memoryview avoids a copy.
+            pending = [block[cut:]]
+            pending_bytes = len(block) - cut
             if data:
                 self._check_lines(data)
-                for part in self._cut_at_bounds(data, position - held_bytes - len(data)):
+                for part in self._cut_at_bounds(data, position - pending_bytes - len(data)):
                     yield from self._divide(part)
-            if not block or position - held_bytes >= end:
+            if not block or position - pending_bytes >= end:
                 return
             block = b""
 
@@ -339,15 +340,14 @@ class LineReader(RecordReader):
         return end, b""
 
     def _block_bytes(self) -> int:
-        """Return the size of one read."""
         return BLOCK_BYTES
 
-    def _read_block(self, file: BinaryIO, left: int, *, have: int = 0) -> bytes:
-        """Read the rest of a block that already has `have` bytes, from a file with `left` bytes remaining.
+    def _read_block(self, file: BinaryIO, remaining: int, *, buffered: int = 0) -> bytes:
+        """Read the rest of a block that already has `buffered` bytes, from a file with `remaining` bytes left.
 
-        Never requests more than `left`, so a small file needs neither a large buffer nor an extra read to detect EOF.
+        Never requests more than that, so a small file needs neither a large buffer nor an extra read to detect EOF.
         """
-        size = min(self._block_bytes() - have, left)
+        size = min(self._block_bytes() - buffered, remaining)
         if size > 0:
             return read_exactly(file, size)
         return b""
@@ -429,12 +429,12 @@ def _text_bounds(byte_range: ByteRange) -> tuple[int, int]:
 
 def split_lines(blocks: Iterable[bytes]) -> Iterator[bytes]:
     """Yield lines without their terminator. Only \\n terminates a line."""
-    held = b""
+    partial_line = b""
     for data in blocks:
-        *lines, held = (held + data).split(b"\n")
+        *lines, partial_line = (partial_line + data).split(b"\n")
         yield from lines
-    if held:
-        yield held
+    if partial_line:
+        yield partial_line
 
 
 # The batch size is tuned for grouping words: the groups of a larger batch do not fit in the CPU cache, and smaller
@@ -455,7 +455,7 @@ class BatchReader(LineReader):
     def _divide(self, data: bytes) -> Iterator[bytes]:
         yield data
 
-    def _valid(self, data: bytes) -> bytes:
+    def _as_utf8(self, data: bytes) -> bytes:
         """Return complete lines as UTF-8. Preserved undecodable bytes become encoded lone surrogates.
 
         The shuffle encodes strings from record functions the same way.
@@ -469,7 +469,7 @@ class BatchReader(LineReader):
 
     def _batches(self, data: bytes) -> Iterable[pa.RecordBatch]:
         """Convert a block of complete lines to record batches."""
-        data = self._valid(data)
+        data = self._as_utf8(data)
         if b"\r" in data:
             data = data.replace(b"\r\n", b"\n")
         return [pa.RecordBatch.from_arrays([lines_column(data)], names=["line"])]

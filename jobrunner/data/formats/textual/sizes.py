@@ -25,8 +25,8 @@ def text_table_size(
     `rows_max` bounds the number of rows that end in a block of text. Raises BadCompression or OSError.
     """
     sizes = [file.bytes for file in files]
-    remote = [file for file in files if not is_local(file.url)]
-    if UNSIZED in sizes or sum(sizes) > TEXT_BYTES_MAX or len(remote) > _REMOTE_FILES_MAX:
+    remote_files = [file for file in files if not is_local(file.url)]
+    if UNSIZED in sizes or sum(sizes) > TEXT_BYTES_MAX or len(remote_files) > _REMOTE_FILES_MAX:
         return None
     rows = 0
     text_bytes = 0

@@ -46,8 +46,8 @@ _SPECIAL = re.compile(r"[\t\n\r\\]")
 _ESCAPES = {"\t": "\\t", "\n": "\\n", "\r": "\\r", "\\": "\\\\"}
 _ESCAPED = re.compile(r"\\([tnr\\])")
 _UNESCAPED = {"t": "\t", "n": "\n", "r": "\r", "\\": "\\"}
-_BYTES = [chr(byte) if 32 <= byte < 127 else f"\\x{byte:02x}" for byte in range(256)]
-_BYTES[ord("\\")] = "\\\\"
+_BYTE_TEXTS = [chr(byte) if 32 <= byte < 127 else f"\\x{byte:02x}" for byte in range(256)]
+_BYTE_TEXTS[ord("\\")] = "\\\\"
 
 
 class _WholeLine(str):
@@ -55,7 +55,7 @@ class _WholeLine(str):
 
 
 WHOLE_LINE = _WholeLine()  # If this is the value of all pairs, each key is written as a line, without escapes.
-_WHOLE_LINES = ["str"]  # The recorded types of a part that was written with WHOLE_LINE.
+_WHOLE_LINE_TYPES = ["str"]  # The recorded types of a part that was written with WHOLE_LINE.
 
 
 class Text(msgspec.Struct, LineFormat, OutputFormat, frozen=True):
@@ -79,7 +79,7 @@ class Text(msgspec.Struct, LineFormat, OutputFormat, frozen=True):
         return TextWriter(stream)
 
     def _read_back(self, part: StoredPart) -> Iterator[Any]:
-        if part.types == _WHOLE_LINES:
+        if part.types == _WHOLE_LINE_TYPES:
             return (line.decode("utf-8", "surrogateescape") for line in split_lines(part.blocks()))
         types = recorded_types(part) if part.types else ("str", "str")
         return _text_pairs(split_lines(part.blocks()), types)
@@ -132,24 +132,24 @@ class HadoopText(msgspec.Struct, OutputFormat, frozen=True):
 class TypeRecordingWriter(ChunkedWriter):
     """A writer that records key and value types, because its format loses them."""
 
-    def __init__(self, stream: BinaryIO, notes: value_types.PairTypes) -> None:
+    def __init__(self, stream: BinaryIO, pair_types: value_types.PairTypes) -> None:
         super().__init__(stream)
-        self._notes = notes
+        self._pair_types = pair_types
 
     def write_pairs(self, pairs: Iterable[Any]) -> int:
         source = map(as_pair, pairs)
         count = 0
-        form = self._form
+        convert_pair = self._convert_pair
         copy = object_reuse.copy_container
-        while chunk := [(form(key, value), key, copy(value)) for key, value in islice(source, CHUNK_PAIRS)]:
-            forms, keys, values = zip(*chunk, strict=True)
-            self._write_chunk(list(forms))
-            self._notes.add(keys, values)
+        while chunk := [(convert_pair(key, value), key, copy(value)) for key, value in islice(source, CHUNK_PAIRS)]:
+            converted_pairs, keys, values = zip(*chunk, strict=True)
+            self._write_chunk(list(converted_pairs))
+            self._pair_types.add(keys, values)
             count += len(chunk)
         return count
 
     def close(self) -> FileStats:
-        return FileStats(types=self._notes.encoded())
+        return FileStats(types=self._pair_types.encoded())
 
 
 def write_lines(stream: BinaryIO, lines: pa.Array) -> None:
@@ -185,7 +185,7 @@ class TextWriter(TypeRecordingWriter):
 
     def close(self) -> FileStats:
         if self._has_whole_lines:
-            return FileStats(types=json.dumps(_WHOLE_LINES))
+            return FileStats(types=json.dumps(_WHOLE_LINE_TYPES))
         return super().close()
 
     def write_pairs(self, pairs: Iterable[Any]) -> int:
@@ -204,14 +204,14 @@ class TextWriter(TypeRecordingWriter):
             parts[0::4] = keys.texts()
             parts[2::4] = values.texts()
             self._file.write(encode_text("".join(parts)))
-            self._notes.add(keys.values, values.values)
+            self._pair_types.add(keys.values, values.values)
             count += len(keys.values)
 
     def write_columns(self, keys: pa.Array, values: pa.Array) -> bool:
         if not pa.types.is_string(keys.type) or not pa.types.is_int64(values.type):
             return False
-        nothing, tab, end = (arrow.text_scalar(text) for text in ("", "\t", "\n"))
-        ends = pc.binary_join_element_wise(values.cast(pa.string()), nothing, end)
+        empty, tab, newline = (arrow.text_scalar(text) for text in ("", "\t", "\n"))
+        ends = pc.binary_join_element_wise(values.cast(pa.string()), empty, newline)
         lines = pc.binary_join_element_wise(keys, ends, tab)
         size = lines.view(pa.binary()).total_values_length
         data = lines.buffers()[2].to_pybytes()[:size]
@@ -219,7 +219,7 @@ class TextWriter(TypeRecordingWriter):
         if has_extra_separators or b"\r" in data or b"\\" in data:  # A key needs escaping.
             return False
         self._file.write(data)
-        self._notes.add_types("str", "int", has_blank=data.startswith(b"\t") or b"\n\t" in data)
+        self._pair_types.add_types("str", "int", has_blank=data.startswith(b"\t") or b"\n\t" in data)
         return True
 
 
@@ -233,7 +233,7 @@ class LinesWriter(ChunkedWriter):
     def close(self) -> FileStats:
         return FileStats(types=json.dumps([value_types.MIXED] * 2))  # So that no reader mistakes the lines for pairs.
 
-    def _form(self, key: Any, value: Any) -> bytes:
+    def _convert_pair(self, key: Any, value: Any) -> bytes:
         if key is None or value is None:
             line = as_bytes(key) + as_bytes(value)
         else:
@@ -245,8 +245,8 @@ class LinesWriter(ChunkedWriter):
             raise BadOutput(f"{pair!r:.200} contains a newline, which this output format cannot escape")
         return line
 
-    def _write_chunk(self, forms: list[bytes]) -> None:
-        self._file.write(b"\n".join([*forms, b""]))
+    def _write_chunk(self, lines: list[bytes]) -> None:
+        self._file.write(b"\n".join([*lines, b""]))
 
     def write_columns(self, keys: pa.Array, values: pa.Array) -> bool:
         columns = [as_binary(column) for column in (keys, values) if not pa.types.is_null(column.type)]
@@ -267,11 +267,11 @@ class LinesWriter(ChunkedWriter):
 
 
 def _text_pairs(lines: Iterable[bytes], types: Sequence[ColumnType]) -> Iterator[tuple[Any, Any]]:
-    make_key, make_value = (value_types.text_restorer(kind, unescape=unescaped) for kind in types)
+    parse_key, parse_value = (value_types.text_restorer(kind, unescape=unescaped) for kind in types)
     for line in lines:
         # surrogateescape round-trips input bytes that were not valid UTF-8.
         key, _, value = line.decode("utf-8", "surrogateescape").partition("\t")
-        yield make_key(key), make_value(value)
+        yield parse_key(key), parse_value(value)
 
 
 class _TextColumn:
@@ -286,7 +286,7 @@ class _TextColumn:
         self._texts[len(self.values)] = _FORMATTERS.get(type(value), format_text)(value)
         return object_reuse.copy_container(value)
 
-    def ends_large(self) -> bool:
+    def is_last_value_large(self) -> bool:
         return object_reuse.is_large(self._texts.get(len(self.values) - 1, self.values[-1]))
 
     def texts(self) -> list[str]:
@@ -295,8 +295,8 @@ class _TextColumn:
         texts = self._texts
         if texts:
             return [texts[row] if row in texts else format_text(value) for row, value in enumerate(values)]
-        kind, *others = set(map(type, values))
-        if others:
+        kind, *other_classes = set(map(type, values))
+        if other_classes:
             return list(map(format_text, values))
         if kind is str and not any(map("".join(values).__contains__, _ESCAPES)):
             return values
@@ -322,7 +322,7 @@ def _take_columns(source: Iterator[Any]) -> tuple[_TextColumn, _TextColumn]:
                 key, value = as_pair(pair)
             key_list.append(key if type(key) in scalars else keys.capture(key))
             value_list.append(value if type(value) in scalars else values.capture(value))
-        if len(key_list) < end or keys.ends_large() or values.ends_large():
+        if len(key_list) < end or keys.is_last_value_large() or values.is_last_value_large():
             break
     return keys, values
 
@@ -373,7 +373,7 @@ def format_text(value: object) -> str:
     if isinstance(value, float):
         return float.__repr__(value)
     if isinstance(value, bytes):
-        return "".join([_BYTES[byte] for byte in value])
+        return "".join([_BYTE_TEXTS[byte] for byte in value])
     if isinstance(value, Decimal) and value.is_finite():
         return str(value)
     if isinstance(value, arrow.NUMPY):
@@ -417,7 +417,7 @@ def json_default(value: Any) -> Any:
     if isinstance(value, (date, time)):
         return value.isoformat()
     if isinstance(value, bytes):
-        return "".join([_BYTES[byte] for byte in value])
+        return "".join([_BYTE_TEXTS[byte] for byte in value])
     if hasattr(value, "tolist") or hasattr(value, "item"):  # An array or scalar from numpy or a similar library.
         return inference.plain_value(value)
     raise TypeError(f"{type(value).__name__} is not JSON serializable")
@@ -431,9 +431,9 @@ def json_encoder(*, allow_nan: bool) -> Callable[[Any], str]:
     ancestors: dict[int, object] = {}  # For the detection of cycles.
     encode: Any = None
     with suppress(AttributeError, TypeError):
-        make = cast(Any, json.encoder).c_make_encoder
+        make_encoder = cast(Any, json.encoder).c_make_encoder
         quote = json.encoder.encode_basestring
-        encode = make(ancestors, json_default, quote, None, ": ", ", ", False, False, allow_nan)
+        encode = make_encoder(ancestors, json_default, quote, None, ": ", ", ", False, False, allow_nan)
 
     def dumps(value: Any) -> str:
         try:

@@ -66,8 +66,8 @@ class ArrowData(InputFormat):
         if tuple(urls) != (ARROW_URL,):
             raise SpecError(f"cannot read the input {urls[0]}, because the job reads its own table; omit the input")
         rows = len(self.table)
-        for_bytes = -(-self.table.nbytes // context.split_bytes)
-        tasks = min(rows, max(1, context.tasks, for_bytes))
+        tasks_for_size = -(-self.table.nbytes // context.split_bytes)
+        tasks = min(rows, max(1, context.tasks, tasks_for_size))
         if not tasks:
             return
         for first, end in pairwise(rows * number // tasks for number in range(tasks + 1)):

@@ -20,12 +20,12 @@ def table_of_frame(frame: pd.DataFrame, types: Mapping[str, pa.DataType]) -> pa.
 
     `types` has the target types of columns that hold Python objects. Raises ColumnTypeError, and the errors of pyarrow.
     """
-    named = list(frame.items())
+    named_series = list(frame.items())
     for level, name in enumerate(frame.index.names):
         if name is not None and name not in frame.columns:  # Such as the keys after a groupby.
-            named.append((name, frame.index.get_level_values(level).to_series()))
-    names = [str(name) for name, _ in named]
-    columns = [_column(series, str(name), types.get(str(name))) for name, series in named]
+            named_series.append((name, frame.index.get_level_values(level).to_series()))
+    names = [str(name) for name, _ in named_series]
+    columns = [_column(series, str(name), types.get(str(name))) for name, series in named_series]
     return pa.Table.from_arrays(columns, names)
 
 

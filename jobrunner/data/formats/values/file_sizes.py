@@ -21,13 +21,13 @@ class FileDivision:
     def __init__(self, batches: Iterable[pa.RecordBatch], bytes_max: int | None) -> None:
         self._bytes_max = bytes_max
         self._pieces = (piece for batch in batches for piece in self._pieces_of(batch))
-        self._left_over: pa.RecordBatch | None = None  # The piece that did not fit into the previous file.
+        self._carried_piece: pa.RecordBatch | None = None  # The piece that did not fit into the previous file.
 
     def suffixes(self) -> Iterator[str]:
         """Yield the name suffix of each file. The caller must exhaust `batches` after each. Raises BadOutput."""
         for number in range(_FILES_MAX):
             yield f"-{number:05d}" if number or self._bytes_max else ""
-            if self._left_over is None:
+            if self._carried_piece is None:
                 return
         raise BadOutput(f"max_file_bytes: a task would write more than {_FILES_MAX} files; raise the limit")
 
@@ -36,18 +36,18 @@ class FileDivision:
     ) -> Iterator[pa.RecordBatch]:
         """Yield the batches of the current file. Each must be written before the next one is requested."""
         count = 0
-        if self._left_over is not None:
-            yield self._left_over
-            self._left_over = None
+        if self._carried_piece is not None:
+            yield self._carried_piece
+            self._carried_piece = None
             count += 1
         for piece in self._pieces:
             if count and needs_new_file(piece):
-                self._left_over = piece
+                self._carried_piece = piece
                 return
             if count and self._bytes_max is not None:
                 footer_bytes = (count + 2) * _FOOTER_FACTOR * piece.schema.serialize().size
                 if written_bytes() + size_of(piece) + footer_bytes > self._bytes_max:
-                    self._left_over = piece
+                    self._carried_piece = piece
                     return
             yield piece
             count += 1

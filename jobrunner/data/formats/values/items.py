@@ -4,7 +4,7 @@
 
 The items are pickled at submission, so every attempt gets its own copy of the same values. Their classes and functions
 ship in the code bundle instead, so that tasks see the same class objects as the job's code. The pickles refer to them
-by index.
+by their index in the list `shared`.
 """
 
 import io
@@ -23,8 +23,8 @@ from jobrunner.support.ray_objects import refuse_ray_object
 ITEMS_URL = "<items>"  # A placeholder for the input URL.
 
 # A list grows until it reaches one of these sizes.
-_LIST_ITEMS = 4_096
-_LIST_BYTES = 1 << 20
+_LIST_ITEMS_MAX = 4_096
+_LIST_BYTES_MAX = 1 << 20
 
 
 def check_items(items: object) -> Sequence[object]:
@@ -68,8 +68,8 @@ class Items(InputFormat):
                 pickled = self._pickle(position, chunk)
                 data += pickled
                 position += len(chunk)
-                fitting_items = max(1, len(chunk) * _LIST_BYTES // len(pickled))
-                size = min(2 * size, _LIST_ITEMS, fitting_items)
+                fitting_items = max(1, len(chunk) * _LIST_BYTES_MAX // len(pickled))
+                size = min(2 * size, _LIST_ITEMS_MAX, fitting_items)
                 if position == end or len(data) >= context.split_bytes:
                     yield InputSplit(f"items[{first}:{position}]", bytes(data))
                     first = position

@@ -25,13 +25,13 @@ def json_column(values: Sequence[object], field: pa.Field) -> pa.Array:
     else:
         column = column_of(values, _written_type(field.type), field.name)
     if column.type != field.type:
-        column = conform(_parsed(column, field), field.type, field.name)
+        column = conform(_parse_strings(column, field), field.type, field.name)
     if column.null_count and not field.nullable:
         raise ColumnTypeError(f"field {field.name!r}: it is missing or None, but the schema does not allow nulls")
     return column
 
 
-def _parsed(column: pa.Array, field: pa.Field) -> pa.Array:
+def _parse_strings(column: pa.Array, field: pa.Field) -> pa.Array:
     try:
         if pa.types.is_nested(field.type):
             return column.cast(field.type)

@@ -50,7 +50,7 @@ class KnownColumns:
         self._is_open = is_open
         self._checked = checked
         unchecked = [field for field in schema if checked is not None and field.name not in checked]
-        self._not_text = {field.name for field in unchecked if family(field.type) is not Family.TEXT}
+        self._blank_is_null = {field.name for field in unchecked if family(field.type) is not Family.TEXT}
 
     def all_optional(self) -> "KnownColumns":
         """Return a copy in which all columns are nullable."""
@@ -62,7 +62,7 @@ class KnownColumns:
         try:
             return self._convert_rows(rows)
         except ColumnTypeError:
-            return self._explained(self._convert_rows, list(map(self._without_blanks, rows)))
+            return self._convert_or_explain(self._convert_rows, list(map(self._without_blanks, rows)))
 
     def _convert_rows(self, rows: Sequence[dict[str, Any]]) -> pa.StructArray:
         target = self.type
@@ -71,21 +71,21 @@ class KnownColumns:
         return row_values.column_of(rows, target)
 
     def _without_blanks(self, row: dict[str, Any]) -> dict[str, Any]:
-        blank = [name for name, value in row.items() if name in self._not_text and _is_blank(value)]
-        return row | dict.fromkeys(blank)
+        blank_names = [name for name, value in row.items() if name in self._blank_is_null and _is_blank(value)]
+        return row | dict.fromkeys(blank_names)
 
     def convert(self, rows: pa.StructArray) -> pa.StructArray:
         """Convert a struct array without nulls."""
-        blank = {field.name for field in rows.type if field.name in self._not_text and _are_blank(rows, field)}
-        if blank:
-            columns = {field.name: rows.field(field.name) for field in rows.type if field.name not in blank}
+        blanks = {field.name for field in rows.type if field.name in self._blank_is_null and _are_blank(rows, field)}
+        if blanks:
+            columns = {field.name: rows.field(field.name) for field in rows.type if field.name not in blanks}
             rows = struct_of(columns, len(rows))
         target = self.type
         if self._is_open:
             target = extended(target, rows.type)
-        return self._explained(lambda chunk: conform(chunk, target), rows)
+        return self._convert_or_explain(lambda chunk: conform(chunk, target), rows)
 
-    def _explained(self, convert: Callable[[Any], pa.StructArray], rows: Any) -> pa.StructArray:
+    def _convert_or_explain(self, convert: Callable[[Any], pa.StructArray], rows: Any) -> pa.StructArray:
         """Convert a list or an array of rows. On failure, add the bad row or advice to the error message."""
         try:
             return convert(rows)
@@ -93,22 +93,22 @@ class KnownColumns:
             raise ColumnTypeError(f"{error}; {self._fix}") from None
         except ColumnTypeError as error:
             if self._shows_rows and len(rows):
-                _blame_row(convert, rows)
+                _raise_for_first_bad_row(convert, rows)
             elif self._shows_rows and all(field.type == pa.string() for field in rows.type):
                 fix = "on_error= does not cover a CSV column that an operation reads; types= finds its wrong values"
                 raise ColumnTypeError(f"{error}; {fix}") from None
             raise
 
 
-def _blame_row(convert: Callable[[Any], pa.StructArray], rows: Any) -> None:
+def _raise_for_first_bad_row(convert: Callable[[Any], pa.StructArray], rows: Any) -> None:
     """Raise ColumnTypeError for the first row that fails by itself, if there is one."""
     first = first_failure(len(rows), lambda start, end: convert(rows[start:end]))
-    alone = rows[first : first + 1]
+    single_row = rows[first : first + 1]
     try:
-        convert(alone)
+        convert(single_row)
     except ColumnTypeError as error:
         with suppress(NoPythonValue):
-            (row,) = alone if isinstance(alone, list) else python_values(alone)
+            (row,) = single_row if isinstance(single_row, list) else python_values(single_row)
             if not isinstance(error, UnknownField):
                 raise ColumnTypeError(f"{error}, in the row {row!r:.300}; {BAD_ROW_FIX}") from None
 

@@ -26,7 +26,7 @@ from jobrunner.data.formats.values.spool import WriterContext
 from jobrunner.support.spec.column_types import NO_PAIRS, ColumnType, encode_schema, merge_types
 
 _BATCH_PAIRS = 1 << 16  # Per conversion, and per row group or record batch of the file.
-_HELD_BYTES = 1 << 25  # The memory limit for unconverted pairs, and separately for converted pairs.
+_BUFFER_BYTES_MAX = 1 << 25  # The memory limit for unconverted pairs, and separately for converted pairs.
 _FIELDS = ("key", "value")
 
 Types = dict[str, ColumnType]  # The types of the fields `key` and `value`.
@@ -47,15 +47,15 @@ class PairWriter(ChunkedWriter):
         self._values: list[object] = []
         self._pending_bytes = 0  # An estimate for `_values`.
 
-    def _form(self, key: object, value: object) -> tuple[object, object]:
+    def _convert_pair(self, key: object, value: object) -> tuple[object, object]:
         return copy_if_mutable(key), copy_if_mutable(value)
 
-    def _write_chunk(self, forms: list[tuple[object, object]]) -> None:
-        keys, values = zip(*forms, strict=True)
+    def _write_chunk(self, pairs: list[tuple[object, object]]) -> None:
+        keys, values = zip(*pairs, strict=True)
         self._keys += keys
         self._values += values
         self._pending_bytes += _estimated_bytes(values[-1]) * len(values)
-        if len(self._keys) >= _BATCH_PAIRS or self._pending_bytes >= _HELD_BYTES:
+        if len(self._keys) >= _BATCH_PAIRS or self._pending_bytes >= _BUFFER_BYTES_MAX:
             self._flush()
 
     def write_columns(self, keys: pa.Array | pa.ChunkedArray, values: pa.Array | pa.ChunkedArray) -> bool:
@@ -91,7 +91,7 @@ class _PairRowBuffer(RowBuffer):
     """A RowBuffer with the types of pairs. Methods raise BadOutput and OSError."""
 
     def __init__(self, schema: str, workspace: WriterContext) -> None:
-        super().__init__(OutputFormat(), workspace=workspace, bytes_max=_HELD_BYTES)
+        super().__init__(OutputFormat(), workspace=workspace, bytes_max=_BUFFER_BYTES_MAX)
         self._types = dict(zip(_FIELDS, json.loads(schema or NO_PAIRS), strict=True))
 
     @property
@@ -144,9 +144,9 @@ class _PairRowBuffer(RowBuffer):
                 check_text(columns[name], name)
             except ColumnTypeError as error:
                 if len(keys) == 1:
-                    wrong = _describe(name, key=keys[0], value=field_values[0])
+                    bad_value = _describe(name, key=keys[0], value=field_values[0])
                     shown = kind if isinstance(kind, str) else arrow_type(kind)
-                    raise BadOutput(f"{wrong} is not a value of type {shown}: {error}") from error
+                    raise BadOutput(f"{bad_value} is not a value of type {shown}: {error}") from error
                 break
         else:
             yield struct_of(columns, len(keys))

@@ -49,10 +49,10 @@ from jobrunner.support.spec.column_types import ColumnType, encode_schema, is_ro
 _CHUNK_ROWS_MIN = 16
 _CHUNK_ROWS_MAX = 4_096
 _CHUNK_BYTES = 1 << 21
-_ARRAY_BYTES = 1 << 9  # Memory overhead of each column of a held array.
-_ARRAYS_MAX = 1 << 12  # Small batches are joined once they have this many columns in all.
+_ARRAY_OVERHEAD_BYTES = 1 << 9  # Memory overhead of each column of a held array.
+_ARRAYS_MAX = 1 << 12  # Small batches are joined once they have this many columns in total.
 _SERIALIZED_BYTES = 1 << 20
-_GOLDEN = 2_654_435_761  # Multiplicative hashing, because the CRCs of similar names are correlated.
+_HASH_MULTIPLIER = 2_654_435_761  # Knuth's multiplier. It spreads the correlated CRCs of similar names.
 
 T = TypeVar("T")
 U = TypeVar("U")
@@ -82,13 +82,13 @@ def map_columns(function: Callable[[T], U], columns: Iterable[T]) -> list[U]:
     return results
 
 
-def written_schema(format: OutputFormat, given: pa.Schema) -> pa.Schema:
-    """Return the schema with which a format writes batches of the schema `given`. Raises BadOutput, SpecError."""
+def written_schema(format: OutputFormat, batch_schema: pa.Schema) -> pa.Schema:
+    """Return the schema with which a format writes batches of `batch_schema`. Raises BadOutput, SpecError."""
     declared = format.row_schema()
     known = format._known_columns()
 
     def check_types(*fields: pa.Field) -> None:
-        (empty,) = row_values.capture_table(pa.Table.from_batches([], pa.schema(fields, given.metadata)))
+        (empty,) = row_values.capture_table(pa.Table.from_batches([], pa.schema(fields, batch_schema.metadata)))
         row_values.check_widths(row_values.row_type(empty.type))
         if known is not None:
             known.convert(empty)
@@ -97,11 +97,11 @@ def written_schema(format: OutputFormat, given: pa.Schema) -> pa.Schema:
 
     with as_bad_output():
         try:
-            check_types(*given)
+            check_types(*batch_schema)
         except ColumnTypeError:
-            map_columns(check_types, given)
+            map_columns(check_types, batch_schema)
             raise
-    schema = given if declared is None else declared
+    schema = batch_schema if declared is None else declared
     partition_by = () if format._derives_partitions else format.partitioning()
     for name in partition_by:
         if name not in schema.names:
@@ -136,7 +136,7 @@ class RowBuffer:
 
     schema:    The schema of the parts sealed so far, or "".
     planned:   The serialized result of `written_schema`, or "" if the plan does not know the schema.
-    bytes_max: The size of the rows that are held in memory. Grouping them takes three times as much.
+    bytes_max: The size of the rows that are held in memory. Grouping them needs three times that memory.
     """
 
     def __init__(
@@ -157,7 +157,7 @@ class RowBuffer:
         self._partition_by: list[str] = []  # The directory names that are fields of the rows.
         if not format._derives_partitions:
             self._partition_by = self._directory_names
-        self._unseen = set(self._partition_by)
+        self._unseen_keys = set(self._partition_by)  # The partition columns that no row has had yet.
         self._texts = format._row_texts()
         self._known = format._known_columns()
         self._declared = format.row_schema()
@@ -204,7 +204,7 @@ class RowBuffer:
     def add_rows(self, rows: list[dict[str, Any]]) -> None:
         """Add at least one captured row."""
         self._format._adapt_rows(rows)
-        self._unseen = {name for name in self._unseen if not any(name in row for row in rows)}
+        self._unseen_keys = {name for name in self._unseen_keys if not any(name in row for row in rows)}
         with as_bad_output():
             if self._texts is None:
                 column = self._column_of(rows)
@@ -228,7 +228,7 @@ class RowBuffer:
 
     def add_table(self, table: pa.Table | pa.RecordBatch) -> None:
         """Add a table or a record batch. An empty one still contributes its columns."""
-        self._unseen -= set(table.schema.names)
+        self._unseen_keys -= set(table.schema.names)
         with as_bad_output():
             for column in row_values.capture_table(table):
                 if self._texts is None:
@@ -281,7 +281,7 @@ class RowBuffer:
     def add_serialized(self, serialized: SerializedRows) -> None:
         """Add rows that another buffer with the same format has serialized with `regrouped`."""
         types, data = serialized
-        self._unseen.clear()
+        self._unseen_keys.clear()
         with as_bad_output():
             if self._texts is not None:
                 self._texts.add_types(types)
@@ -304,7 +304,7 @@ class RowBuffer:
         self._bytes += size
         if len(column):
             self._held.append(column)
-        self._held_bytes += size + _ARRAY_BYTES * column.type.num_fields
+        self._held_bytes += size + _ARRAY_OVERHEAD_BYTES * column.type.num_fields
         if self._held_bytes >= self._bytes_max and self._streamed is None:
             for directory, batch in self._take_held():
                 self._spooled.setdefault(directory, array("q")).append(self._spool.add(batch))
@@ -324,25 +324,25 @@ class RowBuffer:
 
     def file_schema(self) -> pa.Schema:
         """Return the schema of the part files."""
-        whole = self._declared
-        if whole is None:
-            whole = pa.schema(list(self._struct_type()))
+        full_schema = self._declared
+        if full_schema is None:
+            full_schema = pa.schema(list(self._struct_type()))
         if self._format._keeps_partition_columns:
-            return whole
-        return pa.schema([field for field in whole if field.name not in self._partition_by], whole.metadata)
+            return full_schema
+        return pa.schema([field for field in full_schema if field.name not in self._partition_by], full_schema.metadata)
 
     def parts(self) -> Iterator[tuple[str, Iterator[pa.RecordBatch]]]:
         """Yield the directory of each part, such as "day=1/" or "", and its record batches, which have `file_schema`.
 
         An output without partitions has one part even if it has no rows.
         """
-        last = self._finish()
+        in_memory = self._finish()
         schema = self.file_schema()
         directories = [""]
         if self._directory_names:
             directories = sorted(self._counts)
         for directory in directories:
-            pieces = chain(self._pieces(directory, last), self._streamed_pieces())
+            pieces = chain(self._pieces(directory, in_memory), self._streamed_pieces())
             yield directory, self._batches(pieces, schema, self._bytes_max // 2)
 
     def _streamed_pieces(self) -> Iterator[pa.RecordBatch]:
@@ -357,16 +357,16 @@ class RowBuffer:
         A partition has one writer for every `file_bytes` of its rows in all buffers, assuming buffers of equal size.
         The writers are chosen by a hash of the directory's name, so all buffers agree on them.
         """
-        last = self._finish()
+        in_memory = self._finish()
         schema = pa.schema(list(self._struct_type()))
         directories: list[list[str]] = [[] for _ in range(tasks)]
         for directory, count in sorted(self._counts.items()):
             writers = 1 + count * self._bytes * tasks // (self.records * file_bytes)
-            hashed = crc32(directory.encode(), 0) * _GOLDEN % (1 << 32)
-            first = (hashed * tasks) >> 32
-            directories[(first + task % writers) % tasks].append(directory)
+            hashed = crc32(directory.encode(), 0) * _HASH_MULTIPLIER % (1 << 32)
+            first_writer = (hashed * tasks) >> 32
+            directories[(first_writer + task % writers) % tasks].append(directory)
         for assigned in directories:
-            pieces = chain.from_iterable(self._pieces(directory, last) for directory in assigned)
+            pieces = chain.from_iterable(self._pieces(directory, in_memory) for directory in assigned)
             yield self._serialize(self._batches(pieces, schema, _SERIALIZED_BYTES))
 
     def _serialize(self, batches: Iterator[pa.RecordBatch]) -> Iterator[SerializedRows]:
@@ -378,17 +378,16 @@ class RowBuffer:
 
     def _finish(self) -> dict[str, list[pa.RecordBatch]]:
         """Validate the rows as a whole, and return those that are still in memory, by partition directory."""
-        if self.records and self._unseen:
-            raise BadOutput(
-                f"partition_by: no row has the field {min(self._unseen)!r}; yield it in every row, as None for a null"
-            )
+        if self.records and self._unseen_keys:
+            name = min(self._unseen_keys)
+            raise BadOutput(f"partition_by: no row has the field {name!r}; yield it in every row, as None for a null")
         fields = json.loads(self.types) if self.types else self._types
         _check_fields(fields, self._partition_by, is_empty=bool(self.records) and not len(self.file_schema()))
-        last: dict[str, list[pa.RecordBatch]] = {}
+        in_memory: dict[str, list[pa.RecordBatch]] = {}
         with as_bad_output():
             for directory, batch in self._take_held():
-                last.setdefault(directory, []).append(batch)
-        return last
+                in_memory.setdefault(directory, []).append(batch)
+        return in_memory
 
     def _struct_type(self) -> pa.StructType:
         if self._target is not None:
@@ -402,7 +401,7 @@ class RowBuffer:
         """Convert stored rows to `_struct_type`, which may have widened since. Raises ColumnTypeError."""
         return conform(column, target)
 
-    def _pieces(self, directory: str, last: dict[str, list[pa.RecordBatch]]) -> Iterator[pa.RecordBatch]:
+    def _pieces(self, directory: str, in_memory: dict[str, list[pa.RecordBatch]]) -> Iterator[pa.RecordBatch]:
         """Yield the record batches of a partition in their original order, converted to the final type."""
         struct_type = None
         if directory in self._spooled:
@@ -412,7 +411,7 @@ class RowBuffer:
                 with as_bad_output():
                     column = self._conform(batch.to_struct_array(), struct_type)
                 yield pa.RecordBatch.from_struct_array(column)
-        yield from last.pop(directory, ())
+        yield from in_memory.pop(directory, ())
 
     def _batches(self, pieces: Iterator[pa.RecordBatch], schema: pa.Schema, bytes_min: int) -> Iterator[pa.RecordBatch]:
         """Join small batches, since each becomes a row group or a shuffle record, and keep the columns of `schema`."""
@@ -473,9 +472,8 @@ class RowBuffer:
 
     def _directory_of(self, values: Iterable[Any]) -> str:
         try:
-            names = [
-                partition_directory(name, value) for name, value in zip(self._directory_names, values, strict=True)
-            ]
+            partition = zip(self._directory_names, values, strict=True)
+            names = [partition_directory(name, value) for name, value in partition]
         except ValueError as error:
             raise BadOutput(f"partition_by: {error}") from None
         return "/".join(names) + "/"

@@ -28,7 +28,7 @@ from jobrunner.data.columns.conversion import CONVERSION_ERRORS, conform, first_
 from jobrunner.data.columns.rows import column_of, decode_arrow_schema, encode_arrow_schema
 from jobrunner.support.system.imports import pc
 
-_INFERRED = (  # The first that fits wins.
+_INFERRED_TYPES = (  # The first that fits wins.
     pa.int64(),
     pa.float64(),
     pa.bool_(),
@@ -41,7 +41,7 @@ _TRIAL_TEXTS = 64  # Arrow is slow to reject a long column, so a type is first t
 _DECIMAL_DIGITS = {32: 9, 64: 18, 128: 38, 256: 76}  # By the width in bits.
 _DECIMAL_ALIAS = re.compile(r"decimal(?:128)?\((\d+), ?(\d+)\)")
 _ZONED_ALIAS = re.compile(r"timestamp\[(s|ms|us|ns), ?tz=([^\]]+)\]")  # As a schema prints it.
-_ENCODED = "arrow "  # Prefix of the name of a type that has no alias.
+_ENCODED_PREFIX = "arrow "  # Prefix of the name of a type that has no alias.
 
 # A float64 preserves any 15 significant digits. Programs print floats with up to 17, so these are accepted too, but
 # only below _PRINTED_FLOAT_MAX: in a larger number, the last digits may be cents or part of an id.
@@ -67,7 +67,7 @@ def infer_type(texts: pa.Array) -> pa.DataType:
     present = blank_as_null(pc.ascii_trim_whitespace(texts)).drop_null()
     if not len(present):
         return pa.string()
-    for kind in _INFERRED:
+    for kind in _INFERRED_TYPES:
         try:
             _parse(present[:_TRIAL_TEXTS], kind, is_inferred=True)
             _parse(present, kind, is_inferred=True)
@@ -105,13 +105,13 @@ def type_name(data_type: pa.DataType) -> str:
     with suppress(ValueError):
         if pa.type_for_alias(str(data_type)) == data_type:
             return str(data_type)
-    return _ENCODED + encode_arrow_schema(pa.schema([("", data_type)]))
+    return _ENCODED_PREFIX + encode_arrow_schema(pa.schema([("", data_type)]))
 
 
 def named_type(name: str) -> pa.DataType:
     """Return the type for an alias or a result of `type_name`. Raises ValueError."""
-    if name.startswith(_ENCODED):
-        return decode_arrow_schema(name.removeprefix(_ENCODED)).field(0).type
+    if name.startswith(_ENCODED_PREFIX):
+        return decode_arrow_schema(name.removeprefix(_ENCODED_PREFIX)).field(0).type
     if decimal := _DECIMAL_ALIAS.fullmatch(name):
         return pa.decimal128(int(decimal[1]), int(decimal[2]))
     if zoned := _ZONED_ALIAS.fullmatch(name):
@@ -193,13 +193,13 @@ def _is_lossy(texts: pa.Array, column: pa.Array) -> bool:
     if pa.types.is_boolean(column.type):
         return _any_match(texts, "^.$")
     if pa.types.is_integer(column.type):
-        return _has_prefix(texts)
+        return _has_plus_or_leading_zero(texts)
     if pa.types.is_floating(column.type):
-        return _has_prefix(texts) or _has_excess_digits(texts.drop_null(), numbers_of(column.drop_null()))
+        return _has_plus_or_leading_zero(texts) or _has_excess_digits(texts.drop_null(), numbers_of(column.drop_null()))
     return False
 
 
-def _has_prefix(numbers: pa.Array) -> bool:
+def _has_plus_or_leading_zero(numbers: pa.Array) -> bool:
     """Return True if a number starts with + or a leading zero. A regular expression would be slower than parsing."""
     offsets = _offsets(numbers)
     characters = np.frombuffer(numbers.buffers()[2], np.uint8)
@@ -221,10 +221,10 @@ def _has_excess_digits(texts: pa.Array, floats: np.ndarray) -> bool:
     magnitudes = np.abs(floats)
     is_moderate = (magnitudes < _PRINTED_FLOAT_MAX) & (magnitudes > 1e-99)
     is_plain_zero = (magnitudes == 0) & (lengths <= len("-0.00"))
-    long = texts.take(number_column(np.flatnonzero(is_moderate & (lengths > 18))))
-    extreme = texts.take(number_column(np.flatnonzero(~is_moderate & ~is_plain_zero)))
-    for candidates, trusted in ((long, _PRINTED_FLOAT), (extreme, _SHORT_FLOAT)):
-        unmatched = candidates.filter(pc.invert(pc.match_substring_regex(candidates, trusted)))
+    long_texts = texts.take(number_column(np.flatnonzero(is_moderate & (lengths > 18))))
+    extreme_texts = texts.take(number_column(np.flatnonzero(~is_moderate & ~is_plain_zero)))
+    for candidates, exact_pattern in ((long_texts, _PRINTED_FLOAT), (extreme_texts, _SHORT_FLOAT)):
+        unmatched = candidates.filter(pc.invert(pc.match_substring_regex(candidates, exact_pattern)))
         if not all(map(_survives_float, unmatched.to_pylist())):
             return True
     return False

@@ -23,7 +23,7 @@ from jobrunner.support.spec.column_types import ColumnType, merge_types
 _TYPE_BYTES_MAX = 4_096  # The masters store the types of every part.
 MIXED = "mixed"
 JSON = "json"
-_NATIVE = {type(None), bool, int, float, str}  # JSON preserves these types, and lists and dicts of them.
+_JSON_TYPES = {type(None), bool, int, float, str}  # JSON preserves these types, and lists and dicts of them.
 _COMMON_TYPES = {str: "str", int: "int"}  # Fast path. Integer width is irrelevant in text.
 _ESCAPED = re.compile(rb"\\(\\|x[0-9a-f]{2})")
 
@@ -35,8 +35,8 @@ class PairTypes:
     """
 
     def __init__(self, *, blank: bool = True, cells: bool = False) -> None:
-        make = _MultiFieldColumn if cells else _ColumnObserver
-        self.columns: tuple[_ColumnObserver, _ColumnObserver] = make(blank), make(blank)
+        observer_class = _MultiFieldColumn if cells else _ColumnObserver
+        self.columns: tuple[_ColumnObserver, _ColumnObserver] = observer_class(blank), observer_class(blank)
 
     def add(self, keys: Sequence[object], values: Sequence[object]) -> None:
         for column, column_values in zip(self.columns, (keys, values), strict=True):
@@ -61,18 +61,18 @@ class PairTypes:
 class _ColumnObserver:
     def __init__(self, blank: bool) -> None:
         self.types: list[ColumnType] = []
-        self._blank = blank
+        self._writes_none_as_blank = blank
         self._has_none = False
         self._has_blank = False
 
     def add(self, values: Sequence[object]) -> None:
         values, kinds = _without_numpy(values)
         has_blank = False
-        if self._blank and not self._has_blank:
+        if self._writes_none_as_blank and not self._has_blank:
             has_blank = any(type(blank) in kinds and blank in values for blank in ("", b""))
-        kind = _noted(kinds, values)
+        kind = _recorded_type(kinds, values)
         if not kind:
-            is_json = kinds <= _NATIVE and not self._blank
+            is_json = kinds <= _JSON_TYPES and not self._writes_none_as_blank
             kind = JSON if is_json else MIXED
         self.add_type(kind, has_none=NoneType in kinds, has_blank=has_blank)
 
@@ -85,7 +85,7 @@ class _ColumnObserver:
 
     def type(self) -> ColumnType:
         kinds = [kind for kind in self.types if kind != "null"]
-        if JSON in kinds and not self._blank:
+        if JSON in kinds and not self._writes_none_as_blank:
             if all(kind in (JSON, "bool", "int", "float", "str") for kind in kinds):
                 return JSON
             return MIXED
@@ -94,10 +94,10 @@ class _ColumnObserver:
         else:
             merged = merge_types(kinds)
         if merged is None:
-            if self._blank or not all(kind in ("bool", "int", "float", "str") for kind in kinds):
+            if self._writes_none_as_blank or not all(kind in ("bool", "int", "float", "str") for kind in kinds):
                 return MIXED
             return JSON
-        if self._blank and self._has_none and merged in ("str", "bytes"):
+        if self._writes_none_as_blank and self._has_none and merged in ("str", "bytes"):
             if self._has_blank:
                 return MIXED
             return f"{merged}?"
@@ -118,7 +118,7 @@ class _MultiFieldColumn(_ColumnObserver):
         shapes = _shapes(values, kinds)
         if self._shape is None and len(shapes) == 1:
             (self._shape,) = shapes
-            self._columns = [_ColumnObserver(self._blank) for _ in range(self._shape[1])]
+            self._columns = [_ColumnObserver(self._writes_none_as_blank) for _ in range(self._shape[1])]
         if shapes != {self._shape}:
             self._is_mixed = self._is_mixed or bool(shapes)
         elif self._shape and self._shape[0]:
@@ -162,13 +162,13 @@ def _without_numpy(values: Sequence[Any]) -> tuple[Sequence[Any], set[type]]:
 
 def noted_type(values: Sequence[object]) -> ColumnType:
     """Return the type with which a column's values can be restored from their text, or MIXED."""
-    return _noted(set(map(type, values)) - {NoneType}, values) or MIXED
+    return _recorded_type(set(map(type, values)) - {NoneType}, values) or MIXED
 
 
-def _noted(kinds: set[type], values: Sequence[Any]) -> ColumnType | None:
+def _recorded_type(kinds: set[type], values: Sequence[Any]) -> ColumnType | None:
     if len(kinds) == 1 and (common := _COMMON_TYPES.get(next(iter(kinds)))):
         return common
-    if kinds & {list, dict} and _is_native(values):
+    if kinds & {list, dict} and _survives_json(values):
         return JSON
     try:
         return type_of(values)
@@ -176,10 +176,10 @@ def _noted(kinds: set[type], values: Sequence[Any]) -> ColumnType | None:
         return MIXED
 
 
-def _is_native(values: Iterable[Any]) -> bool:
+def _survives_json(values: Iterable[Any]) -> bool:
     """Return True if JSON preserves the types of all values, at any depth."""
-    while not _NATIVE.issuperset(map(type, values)):
-        nested = [value for value in values if type(value) not in _NATIVE]
+    while not _JSON_TYPES.issuperset(map(type, values)):
+        nested = [value for value in values if type(value) not in _JSON_TYPES]
         if not set(map(type, nested)) <= {list, dict}:
             return False
         dicts = [value for value in nested if type(value) is dict]
@@ -196,17 +196,17 @@ def restorer(kind: ColumnType, leaves: Mapping[str, Callable[[Any], Any]]) -> Ca
     `leaves` holds converters for the scalar types that the format lacks.
     """
     if isinstance(kind, dict):
-        fields = {name: make for name, item in kind.items() if (make := restorer(item, leaves))}
+        fields = {name: restore for name, item in kind.items() if (restore := restorer(item, leaves))}
         if not fields:
             return None
-        return _unless_none(lambda given: given | {name: make(given.get(name)) for name, make in fields.items()})
+        return _unless_none(lambda value: value | {name: restore(value.get(name)) for name, restore in fields.items()})
     if isinstance(kind, list):
         items = [restorer(item, leaves) or unchanged for item in kind[1:]]
         if kind[0] == "list":
             if items == [unchanged]:
                 return None
-            return _unless_none(lambda given: list(map(items[0], given)))
-        return _unless_none(lambda given: tuple([make(part) for make, part in zip(items, _items(given), strict=True)]))
+            return _unless_none(lambda value: list(map(items[0], value)))
+        return _unless_none(lambda row: tuple([parse(part) for parse, part in zip(items, _items(row), strict=True)]))
     leaf = leaves.get(kind.partition(" ")[0])
     if leaf is None:
         return None
@@ -217,12 +217,12 @@ def unchanged(value: Any) -> Any:
     return value
 
 
-def _items(given: Any) -> Iterable[Any]:
-    return given.values() if isinstance(given, dict) else given
+def _items(value: Any) -> Iterable[Any]:
+    return value.values() if isinstance(value, dict) else value
 
 
-def _unless_none(make: Callable[[Any], Any]) -> Callable[[Any], Any]:
-    return lambda given: None if given is None else make(given)
+def _unless_none(restore: Callable[[Any], Any]) -> Callable[[Any], Any]:
+    return lambda value: None if value is None else restore(value)
 
 
 def unescaped_bytes(text: str) -> bytes:
@@ -260,18 +260,18 @@ def text_restorer(kind: ColumnType, *, unescape: Callable[[str], str] | None = N
 
     Pass `unescape` for text output, which escapes some characters and quotes dates as JSON does.
     """
-    make: Callable[[str], Any]
+    parse: Callable[[str], Any]
     if isinstance(kind, list | dict):
-        nested = restorer(kind, FROM_JSON) or unchanged
-        return lambda text: nested(json.loads(text)) if text else None
+        restore_nested = restorer(kind, FROM_JSON) or unchanged
+        return lambda text: restore_nested(json.loads(text)) if text else None
     name = kind.partition(" ")[0]
     if name in ("str", "str?"):
-        make = unescape or unchanged
+        parse = unescape or unchanged
     elif unescape and name in ("date", "datetime", "time"):
-        quoted = FROM_JSON[name]
-        make = lambda text: quoted(text[1:-1])  # noqa: E731
+        parse_quoted = FROM_JSON[name]
+        parse = lambda text: parse_quoted(text[1:-1])  # noqa: E731
     else:
-        make = _FROM_TEXT.get(name.removesuffix("?"), unchanged)
+        parse = _FROM_TEXT.get(name.removesuffix("?"), unchanged)
     if name in ("str", "bytes"):
-        return make
-    return lambda text: make(text) if text else None
+        return parse
+    return lambda text: parse(text) if text else None

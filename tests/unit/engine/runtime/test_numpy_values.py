@@ -140,7 +140,7 @@ def test_lossy_value_is_rejected(name: str) -> None:
 
 def test_large_vectors_produce_smaller_row_groups(monkeypatch: pytest.MonkeyPatch) -> None:
     """A row group of the usual number of embeddings would take gigabytes."""
-    monkeypatch.setattr(table_pairs, "_HELD_BYTES", 1 << 16)
+    monkeypatch.setattr(table_pairs, "_BUFFER_BYTES_MAX", 1 << 16)
     data, _ = written("parquet", [("k", np.ones(8, "float32"))] * 5_000)
     file = pq.ParquetFile(io.BytesIO(data))
     assert (file.metadata.num_rows, file.num_row_groups) == (5_000, 2)

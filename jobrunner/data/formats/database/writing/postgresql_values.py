@@ -33,7 +33,7 @@ _ARROW_TYPES = {
     "double precision": pa.float64(),
 }  # fmt: skip
 # The types for which the server parses a string exactly, or else refuses it.
-_PARSED = frozenset(
+_SERVER_PARSED_TYPES = frozenset(
     {"text", "citext", "bpchar", "uuid", "enum", "xml", "inet", "cidr", "macaddr", "macaddr8", "bit", "bit varying"}
 )
 _SOURCE_TYPES = {
@@ -53,9 +53,8 @@ def new_type(data_type: pa.DataType, name: str) -> str:
         raise field_error(name, "PostgreSQL has a system column of this name; rename the field")
     if pa.types.is_dictionary(data_type):
         return new_type(data_type.value_type, name)
-    if is_list(data_type) and not is_nested(
-        data_type.value_type
-    ):  # An array of several dimensions must be rectangular.
+    # Nested lists become jsonb, because an array of several dimensions must be rectangular.
+    if is_list(data_type) and not is_nested(data_type.value_type):
         return f"{new_type(data_type.value_type, name)}[]"
     if pa.types.is_decimal(data_type):
         return f"numeric({data_type.precision - min(data_type.scale, 0)},{max(data_type.scale, 0)})"
@@ -88,7 +87,7 @@ def converted(values: pa.Array, column: TargetColumn) -> pa.Array:
         modifiers = list(map(int, match[1].split(",")))
     if type_name in _ARROW_TYPES:
         return conform(values, _ARROW_TYPES[type_name], name)
-    if type_name in _PARSED:
+    if type_name in _SERVER_PARSED_TYPES:
         return _strings(values, name)
     if type_name.rpartition(".")[2] in ("vector", "halfvec"):  # pgvector's schema may not be on the search path.
         return _vectors(values, name, *modifiers)
@@ -111,8 +110,8 @@ def _reals(values: pa.Array, name: str) -> pa.Array:
     if values.type == pa.float64():
         is_exact = pc.equal(singles.cast(pa.float64()), values)
         prints_same = pc.equal(singles.cast(pa.string()).cast(pa.float64()), values)
-        is_kept = pc.or_(pc.or_(is_exact, prints_same), pc.is_nan(values))
-        rounded = values.filter(pc.invert(is_kept))
+        is_acceptable = pc.or_(pc.or_(is_exact, prints_same), pc.is_nan(values))
+        rounded = values.filter(pc.invert(is_acceptable))
         if len(rounded):
             raise field_error(name, f"{rounded[0].as_py()} would be rounded; cast the field to float32 to allow that")
     return singles
@@ -138,7 +137,7 @@ def _numerics(values: pa.Array, name: str, precision: int | None = None, scale: 
 
 def _strings(values: pa.Array, name: str, characters_max: int | None = None) -> pa.Array:
     strings = conform(values, pa.string(), name)
-    codes = np.frombuffer(strings.buffers()[2] or b"", np.uint8)  # Much faster to search than each value.
+    codes = np.frombuffer(strings.buffers()[2] or b"", np.uint8)  # This is much faster than searching each value.
     if codes.min(initial=1) == 0 and pc.any(pc.match_substring(strings, "\0")).as_py():
         raise field_error(name, "a value has the character NUL, which PostgreSQL cannot store")
     if characters_max is not None:  # The server would drop spaces beyond the limit.
@@ -207,9 +206,9 @@ def _vectors(values: pa.Array, name: str, dimensions: int | None = None) -> pa.A
     for length in python_values(pc.list_value_length(lists).drop_null().unique()):
         if dimensions not in (None, length):
             raise field_error(name, f"a vector must have {dimensions} numbers, not {length}")
-    opening, comma, closing, nothing = text_column(["[", ",", "]", ""])
+    opening, comma, closing, no_separator = text_column(["[", ",", "]", ""])
     numbers = pc.binary_join(pa.concat_arrays([lists]).cast(pa.list_(pa.string())), comma)
-    return pc.binary_join_element_wise(opening, numbers, closing, nothing)
+    return pc.binary_join_element_wise(opening, numbers, closing, no_separator)
 
 
 def _array_texts(values: pa.Array, item: TargetColumn) -> pa.Array:
@@ -222,9 +221,9 @@ def _array_texts(values: pa.Array, item: TargetColumn) -> pa.Array:
             raise field_error(item.name, "an array cannot hold a list that is empty or None")
     else:
         literals = list(map(_array_item, python_values(converted(items, item).cast(pa.string()))))
-    rest = iter(literals)
+    unread = iter(literals)
     lengths = python_values(pc.list_value_length(values))
-    return text_column([None if length is None else "{" + ",".join(islice(rest, length)) + "}" for length in lengths])
+    return text_column([None if length is None else "{" + ",".join(islice(unread, length)) + "}" for length in lengths])
 
 
 def _array_item(text: str | None) -> str:

@@ -30,8 +30,8 @@ _NEW_TYPES = {
 _AFFINITIES = (("INT", "INTEGER"), ("CHAR|CLOB|TEXT", "TEXT"), ("BLOB|^$", "BLOB"), ("REAL|FLOA|DOUB", "REAL"))
 _AFFINITY_TYPES = {"TEXT": pa.string(), "INTEGER": pa.int64(), "REAL": pa.float64()}
 _DECIMAL_TEXT = re.compile(r"DECIMAL TEXT ?\((\d+), ?(\d+)\)")
-_NUMBER = r"^\s*[+-]?(\d+\.?\d*|\.\d+)([eE][+-]?\d+)?\s*$"
-_EXACT_MAX = 1 << 53  # A double represents every integer up to this value exactly.
+_NUMBER_PATTERN = r"^\s*[+-]?(\d+\.?\d*|\.\d+)([eE][+-]?\d+)?\s*$"
+_EXACT_INTEGER_MAX = 1 << 53  # A double represents every integer up to this value exactly.
 
 
 def new_type(data_type: pa.DataType, name: str) -> str:
@@ -74,13 +74,13 @@ def converted(values: pa.Array, column: TargetColumn) -> pa.Array:
     elif pa.types.is_decimal(values.type) and affinity in ("TEXT", "BLOB"):
         stored = texts.each_text(values, "{:f}".format)
     else:
-        stored = _stored(values, name)
+        stored = _to_storage_class(values, name)
     if affinity == "TEXT" and stored.type != pa.binary():
         return conform(stored, pa.string(), name)
     if affinity in ("INTEGER", "REAL"):
         return conform(stored, _AFFINITY_TYPES[affinity], name)
     if affinity == "NUMERIC" and stored.type == pa.string():
-        numbers = stored.filter(pc.match_substring_regex(stored, _NUMBER))
+        numbers = stored.filter(pc.match_substring_regex(stored, _NUMBER_PATTERN))
         if len(numbers):
             raise field_error(name, f"the text {numbers[0].as_py()!r:.100} would become a number")
     return stored
@@ -90,8 +90,7 @@ def encode(columns: Sequence[pa.Array]) -> memoryview:
     return memoryview(msgspec.msgpack.encode(list(map(python_values, columns))))
 
 
-def _stored(values: pa.Array, name: str) -> pa.Array:
-    """Convert values to one of SQLite's storage classes."""
+def _to_storage_class(values: pa.Array, name: str) -> pa.Array:
     kind = values.type
     if pa.types.is_boolean(kind):
         return values.cast(pa.int64())
@@ -137,7 +136,7 @@ def _decimal_numbers(values: pa.Array, name: str) -> pa.Array:
         return conform(values, pa.int64(), name)
     decimals = python_values(values)
     for value in decimals:
-        if value is not None and (Decimal(repr(float(value))) != value or abs(value) > _EXACT_MAX):
+        if value is not None and (Decimal(repr(float(value))) != value or abs(value) > _EXACT_INTEGER_MAX):
             raise field_error(name, f"{value} would be rounded to a double")
     doubles = number_column(np.array([float(value or 0) for value in decimals], np.float64))
     return pc.if_else(values.is_valid(), doubles, pa.nulls(len(values), pa.float64()))

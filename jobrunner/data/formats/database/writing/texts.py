@@ -60,19 +60,19 @@ def json_texts(values: pa.Array, name: str) -> pa.Array:
 def json_text(value: object, name: str) -> str:
     """Convert a captured Python value to JSON."""
     try:
-        return _json_encoder.encode(_finite(value)).decode()
+        return _json_encoder.encode(_json_compatible(value)).decode()
     except (TypeError, ValueError) as error:
         raise field_error(name, f"a value cannot be written as JSON: {error}") from None
 
 
-def _finite(value: object) -> object:
+def _json_compatible(value: object) -> object:
     """Return a value without numpy objects. Raises ValueError for NaN and infinity, which would become null."""
     if isinstance(value, dict):
-        return {key: _finite(item) for key, item in value.items()}
+        return {key: _json_compatible(item) for key, item in value.items()}
     if isinstance(value, list | tuple):
-        return list(map(_finite, value))
+        return list(map(_json_compatible, value))
     if isinstance(value, NUMPY):
-        return _finite(from_numpy(value))
+        return _json_compatible(from_numpy(value))
     if isinstance(value, float) and not math.isfinite(value):
         raise ValueError(f"it has no {value}")
     return value
@@ -93,7 +93,7 @@ def _maps_to_dicts(value: object, data_type: pa.DataType) -> object:
 
 
 def date_texts(values: pa.Array, name: str) -> pa.Array:
-    dates = _parsed(values, pa.date32(), name)
+    dates = _conform_or_parse(values, pa.date32(), name)
     _check_years(dates.view(pa.int32()), name, per_day=1)
     return dates.cast(pa.string())
 
@@ -109,13 +109,13 @@ def timestamp_texts(values: pa.Array, name: str, digits: int = 6, *, has_zone: b
     kind = pa.timestamp("us")
     if has_zone:
         kind = pa.timestamp("us", "UTC")
-    microseconds = _parsed(values, kind, name).view(pa.int64())
+    microseconds = _conform_or_parse(values, kind, name).view(pa.int64())
     _check_years(microseconds, name, per_day=_DAY_MICROSECONDS)
     _check_digits(microseconds, name, digits=digits)
     return microseconds.view(pa.timestamp("us")).cast(pa.string())
 
 
-def _parsed(values: pa.Array, data_type: pa.DataType, name: str) -> pa.Array:
+def _conform_or_parse(values: pa.Array, data_type: pa.DataType, name: str) -> pa.Array:
     """Like `conform`, but also parse ISO 8601 strings, such as dates from JSON input. Arrow's parser never rounds."""
     if family(values.type) is not Family.TEXT:
         return conform(values, data_type, name)

@@ -21,11 +21,11 @@ from jobrunner.data.formats.values.row_buffer import as_bad_output, map_columns,
 _BLOCK_BYTES = 1 << 21  # The size of a block's rows in Arrow.
 _ZONED_TIME = re.compile(r"time(\(\d\))? with time zone")
 _NUMERIC = re.compile(r"numeric(\(.*\))?")
-_VALUES: dict[str, ModuleType] = {"postgresql": postgresql_values, "sqlite": sqlite_values}
+_VALUE_MODULES: dict[str, ModuleType] = {"postgresql": postgresql_values, "sqlite": sqlite_values}
 
 
 class BlockWriter(RowWriter):
-    """A writer that converts rows for the columns of the same names."""
+    """A writer that converts each field to the type of the table's column of that name, and writes RowBlocks."""
 
     def __init__(self, stream: BinaryIO, schema: pa.Schema, target: DatabaseTarget) -> None:
         self._stream = stream
@@ -42,7 +42,7 @@ class BlockWriter(RowWriter):
         for start in range(0, len(batch), rows_max):
             rows = batch.slice(start, rows_max)
             converted = map_columns(partial(_converted, self._target, rows), self._columns)
-            data = _VALUES[self._target.address.kind].encode(converted)
+            data = _VALUE_MODULES[self._target.address.kind].encode(converted)
             write_block(self._stream, self._columns, len(rows), data)
             self._has_rows = True
 
@@ -62,14 +62,14 @@ def check_schema(schema: pa.Schema, target: DatabaseTarget) -> None:
 
 
 def source_types(kind: Kind, columns: Sequence[TargetColumn]) -> dict[str, pa.DataType]:
-    types = {column.name: _VALUES[kind].source_type(column) for column in columns}
+    types = {column.name: _VALUE_MODULES[kind].source_type(column) for column in columns}
     return {name: type for name, type in types.items() if type is not None}
 
 
 def columns_for(schema: pa.Schema, target: DatabaseTarget) -> tuple[TargetColumn, ...]:
     """Return the column for each field. One error names all fields whose names or types do not fit."""
     if target.columns is None and target.address.kind == "sqlite":
-        _check_cases(schema.names)
+        _check_case_collisions(schema.names)
     existing = {column.name: column for column in target.columns or ()}
     empty = pa.RecordBatch.from_arrays([pa.nulls(0, kind) for kind in schema.types], names=schema.names)
 
@@ -95,15 +95,15 @@ def columns_for(schema: pa.Schema, target: DatabaseTarget) -> tuple[TargetColumn
 
 
 def _new_column(field: pa.Field, target: DatabaseTarget) -> TargetColumn:
-    values = _VALUES[target.address.kind]
+    module = _VALUE_MODULES[target.address.kind]
     name = field.name
-    if not 0 < len(name.encode()) <= values.NAME_BYTES_MAX or "\0" in name:
-        expected = f"1 to {values.NAME_BYTES_MAX} bytes without NUL"
+    if not 0 < len(name.encode()) <= module.NAME_BYTES_MAX or "\0" in name:
+        expected = f"1 to {module.NAME_BYTES_MAX} bytes without NUL"
         raise BadOutput(f"field {name!r}: the name of a column must have {expected}; rename the field")
-    return TargetColumn(name, values.new_type(field.type, name))
+    return TargetColumn(name, module.new_type(field.type, name))
 
 
-def _check_cases(names: Sequence[str]) -> None:
+def _check_case_collisions(names: Sequence[str]) -> None:
     seen: dict[bytes, str] = {}
     for name in names:
         other = seen.setdefault(name.encode().lower(), name)  # SQLite ignores the case of ASCII letters only.
@@ -113,7 +113,7 @@ def _check_cases(names: Sequence[str]) -> None:
 
 def _converted(target: DatabaseTarget, rows: pa.RecordBatch, column: TargetColumn) -> pa.Array:
     try:
-        return _VALUES[target.address.kind].converted(rows.column(column.name), column)
+        return _VALUE_MODULES[target.address.kind].converted(rows.column(column.name), column)
     except (ColumnTypeError, pa.ArrowException) as error:
         raise BadOutput(f"{error} ({target.table}.{column.name} has the type {column.type})") from None
 
