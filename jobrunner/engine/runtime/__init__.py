@@ -3,11 +3,11 @@
     job_code ─► shipping.loading (import the job) ─► map_task or reduce_task ─► shuffle, formats, commit
 
     inputs           task input and the storage interface
-    adapters         the calling of map functions
-    results          the writing of results, to outputs or to block files
+    adapters         calls of map functions
+    results          writes results to outputs or to block files
     user_code        progress tracking and error reports
     record_errors    `on_error` and `retries` for the calls of a function. The masters retry whole tasks
-    finished_work    copies an earlier result instead of running, and keeps the attempt's own
+    finished_work    reuses an earlier result if there is one, and stores the attempt's result for later reuse
     ipc              messages between the agent, fork servers and slots
     replay           in-process execution of attempts
 

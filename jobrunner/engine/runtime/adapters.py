@@ -3,8 +3,8 @@
     InputReader ─► records, batches ... ─► adapter ─► the function's results
 
 A stage function is called once with the whole input. For any other function, an adapter makes the calls: one for each
-record or batch, sequentially or concurrently. Adapters yield iterables of results, so that single results pass only
-through iterators that run in C.
+record or batch, sequentially or concurrently. Adapters yield whole iterables of results, which `itertools.chain`
+flattens, so that no Python code of ours runs for each result.
 """
 
 from collections.abc import Callable, Iterable, Iterator
@@ -29,7 +29,7 @@ from jobrunner.engine.shuffle.kernels.groups import read_once
 from jobrunner.engine.shuffle.timing import phased
 from jobrunner.support.spec.error_policy import ErrorPolicy
 
-_Parts = Iterator[Iterable[Any]]
+_ResultGroups = Iterator[Iterable[Any]]
 
 
 class InputReader:
@@ -47,7 +47,7 @@ class InputReader:
     @property
     def records(self) -> int:
         """The number of records read so far."""
-        return self._records - length_hint(self._step)  # A limit stops in the middle of a step.
+        return self._records - length_hint(self._step)  # A limit may leave part of the current step unread.
 
     def read(self, traits: FunctionTraits) -> Iterable[object]:
         """Return the input in the form that a function with these traits takes."""
@@ -65,7 +65,7 @@ class InputReader:
         self.task.split = self.task.whole_split
 
     def steps(self) -> Iterator[Iterator[object]]:
-        """Yield the records in steps, reporting progress after each step."""
+        """Yield the records in short slices, called steps (see `user_code.py`), and report progress after each."""
         steps = Steps(self.task)
         for records in self._lists():
             end = 0
@@ -116,30 +116,30 @@ def map_results(function: UserFunction, reader: InputReader, policy: ErrorPolicy
     A caller that consumes results in bulk must report progress itself. For slow records, progress is reported here as
     their results are consumed.
     """
-    return chain.from_iterable(_parts(function, reader, policy))
+    return chain.from_iterable(_result_groups(function, reader, policy))
 
 
-def _parts(function: UserFunction, reader: InputReader, policy: ErrorPolicy | None) -> _Parts:
-    watch = partial(with_progress, progress=reader.task.progress)
-    yield watch(function.opening())
+def _result_groups(function: UserFunction, reader: InputReader, policy: ErrorPolicy | None) -> _ResultGroups:
+    reporting_progress = partial(with_progress, progress=reader.task.progress)
+    yield reporting_progress(function.opening())
     if function.is_concurrent:
         yield from _concurrently(function, reader, policy)
     elif function.traits.is_stage_function:
         call = TimedCalls(function.call, function.label, gives_many=True).call
-        yield watch(items_of(call(reader.read(function.traits)), counted=function.counted))
+        yield reporting_progress(items_of(call(reader.read(function.traits)), counted=function.counted))
     elif function.traits.takes != "records":
         call = TimedCalls(function.call, function.label, gives_many=False).call
         yield from (function.items(call(batch)) for batch in reader.read(function.traits))
     elif policy is not None:
-        yield from _each_guarded(function, reader, ErrorGuard(policy, function.limits))
+        yield from _each_record_guarded(function, reader, ErrorGuard(policy, function.limits))
     else:
         yield from _each_record(function, reader)
     reader.leave()
-    yield watch(function.closing())
+    yield reporting_progress(function.closing())
 
 
-def _each_record(function: UserFunction, reader: InputReader) -> _Parts:
-    watch = partial(with_progress, progress=reader.task.progress)
+def _each_record(function: UserFunction, reader: InputReader) -> _ResultGroups:
+    reporting_progress = partial(with_progress, progress=reader.task.progress)
     calls = TimedCalls(function.call, function.label, gives_many=True)
     for step in reader.steps():
         is_slow = length_hint(step) == 1
@@ -149,12 +149,12 @@ def _each_record(function: UserFunction, reader: InputReader) -> _Parts:
             else:
                 pairs = chain.from_iterable(function.results(call, records))
             if is_slow:
-                yield watch(pairs)
+                yield reporting_progress(pairs)
             else:
                 yield pairs
 
 
-def _each_guarded(function: UserFunction, reader: InputReader, guard: ErrorGuard) -> _Parts:
+def _each_record_guarded(function: UserFunction, reader: InputReader, guard: ErrorGuard) -> _ResultGroups:
     def pairs_of(call: Callable[[object], object], record: object) -> Iterable[Any]:
         return map(copy_pair_if_mutable, function.items(call(record)))
 
@@ -163,7 +163,7 @@ def _each_guarded(function: UserFunction, reader: InputReader, guard: ErrorGuard
         yield from guard.each(partial(pairs_of, call), records)
 
 
-def _concurrently(function: UserFunction, reader: InputReader, policy: ErrorPolicy | None) -> _Parts:
+def _concurrently(function: UserFunction, reader: InputReader, policy: ErrorPolicy | None) -> _ResultGroups:
     """Yield the results of async calls in input order, with the cursor at the corresponding input record."""
     from jobrunner.engine.runtime.async_calls import AsyncCalls  # Lazy: asyncio is slow to import.
 

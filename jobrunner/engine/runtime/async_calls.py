@@ -6,8 +6,8 @@ Three limits bound the memory: the calls in flight, the window of calls whose re
 items that an async generator may produce ahead of the consumer.
 
 The task's thread reads the records and consumes the results, and the slot's event loop makes the calls in another
-thread. The code on either side may therefore be slow without delaying a call. The threads share deques, and values that
-only one of them assigns.
+thread. A slow reader or consumer therefore does not delay the calls in flight. The threads share only deques, and
+attributes that just one of them assigns.
 """
 
 import asyncio
@@ -33,7 +33,7 @@ from jobrunner.engine.runtime.record_errors import ErrorGuard
 from jobrunner.engine.runtime.user_code import CursorMark, RecordCursor, blame_record
 
 CONCURRENCY = 16  # The default number of calls in flight.
-WINDOW_FACTOR = 16  # A slow call stalls the others only after this multiple of the concurrency has been started.
+WINDOW_FACTOR = 16  # A slow call blocks new calls only when the window holds this many times `concurrency` calls.
 ITEMS_MAX = 256  # An async generator is paused while this many of its items are waiting.
 
 Item = TypeVar("Item")
@@ -57,7 +57,7 @@ class AsyncCalls:
     yielded:  Does the same for each item of an async generator.
     batches:  The arguments are large, so no more of them are held than there are calls in flight.
     guard:    Repeats or skips failed calls. The items of a call are then held until it has succeeded.
-    blames:   The argument is not the input record, so the failure report must show it.
+    blames:   The argument is not the input record, so the failure report must show the argument.
     """
 
     def __init__(
@@ -72,11 +72,11 @@ class AsyncCalls:
     ) -> None:
         self._function = function.call
         self._is_blocking = not function.is_async
-        self._timer = FunctionTimer(function.label)  # Calls overlap, so it measures how long they hold up the task.
+        self._timer = FunctionTimer(function.label)  # Calls overlap, so this times the task's waits for them.
         self._returned = returned
         self._yielded = yielded
         self._guard = guard
-        self._skips = guard is not None and guard.policy.on_error != "fail"
+        self._skips_failures = guard is not None and guard.policy.on_error != "fail"
         self._blames = blames
         self._reads_input = function.traits.is_stage_function
         self._task = task()
@@ -101,7 +101,7 @@ class AsyncCalls:
         self._running: dict[_PendingCall, asyncio.Task[None]] = {}  # In the order of the input.
         self._finished = 0
         self._is_stopped = False  # No further call may start.
-        self._turn = asyncio.Lock()  # Calls take their permits in order.
+        self._permit_lock = asyncio.Lock()  # Makes calls take their rate-limit permits in order.
 
     # --- in the task's thread ---
 
@@ -145,13 +145,13 @@ class AsyncCalls:
             self._window.append(call)
             self._started += 1
             self._unstarted.append((call, argument))
-            if len(self._unstarted) == 1:  # Otherwise the loop has yet to empty the deque. Waking it is expensive.
+            if len(self._unstarted) == 1:  # Otherwise a wake-up, which is expensive, is already pending.
                 self._loop.call_soon(self._start_calls)
             return True
         return False
 
     def _consume(self, call: _PendingCall) -> Iterator[Iterable[Any]]:
-        is_done = call.is_done  # Read this first, so that no item can arrive unseen after it is True.
+        is_done = call.is_done  # Read before taking the items, or the call's last items could be missed.
         items = _take_all(call.items)
         error = None
         if is_done:
@@ -191,7 +191,6 @@ class AsyncCalls:
                 self._running[call] = asyncio.create_task(self._call(call, argument))
 
     def _stop(self) -> "list[asyncio.Task[None]]":
-        """Start no further call, and return those in flight."""
         self._is_stopped = True
         return list(self._running.values())
 
@@ -217,7 +216,7 @@ class AsyncCalls:
         if self._limiter is not None:
             await self._take_permit(self._limiter)
         if self._is_blocking:
-            call.items.extend(await in_thread(self._call_to_end, argument))
+            call.items.extend(await in_thread(self._call_and_collect, argument))
         else:
             await self._call_in_loop(call, argument)
         self._task.progress()
@@ -262,7 +261,7 @@ class AsyncCalls:
 
     def _cancel_after(self, failed: _PendingCall) -> None:
         """Stop the calls after a failed one. Earlier ones continue, so that a retry reports the same record."""
-        if self._skips or self._is_stopped:
+        if self._skips_failures or self._is_stopped:
             return
         self._is_stopped = True
         for call, running in reversed(self._running.items()):
@@ -271,7 +270,7 @@ class AsyncCalls:
             running.cancel()
 
     async def _take_permit(self, limiter: RateLimiter) -> None:
-        async with self._turn:
+        async with self._permit_lock:
             while (delay_s := limiter.take()) != 0:
                 if delay_s is None:
                     await asyncio.to_thread(limiter.renew)
@@ -281,7 +280,7 @@ class AsyncCalls:
 
     # --- in the thread of a blocking call ---
 
-    def _call_to_end(self, argument: object) -> list[Any]:
+    def _call_and_collect(self, argument: object) -> list[Any]:
         """Call the function and exhaust its result in this thread.
 
         Iterating over a lazy result may block too, and the thread's next call may reuse a buffer.

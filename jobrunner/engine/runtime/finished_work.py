@@ -1,4 +1,4 @@
-"""An attempt's use of finished work: copy a matching result instead of running, and keep its own result.
+"""Reuse of finished work: an attempt copies a matching result instead of running, and stores its result for reuse.
 
     a draining worker's attempt ──► verify and copy, or fail ─┬─► link into the local store, and
     an earlier run's record ──────► verify and copy, or run ──┘   upload to the checkpoint
@@ -48,10 +48,10 @@ from jobrunner.support.system.files import make_directories, open_named, remove_
 
 Done = MapResult | OutputResult
 
-_VARIABLE = "environment variable "
+_VARIABLE_PREFIX = "environment variable "
 _HASH_SEED = "the hash seed (PYTHONHASHSEED)"
-_READS_MAX = 100  # A task that asks for more parameters depends on all of them.
-_NAMING_TASKS_MAX = 100  # In a larger stage, reasons name no file, because the masters keep every distinct reason.
+_PARAMS_READ_MAX = 100  # A task that asks for more parameters depends on all of them.
+_TASKS_WITH_FILE_NAMES_MAX = 100  # The masters store each distinct rerun reason, so larger stages omit file names.
 _PART_NUMBER = re.compile(r"part-\d+(?=[^/]*$)")
 
 
@@ -62,7 +62,7 @@ class _ReuseError(Exception):
 def run_or_reuse(
     run: ipc.ExecuteAttempt, plan: JobPlan, progress: Callable[[], None], compute: Callable[[], Done]
 ) -> Done:
-    """Return a copy of the task's finished work, or else the result of `compute`, and keep it.
+    """Return a copy of the task's finished work, or else the result of `compute`. Store the result for later reuse.
 
     Raises the errors of `compute`, LostOutput if the output of a draining worker cannot be copied, and StorageFailed if
     the checkpoint is inaccessible. Errors of the local store are ignored.
@@ -101,7 +101,7 @@ class _RecordedAttempt(OutputObserver):
         self._plan = plan
         self._resume = resume
         self._progress = progress
-        self._local = run.finished if resume.bytes_max else ()
+        self._local_stores = run.finished if resume.bytes_max else ()
         self._checkpoint: WorkStore | None = None
         if resume.checkpoint:
             self._checkpoint = checkpoint_store(resume.checkpoint, resume.checkpoint_key)
@@ -129,11 +129,11 @@ class _RecordedAttempt(OutputObserver):
             else:
                 self._keep(replace(record, report=done), store)
                 return done
-        named = {path for fingerprint in self._fingerprints for path in fingerprint.files}
+        named_files = {path for fingerprint in self._fingerprints for path in fingerprint.files}
         opens_input = any(isinstance(source.format, Files) for source in self._plan.sources)
         with (
             opened_files.observer.observing(
-                self._run.directory, named=named, input=self._input_files, opens_input=opens_input
+                self._run.directory, named=named_files, input=self._input_files, opens_input=opens_input
             ),
             self.observing(self._plan.job),
         ):
@@ -143,7 +143,7 @@ class _RecordedAttempt(OutputObserver):
             run="",
             environment="",
             report=done,
-            input=self._input(),
+            input=self._hash_input_digests(),
             reads=_values_read(done, has_side_partitions=self._side_partitions > 1),
             schemas=self._schemas,
             opened=observed.files,
@@ -167,7 +167,7 @@ class _RecordedAttempt(OutputObserver):
         return open_store(url, self._run.cluster_token, self._run.certificates, key=self._resume.checkpoint_key)
 
     def _take_over(self, earlier: EarlierAttempt) -> Done:
-        """Copy the output of a draining worker. The task's input may be gone, so the masters decide on a rerun."""
+        """Copy the output of a draining worker, or raise LostOutput. The task cannot run: its input may be gone."""
         store = self._open(WORKER + earlier.address)
         try:
             with self._reading(store):
@@ -189,17 +189,17 @@ class _RecordedAttempt(OutputObserver):
             record = records.decode_record(store.read(f"{resume.lineage}/{name}", offset, length))
         if not isinstance(record, FinishedTask):
             raise _ReuseError("their record is damaged")
-        variables = {_VARIABLE + name for fingerprint in self._fingerprints for name in fingerprint.variables}
+        variables = {_VARIABLE_PREFIX + name for fingerprint in self._fingerprints for name in fingerprint.variables}
         for name, value in resume.environments[record.environment].items():
-            is_used = name in variables or not name.startswith(_VARIABLE)
+            is_used = name in variables or not name.startswith(_VARIABLE_PREFIX)
             if is_used and self._environment.values.get(name) != value:
                 raise _ReuseError(f"{name} changed")
         for path, version in (*record.opened, *resume.opened.get(stage, ())):
             if opened_files.file_version(path) != version:
-                if len(resume.reusable[stage]) > _NAMING_TASKS_MAX:
+                if len(resume.reusable[stage]) > _TASKS_WITH_FILE_NAMES_MAX:
                     raise _ReuseError("a file that the code opens changed")
                 raise _ReuseError(f"the file {path!r} changed")
-        if record.input != self._input():
+        if record.input != self._hash_input_digests():
             raise _ReuseError("a task that they read produced different output")
         return store, record
 
@@ -235,7 +235,7 @@ class _RecordedAttempt(OutputObserver):
             return set()
         return {os.path.realpath(file.url) for file in files_among(split.files) if is_local(file.url)}
 
-    def _input(self) -> str:
+    def _hash_input_digests(self) -> str:
         """Return a hash of the digests of the attempt's input, in the order in which it reads them."""
         if not self._run.outputs:
             return ""
@@ -288,10 +288,10 @@ class _RecordedAttempt(OutputObserver):
                 raise _ReuseError("other parts have wider column types")
         with open_files(self._plan, self._start) as output:
             with finishing_in_background() as finish:
-                for file, kept in zip(files, record.parts, strict=True):
+                for file, stored_name in zip(files, record.parts, strict=True):
                     writer = output.create(self._renumbered(file), file.output)
                     self.on_file(file.output, writer)
-                    for chunk in self._chunks(store, kept):
+                    for chunk in self._chunks(store, stored_name):
                         writer.write(chunk)
                     writer.records = file.records
                     writer.types = file.types
@@ -315,7 +315,7 @@ class _RecordedAttempt(OutputObserver):
         self._writers.append((output, writer))
         if writer.path:
             self._files[writer.name] = writer.path
-        elif self._checkpoint is not None or (self._local and not retention.is_disk_short(self._run.directory)):
+        elif self._checkpoint is not None or (self._local_stores and not retention.is_disk_short(self._run.directory)):
             make_directories(os.path.dirname(self._run.scratch), levels=1)
             path = f"{self._run.scratch}.{len(self._files)}"
             bytes_max = None  # A checkpoint needs every file.
@@ -325,11 +325,11 @@ class _RecordedAttempt(OutputObserver):
             writer.on_write = copy.write
 
     def _keep(self, record: FinishedTask, source: WorkStore | None = None) -> None:
-        """Store an attempt's result. If it was copied from a `source`, that store's files are not written again."""
+        """Store an attempt's result. If it was copied from the store `source`, that store gets only a new record."""
         done = record.report
         resume = self._resume
         has_block = isinstance(done, MapResult) and done.bytes > 0
-        if isinstance(done, OutputResult):  # The report may have only summaries.
+        if isinstance(done, OutputResult):  # The report may only summarize the files, but the record lists them all.
             done = replace(done, files=[writer.describe(output) for output, writer in self._writers])
         paths = [self._path_of(writer) for _, writer in self._writers]
         if has_block:
@@ -337,7 +337,7 @@ class _RecordedAttempt(OutputObserver):
         names = [f"{resume.run}.{done.token}.{number}" for number in range(len(paths))]
         # These notes describe the attempt, not its result.
         notes = replace(done.notes, phase_us={}, phase_bytes={}, functions=(), warnings=(), is_reused=False)
-        in_source = replace(
+        with_existing_files = replace(
             record,
             run=resume.run,
             environment=self._environment.id,
@@ -345,21 +345,20 @@ class _RecordedAttempt(OutputObserver):
             stage_tasks=self._start.stage_tasks,
         )
         if has_block:
-            with_new_files = replace(
-                in_source, block=names[0], block_bytes=os.path.getsize(self._run.block_file), parts=tuple(names[1:])
-            )
+            size = os.path.getsize(self._run.block_file)
+            with_new_files = replace(with_existing_files, block=names[0], block_bytes=size, parts=tuple(names[1:]))
         else:
-            with_new_files = replace(in_source, block="", block_bytes=0, parts=tuple(names))
-        if self._local and all(paths):
+            with_new_files = replace(with_existing_files, block="", block_bytes=0, parts=tuple(names))
+        if self._local_stores and all(paths):
             with contextlib.suppress(OSError):
-                if source is not None and source.url in self._local:
-                    self._keep_locally(source.url, in_source, [])
+                if source is not None and source.url in self._local_stores:
+                    self._keep_locally(source.url, with_existing_files, [])
                 else:
                     self._keep_locally(self._root_for(paths), with_new_files, paths)
         if self._checkpoint is None:
             return
         if source is not None and self._is_checkpoint(source):
-            self._upload(self._checkpoint, in_source, [])
+            self._upload(self._checkpoint, with_existing_files, [])
         else:
             self._upload(self._checkpoint, with_new_files, paths)
 
@@ -373,11 +372,11 @@ class _RecordedAttempt(OutputObserver):
     def _root_for(self, paths: list[str]) -> str:
         """Return the local store that is on the file system of these files, if there is a choice."""
         if not paths:
-            return self._local[0]
-        for root in self._local[1:]:
+            return self._local_stores[0]
+        for root in self._local_stores[1:]:
             if os.stat(root).st_dev == os.stat(paths[-1]).st_dev != os.stat(self._run.directory).st_dev:
                 return root
-        return self._local[0]
+        return self._local_stores[0]
 
     def _keep_locally(self, root: str, record: FinishedTask, paths: list[str]) -> None:
         directory = f"{root}/{self._resume.lineage}"
@@ -400,28 +399,28 @@ class _RecordedAttempt(OutputObserver):
         finally:
             os.close(descriptor)
 
-    def _link_run(self, kept: str) -> None:
-        """Keep the record of a run with a stored listing, if this worker is one of the few that have fetched it."""
+    def _link_run(self, target: str) -> None:
+        """If the plan has a stored listing, the run's record is a blob. Link it, if this worker has fetched it."""
         listing = self._plan.listing
-        if listing is None or listing.journal is None or os.path.exists(kept):
+        if listing is None or listing.journal is None or os.path.exists(target):
             return
         blob = os.path.join(os.path.dirname(self._run.plan), listing.journal)
         if os.path.exists(blob):
-            self._link(blob, kept)
+            self._link(blob, target)
 
-    def _link(self, path: str, kept: str) -> bool:
+    def _link(self, path: str, target: str) -> bool:
         """Link a file into the local store, or copy it from another file system. Return False if it does not fit."""
         try:
-            os.link(path, kept)
+            os.link(path, target)
         except FileExistsError:  # Copying would overwrite the file that it is linked to.
             return False
         except OSError:
-            if os.path.getsize(path) > self._resume.bytes_max or retention.is_disk_short(os.path.dirname(kept)):
+            if os.path.getsize(path) > self._resume.bytes_max or retention.is_disk_short(os.path.dirname(target)):
                 return False
             try:
-                shutil.copyfile(path, kept)
+                shutil.copyfile(path, target)
             except OSError:
-                remove_tree(kept)
+                remove_tree(target)
                 raise
         return True
 
@@ -481,17 +480,18 @@ def _is_narrow(schema: str, files: list[OutputFile]) -> bool:
 
 def _values_read(done: Done, *, has_side_partitions: bool) -> tuple[str, ...]:
     """Return the `FinishedTask.reads` of the attempt that has just run in this process."""
-    asked = params.asked
+    params_read = params.asked
     drawn = drawn_generators()
     reads = [seed for seed, is_drawn in zip(records.SEEDS, drawn, strict=False) if is_drawn]
-    if any(drawn) or params.TASK_NUMBER in asked or has_side_partitions:  # The task number selects the side partition.
+    # The task number selects the side partition, so an attempt with side partitions depends on it too.
+    if any(drawn) or params.TASK_NUMBER in params_read or has_side_partitions:
         reads.append(records.POSITION)
-    if params.TASK_COUNT in asked:
+    if params.TASK_COUNT in params_read:
         reads.append(records.TASK_COUNT)
-    if params.ALL in asked or len(asked) > _READS_MAX:
+    if params.ALL in params_read or len(params_read) > _PARAMS_READ_MAX:
         reads.append(records.ALL_PARAMETERS)
     else:
-        reads += [records.parameter(name) for name in asked - {params.TASK_NUMBER, params.TASK_COUNT}]
+        reads += [records.parameter(name) for name in params_read - {params.TASK_NUMBER, params.TASK_COUNT}]
     if "input.bad_records" in done.counters:
         reads.append(records.BAD_RECORD_POLICY)
     return tuple(reads)
@@ -505,5 +505,5 @@ def environment_of(variables: tuple[str, ...]) -> Environment:
     values["the format of the shuffle"] = str(ROWS_VERSION)
     for name, distribution in installed_distributions().items():
         values.setdefault(f"package {name}", distribution.version)
-    values |= {_VARIABLE + name: digest(os.environb.get(os.fsencode(name))) for name in variables}
+    values |= {_VARIABLE_PREFIX + name: digest(os.environb.get(os.fsencode(name))) for name in variables}
     return Environment(digest(values), values)

@@ -89,7 +89,7 @@ class SplitInput:
         return self._undecodable
 
     def _count_undecodable(self) -> None:
-        """Attribute the lines that were counted since the last call to the latest file."""
+        """Add the undecodable lines found since the last call to the count of the file that was opened last."""
         total = self._counters.get(UNDECODABLE, 0)
         if total != self._undecodable_total:
             count_file(self._undecodable, shown_url(self._url), total - self._undecodable_total)
@@ -213,9 +213,9 @@ def fetch_input(
     if edges and plan.resume is not None and plan.resume.checkpoint:
         open_copy = CheckpointBlocks(plan.resume).open
     digests = []
-    size = 0
+    fetched_bytes = 0
     for edge, outputs in zip(edges, run.outputs, strict=True):
-        partitions, maps = _share_of(edge, first_partition + run.start.attempt.partition)
+        partitions, maps = _partitions_and_maps(edge, first_partition + run.start.attempt.partition)
         fetch = PartitionFetch(
             outputs=msgspec.msgpack.decode(outputs.read(), type=MapOutputs),
             partitions=partitions,
@@ -233,7 +233,7 @@ def fetch_input(
         )
         fetched = fetch_runs(fetch, maps)
         digests.append(fetched.input_digest)
-        size += fetched.bytes
+        fetched_bytes += fetched.bytes
         has_batches = plan.stage(edge.stage).batch_partitions > 0 and not is_side
         if edge.is_broadcast:
             task.broadcasts[edge.stage] = partial(_read_pairs, fetched.runs, task.progress)
@@ -245,15 +245,15 @@ def fetch_input(
             runs += fetched.runs
     broadcast_digests = tuple(digest for edge, digest in zip(edges, digests, strict=True) if edge.is_broadcast)
     task.cache = stage_cache(task.job, task.stage, broadcast_digests)
-    stopwatch.moved("fetch", size)
+    stopwatch.moved("fetch", fetched_bytes)
     return FetchedInput(runs, stored, combine_digests(digests))
 
 
-def _share_of(edge: EdgeInput, own_partition: int) -> tuple[range, range | None]:
+def _partitions_and_maps(edge: EdgeInput, default_partition: int) -> tuple[range, range | None]:
     """Return the partitions that an attempt reads over an edge, and the range of maps, or None for all."""
     if share := edge.share:
         return range(share.reducer, share.reducer + share.partitions), range(share.first, share.last)
-    return range(own_partition, own_partition + 1), None
+    return range(default_partition, default_partition + 1), None
 
 
 def _read_rows(runs: Sequence[SortedRun], progress: Callable[[], None]) -> Iterator[pa.RecordBatch]:

@@ -30,8 +30,8 @@ from jobrunner.support.ids import AttemptId, StageName, Token
 _LENGTH = struct.Struct("<I")
 _READ_BYTES = 262_144
 FDS_MAX = 4
-ATTEMPT_BYTES_MAX = 65_536  # Each attempt is one packet.
-OUTPUTS_BYTES_MAX = 4_096  # Limit for inline outputs in such a packet.
+ATTEMPT_BYTES_MAX = 65_536  # Each ExecuteAttempt message is sent as one packet.
+OUTPUTS_BYTES_MAX = 4_096  # Larger EncodedOutputs are passed in a file, to keep the packet small.
 
 
 class IpcMessage(msgspec.Struct, frozen=True, tag=True, forbid_unknown_fields=True):
@@ -207,7 +207,7 @@ class InputStalled(IpcMessage, frozen=True):
 
 
 class InputWanted(IpcMessage, frozen=True):
-    """The attempt has fetched all that it can of a stage's output, and waits for the maps in `missing`.
+    """The attempt has fetched all available output of a stage, and waits for the maps in `missing`.
 
     `lost` lists outputs that it could not read at their recorded location, all for the reason `kind`.
     """

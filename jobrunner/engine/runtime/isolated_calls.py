@@ -1,7 +1,7 @@
 """Calls of a function in a child process, so that a crash or a hang costs one record instead of the task.
 
-    slot: reads, counts, writes ──one record──► child: has the function's object, and calls it
-                                ◄──its result, and what the call has done to the task's context──
+    slot: reads, counts, writes ──one record──► child: holds the function, and calls it
+                                ◄──the result, counter increments and rows for named outputs──
 
 A function is isolated if it has a timeout, and in the attempt after a crash. Its proxy raises an exception for a call
 that takes too long or ends its process twice, so `on_error` and `retries` apply as usual. Each function has its
@@ -42,13 +42,13 @@ from jobrunner.support.spec import params
 from jobrunner.support.system.forker import Forker
 from jobrunner.support.system.signals import EXTERNAL_SIGNALS, signal_name
 
-_DEATHS_MAX = 2  # A first crash may be the delayed effect of an earlier record, so the call is repeated once.
+_CRASHES_MAX = 2  # A first crash may be the delayed effect of an earlier record, so the call is repeated once.
 _EXIT_POLL_S = 0.002
 _MUST_PICKLE = "its records and results must be picklable; merge the functions that exchange this value"
 
 
 class _Begin(msgspec.Struct, frozen=True):
-    """Prepare a function for a task. The response holds its UserFunction, with True in place of each hook."""
+    """A request to prepare a function for a task. The response is a UserFunction with True in place of each hook."""
 
     attempt: AttemptId
     scratch: str
@@ -124,21 +124,21 @@ def _cannot_isolate(requirement: str) -> IsolatedError:
 
 
 class FunctionProcesses:
-    """The children of one slot. Create it before the slot has run any task. `load_code` returns the job's code."""
+    """The child processes of one slot. Create this object before the slot runs its first task."""
 
     def __init__(self, load_code: Callable[[], JobCode], private: Iterable[socket.socket]) -> None:
         self.forker = Forker(lambda connection: _FunctionServer(connection, load_code()).serve(), private)
         # Keyed by the function's position and its occurrence number within a task.
         self.children: dict[tuple[int, int], tuple[int, Connection]] = {}
-        self.streams = 0  # The number of the next child's sequence of random numbers in the current task.
+        self.streams = 0  # The number of the random stream that the current task's next child gets.
         self._load_code = load_code
-        self._uses: list[int] = []
+        self._prepared_positions: list[int] = []
         self._has_crashed = False
         self._resize_pools: Callable[[], None] | None = None
 
     def begin_attempt(self, *, has_crashed: bool, resize_pools: Callable[[], None] | None) -> None:
         self.streams = 0
-        self._uses = []
+        self._prepared_positions = []
         self._has_crashed = has_crashed
         self._resize_pools = resize_pools
 
@@ -149,7 +149,7 @@ class FunctionProcesses:
         if not timeout_s and not self._has_crashed:
             return prepare(function)
         position = [id(other) for other in _functions_of(self._load_code())].index(id(function))
-        self._uses.append(position)
+        self._prepared_positions.append(position)
         begin = _Begin(
             attempt=task().attempt_id,
             scratch=task().scratch,
@@ -159,7 +159,7 @@ class FunctionProcesses:
             observed=observer.arguments(),
             resize_pools=self._resize_pools,
         )
-        proxy = _FunctionProxy(self, (position, self._uses.count(position)), begin, timeout_s)
+        proxy = _FunctionProxy(self, (position, self._prepared_positions.count(position)), begin, timeout_s)
         return FunctionTimer(function_label(function, role), is_setup=True).call(proxy.prepare)
 
 
@@ -181,12 +181,14 @@ class _FunctionProxy:
 
     def _start(self, *, is_repeated: bool) -> UserFunction:
         processes = self._processes
-        if self._key in processes.children and processes.children[self._key][1].poll():  # It has died between tasks.
-            pid, _ = processes.children.pop(self._key)
-            processes.forker.kill(pid)
+        if self._key in processes.children:
+            pid, connection = processes.children[self._key]
+            if connection.poll():  # An idle child sends nothing, so this is EOF: the child has died between tasks.
+                del processes.children[self._key]
+                processes.forker.kill(pid)
         if self._key not in processes.children:
             processes.children[self._key] = processes.forker.start()
-        if self._timeout_s:  # Sequence 0 is the slot's own, from which the functions without a timeout draw.
+        if self._timeout_s:  # Random stream 0 is reserved for the functions without a timeout, which run in the slot.
             processes.streams = max(processes.streams, 1)
         begin = replace(self._begin, stream=processes.streams)
         processes.streams += 1
@@ -207,7 +209,7 @@ class _FunctionProxy:
 
     def _call(self, record: object) -> Any:
         request = _ChildRequest("call", _dump(self._pickler, record), self._task.split)
-        deaths = 0
+        crashes = 0
         while True:
             if self._key not in self._processes.children:
                 self._start(is_repeated=True)
@@ -216,8 +218,8 @@ class _FunctionProxy:
             try:
                 return self._result_of(self._exchange(request, self._timeout_s))
             except _ProcessEndedError as ended:
-                deaths += 1
-                if ended.is_timeout or deaths == _DEATHS_MAX or self._function.close:
+                crashes += 1
+                if ended.is_timeout or crashes == _CRASHES_MAX or self._function.close:
                     raise self._bad_record(ended) from None
 
     def _bad_record(self, ended: _ProcessEndedError) -> IsolatedError:
@@ -314,8 +316,8 @@ class _FunctionServer:
             task().split = request.split
             self._is_calling = True
             try:
-                with observer.observing(**self._observed), coroutines_awaited():
-                    response = self._encoded(self._run(request))
+                with observer.observing(**self._observer_arguments), coroutines_awaited():
+                    response = self._response_for(self._run(request))
             except BaseException as error:
                 response = _ChildResponse(
                     failure=describe_failure(error), is_record_error=may_be_caused_by_record(error)
@@ -341,8 +343,8 @@ class _FunctionServer:
         random_numbers.seed_task(seeded, plan.seeds)
         pickling.order_classes(*begin.class_order)
         self._pickler = pickling.RowPickler()
-        self._observed = begin.observed
-        self._counted: dict[str, int] = {}
+        self._observer_arguments = begin.observed
+        self._reported_counts: dict[str, int] = {}
         self._dependencies: _Dependencies | None = None
 
     def _run(self, request: _ChildRequest) -> object:
@@ -357,7 +359,7 @@ class _FunctionServer:
             method = partial(method, _load(request.argument))
         return call_and_await(method) if self._function.is_async else method()
 
-    def _encoded(self, result: object) -> _ChildResponse:
+    def _response_for(self, result: object) -> _ChildResponse:
         """Pickle a result. An iterator is exhausted here, because advancing it runs the function's code."""
         if not isinstance(result, Iterator | ItemsView | KeysView | ValuesView) or hasattr(result, "read"):
             return _ChildResponse(_dump(self._pickler, result))
@@ -372,9 +374,9 @@ class _FunctionServer:
             task().progress()
 
     def _add_effects(self, response: _ChildResponse) -> None:
-        counted = {name: counter.value for name, counter in task().counters.items()}
-        response.counters = {name: value - self._counted.get(name, 0) for name, value in counted.items()}
-        self._counted = counted
+        totals = {name: counter.value for name, counter in task().counters.items()}
+        response.counters = {name: value - self._reported_counts.get(name, 0) for name, value in totals.items()}
+        self._reported_counts = totals
         while self._named_rows:
             response.named_rows.append(self._named_rows.popleft())
         dependencies = _Dependencies(observer.reads, set(params.asked), random_numbers.peek_drawn())

@@ -39,7 +39,7 @@ from jobrunner.support.errors import Fatal
 from jobrunner.support.spec.plan_values import files_among
 from jobrunner.support.system import portability
 
-_INHERITED = "their process shared the modules of a program that was started without PYTHONHASHSEED=0"
+_INHERITED_MODULES = "their process shared the modules of a program that was started without PYTHONHASHSEED=0"
 
 
 class StageCode(msgspec.Struct, frozen=True):
@@ -141,13 +141,13 @@ def load_code(code_file: str, plan_file: str) -> JobCode:
         enter_files(bundle.files, code_file)
     preload(_urls_of(plan))
     len(plan.splits)  # Decode the splits once, before slots are forked.
-    files = portability.open_files()
-    directory = ""
+    open_before_import = portability.open_files()
+    side_files_directory = ""
     if bundle.files:
-        directory = os.getcwd()
+        side_files_directory = os.getcwd()
     functions = _import_functions(bundle, worker_directory)
-    if directory:  # A module may have changed directory, but tasks expect their side files here.
-        os.chdir(directory)
+    if side_files_directory:  # A module may have changed directory, but tasks expect their side files here.
+        os.chdir(side_files_directory)
     if plan.resume is not None:
         environment_of(plan.resume.variables)  # Cached before slots are forked, and before tasks change variables.
     if bundle.reuse_processes:
@@ -159,7 +159,7 @@ def load_code(code_file: str, plan_file: str) -> JobCode:
         plan_file=plan_file,
         functions=functions,
         stateful=stateful,
-        open_files=len(portability.open_files() - files),
+        open_files=len(portability.open_files() - open_before_import),
         reuse_processes=bundle.reuse_processes,
     )
     _import_format_libraries(code.plan_with_formats())
@@ -170,7 +170,6 @@ def load_code(code_file: str, plan_file: str) -> JobCode:
 
 
 def _urls_of(plan: JobPlan) -> list[str]:
-    """Return the URLs that the job's tasks access."""
     urls = [plan.output.url]
     if plan.resume:
         urls.append(plan.resume.checkpoint)
@@ -192,7 +191,7 @@ def _import_functions(bundle: Bundle, worker_directory: str) -> JobFunctions:
     is_inherited = any(module.name in sys.modules for module in bundle.modules)
     with importing(), opened_files.observer.observing(worker_directory):
         functions = bundle.load()
-    opened_files.observer.end_import(reuse_blocker=_INHERITED if is_inherited else "")
+    opened_files.observer.end_import(reuse_blocker=_INHERITED_MODULES if is_inherited else "")
     return functions
 
 
@@ -251,17 +250,17 @@ def _check_installed(names: Sequence[str]) -> None:
 def _check_versions(bundle: Bundle) -> None:
     """Raise Fatal, or warn, if this worker has other versions than the submitter. Suffixes such as +cpu are ignored."""
     installed = installed_distributions()
-    refused = []
+    errors = []
     for name, submitted in bundle.versions.items():
         if name not in installed or installed[name].version.partition("+")[0] == submitted.partition("+")[0]:
             continue
         difference = f"the job was submitted with {name} {submitted}, but a worker has {installed[name].version}"
         if bundle.check_versions and all(requirement.name != name for requirement in own_requirements()):
-            refused.append(difference)
+            errors.append(difference)
         else:
             warn(difference)
-    if refused:
+    if errors:
         raise Fatal(
-            f"{'; '.join(refused)}: pin your versions with requirements= (--requirements uv.lock), install them on the "
+            f"{'; '.join(errors)}: pin your versions with requirements= (--requirements uv.lock), install them on the "
             "workers, or accept the difference with check_versions=False (--no-check-versions)"
         )

@@ -103,7 +103,8 @@ def _open_input(
     else:
         stage_cache.cache_clear()
     split = plan.split(plan.split_of(task.attempt_id))
-    return SplitInput(plan, split, task, bad, limit=dict(plan.split_limits).get(split.number, 0)), input_digest
+    limit = dict(plan.split_limits).get(split.number, 0)
+    return SplitInput(plan, split, task, bad, limit=limit), input_digest
 
 
 class MapRunner:
@@ -142,8 +143,8 @@ class MapRunner:
     def locate_errors(self) -> Iterator[None]:
         """Wrap errors in a UserCodeError with the position of the current record.
 
-        Errors about invalid results name the function. An invalid pair has no position, because it is detected too
-        late.
+        Errors about invalid results name the function. An invalid pair has no position, because the cursor has moved
+        on by the time that the pair is checked.
         """
         try:
             with name_function_in_errors(f"map function {self.function.name}", *_BAD_OUTPUT):
@@ -154,7 +155,7 @@ class MapRunner:
                 error.add_note(f"a column contains undecodable bytes: {remedy}")
             mark = self._reader.cursor.mark(is_kept=False)
             position = mark.position()
-            is_late = isinstance(error, _BAD_OUTPUT) and not isinstance(error, BadResult)
-            if position is None or is_late or isinstance(error, BadInput | GeneratorExit):
+            is_detected_late = isinstance(error, _BAD_OUTPUT) and not isinstance(error, BadResult)
+            if position is None or is_detected_late or isinstance(error, BadInput | GeneratorExit):
                 raise
             raise UserCodeError(error, position, mark.shown_record()) from error

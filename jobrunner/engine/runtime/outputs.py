@@ -49,14 +49,14 @@ from jobrunner.support.spec.notes import TallyFunction
 from jobrunner.support.spec.plan_values import OutputPlan
 
 _NOTHING = object()
-_NAMED_ROWS = 256  # Rows of a named output that are captured before they are converted.
+_CHUNK_ROWS = 256  # Rows of a named output that are captured before they are converted.
 _SIDE_KEY = ""  # All rows of a side partition have the same key, so the merge keeps their order.
 
 Chunk: TypeAlias = list[dict[str, Any]] | pa.RecordBatch | SerializedRows  # Lists come from `capture_rows`.
 
 
 class OutputObserver:
-    """A listener to what attempts write. `resume` keeps their files, and `run_inline` their records."""
+    """A listener for what attempts write. `resume` uses it to keep their files, and `run_inline` to copy records."""
 
     def on_file(self, output: str, writer: OutputWriter) -> None:
         """Handle a new file, which is still empty."""
@@ -109,27 +109,27 @@ class NamedRows:
                 try:
                     rows += capture_rows((row,))
                 except ValueError:
-                    with _naming(name), as_bad_output():
+                    with _name_output_in_errors(name), as_bad_output():
                         raise
-                if len(rows) >= _NAMED_ROWS:
-                    self._pass_on(name)
+                if len(rows) >= _CHUNK_ROWS:
+                    self._store_rows(name)
                 return
-            with _naming(name), as_bad_output():
+            with _name_output_in_errors(name), as_bad_output():
                 batches = [pa.RecordBatch.from_struct_array(column) for column in capture_table(row)]
-            self._pass_on(name, *batches)
+            self._store_rows(name, *batches)
 
     def write_reserved(self, name: str, rows: list[dict[str, Any]]) -> None:
         """Add captured rows to an output that user code cannot name. Raises BadOutput, OSError."""
         with self._lock:
-            for start in range(0, len(rows), _NAMED_ROWS):
-                self._store(name, rows[start : start + _NAMED_ROWS])
+            for start in range(0, len(rows), _CHUNK_ROWS):
+                self._store(name, rows[start : start + _CHUNK_ROWS])
 
     def flush(self) -> None:
-        """Pass on the remaining rows. Raises any earlier error again, in case user code caught it."""
+        """Store the remaining rows. Raises any earlier error again, in case user code caught it."""
         if self._error is not None:
             raise self._error
         for name in self._rows:
-            self._pass_on(name)
+            self._store_rows(name)
 
     def only_in(self, results: Iterable[Any]) -> Iterator[Any]:
         """From now on, allow this thread to write only while it computes the next item of `results`."""
@@ -146,11 +146,11 @@ class NamedRows:
 
         return guarded()
 
-    def _pass_on(self, name: str, *batches: pa.RecordBatch) -> None:
+    def _store_rows(self, name: str, *batches: pa.RecordBatch) -> None:
         rows = self._rows[name]
         self._rows[name] = []
         try:
-            with _naming(name):
+            with _name_output_in_errors(name):
                 if rows:
                     self._store(name, rows)
                 for batch in batches:
@@ -160,22 +160,22 @@ class NamedRows:
             raise
 
 
-def _naming(name: str) -> AbstractContextManager[None]:
+def _name_output_in_errors(name: str) -> AbstractContextManager[None]:
     if name == MAIN_OUTPUT:
         return name_function_in_errors("the output", BadOutput)
     return name_function_in_errors(f"named output {name!r}", BadOutput)
 
 
 class SidePartitions:
-    """The named outputs of an attempt that writes a block file. They follow its other partitions."""
+    """The rows that an attempt writes to named outputs, stored as the last partitions of its block file."""
 
     def __init__(self, plan: JobPlan, start: Start, task: Task) -> None:
         self._stage = plan.stage(start.attempt.stage)
         self._partition = start.attempt.partition
-        self._count = self._stage.side_partitions
+        self._partition_count = self._stage.side_partitions
         self._spool = TableSpool(_workspace(task))
         self._positions = list[int]()
-        names = plan.named_outputs if self._count else ()
+        names = plan.named_outputs if self._partition_count else ()
         self.named = NamedRows(task, names, self._store)
 
     def _store(self, name: str, chunk: Chunk) -> None:
@@ -184,10 +184,11 @@ class SidePartitions:
     def partitions(self) -> tuple[list[Iterable[pa.RecordBatch]], bool]:
         """Return the sorted batches of each side partition, and whether there are any."""
         self.named.flush()
-        partitions: list[Iterable[pa.RecordBatch]] = [() for _ in range(self._count)]
+        partitions: list[Iterable[pa.RecordBatch]] = [() for _ in range(self._partition_count)]
         if self._positions:
             tables = map(self._spool.read, self._positions)
-            partitions[self._partition % self._count] = chain.from_iterable(table.to_batches() for table in tables)
+            batches = chain.from_iterable(table.to_batches() for table in tables)
+            partitions[self._partition % self._partition_count] = batches
         return partitions, bool(self._positions)
 
 
@@ -322,7 +323,7 @@ class FinalOutputs:
     def write_side_partition(self, pairs: Iterable[tuple[str, Any]]) -> None:
         """Write what `SidePartitions` or `_RegroupedOutputs` of the previous stage have stored."""
         for _, (name, chunk, *_) in pairs:
-            with _naming(name):
+            with _name_output_in_errors(name):
                 self._add_named(name, chunk)
             self._task.progress()
 
@@ -341,7 +342,7 @@ class FinalOutputs:
         self.named.flush()
         for name, buffer in self._buffers.items():
             if buffer.records:
-                with _naming(name):
+                with _name_output_in_errors(name):
                     self._write_parts(name, buffer)
         self._task.progress()
         with phase("sync"):
@@ -406,7 +407,7 @@ class FinalOutputs:
 
 
 class _RegroupedOutputs(FinalOutputs):
-    """The outputs of a stage that stages no files, and stores its rows for the tasks of a side stage instead."""
+    """The outputs of a stage that writes no part files. It stores its rows in a block file for a side stage."""
 
     def _store_result(self, buffer: RowBuffer) -> None:
         self._buffers[self._stage.output] = buffer
@@ -424,7 +425,7 @@ class _RegroupedOutputs(FinalOutputs):
 
         def next_partition() -> Iterator[pa.RecordBatch]:
             for name, writers in regrouped.items():
-                with _naming(name):
+                with _name_output_in_errors(name):
                     for serialized in next(writers):  # Numbering makes the digest depend on the order.
                         yield _side_row(name, serialized, next(numbers))
 
@@ -437,7 +438,7 @@ class _RegroupedOutputs(FinalOutputs):
 def block_report(
     start: Start, summary: BlockSummary, input_digest: int, tally: TallyFunction, *, has_weights: bool
 ) -> MapResult:
-    """Return the report of an attempt that has written a block file, or NO_ROWS."""
+    """Return the report of an attempt that stores map output. `summary` is NO_ROWS if it wrote no block file."""
     counters, notes = tally()
     return MapResult(
         attempt=start.attempt,

@@ -34,7 +34,7 @@ Results = Callable[[Any], Iterable[Any]]  # Calls the function for a record, per
 
 
 class ErrorGuard:
-    """The policy of one function in one task. `dropped` is returned as the results of a skipped record."""
+    """Applies the error policy of one function in one task. A skipped record has the results `dropped`."""
 
     def __init__(self, policy: ErrorPolicy, limits: CallLimits, *, dropped: tuple[object, ...] = ()) -> None:
         self.policy = policy
@@ -57,7 +57,7 @@ class ErrorGuard:
         return tries <= self.policy.retries and may_be_caused_by_record(error)
 
     def pauses(self, tries: int) -> Iterator[float]:
-        """Yield the seconds to sleep after `tries` have failed, in pieces, and report progress after each."""
+        """Yield the backoff after `tries` failures as short sleeps, in seconds, and report progress after each."""
         left_s = self._backoff.pause_s(tries - 1) * _jitter.uniform(1 - _JITTER, 1)
         while left_s > 0:
             yield min(left_s, PROGRESS_S)

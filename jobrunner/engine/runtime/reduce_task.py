@@ -47,7 +47,7 @@ def _write_side_partition(
     """Write the rows that the previous stage has stored for a side stage. Raises BadOutput, OSError."""
     limits = plan.stage(run.start.attempt.stage).shuffle
     with open_outputs(plan, run, task) as outputs:
-        for rows in merge_all(_watched(fetched.runs, limits, task), limits, Path(run.scratch)):
+        for rows in merge_all(_runs_to_merge(fetched.runs, limits, task), limits, Path(run.scratch)):
             outputs.write_side_partition(pairs_of(rows))
         return outputs.finish(fetched.input_digest, empty_tally)
 
@@ -103,7 +103,7 @@ class ReduceRunner:
         return chain.from_iterable(self._call())
 
     def _call(self) -> Iterator[Iterable[Any]]:
-        runs = _watched(self._fetched.runs, self._stage.shuffle, self.task)
+        runs = _runs_to_merge(self._fetched.runs, self._stage.shuffle, self.task)
         if traits_of(self._reducer).takes == "stored":
             function = prepare_function(self._reducer, "reduce")
             yield function.around(function.call(self._fetched.stored))
@@ -114,7 +114,7 @@ class ReduceRunner:
 
     @contextmanager
     def locate_errors(self) -> Iterator[None]:
-        """Name the function in errors about its results, and the current key in its own errors and MemoryErrors."""
+        """Add the function's name to errors about its results, and the key to MemoryErrors and user code's errors."""
         error_types: tuple[type[Exception], ...] = (BadPair, BadValue, UnsupportedKey)
         if self._stage.has_results:
             error_types = (BadPair, BadOutput)
@@ -136,8 +136,7 @@ class ReduceRunner:
         return counters | self.bad.counters, msgspec.structs.replace(self.task.notes(), calls=self.bad.calls)
 
 
-def _watched(runs: Sequence[StoredRun], limits: ShufflePlan, task: Task) -> list[SortedRun]:
-    """Return the runs to merge."""
+def _runs_to_merge(runs: Sequence[StoredRun], limits: ShufflePlan, task: Task) -> list[SortedRun]:
     return [WatchedRun(run, task.progress) for run in join_small_runs(runs, limits)]
 
 

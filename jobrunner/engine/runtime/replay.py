@@ -102,12 +102,11 @@ class LocalAttempts:
             EdgeInput(edge.source, share=share, is_broadcast=edge.kind is EdgeKind.BROADCAST) for edge, share in shares
         )
         outputs = tuple(self._run_sources(attempt, edge) for edge in edges)
-        others = dict(schemas or {})
+        schemas = dict(schemas or {})
         token = Token(next(self._tokens))
-        schema = others.pop(spec.output, "")
-        start = Start(
-            attempt, token, spec.kind, blob_hash(b""), schema=schema, inputs=edges, schemas=others, stage_tasks=tasks
-        )
+        schema = schemas.pop(spec.output, "")
+        plan = blob_hash(b"")  # Only an agent looks a plan up by its hash.
+        start = Start(attempt, token, spec.kind, plan, schema=schema, inputs=edges, schemas=schemas, stage_tasks=tasks)
         run = ipc.ExecuteAttempt(
             start,
             plan=self.plan_file,
@@ -139,7 +138,7 @@ class LocalAttempts:
             maps = [self.tasks_of(edge.source) for edge in spec.edges]
             sizes = [PartitionSizes() for _ in spec.edges]
             for edge, tasks, edge_sizes in zip(spec.edges, maps, sizes, strict=True):
-                for done in self._finish(spec.name, edge.source, range(tasks)).values():
+                for done in self._results_of(spec.name, edge.source, range(tasks)).values():
                     if edge.kind is EdgeKind.SHUFFLE and done.weights is not None:
                         edge_sizes.add(done.weights, file_bytes=done.bytes, file_rows=done.rows)
             self._slices[spec.name] = choose_slices(spec.balancing, spec.tasks, sizes, maps)
@@ -151,10 +150,10 @@ class LocalAttempts:
         partitions = range(tasks)
         if edge.share:
             partitions = range(edge.share.first, edge.share.last)
-        done = self._finish(str(reader), edge.stage, partitions)
+        done = self._results_of(str(reader), edge.stage, partitions)
         return ipc.EncodedOutputs(data=msgspec.msgpack.encode(_map_outputs(done, tasks)))
 
-    def _finish(self, reader: str, source: StageName, partitions: range) -> dict[int, MapResult]:
+    def _results_of(self, reader: str, source: StageName, partitions: range) -> dict[int, MapResult]:
         """Return the results of some tasks of a stage, running those that have not run yet."""
         done = dict[int, MapResult]()
         for partition in partitions:

@@ -55,7 +55,7 @@ class TaskRunner(Protocol):
         ...
 
     def locate_errors(self) -> AbstractContextManager[None]:
-        """Add the function's name and the current record or key to the errors of the block."""
+        """Add the function's name and the current record or key to errors raised in the `with` block."""
         ...
 
     def tally(self) -> tuple[dict[str, int], AttemptNotes]: ...
@@ -150,7 +150,7 @@ def _batch_writer(run: ipc.ExecuteAttempt, stage: StagePlan, task: Task) -> Batc
 def _pair_writer(run: ipc.ExecuteAttempt, stage: StagePlan, code: StageFunctions, task: Task) -> MapOutputWriter:
     scratch = run.scratch
     cuts = stage.shuffle.cuts
-    if stage.kind is TaskKind.REDUCE:  # Its functions and cuts are those of the shuffle that it reads.
+    if stage.kind is TaskKind.REDUCE:  # `code` and `cuts` describe the stage's input shuffle, not its output.
         scratch += "/given"
         code = StageFunctions()
         cuts = None
@@ -173,7 +173,7 @@ def _pair_writer(run: ipc.ExecuteAttempt, stage: StagePlan, code: StageFunctions
 
 
 def _store_sorted(run: ipc.ExecuteAttempt, stage: StagePlan, runner: TaskRunner, input_digest: int) -> BlockSummary:
-    """Stream the shuffle rows of a reducer to the file. They are in order, so they need no buffer."""
+    """Stream a reducer's shuffle rows to the block file. They are already sorted, so they need no buffer."""
 
     def counted() -> Iterator[pa.RecordBatch]:
         for rows in runner.results():

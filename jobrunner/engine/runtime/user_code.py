@@ -29,9 +29,9 @@ from jobrunner.protocol.values import EndCause
 from jobrunner.support.errors import BadInput, CorruptData, Fatal, Refused, StorageFailed, TaskError
 from jobrunner.support.ids import RecordPosition
 
-_OURS = os.path.dirname(os.path.abspath(jobrunner.__file__)) + os.sep
-_CALLERS = (_OURS, "<frozen ", contextlib.__file__)  # Code through which jobrunner reaches user code.
-_LIBRARIES = (
+_PACKAGE_PATH = os.path.dirname(os.path.abspath(jobrunner.__file__)) + os.sep
+_INTERNAL_PATHS = (_PACKAGE_PATH, "<frozen ", contextlib.__file__)  # Code through which jobrunner calls user code.
+_LIBRARY_PATHS = (
     "<frozen ",
     *("fsspec/", "numpy/", "pyarrow/"),  # Cython frames have relative file names, such as pyarrow/ipc.pxi.
     *(
@@ -40,18 +40,18 @@ _LIBRARIES = (
         if spec is not None and spec.origin
     ),
 )
-_STANDARD = sysconfig.get_paths()["stdlib"] + os.sep
+_STDLIB_DIRECTORY = sysconfig.get_paths()["stdlib"] + os.sep
 _MESSAGE_CHARS_MAX = 2_000
 _TRACEBACK_CHARS_MAX = 16_000
 RECORD_CHARS_MAX = 500
-_NO_MODULE = (
+_NO_MODULE_HINT = (
     "(not installed on this worker: install the package there, or list it in requirements= (--requirements FILE); "
     "your own modules ship with the job if an import statement names them)"
 )
-_BAD_RECORD = '(on_error="skip" in the source, or input.bad_records = skip, ignores such records; keep stores them)'
+_SKIP_HINT = '(on_error="skip" in the source, or input.bad_records = skip, ignores such records; keep stores them)'
 _STORAGE_ERRORS = (OSError, StorageFailed, CorruptData, Refused)
-_BLAMED = "__jobrunner_record__"
-_UNAWAITED = ("error", re.compile("coroutine .* was never awaited"), RuntimeWarning, None, 0)  # A warning filter.
+_RECORD_ATTRIBUTE = "__jobrunner_record__"
+_UNAWAITED_FILTER = ("error", re.compile("coroutine .* was never awaited"), RuntimeWarning, None, 0)
 _QUICK_S = 0.001  # A faster step doubles the step size.
 _SLOW_S = 0.05  # A slower step resets the step size to 1.
 _STEP_MAX = 4_096
@@ -126,7 +126,7 @@ class CursorMark(msgspec.Struct, frozen=True, gc=False):
 
 
 class BatchPositions(RecordReader):
-    """The positions of the rows of a source's current batch. They are saved only once, for all of its slices."""
+    """The file positions of the rows in a source's current batch, saved once and shared by all slices of the batch."""
 
     def __init__(self, source: RecordReader, rows: int) -> None:
         self._source = source
@@ -184,14 +184,13 @@ class RecordCursor:
         if self._positions is None and is_kept:
             self._positions = self._source.positions(self._count)
         source = self._positions if is_kept else self._source
-        behind = length_hint(self._step) + 1
-        if behind > len(self._records):
-            return CursorMark(source, self._end - behind)
-        return CursorMark(source, self._end - behind, self._records[-behind])
+        from_end = length_hint(self._step) + 1
+        if from_end > len(self._records):
+            return CursorMark(source, self._end - from_end)
+        return CursorMark(source, self._end - from_end, self._records[-from_end])
 
 
 def _shown_record(record: object) -> str:
-    """Return a prefix of a record for display, using repr() for non-strings."""
     try:
         if isinstance(record, str):
             text = record[:RECORD_CHARS_MAX]
@@ -277,14 +276,14 @@ def coroutines_awaited() -> Iterator[None]:
         elif not dropped:
             dropped.append(str(unraisable.exc_value))
 
-    warnings.filters.insert(0, _UNAWAITED)  # type: ignore[attr-defined]
+    warnings.filters.insert(0, _UNAWAITED_FILTER)  # type: ignore[attr-defined]
     sys.unraisablehook = note
     try:
         yield
     finally:
         sys.unraisablehook = previous_hook
         with contextlib.suppress(ValueError):  # User code has reset the filters.
-            warnings.filters.remove(_UNAWAITED)  # type: ignore[attr-defined]
+            warnings.filters.remove(_UNAWAITED_FILTER)  # type: ignore[attr-defined]
     if dropped:
         raise Fatal(f"{dropped[0]}, so it never ran: {AWAIT_IT}")
 
@@ -308,8 +307,8 @@ def original_error(error: BaseException) -> BaseException:
 
 
 def blame_record(error: BaseException, record: object) -> None:
-    """Make the failure report show `record`, the argument of a function that follows others in its stage."""
-    error.__dict__.setdefault(_BLAMED, _shown_record(record))
+    """Make the failure report show `record`, the failed call's argument, instead of the stage's input record."""
+    error.__dict__.setdefault(_RECORD_ATTRIBUTE, _shown_record(record))
 
 
 def describe_failure(error: BaseException) -> FailureReport:
@@ -319,18 +318,18 @@ def describe_failure(error: BaseException) -> FailureReport:
     if isinstance(error, UserCodeError):
         position = error.position
         record = error.record
-        if not record and _BLAMED in original_error(error).__dict__:
+        if not record and _RECORD_ATTRIBUTE in original_error(error).__dict__:
             position = RecordPosition(position.url, -1)  # Only the offset of the batch's first row is known.
     elif isinstance(error, BadInput):
         position = RecordPosition(error.fields["url"], error.fields["offset"])
         if isinstance(error, BadRecord):
-            error.add_note(_BAD_RECORD)
+            error.add_note(_SKIP_HINT)
     error = original_error(error)
-    record = error.__dict__.get(_BLAMED, record)
+    record = error.__dict__.get(_RECORD_ATTRIBUTE, record)
     if isinstance(error, IsolatedError):
         return msgspec.structs.replace(error.report, message=summary(error), position=position, record=record)
     if isinstance(error, ModuleNotFoundError):
-        error.add_note(_NO_MODULE)
+        error.add_note(_NO_MODULE_HINT)
     return FailureReport(
         cause=_cause(error), message=summary(error), traceback=user_traceback(error), position=position, record=record
     )
@@ -357,12 +356,12 @@ def user_traceback(error: BaseException) -> str:
     It is empty if no user code was running (as with `map=len`), for errors about invalid results, and for errors of
     the storage that jobrunner itself uses.
     """
-    foreign = first_foreign(error)
-    if foreign is None or (isinstance(error, (TaskError, *_STORAGE_ERRORS)) and not raised_by_user(error)):
+    first_frame = first_foreign(error)
+    if first_frame is None or (isinstance(error, (TaskError, *_STORAGE_ERRORS)) and not raised_by_user(error)):
         return ""
     try:
-        shown = traceback.TracebackException(type(error), error, foreign)
-        while shown.stack[-1].filename.startswith(_OURS):  # Frames of param() or the memory signal handler.
+        shown = traceback.TracebackException(type(error), error, first_frame)
+        while shown.stack[-1].filename.startswith(_PACKAGE_PATH):  # Frames of param() or the memory signal handler.
             shown.stack.pop()
         text = "".join(shown.format())
     except Exception:
@@ -388,7 +387,7 @@ def _cause(error: BaseException) -> EndCause:
 def first_foreign(error: BaseException) -> TracebackType | None:
     """Return the first frame that belongs neither to jobrunner, nor to Python's import system or contextlib."""
     trace = error.__traceback__
-    while trace is not None and trace.tb_frame.f_code.co_filename.startswith(_CALLERS):
+    while trace is not None and trace.tb_frame.f_code.co_filename.startswith(_INTERNAL_PATHS):
         trace = trace.tb_next
     return trace
 
@@ -399,5 +398,5 @@ def raised_by_user(error: BaseException) -> bool:
     if trace is None:
         return False
     file = trace.tb_frame.f_code.co_filename
-    standard = file.startswith(_STANDARD) and "-packages" not in file
-    return not standard and not file.startswith(_LIBRARIES)
+    is_stdlib = file.startswith(_STDLIB_DIRECTORY) and "-packages" not in file
+    return not is_stdlib and not file.startswith(_LIBRARY_PATHS)
