@@ -38,7 +38,7 @@ PROGRESS_S = 0.2  # Minimum interval between progress messages to the agent.
 COUNTERS_MAX = 500  # All counters must fit in one message.
 NAME_CHARS_MAX = 200
 _DETAILED_TASKS = 4  # Only the first tasks of a stage add detail to a provisional error, to keep the log small.
-_BUILT_IN = re.compile(  # Names of the built-in counters.
+_BUILT_IN_COUNTERS = re.compile(
     r"jobrunner\..*|(map|reduce)\.output_records|input\.(records|bytes|undecodable_lines|bad_records|bad_records_kept)"
     r"|input\.unreadable_records|join\.filtered_rows|output\.(inserted|updated|deleted|merged|rows_to_write)",
     re.DOTALL,
@@ -47,7 +47,7 @@ _BUILT_IN = re.compile(  # Names of the built-in counters.
 
 def is_built_in(counter_name: str) -> bool:
     """Return whether this is the name of a built-in counter."""
-    return _BUILT_IN.fullmatch(counter_name) is not None
+    return _BUILT_IN_COUNTERS.fullmatch(counter_name) is not None
 
 
 class OutsideTask(JobrunnerError):
@@ -68,12 +68,12 @@ class SharedSplit(msgspec.Struct, frozen=True):
     files: int  # 0 in the later stages of a dataset.
 
     def _refuse(self) -> NoReturn:
-        column = 'pass include_file_paths="file" to the source, or read task().split in the first function after it'
+        remedy = 'pass include_file_paths="file" to the source, or read task().split in the first function after it'
         if not self.files:
-            raise Fatal(f"task().split: the file of this record is no longer known; {column}")
+            raise Fatal(f"task().split: the file of this record is no longer known; {remedy}")
         raise Fatal(
             f"task().split: this task reads {self.files} files, and has no current record; read it while processing "
-            f"a record, or use one task per file with --set input.split_files_max=1; in a dataset, {column}"
+            f"a record, or use one task per file with --set input.split_files_max=1; in a dataset, {remedy}"
         )
 
     path = start = length = property(_refuse)
@@ -136,7 +136,7 @@ def _whole_number(counter_name: str, amount: Any) -> int:
 class _UnboundCounter(Counter):
     """A counter that was created outside a task, for example at the top level of a module.
 
-    It holds no count itself, because a global that changes would make a resumed job look edited.
+    It holds no count itself, because a changing global would change the fingerprint that `resume` compares.
     """
 
     @property  # type: ignore[misc]  # It hides the field.
@@ -282,8 +282,8 @@ class Task:
 
     def cached(self, key: object, build: Callable[[], T]) -> T:
         """Return the result of `build`, which an earlier task with the same broadcasts may have computed."""
-        for known, value in self.cache:
-            if known == key:
+        for cached_key, value in self.cache:
+            if cached_key == key:
                 return cast(T, value)
         built = build()
         self.cache.append((key, built))
@@ -299,9 +299,9 @@ class Task:
                 inner_path = path + name.removeprefix(shipped)
                 if os.path.exists(inner_path):
                     return inner_path
-        known = ", ".join(sorted(_files)[:20]) or "none"
+        names = ", ".join(sorted(_files)[:20]) or "none"
         raise SpecError(
-            f"file {name!r} was not shipped with the job (available: {known}); add it with --file or Job(files=[...])"
+            f"file {name!r} was not shipped with the job (available: {names}); add it with --file or Job(files=[...])"
         )
 
     def progress(self) -> None:
@@ -316,8 +316,8 @@ class Task:
             if not isinstance(name, str):
                 raise SpecError(f"counter {name!r:.100} needs a name of type str, not {type(name).__name__}")
             name = str.__str__(name)  # Subclasses such as numpy.str_ cannot be serialized.
-        known = self.counters.get(name)
-        if known is None:
+        existing = self.counters.get(name)
+        if existing is None:
             if is_built_in(name):
                 raise SpecError(f"counter {name!r:.100}: the name is reserved for a built-in counter; choose another")
             if len(self.counters) >= COUNTERS_MAX or len(name) > NAME_CHARS_MAX:
@@ -327,8 +327,8 @@ class Task:
                 )
             if name != name.encode(errors="replace").decode():
                 raise SpecError(f"counter {name!r:.100}: the name has bytes that are not valid UTF-8; use ascii(name)")
-            known = self.counters.setdefault(name, Counter(name))  # Another thread may have been first.
-        return known
+            existing = self.counters.setdefault(name, Counter(name))  # Another thread may have just added it.
+        return existing
 
     def count(self, name: str, amount: int) -> None:
         """Add to a built-in counter, whose name `counter` would refuse."""
@@ -374,7 +374,7 @@ def task() -> Task:
 
 
 def fail_provisionally(message: str, detail: str = "") -> None:
-    """Fail the job with this message, unless a task of this stage or of a parallel one calls `dismiss`."""
+    """Fail the job with this message, unless a task of this stage or a parallel stage passes it to `dismiss`."""
     current = task()
     if current.attempt_id.partition >= _DETAILED_TASKS:
         detail = ""

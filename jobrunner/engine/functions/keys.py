@@ -61,18 +61,18 @@ _INT64 = _NUMBER + b"\x80"
 _MINUS_INFINITY = _NUMBER + b"\x7e"
 _INFINITY = _NUMBER + b"\x82"
 NAN = _NUMBER + b"\x83"
-_MORE = b"\xff"  # Introduces an optional suffix. It sorts after every tag that can follow in a tuple.
+_SUFFIX = b"\xff"  # Introduces an optional suffix. It sorts after every tag that can follow in a tuple.
 _LONG_TERM = b"\xfe"  # Smaller terms of a continued fraction take one byte.
 
 _STR_TAG = _STR.decode()
 _NEXT_STR = f"\x00{_STR_TAG}"  # The bytes between two strings of a tuple, and between two tuples of strings.
 _NEXT_TUPLE = f"\x00\x00{_TUPLE.decode()}{_STR_TAG}"
-_BIG = struct.Struct(">Q")
-_TOP = 1 << 63
+_UINT64 = struct.Struct(">Q")
+_SIGN_BIT = 1 << 63
 _EPOCH = datetime(1, 1, 1)
 _UTC_EPOCH = datetime(1, 1, 1, tzinfo=UTC)
 _MICROSECOND = timedelta(microseconds=1)
-_FLIP = bytes(255 - i for i in range(256))  # Complements each byte, which reverses the order.
+_COMPLEMENT = bytes(255 - i for i in range(256))  # Complements each byte, which reverses the order.
 _EXPONENT_MAX = 10_000  # The encoding of a Decimal grows with its exponent.
 _FEW_KEYS = 32  # Below this count, keys are encoded individually to avoid the fixed cost of array operations.
 
@@ -149,13 +149,13 @@ def _convert_foreign(key: object) -> object:
 def _encode_int(key: int, nested: bool = False) -> bytes:
     """Encode an int as 0x80 and 8 bytes. Beyond int64, use 0x7f (negative) or 0x81, then length and magnitude."""
     key = int.__int__(key)
-    if -_TOP <= key < _TOP:
-        return _INT64 + _BIG.pack(key + _TOP)
+    if -_SIGN_BIT <= key < _SIGN_BIT:
+        return _INT64 + _UINT64.pack(key + _SIGN_BIT)
     magnitude = abs(key).to_bytes((abs(key).bit_length() + 7) // 8, "big")
-    body = _BIG.pack(len(magnitude)) + magnitude
+    body = _UINT64.pack(len(magnitude)) + magnitude
     if key > 0:
         return _NUMBER + b"\x81" + body
-    return _NUMBER + b"\x7f" + body.translate(_FLIP)
+    return _NUMBER + b"\x7f" + body.translate(_COMPLEMENT)
 
 
 def _encode_number(key: float | Decimal | Fraction, nested: bool) -> bytes:
@@ -184,7 +184,7 @@ def _encode_fraction(numerator: int, denominator: int) -> bytes:
     """
     bits, rest = divmod(numerator << 64, denominator)
     if not rest:
-        return _MORE + _BIG.pack(bits)
+        return _SUFFIX + _UINT64.pack(bits)
     terms = []
     while rest:
         term = denominator // rest
@@ -194,8 +194,8 @@ def _encode_fraction(numerator: int, denominator: int) -> bytes:
         else:
             terms.append(_LONG_TERM + _encode_int(term)[1:])
     terms.append(b"\xff")
-    terms[::2] = [term.translate(_FLIP) for term in terms[::2]]
-    return b"".join([_MORE, _BIG.pack(bits), _MORE, *terms])
+    terms[::2] = [term.translate(_COMPLEMENT) for term in terms[::2]]
+    return b"".join([_SUFFIX, _UINT64.pack(bits), _SUFFIX, *terms])
 
 
 def _encode_decimal(key: Decimal, nested: bool) -> bytes:
@@ -211,17 +211,17 @@ def _encode_decimal(key: Decimal, nested: bool) -> bytes:
 def _encode_str(key: str, nested: bool) -> bytes:
     body = str.encode(key, "utf-8", "surrogatepass")
     if nested:
-        return _STR + _nest(body)
+        return _STR + _escape_and_terminate(body)
     return _STR + body
 
 
 def _encode_bytes(key: bytes, nested: bool) -> bytes:
     if nested:
-        return _BYTES + _nest(key)
+        return _BYTES + _escape_and_terminate(key)
     return _BYTES + key
 
 
-def _nest(body: bytes) -> bytes:
+def _escape_and_terminate(body: bytes) -> bytes:
     """Escape a string for use inside a tuple, and terminate it with 0x00.
 
     Zero bytes are escaped as 00 ff, which sorts after the terminator followed by any tag.
@@ -231,22 +231,23 @@ def _nest(body: bytes) -> bytes:
 
 def _encode_datetime(key: datetime, nested: bool) -> bytes:
     if type(key.tzinfo) is timezone:
-        return _AWARE + _BIG.pack(datetime.__sub__(key, _UTC_EPOCH) // _MICROSECOND + _TOP)
-    clock = datetime.combine(key, key.time(), None) - _EPOCH
+        return _AWARE + _UINT64.pack(datetime.__sub__(key, _UTC_EPOCH) // _MICROSECOND + _SIGN_BIT)
+    wall_time = datetime.combine(key, key.time(), None) - _EPOCH
     offset = key.utcoffset()
     if offset is None:
-        return _NAIVE + _BIG.pack(clock // _MICROSECOND + _TOP)
+        return _NAIVE + _UINT64.pack(wall_time // _MICROSECOND + _SIGN_BIT)
     if not _depends_on_fold(key):
-        return _AWARE + _BIG.pack((clock - offset) // _MICROSECOND + _TOP)
-    first = key.replace(fold=0)
-    zone = getattr(key.tzinfo, "key", None) or first.tzname() or ""
-    before = first.utcoffset() or timedelta()
-    after = key.replace(fold=1).utcoffset() or timedelta()
-    # Python orders the times of one zone by their clock, so a skipped time follows the last time that exists.
-    gap = range((after - before) // _MICROSECOND)
-    skipped = bisect_left(gap, True, key=lambda back: not _depends_on_fold(first - back * _MICROSECOND))
-    instant = (clock - before) // _MICROSECOND - skipped
-    return _AWARE + _BIG.pack(instant + _TOP) + _MORE + _nest(zone.encode()) + _BIG.pack(skipped)
+        return _AWARE + _UINT64.pack((wall_time - offset) // _MICROSECOND + _SIGN_BIT)
+    first_fold = key.replace(fold=0)
+    zone = getattr(key.tzinfo, "key", None) or first_fold.tzname() or ""
+    offset_before = first_fold.utcoffset() or timedelta()
+    offset_after = key.replace(fold=1).utcoffset() or timedelta()
+    # Python orders the times of one zone by wall-clock time, so a skipped time follows the last time that exists.
+    gap = range((offset_after - offset_before) // _MICROSECOND)
+    skipped = bisect_left(gap, True, key=lambda back: not _depends_on_fold(first_fold - back * _MICROSECOND))
+    instant = (wall_time - offset_before) // _MICROSECOND - skipped
+    zone_suffix = _SUFFIX + _escape_and_terminate(zone.encode()) + _UINT64.pack(skipped)
+    return _AWARE + _UINT64.pack(instant + _SIGN_BIT) + zone_suffix
 
 
 def _depends_on_fold(key: datetime) -> bool:
@@ -257,7 +258,7 @@ def _depends_on_fold(key: datetime) -> bool:
 def _encode_time(key: time, nested: bool) -> bytes:
     if key.tzinfo is not None:
         raise _unsupported(key, ", which has a time zone but no date")
-    return _TIME + _BIG.pack((datetime.combine(_EPOCH, key) - _EPOCH) // _MICROSECOND)
+    return _TIME + _UINT64.pack((datetime.combine(_EPOCH, key) - _EPOCH) // _MICROSECOND)
 
 
 def _encode_duration(key: timedelta, nested: bool) -> bytes:
@@ -277,7 +278,7 @@ _ENCODERS: dict[type, Callable[[Any, bool], bytes]] = {
     Decimal: _encode_decimal,
     str: _encode_str,
     bytes: _encode_bytes,
-    date: lambda key, nested: _DATE + _BIG.pack(key.toordinal() + _TOP),
+    date: lambda key, nested: _DATE + _UINT64.pack(key.toordinal() + _SIGN_BIT),
     datetime: _encode_datetime,
     time: _encode_time,
     timedelta: _encode_duration,
@@ -324,7 +325,7 @@ def normalize_key(key: Any) -> Any:
         return float(key)
     if exact.denominator == 1:
         return exact.numerator
-    if abs(exact) < _TOP and float(exact) == exact:
+    if abs(exact) < _SIGN_BIT and float(exact) == exact:
         return float(exact)
     return exact
 
@@ -386,7 +387,7 @@ def _instances(base: type, items: Sequence[object], types: set[type]) -> Sequenc
 class Zones:
     """The time zones of some keys.
 
-    Python compares the times of one zone by their clock, and those of different zones by instant. Where a clock is
+    Python compares times in one zone by wall-clock time, and times in different zones by instant. Where a clock is
     set back or forward, the two orders contradict each other. Values that mix zones are therefore sorted `by_instant`.
     """
 
@@ -442,10 +443,10 @@ def decode_key(data: bytes) -> Any:
         return None
     assert tag == _NUMBER, data
     if body[0] == 0x80:
-        return int(_BIG.unpack(body[1:])[0]) - _TOP
+        return int(_UINT64.unpack(body[1:])[0]) - _SIGN_BIT
     if body[0] == 0x81:
         return int.from_bytes(body[9:], "big")
-    return -int.from_bytes(body[9:].translate(_FLIP), "big")
+    return -int.from_bytes(body[9:].translate(_COMPLEMENT), "big")
 
 
 # The functions below produce the same bytes as `encode_key`, for a whole list at once.
@@ -525,7 +526,7 @@ def encode_ints(numbers: Integers) -> pa.Array:
     """Encode int64 keys as a column."""
     cells = np.empty((len(numbers), len(_INT64) + 8), np.uint8)
     cells[:, : len(_INT64)] = np.frombuffer(_INT64, np.uint8)
-    big_endian = (numbers.view(np.uint64) ^ np.uint64(_TOP)).astype(">u8")
+    big_endian = (numbers.view(np.uint64) ^ np.uint64(_SIGN_BIT)).astype(">u8")
     cells[:, len(_INT64) :] = big_endian.view(np.uint8).reshape(-1, 8)
     return fixed_width(cells)
 
@@ -567,7 +568,7 @@ def decode_keys(column: pa.Array) -> list[Any]:
         bodies = str(raw[2:-2].data, "utf-8", "surrogatepass").split(_NEXT_TUPLE)
         return list(map(tuple, map(str.split, bodies, repeat(_NEXT_STR))))
     if tag == _NUMBER and len(raw) == 10 * count:  # Larger ints have longer encodings.
-        words = np.ascontiguousarray(raw.reshape(count, 10)[:, 2:]).view(">u8").ravel() ^ np.uint64(_TOP)
+        words = np.ascontiguousarray(raw.reshape(count, 10)[:, 2:]).view(">u8").ravel() ^ np.uint64(_SIGN_BIT)
         return words.view(np.int64).tolist()  # type: ignore[no-any-return]
     if tag == _NONE:
         return [None] * count

@@ -50,8 +50,8 @@ _KEEP_FOLD = methodcaller("__reduce_ex__", 4)  # For protocol 3, datetimes and t
 
 Reduction = str | tuple[object, ...]  # The result of `__reduce__`.
 
-_shared: list[Any] = list(_COMMON)  # Pickles refer to these objects by index.
-_registered: list[type] = []
+_shared_objects: list[Any] = list(_COMMON)  # Pickles refer to these objects by index.
+_registered_classes: list[type] = []
 _order: tuple[Sequence[int], int] = (), 0
 _is_by_value = False
 
@@ -65,8 +65,8 @@ def pickle_by_value(*, is_on: bool) -> None:
 def register_classes(classes: Sequence[type]) -> None:
     """Register the classes of the job that this process runs."""
     global _order
-    _registered[:] = classes
-    _order = (), -1  # No order equals this one, so `order_classes` does not return early.
+    _registered_classes[:] = classes
+    _order = (), -1  # An impossible value, so that `order_classes` does not return early.
     order_classes(tuple(range(len(classes))), memo_classes(len(classes)))
 
 
@@ -85,7 +85,7 @@ def order_classes(order: Sequence[int], memo_size: int) -> None:
         return
     _order = order, memo_size
     classes = [_registered_class(index) for index in order]
-    _shared[:] = [*_COMMON, *classes]
+    _shared_objects[:] = [*_COMMON, *classes]
     for cached in (_record_layouts, _memo_objects, _initial_memo, _prelude, _subclass_reducers, layouts):
         cached.cache_clear()
 
@@ -93,7 +93,7 @@ def order_classes(order: Sequence[int], memo_size: int) -> None:
 def _registered_class(index: int) -> type:
     if index < 0:
         return type("RemovedClass", (_RemovedClass,), {})
-    return _registered[index]
+    return _registered_classes[index]
 
 
 def class_order() -> tuple[Sequence[int], int]:
@@ -110,7 +110,7 @@ class _RemovedClass:
 
 
 def _shared_object(index: int) -> object:
-    return _shared[index]
+    return _shared_objects[index]
 
 
 @cache
@@ -165,7 +165,7 @@ NO_LAYOUT = ObjectLayout(lambda value: (value,))
 @cache
 def layouts() -> dict[type, ObjectLayout]:
     """Return the layouts of the built-in containers, and of the job's dataclasses and named tuples."""
-    known: dict[type, ObjectLayout] = {
+    by_type: dict[type, ObjectLayout] = {
         tuple: ObjectLayout(tuple),
         list: ObjectLayout(list.copy),
         dict: ObjectLayout(dict.copy),
@@ -174,14 +174,14 @@ def layouts() -> dict[type, ObjectLayout]:
     }
     for cls, layout in _record_layouts().items():
         if layout is not None and _has_default_pickling(cls):
-            known[cls] = layout
-    return known
+            by_type[cls] = layout
+    return by_type
 
 
 @cache
 def _record_layouts() -> dict[type, ObjectLayout | None]:
     _, memo_size = _order
-    job_classes = _shared[len(_COMMON) :]
+    job_classes = _shared_objects[len(_COMMON) :]
     return {cls: _record_layout(cls) for cls in job_classes[:memo_size]}
 
 
@@ -253,7 +253,7 @@ def _subclass_reducers() -> dict[type, Callable[[Any], Reduction]]:
     Pickle would call that constructor with the finished value, which fails or converts the value a second time.
     The table also keeps the `fold` of subclasses of datetime and time.
     """
-    job_classes = _shared[len(_COMMON) :]
+    job_classes = _shared_objects[len(_COMMON) :]
     classes_with_fold = [
         cls for cls in job_classes if cls.__reduce_ex__ in (datetime.__reduce_ex__, time.__reduce_ex__)
     ]
@@ -283,7 +283,7 @@ def _new_instance(base: Any, cls: type, *arguments: object) -> object:
 
 
 def _dispatch_table() -> dict[Any, Any]:
-    table: dict[Any, Any] = {cls: cls.__reduce__ for cls in (Decimal, date, timedelta, timezone)}  # A shortcut.
+    table: dict[Any, Any] = {cls: cls.__reduce__ for cls in (Decimal, date, timedelta, timezone)}  # For speed only.
     table |= {datetime: _KEEP_FOLD, time: _KEEP_FOLD, ZoneInfo: _reduce_zone}
     table |= {**_subclass_reducers(), **copyreg.dispatch_table}
     if dateutil_zone := getattr(sys.modules.get("dateutil.tz"), "tzfile", None):
@@ -457,8 +457,8 @@ def _shown(value: object) -> str:
 
 class _NumberingPickler(pickle.Pickler):
     def reducer_override(self, value: object) -> Any:
-        if isinstance(value, type) and value in _shared:
-            return _shared_object, (_shared.index(value),)
+        if isinstance(value, type) and value in _shared_objects:
+            return _shared_object, (_shared_objects.index(value),)
         return NotImplemented
 
 

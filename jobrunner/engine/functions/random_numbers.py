@@ -22,11 +22,11 @@ from typing import Any
 from jobrunner.support.ids import TaskId
 
 _NUMPY = "numpy.random"
-_SEEDED = 0x80000000  # The first word of a Mersenne Twister after seeding. The first draw overwrites it.
+_WORD_AFTER_SEEDING = 0x80000000  # The first state word of a Mersenne Twister, until the first draw.
 _task: TaskId | None = None  # The most recently seeded task.
 _seed = 0  # That task's seed for `random`.
 _drawn_in_children: set[str] = set()
-_reference = random.Random(0)  # An unused generator with the task's seed, to detect whether the task has drawn.
+_unused_generator = random.Random(0)  # Gets the task's seed, to detect whether the task has drawn a number.
 _generators: dict[int, tuple[Any, bytes]] = {}  # The job's RNGs and their initial states, by id.
 
 
@@ -44,10 +44,10 @@ def seed_task(task: TaskId, seeds: Sequence[int]) -> None:
     global _task, _seed
     _task = task
     _drawn_in_children.clear()
-    for_random, for_numpy = seeds or (task.job, task.job)  # A sample of the input has no seeds.
-    _seed = _derive(for_random)
+    for_random, for_numpy = seeds or (task.job, task.job)  # There are no seeds while the input is sampled.
+    _seed = _derive_seed(for_random)
     random.seed(_seed)
-    _finder.seed = struct.unpack("4I", _derive(f"numpy {for_numpy}").to_bytes(16))
+    _finder.seed = struct.unpack("4I", _derive_seed(f"numpy {for_numpy}").to_bytes(16))
     numpy_random: Any = sys.modules.get(_NUMPY)
     if numpy_random is not None:
         numpy_random.seed(_finder.seed)
@@ -62,14 +62,14 @@ def drawn_generators() -> tuple[bool, bool, bool]:
 
     Call this once, after the task, because it draws a number itself.
     """
-    _reference.seed(_seed)  # Cheaper than reading the state.
+    _unused_generator.seed(_seed)  # Cheaper than reading the state.
     numpy_random: Any = sys.modules.get(_NUMPY)
     used_numpy = False
     if numpy_random is not None:
         state = numpy_random.get_state(legacy=False)["state"]
         words = state.get("key", [0])  # Only a Mersenne Twister has this entry.
-        used_numpy = bool(words[0] != _SEEDED)
-    used_random = random.getrandbits(64) != _reference.getrandbits(64)
+        used_numpy = bool(words[0] != _WORD_AFTER_SEEDING)
+    used_random = random.getrandbits(64) != _unused_generator.getrandbits(64)
     return used_random or "random" in _drawn_in_children, used_numpy or "numpy" in _drawn_in_children, bool(_generators)
 
 
@@ -88,7 +88,7 @@ def note_drawn(drawn: Sequence[bool]) -> None:
 
 def advance_generators(values: Iterable[object]) -> None:
     """Advance the generators among `values`, so that the next job gets different numbers."""
-    for generator in _own_generators(values):
+    for generator in _non_global_generators(values):
         if isinstance(generator, random.Random):
             generator.random()
         else:
@@ -114,7 +114,7 @@ def importing_in_task(module: ModuleType) -> Iterator[None]:
     adopt_generators(values)
 
 
-def _own_generators(values: Iterable[Any]) -> Iterator[Any]:
+def _non_global_generators(values: Iterable[Any]) -> Iterator[Any]:
     for value in values:
         if type(value) is getattr(sys.modules.get(_NUMPY), "Generator", None):
             generator = value.bit_generator
@@ -126,7 +126,7 @@ def _own_generators(values: Iterable[Any]) -> Iterator[Any]:
 
 def adopt_generators(values: Iterable[object]) -> None:
     """Register the generators among `values` with `seed_task`. Otherwise all tasks would draw the same numbers."""
-    for generator in _own_generators(values):
+    for generator in _non_global_generators(values):
         if id(generator) not in _generators:
             state = hashlib.sha256(repr(_state(generator)).encode()).digest()
             _generators[id(generator)] = generator, state
@@ -176,7 +176,7 @@ def global_generator(module: str) -> Any:
     return imported._inst
 
 
-def _derive(base: object) -> int:
+def _derive_seed(base: object) -> int:
     assert _task is not None
     digest = hashlib.sha256(f"{base} {_task.stage} {_task.partition}".encode()).digest()
     return int.from_bytes(digest[:16])
@@ -189,7 +189,7 @@ def _state(generator: Any) -> object:
 
 
 def _reseed(generator: Any, state: bytes) -> None:
-    seed = _derive(state)
+    seed = _derive_seed(state)
     cls = type(generator)
     if isinstance(generator, random.Random):
         generator.seed(seed)

@@ -82,7 +82,7 @@ class RateLimiter:
         self._count = 0
         self._next = 0  # The index of the next permit.
         self._used = 0
-        self._is_ahead = False  # The caller has been faster than the permits of this reservation.
+        self._is_ahead = False  # The caller has had to wait for a permit of this reservation.
 
     def take(self) -> float | None:
         """Take a permit and return 0, or return the seconds until one is due, or None if `renew` must be called."""

@@ -50,7 +50,7 @@ class BadValue(TaskError):
 
 
 class FieldExpression(Protocol):
-    """An expression, whose class is in a higher layer."""
+    """A dataset expression. This is a protocol because `engine` may not import `dataset`."""
 
     def is_not_null(self) -> object: ...
 
@@ -82,15 +82,15 @@ class BuiltinReducer(msgspec.Struct, frozen=True):
         """Yield (key, result) for the mapped values, or nothing if there are none. Raises BadValue."""
         refuse_field("reduce", self)
         total = None
-        seen = False
+        has_values = False
         for value in values:
             partial = self._start(key, value)
             try:
-                total = self._merge(total, partial) if seen else partial
+                total = self._merge(total, partial) if has_values else partial
             except TypeError as error:
                 raise self._refuse(key, value, error) from error
-            seen = True
-        if seen:
+            has_values = True
+        if has_values:
             yield key, self._finish(total)
 
     def _start(self, key: object, value: object) -> Any:
@@ -138,7 +138,7 @@ def refuse_field(keyword: str, reducer: object) -> None:
         )
 
 
-def _number(value: Any) -> Any:
+def _as_addend(value: Any) -> Any:
     """Return a value as an initial sum, in a type whose sums neither wrap around nor lose precision."""
     if type(value) is float or type(value) is int:
         return 0 + value
@@ -209,8 +209,8 @@ def _refuse_inexact_container(value: Any) -> None:
             raise TypeError(f"its sums of {dtype} could overflow or lose precision; convert it to a numpy array")
 
 
-def _added(left: Any, right: Any) -> Any:
-    """Return the sum of two results of `_number`, canonicalizing NaNs so that a retried map writes the same bytes."""
+def _add(left: Any, right: Any) -> Any:
+    """Add two results of `_as_addend`. NaNs are canonicalized, so that a retried map writes the same bytes."""
     try:
         total = left + right
     except OverflowError:  # numpy refuses to add a very large Python int to an array of ints.
@@ -261,7 +261,7 @@ def _exact_integers(value: Any) -> Any:
     return value
 
 
-def _total(values: list[Any]) -> Any:
+def _sum_values(values: list[Any]) -> Any:
     """Return the sum of mapped values. Raises TypeError."""
     types = set(map(type, values))
     if types <= _PLAIN_NUMBERS:
@@ -271,7 +271,7 @@ def _total(values: list[Any]) -> Any:
     elif types == {Decimal}:
         with localcontext(_EXACT):
             return +sum(values[1:], values[0])
-    return reduce(_added, map(_number, values))
+    return reduce(_add, map(_as_addend, values))
 
 
 class Sum(FieldReducer, frozen=True):
@@ -287,13 +287,13 @@ class Sum(FieldReducer, frozen=True):
     """
 
     def _first(self, value: object) -> object:
-        return _number(value)
+        return _as_addend(value)
 
     def _merge(self, left: object, right: object) -> object:
-        return _added(left, right)
+        return _add(left, right)
 
     def _gather(self, values: list[object]) -> object:
-        return _total(values)
+        return _sum_values(values)
 
 
 class Count(FieldReducer, frozen=True):
@@ -317,17 +317,17 @@ class Count(FieldReducer, frozen=True):
         return len(values)
 
 
-def holds_nan(values: list[Any], seen: set[type] | None = None) -> bool:
+def holds_nan(values: list[Any], seen_types: set[type] | None = None) -> bool:
     """Return True if any value is a NaN or NaT, or has one among the items or fields that `<` compares.
 
-    The types that were searched are added to `seen`.
+    The types that were searched are added to `seen_types`.
     """
     for depth in range(_DEPTH_MAX):
         types: set[Any] = set(map(type, values)) - _WITHOUT_NAN
         if not types:
             break
-        if seen is not None:
-            seen |= types
+        if seen_types is not None:
+            seen_types |= types
         if depth > 1:  # Drop duplicates, or cyclic references would make the list grow at every level.
             values = list(dict(zip(map(id, values), values, strict=True)).values())
         items: list[Any] = []
@@ -365,11 +365,11 @@ def _comparable(values: list[object]) -> tuple[list[Any], Callable[[object], Any
     if holds_nan(values, types):
         values = [value for value in values if not holds_nan([value], types)]
     if types and any(cls.__module__ == "numpy" for cls in types):
-        return values, _exact
+        return values, _without_numpy_numbers
     return values, None
 
 
-def _exact(value: Any) -> Any:
+def _without_numpy_numbers(value: Any) -> Any:
     """Replace numpy's ints and floats with Python's, also inside tuples."""
     cls = type(value)
     if cls.__module__ == "numpy":
@@ -377,12 +377,11 @@ def _exact(value: Any) -> Any:
             return value.item()
         return value
     if cls.__lt__ is tuple.__lt__:
-        return tuple(map(_exact, value))
+        return tuple(map(_without_numpy_numbers, value))
     return value
 
 
-def _extreme(choose: Callable[..., object], values: list[object]) -> object:
-    """Apply `min` or `max`."""
+def _min_or_max(choose: Callable[..., object], values: list[object]) -> object:
     if len(values) == 1:
         return values[0]
     comparable, key = _comparable(values)
@@ -400,7 +399,7 @@ class Min(FieldReducer, frozen=True):
     """
 
     def _fold(self, partials: list[object]) -> object:
-        return _extreme(min, partials)
+        return _min_or_max(min, partials)
 
     def _merge(self, left: object, right: object) -> object:
         return self._fold([left, right])
@@ -417,7 +416,7 @@ class Max(FieldReducer, frozen=True):
     """
 
     def _fold(self, partials: list[object]) -> object:
-        return _extreme(max, partials)
+        return _min_or_max(max, partials)
 
     def _merge(self, left: object, right: object) -> object:
         return self._fold([left, right])
@@ -435,15 +434,15 @@ class Mean(FieldReducer, frozen=True):
     """
 
     def _first(self, value: object) -> tuple[object, int]:
-        return _number(value), 1
+        return _as_addend(value), 1
 
     def _merge(self, left: tuple[object, int], right: tuple[object, int]) -> tuple[object, int]:
         left_total, left_count = left
         right_total, right_count = right
-        return _added(left_total, right_total), left_count + right_count
+        return _add(left_total, right_total), left_count + right_count
 
     def _gather(self, values: list[object]) -> tuple[object, int]:
-        return _total(values), len(values)
+        return _sum_values(values), len(values)
 
     def _finish(self, partial: Any) -> Any:
         total, count = partial
@@ -468,7 +467,7 @@ class Std(FieldReducer, frozen=True):
 
     def _first(self, value: object) -> tuple[float, ...]:
         """Return the count, an origin, the mean's distance from it, and the sum of the squared deviations."""
-        number = _number(value)
+        number = _as_addend(value)
         if not isinstance(number, Real | Decimal):
             raise TypeError("a standard deviation needs numbers")
         return 1, float(number), 0.0, 0.0 * float(number)

@@ -1,10 +1,10 @@
 """The time that an attempt spends in each of the user's functions.
 
     calls   ####..............................####..............................####
-            a timed sample, then untimed calls  the next sample, which estimates the gap
+            # is a timed call, and . an untimed one. Each sample estimates the time of the gap before it.
 
-Reading the clock costs more than many functions do. A timer therefore has a budget of measurements, which grows with
-the elapsed time. Slow calls stay within it, so all of them are timed. Fast calls are sampled.
+Reading the clock takes longer than many user functions do. A timer therefore has a budget of measurements, which grows
+with the elapsed time. Slow calls stay within the budget, so all of them are timed. Fast calls are sampled.
 
 Only the function's own code is inside a measurement: a call, or one step of a generator. The operators before and after
 it are not. Timing never affects results, and is reported in the attempt's notes.
@@ -63,12 +63,12 @@ function_times = FunctionTimes()
 
 
 def as_input(parts: Iterable[Item]) -> Iterator[Item]:
-    """Forward a function's input, and exclude the time that it takes to produce from the function's time."""
+    """Yield a function's input. The time spent producing the input is not counted as the function's time."""
     source = iter(parts)
     while True:
         began = function_times.clock() - function_times.input_ns
         taken = list(islice(source, 1))
-        function_times.input_ns = function_times.clock() - began  # Not a sum, since these iterators may be nested.
+        function_times.input_ns = function_times.clock() - began  # `+=` would count nested iterators twice.
         if not taken:
             return
         yield taken.pop()
@@ -88,7 +88,7 @@ class FunctionTimer:
         self._measurements = 0
         self._schedule: Iterator[tuple[bool, int]] | None = None  # Shared by all calls of `runs`.
         self._is_sampling = False
-        self._left = 0  # Items until the next entry of the schedule.
+        self._items_left = 0  # Items until the next entry of the schedule.
 
     def call(self, function: Callable[..., Result], *arguments: object) -> Result:
         """Make one call, and measure it."""
@@ -121,24 +121,24 @@ class FunctionTimer:
         source = iter(items)
         self._schedule = self._schedule or self._new_schedule()
         while True:
-            if not self._is_sampling and (size := min(self._left, length_hint(source, self._left))):
-                self._left -= size
+            if not self._is_sampling and (size := min(self._items_left, length_hint(source, self._items_left))):
+                self._items_left -= size
                 yield False, islice(source, size)
                 continue
             first = iter(list(islice(source, 1)))  # Unlike a variable, this releases a large item once it is used.
             if not length_hint(first):
                 return
-            if not self._left:
-                self._is_sampling, self._left = next(self._schedule)
-            size = min(self._left, 1 + length_hint(source, self._left))
-            self._left -= size
+            if not self._items_left:
+                self._is_sampling, self._items_left = next(self._schedule)
+            size = min(self._items_left, 1 + length_hint(source, self._items_left))
+            self._items_left -= size
             yield self._is_sampling, chain(first, islice(source, size - 1))
 
     def items(self, source: Iterator[Item]) -> Iterator[Item]:
         """Forward the items of an iterator that runs the function's code, and sample the time to produce them."""
-        return chain.from_iterable(self._parts(source))
+        return chain.from_iterable(self._sampled_runs(source))
 
-    def _parts(self, source: Iterator[Item]) -> Iterator[Iterator[Item]]:
+    def _sampled_runs(self, source: Iterator[Item]) -> Iterator[Iterator[Item]]:
         ended: list[bool] = []
 
         def sample(size: int) -> Iterator[Item]:

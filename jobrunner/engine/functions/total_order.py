@@ -55,13 +55,13 @@ class StrideSampler:
 
     def advance(self, rows: int) -> tuple[slice, range]:
         """Advance by `rows`. Return the slice of the sample to keep, and the indices of the new rows to add to it."""
-        before = self.stride
+        old_stride = self.stride
         while (self._seen + rows) // self.stride > 2 * self._wanted:
             self.stride *= 2
-        kept = slice(self._origin % self.stride // before, None, self.stride // before)
+        retained = slice(self._origin % self.stride // old_stride, None, self.stride // old_stride)
         chosen = range((self._origin - self._seen) % self.stride, rows, self.stride)
         self._seen += rows
-        return kept, chosen
+        return retained, chosen
 
 
 def cut_points(encoded: Iterable[bytes], reducers: int) -> list[bytes]:

@@ -39,7 +39,7 @@ class FunctionTraits(msgspec.Struct, frozen=True):
     takes: Takes = "records"
     gives: Gives = "records"
     is_stage_function: bool = False
-    # It runs a program, as in Hadoop Streaming, so it reads ahead, accepts any split, and yields columns of pairs.
+    # The function runs a Streaming program, so it reads ahead, accepts any split, and yields columns of pairs.
     runs_program: bool = False
     functions: tuple[Any, ...] | None = None  # For a fused chain of dataset operators, the user's functions in it.
     policies: "tuple[ErrorPolicy, ...]" = ()  # The error policies of `functions`.

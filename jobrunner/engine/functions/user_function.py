@@ -38,7 +38,7 @@ if TYPE_CHECKING:
 
 Item = TypeVar("Item")
 
-_PLAIN = frozenset({list, set, frozenset, zip, chain, type({}.items())})  # These need no validation.
+_PLAIN_ITERABLES = frozenset({list, set, frozenset, zip, chain, type({}.items())})  # These need no validation.
 _TEXTS = (str, bytes, bytearray, memoryview)
 _ITERATORS_WITH_CALLBACKS = (map, filter, starmap, filterfalse, takewhile, dropwhile, accumulate, groupby)
 _ONE_ROW = "for one row write `yield row`, or return [row]"
@@ -62,7 +62,7 @@ class UserFunction(msgspec.Struct, frozen=True):
     close: Callable[[], Any] | None = None
     always_iterable: bool = False  # True for generator functions without a return value, which need no validation.
     traits: FunctionTraits = FunctionTraits()
-    counted: bool = False  # It feeds Count(), so it may emit bare keys.
+    counted: bool = False  # The function feeds Count(), so it may emit bare keys.
     is_async: bool = False  # `call` returns a coroutine or an async generator. See runtime/async_calls.py.
     limits: CallLimits = CallLimits()  # `call` enforces the rate limit itself, unless `is_concurrent`.
     label: FunctionLabel | None = None  # The name under which its time is reported. None for jobrunner's own functions.
@@ -94,14 +94,14 @@ class UserFunction(msgspec.Struct, frozen=True):
 
     def results(self, call: Callable[[object], Any], records: Iterable[object]) -> Iterator[Iterable[Any]]:
         """Apply `call` or its timed form to each record, and yield the results, skipping None. Raises BadResult."""
-        checked = None  # The code of a generator that is known to have no return value.
+        checked_code = None  # The code of a generator that is known to have no return value.
         for record in records:  # map() would mistake a StopIteration from user code for the end.
             result = call(record)
             cls = type(result)
-            if (cls is GeneratorType and result.gi_code is checked) or cls in _PLAIN:
+            if (cls is GeneratorType and result.gi_code is checked_code) or cls in _PLAIN_ITERABLES:
                 yield result
             elif cls is GeneratorType and _only_yields(result.gi_code):
-                checked = result.gi_code
+                checked_code = result.gi_code
                 yield result
             elif result is not None:
                 yield items_of(result, counted=self.counted)
@@ -168,7 +168,7 @@ def items_of(result: Any, part: str = "", *, counted: bool = False) -> Iterable[
 
     None means no pairs. `part` names the result's origin in error messages, such as "setup()". Raises BadResult.
     """
-    if type(result) in _PLAIN:
+    if type(result) in _PLAIN_ITERABLES:
         return result  # type: ignore[no-any-return]
     if result is None:
         return ()
@@ -182,7 +182,7 @@ def items_of(result: Any, part: str = "", *, counted: bool = False) -> Iterable[
     if remedy is None:
         return result  # type: ignore[no-any-return]
     wanted = "keys" if counted else "(key, value) pairs"
-    raise BadResult(f"expected an iterable of {wanted}, or None; {_got(result, part)}: {remedy}")
+    raise BadResult(f"expected an iterable of {wanted}, or None; {_describe_result(result, part)}: {remedy}")
 
 
 def _with_returned(generator: Generator[object, None, object], part: str, counted: bool) -> Iterator[object]:
@@ -263,10 +263,10 @@ def _tables(result: object, part: str = "") -> Iterable[Any]:
     if isinstance(result, pa.RecordBatch | pa.Table):
         return (result,)
     remedy = "return a single table; pa.concat_tables() combines several"
-    raise BadResult(f"expected a pa.RecordBatch or pa.Table, or None; {_got(result, part)}: {remedy}")
+    raise BadResult(f"expected a pa.RecordBatch or pa.Table, or None; {_describe_result(result, part)}: {remedy}")
 
 
-def _got(result: object, part: str) -> str:
+def _describe_result(result: object, part: str) -> str:
     got = f"got {result!r:.200} of type {type(result).__name__}"
     if part:
         return f"{got} from {part}"
