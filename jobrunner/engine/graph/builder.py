@@ -182,15 +182,15 @@ class GraphBuilder:
         """Return the graph, with the stages that its shuffles need. For the arguments, see JobGraph."""
         if MAIN_OUTPUT not in self._formats:
             raise SpecError(f"no stage writes the output {MAIN_OUTPUT!r}")
-        stages = _with_sampling(self._connected())
+        stages = _with_sampling(self._connected_stages())
         outputs = {stage.output: self._formats[stage.output] for stage in stages if stage.output}
         schemas = {output: schema for output, schema in self._schemas.items() if schema}
         return JobGraph(
             stages=stages, outputs=outputs, schemas=schemas, expects_pairs=expects_pairs, settings=settings or {}
         )
 
-    def _connected(self) -> Iterable[Stage]:
-        """Return the stages, each of which now stores its output in the one form that its consumers read."""
+    def _connected_stages(self) -> Iterable[Stage]:
+        """Return the stages, with copy stages inserted so that each stores its output in only one form."""
         uses = Counter(name for name, _ in self._writes)
         for stage in self._stages.values():
             uses.update((*stage.parents, *stage.broadcasts))
@@ -199,7 +199,7 @@ class GraphBuilder:
             if traits_of(stage.function).gives == "batches" and uses[stage.name] > 1:
                 raise SpecError(f"stage {stage.name} gives batches for one output, so it cannot have several uses")
             if stage.is_reduce and traits_of(stage.function).takes != "stored":
-                parents = tuple(_feed(stages, parent, stage, is_shared=uses[parent] > 1) for parent in stage.parents)
+                parents = tuple(_connect(stages, parent, stage, is_shared=uses[parent] > 1) for parent in stage.parents)
                 stage = replace(stage, parents=parents)
             stages[stage.name] = stage
         for name, output in self._writes:
@@ -239,11 +239,11 @@ def label_of(*functions: object) -> str:
 
 
 def is_built_in_reducer(value: object) -> bool:
-    """Return whether a value is one of our reducers. Unlike BuiltinReducer, this includes Collect() and Each()."""
+    """Return whether a value is a built-in reducer, including Collect() and Each(), which are not BuiltinReducers."""
     return type(value).__module__ == BuiltinReducer.__module__
 
 
-def _feed(stages: _Stages, parent: str, reduce: Stage, *, is_shared: bool) -> str:
+def _connect(stages: _Stages, parent: str, reduce: Stage, *, is_shared: bool) -> str:
     """Make a parent, or a copy of it, combine and partition its pairs for `reduce`. Return that stage's name."""
     shuffle = reduce.functions
     combines = combiner_of(shuffle) is not None
@@ -252,9 +252,9 @@ def _feed(stages: _Stages, parent: str, reduce: Stage, *, is_shared: bool) -> st
     if stages[parent].is_reduce or is_shared:
         # A combiner needs pairs. Without one, the rows need not be decoded.
         parent = _add_copy(stages, parent, forward if combines else RowForwarder())
-    mapping = stages[parent]
-    functions = replace(mapping.functions, reduce=shuffle.reduce, combine=shuffle.combine, partition=shuffle.partition)
-    stages[parent] = replace(mapping, functions=functions, sort_values=reduce.sort_values)
+    mapper = stages[parent]
+    functions = replace(mapper.functions, reduce=shuffle.reduce, combine=shuffle.combine, partition=shuffle.partition)
+    stages[parent] = replace(mapper, functions=functions, sort_values=reduce.sort_values)
     return parent
 
 

@@ -44,8 +44,8 @@ class StepResources(msgspec.Struct, frozen=True):
         return cls(_milli_cpus(cpus) or None, _memory_bytes(memory) or None, milli_gpus)
 
     def with_defaults(self, defaults: ResourceRequest) -> ResourceRequest:
-        given = {name: amount for name, amount in msgspec.structs.asdict(self).items() if amount is not None}
-        return msgspec.structs.replace(defaults, **given)
+        overrides = {name: amount for name, amount in msgspec.structs.asdict(self).items() if amount is not None}
+        return msgspec.structs.replace(defaults, **overrides)
 
 
 def stage_request(steps: Sequence[StepResources], defaults: ResourceRequest) -> ResourceRequest:

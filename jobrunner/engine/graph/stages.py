@@ -106,13 +106,13 @@ class Stage(msgspec.Struct, frozen=True):
     is_sorted: bool = False  # Its keys are in order across all tasks, as with TotalOrder().
     samples_input: bool = False  # The submitter chooses its key ranges, which saves three sampling stages.
     keeps_order: bool = False  # Its parents have partitioned their batches by range, so it must not be regrouped.
-    input_bytes: int = 0  # The size of its input, if known. By default, it then gets enough tasks to avoid spilling.
+    input_bytes: int = 0  # The input size, if known. The planner then adds enough tasks to avoid spilling.
     may_coalesce: bool = False  # One task may read several consecutive partitions if they turn out to be small.
     # The sides of a join whose rows for a hot key may be divided among tasks, each as positions in `parents`.
     sides: tuple[tuple[int, ...], ...] = ()
     output: str = ""  # The output that it writes, or "" if other stages read it.
     label: str = ""  # The user's functions that it runs, for display.
-    resources: tuple[StepResources, ...] = ()  # The requests of its steps.
+    resources: tuple[StepResources, ...] = ()  # The resource requests of its steps.
 
     @property
     def is_reduce(self) -> bool:
@@ -120,7 +120,7 @@ class Stage(msgspec.Struct, frozen=True):
 
     @property
     def is_inserted(self) -> bool:
-        """True if the builder has added it, to copy or sample rows."""
+        """True if the builder has added this stage, to copy or sample rows."""
         return "." in self.name
 
     @property
@@ -182,7 +182,7 @@ class JobGraph(msgspec.Struct, frozen=True, kw_only=True):
     check_versions: bool = True
     depends_on: Sequence[str | PathLike[str]] = ()
     module: str = ""  # The module that defines the job. Workers import it first.
-    recipe: str = ""  # The calls that make up a dataset. Unlike its stages, they do not depend on the input.
+    recipe: str = ""  # The method calls that built a dataset. Unlike the stages, they do not depend on the input.
     operations: Mapping[str, str] = {}  # For display, the dataset's operations that each stage serves.
     # Settings that a front end derives from its own options, as {"section.key": value}. They override all others.
     settings: Mapping[str, object] = {}
