@@ -16,7 +16,7 @@ _EXPANSION = 8  # Rows may take this many times more memory than in a block file
 def balancing_rules(
     graph: JobGraph, specs: Sequence[StageSpec], *, coalesce_bytes: int, buffer_bytes: int, slots: int
 ) -> dict[str, BalancingRule]:
-    """Return the rules of the stages that have one. If `coalesce_bytes` is 0, no stage coalesces."""
+    """Return the balancing rule of each stage that has one. If `coalesce_bytes` is 0, no stage coalesces."""
     stages = {stage.name: stage for stage in graph.stages}
     bytes_max = max(coalesce_bytes, buffer_bytes // _EXPANSION)
     rules = dict[str, BalancingRule]()
@@ -27,7 +27,7 @@ def balancing_rules(
         rule = BalancingRule()
         if coalesce_bytes and stage.may_coalesce and may_have_fewer_tasks(specs, spec.name):
             bytes_min = coalesce_bytes
-            if any(_calls_user(stages[name]) for name in with_followers(specs, spec.name)):
+            if any(_calls_user_code(stages[name]) for name in with_followers(specs, spec.name)):
                 bytes_min = 1  # The size of the input says nothing about the time that a user's function needs for it.
             rule = BalancingRule(task_bytes_min=bytes_min, task_bytes_max=bytes_max, slots=slots)
         rule = _with_sides(rule, stage, edges=len(spec.edges))
@@ -36,7 +36,7 @@ def balancing_rules(
     return rules
 
 
-def _calls_user(stage: Stage) -> bool:
+def _calls_user_code(stage: Stage) -> bool:
     if stage.is_inserted or is_built_in_reducer(stage.function):
         return False
     return bool(user_functions(stage.function))

@@ -50,17 +50,17 @@ if TYPE_CHECKING:
     from jobrunner.data.storage.blobs import BlobSpools
 
 _IN_MEMORY_FACTOR = 4  # With this much memory per input byte, map output stays in the page cache.
-_BUFFERS = 8  # Peak memory as a multiple of the buffer size, reached by Count() over unique keys.
+_PEAK_MEMORY_FACTOR = 8  # Peak memory as a multiple of the buffer size, reached by Count() over unique keys.
 _PROCESS_BYTES = 64 << 20  # Baseline memory of an attempt, excluding buffers.
-_BUSY_BYTES = 256 << 20  # An attempt's memory with its usual buffers. Half of any excess is `spare_bytes`.
-_SPARE_BYTES_MAX = 2 << 30  # A third of this memory may become one Arrow column, which has 32-bit offsets.
+_WORKING_BYTES = 256 << 20  # An attempt's usual memory use. Half of any memory above this is `spare_bytes`.
+_SPARE_BYTES_MAX = 2 << 30  # One Arrow column, limited by 32-bit offsets, may take a third of the spare memory.
 _BUFFER_BYTES_MIN = 65_536
 _SPECULATIVE_MIN = 10
 _WAVES_MAX = 64  # Beyond this many tasks for each slot, small blocks cost more than spilling.
-_LOGGED_SHARE = 16  # A plan in the log may take 1/16 of limits.job_bytes_max.
-_NAME_CHARS_MAX = 26  # A longer stage name is not used in the name of its side stage.
+_LOGGED_DIVISOR = 16  # A plan in the log may take 1/16 of limits.job_bytes_max.
+_NAME_CHARS_MAX = 26  # A side stage is named after its parent's position if the parent's name is longer than this.
 _LABEL_CHARS_MAX = 500
-_COMPRESSED = {"none": "", "gzip": ".gz", "zstd": ".zst", "bz2": ".bz2", "deflate": ".deflate", "snappy": ".snappy"}
+_EXTENSIONS = {"none": "", "gzip": ".gz", "zstd": ".zst", "bz2": ".bz2", "deflate": ".deflate", "snappy": ".snappy"}
 _HADOOP_CODECS = ("bz2", "deflate", "snappy")
 
 
@@ -152,7 +152,7 @@ def build_plan(
 
 def input_plans(graph: JobGraph, section: InputSection) -> list[InputPlan]:
     """Return the plan for reading each source."""
-    first = InputPlan(
+    template = InputPlan(
         format=None,
         on_error=graph.on_error,
         retries=graph.retries,
@@ -161,7 +161,7 @@ def input_plans(graph: JobGraph, section: InputSection) -> list[InputPlan]:
         **asdict(section),
     )
     return [
-        replace(first, format=source.format, bad_records=source.on_error or section.bad_records)
+        replace(template, format=source.format, bad_records=source.on_error or section.bad_records)
         for source in graph.sources
     ]
 
@@ -207,7 +207,7 @@ def _output_plan(request: JobRequest, format: OutputFormat, target: OutputTarget
         raise SpecError(f"the compression {compression} does not work with {type(format).__name__}; {fix}")
     extension = format.extension
     if format.is_text:
-        extension += _COMPRESSED[compression]
+        extension += _EXTENSIONS[compression]
     return OutputPlan(
         target.url,
         request.file_mode,
@@ -255,7 +255,7 @@ class _StagePlanner:
         self._spare_bytes = 0
         if settings.shuffle.buffer_bytes_max >= ShuffleSection().buffer_bytes_max:  # A lower setting forces spills.
             least_bytes = min(limit or shuffling.slot_bytes for limit in limits)
-            self._spare_bytes = min(_SPARE_BYTES_MAX, max(0, least_bytes - _BUSY_BYTES) // 2)
+            self._spare_bytes = min(_SPARE_BYTES_MAX, max(0, least_bytes - _WORKING_BYTES) // 2)
         reducers = [stage for stage in self._graph.stages if stage.is_reduce]
         self._reducer_of = {parent: stage for stage in reducers for parent in stage.parents}
         self._model_tasks: dict[str, int] = {}
@@ -356,7 +356,7 @@ class _StagePlanner:
             shuffle=self._shuffle_of(stage),
             side_partitions=self._side_partitions(stage),
             regroup_bytes=self._settings.output.regroup_bytes if stage.name in self._regrouped else 0,
-            batch_partitions=self._readers(stage) if stage.stores_batches else 0,
+            batch_partitions=self._consumer_tasks(stage) if stage.stores_batches else 0,
         )
 
     def _side_plans(self) -> Iterator[StagePlan]:
@@ -389,13 +389,13 @@ class _StagePlanner:
         if stage.output or stage.has_builtin_reducer:
             return 0
         if self._graph.named_outputs:
-            return 1 if stage.is_reduce else self._readers(stage)
+            return 1 if stage.is_reduce else self._consumer_tasks(stage)
         keeps_unread = bool(stage.sources) and self._keeps_unread_records
         if keeps_unread or self._graph.keeps_failed_records(stage):
             return 1  # Enough for bad records, which are only copied.
         return 0
 
-    def _readers(self, stage: Stage) -> int:
+    def _consumer_tasks(self, stage: Stage) -> int:
         """Return the number of tasks among which the output of one task is divided."""
         if reducer := self._reducer_of.get(stage.name):
             return self._tasks[reducer.name]
@@ -429,7 +429,7 @@ def _default_resources(graph: JobGraph, settings: Settings) -> ResourceRequest:
 
 
 def _numbered(stages: Iterable[StagePlan]) -> Iterator[StagePlan]:
-    """Number the splits of all stages consecutively, and the tasks of final stages in the job and in each output."""
+    """Set each stage's `first_split`, and each final stage's `first_partition` and `first_part`."""
     splits = 0
     parts = Counter[str]()
     for stage in stages:
@@ -451,7 +451,7 @@ def _capped_buffer(buffer_bytes: int, attempt_bytes: int) -> int:
     """
     if not attempt_bytes:
         return buffer_bytes
-    return min(buffer_bytes, max(_BUFFER_BYTES_MIN, (attempt_bytes - _PROCESS_BYTES) // _BUFFERS))
+    return min(buffer_bytes, max(_BUFFER_BYTES_MIN, (attempt_bytes - _PROCESS_BYTES) // _PEAK_MEMORY_FACTOR))
 
 
 def with_splits(plan: JobPlan, files: list[PlannedInput], splits: Mapping[str, Sequence[list[FileRange]]]) -> JobPlan:
@@ -550,7 +550,6 @@ def _host_rules(plan: JobPlan, settings: Settings) -> HostRules:
 
 
 def _speculative_max(settings: Settings, tasks: int) -> int:
-    """Return how many speculative attempts the job may start."""
     percent = settings.attempt.speculation_percent
     if not percent:
         return 0
@@ -559,7 +558,7 @@ def _speculative_max(settings: Settings, tasks: int) -> int:
 
 def logged_bytes_max(limits: LimitsSection) -> int:
     """Return the size above which a plan or the splits of an input become a large blob."""
-    return limits.job_bytes_max // _LOGGED_SHARE
+    return limits.job_bytes_max // _LOGGED_DIVISOR
 
 
 def _large_blobs(plan: bytes, code: bytes, spools: "BlobSpools | None", limits: LimitsSection) -> tuple[LargeBlob, ...]:

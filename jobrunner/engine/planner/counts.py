@@ -8,7 +8,7 @@
 
 A shuffle has one block for each map and reducer, so both map and reduce tasks get larger as the input grows. Otherwise
 the number of blocks would grow quadratically. The size alone gives a plan that works on any cluster, even one without
-workers yet. Free slots only raise the number of tasks.
+workers yet. A cluster with many slots may get more tasks, but never fewer.
 """
 
 from collections.abc import Callable
@@ -23,7 +23,7 @@ _SPLIT_BYTES = InputSection().split_bytes
 _LARGE_SPLIT_BYTES = 512 << 20  # A larger split would make a task too expensive to lose.
 _SMALL_SPLIT_BYTES = 4 << 20  # Python takes about a second to shuffle such a split, far longer than to start a task.
 _SMALL_INPUT_SPLITS = 4
-_LIMIT_SHARE = 4  # Plan for 1/4 of limits.tasks_max, because the remainders of files add more splits.
+_TASKS_MAX_DIVISOR = 4  # Plan for 1/4 of limits.tasks_max, because the remainders of files add more splits.
 _REDUCER_BYTES_MIN = 1 << 30
 _SPLITS_PER_REDUCER = 8
 
@@ -35,7 +35,7 @@ def split_bytes_for(input_bytes: int, *, slots: Callable[[], int], tasks_max: in
         if divide_up(input_bytes, 2 * size) < SPLITS_PER_SLOT * slots():
             break
         size *= 2
-    while divide_up(input_bytes, size) > max(1, tasks_max // _LIMIT_SHARE):
+    while divide_up(input_bytes, size) > max(1, tasks_max // _TASKS_MAX_DIVISOR):
         size *= 2
     return size
 
@@ -43,7 +43,7 @@ def split_bytes_for(input_bytes: int, *, slots: Callable[[], int], tasks_max: in
 def small_split_bytes(input_bytes: int) -> int:
     """Return the split size for a small input whose maps are slow, and have no combiner that larger splits would help.
 
-    It ignores the slots, so that a resumed run has the same splits on any cluster.
+    The size does not depend on the slots, so that a resumed run has the same splits on any cluster.
     """
     size = _SPLIT_BYTES
     if input_bytes < 2 * _SMALL_SPLIT_BYTES:
@@ -61,8 +61,8 @@ def default_reducers(input_bytes: int, *, slots: int, tasks_max: int, earlier: i
     """
     split_bytes = split_bytes_for(input_bytes, slots=lambda: 0, tasks_max=tasks_max)
     reducer_bytes = max(_REDUCER_BYTES_MIN, _SPLITS_PER_REDUCER * split_bytes)
-    least = max(1, divide_up(input_bytes, reducer_bytes))
-    if 2 * earlier >= least:
+    reducers_min = max(1, divide_up(input_bytes, reducer_bytes))
+    if 2 * earlier >= reducers_min:
         return earlier
     wave = max(1, slots)
-    return min(divide_up(least, wave) * wave, tasks_max)
+    return min(divide_up(reducers_min, wave) * wave, tasks_max)

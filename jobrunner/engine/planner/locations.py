@@ -1,4 +1,4 @@
-"""The preferred hosts of each split, which are those that store its files' extents."""
+"""Data locality: the preferred hosts of each split, which are those that store its bytes."""
 
 from bisect import bisect_right
 from collections.abc import Mapping, Sequence
@@ -19,7 +19,8 @@ _END = attrgetter("end")
 def hosts_of_split(ranges: Sequence[FileRange], extents: Extents) -> list[DataHost]:
     """Return the hosts that store most of a split, best first. Each has more than half as many bytes as the best.
 
-    A host is private if other hosts may be unable to read its files. It is returned alone, however little it stores.
+    A host is private if other hosts may be unable to read its files. If a private host stores any part of the split,
+    only that host is returned.
     """
     host_bytes: dict[DataHost, int] = {}
     for file_range in ranges:

@@ -142,7 +142,7 @@ class StoredListing(PlanValue, frozen=True):
 
     splits: Hash  # A file of records (see `storage.record_files`), with one TaskSplit for each split.
     whole: Hash  # The result of `encode_listing`. Only the publisher and `replay` need it.
-    journal: Hash | None  # The run's own record for a store of finished work, which lists all splits too.
+    journal: Hash | None  # The run's RunRecord for `resume`. It is a blob because it lists all splits too.
     path_files: tuple[InputFile, ...]
 
 
@@ -267,7 +267,7 @@ class JobPlan(CommitPlan, frozen=True):
     split_limits: tuple[tuple[int, int], ...] = ()  # (split, how many of its records are read), for a trial run.
     given_reducers: int | None = None  # The run's `reducers` option, on which the stages of a dataset depend.
     seeds: tuple[int, ...] = ()  # Seeds for the global random number generators.
-    is_small_query: bool = False  # It runs in the submitter, and has no user's code to seed or isolate.
+    is_small_query: bool = False  # It runs in the submitter, and has no user code to seed or isolate.
     # The outputs by name, each a subdirectory of `output` with its own format. Empty if the job has only one.
     outputs: dict[str, OutputPlan] = msgspec.field(default_factory=dict)
     named_outputs: tuple[str, ...] = ()  # Those of `outputs` that functions write with `named_output`.
@@ -356,7 +356,7 @@ class JobPlan(CommitPlan, frozen=True):
     def part_number(self, attempt: AttemptId, output: str) -> int:
         """Return the number in the names of the parts that an attempt writes to an output."""
         stage = self.stage(attempt.stage)
-        if stage.is_side or output in (BAD_RECORDS, *self.named_outputs):  # Tasks of all final stages write those.
+        if stage.is_side or output in (BAD_RECORDS, *self.named_outputs):  # All final stages write these outputs.
             return self.output_partition(attempt)
         return stage.first_part + attempt.partition
 

@@ -4,9 +4,9 @@ How many tasks an input gets:
 
     `mappers` is given                          that many tasks, shared by the inputs
     a class with `setup_slot()`                 ten for each slot, so that an interruption loses little work
-    items, Files(), or an async function        a multiple of the slots, however small the input
-    a dataset's Parquet files                   a multiple of the slots, if each task still gets enough to read
-    less than a split for each slot             one for each slot, if each gets enough to read; files count as work
+    items, Files(), or an async function        a multiple of the slot count, even for a small input
+    a dataset's Parquet files                   a multiple of the slot count, if each task still gets enough to read
+    less than a split for each slot             one for each slot, if each gets enough bytes or files to read
     otherwise                                   one task for each `input.split_bytes`, which grows as in `counts.py`
 
 Where a file may be cut:
@@ -14,7 +14,7 @@ Where a file may be cut:
     its format chooses                          at the offsets that the format returns
     large compressed text                       into equal shares of the text, if slots would otherwise be idle
     small, and the number of tasks is given     into equal shares of its records
-    few row groups before a Python function     likewise
+    few row groups before a Python function     into equal shares of its records
     otherwise                                   at any byte, unless its format forbids it
 
 Row groups that a dataset's filter rules out are excluded from the size of their file.
@@ -57,10 +57,10 @@ from jobrunner.support.spec.plan_values import (
 Split = list[FileRange]
 
 _SLOP_TENTHS = 11  # The last byte range of a file may be up to 1.1 times split_bytes.
-_SLACK_SHARE = 8  # If the number of tasks is given, a split may miss its size by 1/8 to keep a file whole.
-_CUT_SHARE = 4  # If the number of tasks is given, a file of less than 1/4 of a task's bytes stays whole.
+_SLACK_DIVISOR = 8  # If the number of tasks is given, a split may miss its size by 1/8 to keep a file whole.
+_CUT_DIVISOR = 4  # If the number of tasks is given, a file of less than 1/4 of a task's bytes stays whole.
 _TINY_FILE_BYTES = 1 << 20  # Reading all of such a file takes less time than starting a task.
-_SPLIT_FACTOR_MAX = 4  # For work that is cheap for each byte, splits are up to this many times as large.
+_SPLIT_FACTOR_MAX = 4  # If the work per byte is small, splits may be up to this many times the usual size.
 _SMALL_SPLITS_PER_SLOT = 10  # An interrupted run loses one task per slot, which is then a tenth of the work.
 _SMALL_SPLITS_MAX = 1_000  # Each split may write a file, so a large cluster gets fewer splits per slot.
 _SMALL_SPLIT_BYTES_MIN = 32  # Smaller splits would often have no record.
@@ -70,10 +70,10 @@ _ROW_BYTES = 8  # The stored size that is assumed for a row of Parquet whose foo
 _ASSUMED_RATIO = 4  # The compression ratio that is assumed for text that has not been examined.
 _FILES_UNLIMITED = 1 << 30
 _RANGES_MAX = {"gzip": 64, "zstd": 64, "xz": 16, "bz2": 16}  # With n ranges, a file is decompressed about n / 2 times.
-# A file is not examined if it fits in a split at this compression ratio. The higher one applies if its name shows that
-# it is compressed, since repetitive text such as a log shrinks a lot.
+# A file is not examined if it would fit in a split after expanding by this ratio. The higher ratio applies if the
+# file's suffix names a codec, since repetitive text such as a log compresses very well.
 _RATIO_MAX = 16
-_NAMED_RATIO_MAX = 4_096
+_COMPRESSED_RATIO_MAX = 4_096
 _ZSTD_RATIO_MAX = 256  # Examining a zstd file imports Arrow, which would delay a tiny job.
 
 
@@ -221,26 +221,26 @@ def plan_splits(listed: Sequence[PlannedInput], request: SplitRequest, probe: Fi
             files += inputs
             has_whole_files |= bool(inputs)
             continue
-        own_files = files_among(inputs)
-        spread = 0
+        source_files = files_among(inputs)
+        spread_tasks = 0
         if not (tasks or workload.format._chooses_splits):
-            spread = request.spread_tasks(own_files, workload, section.split_bytes)
-        if spread:
-            marked, whole = cutter.mark_spread(own_files, workload, workload.format, spread)
-            tasks = max(spread, sum(file.cut.count for file in marked if isinstance(file.cut, TextRanges)))
+            spread_tasks = request.spread_tasks(source_files, workload, section.split_bytes)
+        if spread_tasks:
+            marked, uncut = cutter.mark_spread(source_files, workload, workload.format, spread_tasks)
+            tasks = max(spread_tasks, sum(file.cut.count for file in marked if isinstance(file.cut, TextRanges)))
         else:
-            marked, whole = cutter.mark(own_files, workload, workload.format, tasks)
-        if _shares_groups(workload, request, tasks):
+            marked, uncut = cutter.mark(source_files, workload, workload.format, tasks)
+        if _divides_row_groups(workload, request, tasks):
             marked = [
-                file if index in whole else replace(file, cut=RecordShares()) for index, file in enumerate(marked)
+                file if index in uncut else replace(file, cut=RecordShares()) for index, file in enumerate(marked)
             ]
         numbered = dict(enumerate(marked, start=len(files)))
-        whole_numbers = {len(files) + position for position in whole}
-        per_file = opening_bytes([marked[0].url]) if 0 < spread < len(marked) else 0
-        own_splits = _splits_of(numbered, whole_numbers, workload.format, tasks, section, per_file=per_file)
-        splits.append([[_in_file(piece, numbered[piece.file]) for piece in split] for split in own_splits])
+        whole_numbers = {len(files) + position for position in uncut}
+        open_cost_bytes = opening_bytes([marked[0].url]) if 0 < spread_tasks < len(marked) else 0
+        source_splits = _splits_of(numbered, whole_numbers, workload.format, tasks, section, per_file=open_cost_bytes)
+        splits.append([[_to_file_offsets(piece, numbered[piece.file]) for piece in split] for split in source_splits])
         files += marked
-        has_whole_files |= bool(whole)
+        has_whole_files |= bool(uncut)
     return InputDivision(
         files=files, splits=splits, section=section, wanted_tasks=sum(task_counts), has_whole_files=has_whole_files
     )
@@ -342,7 +342,7 @@ class _FileCutter:
         if workload.scan:
             return self.mark(files, workload, format, 0)
         task_bytes = _task_bytes(files, tasks)
-        whole_bytes_max = task_bytes // _CUT_SHARE
+        whole_bytes_max = task_bytes // _CUT_DIVISOR
         if not format._shares_rows:
             whole_bytes_max = max(whole_bytes_max, _TINY_FILE_BYTES)
         marked = list(self._with_ranges_for_slots(files, workload))
@@ -377,7 +377,7 @@ class _FileCutter:
             files, workload, split_bytes=task_bytes, slots=lambda: context.tasks, total_bytes=_known_bytes(files)
         )
         # Only files above `split_bytes` are certain to be examined, so only those may be cut.
-        whole_bytes_max = task_bytes // _CUT_SHARE
+        whole_bytes_max = task_bytes // _CUT_DIVISOR
         whole = self._probe.whole_files(files, format, replace(context, split_bytes=whole_bytes_max))
         marked = list(files)
         for position, file in enumerate(files):
@@ -421,7 +421,7 @@ class _FileCutter:
             return files
         marked = list(files)
         for position, file in enumerate(files):
-            ratio_max = _NAMED_RATIO_MAX if compression_of(file.url) else _RATIO_MAX
+            ratio_max = _COMPRESSED_RATIO_MAX if compression_of(file.url) else _RATIO_MAX
             if file.bytes * ratio_max < split_bytes:
                 continue
             if compression_of(file.url) == "zstd" and file.bytes * _ZSTD_RATIO_MAX < self._section.split_bytes:
@@ -439,7 +439,7 @@ class _FileCutter:
         return marked
 
 
-def _shares_groups(workload: Workload, request: SplitRequest, tasks: int) -> bool:
+def _divides_row_groups(workload: Workload, request: SplitRequest, tasks: int) -> bool:
     """Return True if `tasks` should divide Parquet files by rows, even though each task then decodes extra rows."""
     if tasks == 1 or not (workload.calls_python and workload.may_share_records and workload.format._shares_rows):
         return False
@@ -452,7 +452,7 @@ def _shares_groups(workload: Workload, request: SplitRequest, tasks: int) -> boo
 
 
 def _is_small(file: InputFile, format: FileInputFormat, *, is_whole: bool) -> bool:
-    """Return True if several tasks may each read all of a file. The limit is higher if it cannot be cut evenly."""
+    """Return True if a file is small enough for several tasks to read it all. Uncuttable files may be larger."""
     has_no_cut = is_whole and not isinstance(file.cut, TextRanges)
     if has_no_cut or format.has_large_blocks:
         return file.wanted_bytes <= SHARED_BYTES_MAX
@@ -542,25 +542,25 @@ def _even_splits(
         if file.bytes or are_records:
             pieces += _pieces(number, file)
 
-    left = sum(piece.length + per_file for piece in pieces)  # Includes `split`.
+    bytes_left = sum(piece.length + per_file for piece in pieces)  # Includes the bytes in the unfinished split.
     split = Split()
     filled = 0
-    for done, uncut_piece in enumerate(pieces):
+    for piece_index, uncut_piece in enumerate(pieces):
         piece = uncut_piece
         while True:
-            target = divide_up(left, tasks)
+            target = divide_up(bytes_left, tasks)
             room = target - filled
-            slack = target // _SLACK_SHARE
+            slack = target // _SLACK_DIVISOR
             if piece.file in cuttable:
                 is_full = room <= slack
             else:
-                is_needed_later = not cuttable and len(pieces) - done < tasks
+                is_needed_later = not cuttable and len(pieces) - piece_index < tasks
                 is_full = is_needed_later or 2 * room < piece.length + per_file
             is_closed = (is_full and tasks > 1) or len(split) >= section.split_files_max
             if split and (is_closed or piece.start):
                 yield split
                 split = []
-                left -= filled
+                bytes_left -= filled
                 filled = 0
                 tasks = max(1, tasks - 1)
             elif piece.file in cuttable and piece.length > room + slack:
@@ -584,7 +584,7 @@ def _pieces(number: int, file: InputFile) -> list[FileRange]:
     return [FileRange(number, start, end - start) for start, end in pairwise(offsets)]
 
 
-def _in_file(piece: FileRange, file: InputFile) -> FileRange:
+def _to_file_offsets(piece: FileRange, file: InputFile) -> FileRange:
     """Convert a range that counts only the bytes in `file.spans` to offsets in the whole file."""
     if not file.spans:
         return piece

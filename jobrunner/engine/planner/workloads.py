@@ -32,7 +32,7 @@ def workloads_of(graph: JobGraph) -> list[Workload]:
             combines_batches = is_batch(source.map) and isinstance(stage.functions.reduce, BuiltinReducer)
             # The programs of Streaming and mrjob expect any split that Hadoop could give them.
             needs_whole_files = is_stage_function(source.map) and not traits_of(source.map).runs_program
-            # A dataset's chain takes a whole split too, but the user's functions in it see only records or batches.
+            # A dataset's fused function takes a whole split, but passes only records or batches to user code.
             calls_per_record = is_fused(source.map) and bool(
                 user_functions(source.map) or stage.name in before_expensive | before_python
             )
@@ -80,7 +80,6 @@ def _calls_python(function: object) -> bool:
 
 
 def _is_expensive(function: object) -> bool:
-    """Return True for an async map function, and for a class with `setup_slot()`."""
     return any(is_async(called) or has_slot_setup(called) for called in user_functions(function))
 
 
