@@ -57,8 +57,8 @@ class KeySampler(msgspec.Struct, frozen=True):
                 keys = key_prefixes(rows.column("key"))
             else:
                 keys = rows.column("key")
-            kept, chosen = sampler.advance(len(keys))
-            sample = sample[kept] + [keys[row].as_py()[:CUT_BYTES_MAX] for row in chosen]
+            retained, chosen = sampler.advance(len(keys))
+            sample = sample[retained] + [keys[row].as_py()[:CUT_BYTES_MAX] for row in chosen]
         yield from ((key, sampler.stride) for key in sample)
 
 

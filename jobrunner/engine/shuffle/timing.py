@@ -18,26 +18,26 @@ Batch = TypeVar("Batch")
 class Stopwatch:
     def __init__(self, clock: Callable[[], int] = time.perf_counter_ns) -> None:
         self._clock = clock
-        self._name = ""
-        self._since = 0
-        self._spent: dict[str, int] = {}
+        self._phase = ""
+        self._phase_started_ns = 0
+        self._spent_ns: dict[str, int] = {}
         self._bytes: dict[str, int] = {}
 
     def begin(self, name: str) -> None:
         """Reset the stopwatch and start timing a new attempt in this phase."""
-        self._spent = {}
+        self._spent_ns = {}
         self._bytes = {}
-        self._name = name
-        self._since = self._clock()
+        self._phase = name
+        self._phase_started_ns = self._clock()
 
     def switch(self, name: str) -> str:
         """Switch to this phase and return the previous one."""
         now = self._clock()
-        before = self._name
-        self._spent[before] = self._spent.get(before, 0) + now - self._since
-        self._name = name
-        self._since = now
-        return before
+        previous = self._phase
+        self._spent_ns[previous] = self._spent_ns.get(previous, 0) + now - self._phase_started_ns
+        self._phase = name
+        self._phase_started_ns = now
+        return previous
 
     def moved(self, name: str, count: int) -> None:
         """Count bytes that a phase has read or written."""
@@ -50,8 +50,8 @@ class Stopwatch:
 
     def spent_us(self) -> dict[str, int]:
         """Return the time spent so far in each phase that took at least a microsecond."""
-        self.switch(self._name)
-        return {name: ns // 1000 for name, ns in self._spent.items() if ns >= 1000}
+        self.switch(self._phase)
+        return {name: ns // 1000 for name, ns in self._spent_ns.items() if ns >= 1000}
 
     def moved_bytes(self) -> dict[str, int]:
         """Return the bytes of each phase that has read or written any."""
@@ -64,22 +64,22 @@ stopwatch = Stopwatch()
 @contextmanager
 def phase(name: str) -> Iterator[None]:
     """Attribute the time of the `with` block to this phase. The block must not yield to other phases."""
-    before = stopwatch.switch(name)
+    previous = stopwatch.switch(name)
     try:
         yield
     finally:
-        stopwatch.switch(before)
+        stopwatch.switch(previous)
 
 
 def phased(name: str, batches: Iterable[Batch]) -> Iterator[Batch]:
     """Forward batches, attributing the time spent producing each one to this phase."""
     source = iter(batches)
     while True:
-        before = stopwatch.switch(name)
+        previous = stopwatch.switch(name)
         try:
             batch = next(source)
         except StopIteration:
             return
         finally:
-            stopwatch.switch(before)
+            stopwatch.switch(previous)
         yield batch

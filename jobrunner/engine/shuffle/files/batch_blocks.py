@@ -24,7 +24,7 @@ from jobrunner.engine.shuffle.files.frames import (
 from jobrunner.engine.shuffle.files.runs import StoredRun
 from jobrunner.support.errors import TaskError
 
-_JOINED_BYTES_MAX = 1 << 16  # Consecutive frames are decoded into one batch up to this size.
+_DECODED_BYTES_MAX = 1 << 16  # Consecutive frames are decoded into one batch up to this size.
 _MESSAGE_PREFIX_BYTES = 8  # An IPC message starts with a marker and the length of its metadata, of 4 bytes each.
 _EXTENSION_KEY = b"ARROW:extension:name"
 
@@ -32,7 +32,7 @@ _EXTENSION_KEY = b"ARROW:extension:name"
 class _BatchLayout(msgspec.Struct, frozen=True):
     schema: pa.Schema
     types: list[pa.DataType]
-    message: bytes  # The schema, as it starts an IPC stream.
+    message: bytes  # The serialized schema, which is the first message of an IPC stream.
     is_flat: bool
 
 
@@ -50,13 +50,13 @@ class BatchEncoder:
 
     def __init__(self, compression: str) -> None:
         self._compression = compression
-        self._numbers: dict[bytes, int] = {}  # By schema message.
-        self._latest: _BatchLayout | None = None
+        self._layout_numbers: dict[bytes, int] = {}  # By serialized schema.
+        self._latest_layout: _BatchLayout | None = None
 
     @property
     def schemas(self) -> bytes:
         """The encoded list of schemas, which readers need."""
-        return msgspec.msgpack.encode(list(self._numbers))
+        return msgspec.msgpack.encode(list(self._layout_numbers))
 
     def write(self, file: PartitionFile, batch: pa.RecordBatch) -> None:
         """Append a batch with at least one row to the current partition of `file`. Raises TaskError."""
@@ -68,16 +68,16 @@ class BatchEncoder:
             has_nulls = encoder.has_nulls
         else:
             pieces = [_stream_without_schema(batch)]
-        number = self._numbers[layout.message]
+        number = self._layout_numbers[layout.message]
         write_frame(file, pieces, layout=number, rows=len(batch), has_nulls=has_nulls, compression=self._compression)
 
     def _layout(self, schema: pa.Schema) -> _BatchLayout:
-        if self._latest is None or not schema.equals(self._latest.schema, check_metadata=True):
-            self._latest = _layout_of(schema, schema.serialize().to_pybytes())
-            self._numbers.setdefault(self._latest.message, len(self._numbers))
-            if len(self._numbers) > LAYOUTS_MAX:
+        if self._latest_layout is None or not schema.equals(self._latest_layout.schema, check_metadata=True):
+            self._latest_layout = _layout_of(schema, schema.serialize().to_pybytes())
+            self._layout_numbers.setdefault(self._latest_layout.message, len(self._layout_numbers))
+            if len(self._layout_numbers) > LAYOUTS_MAX:
                 raise TaskError(f"cannot shuffle batches with more than {LAYOUTS_MAX} different schemas from one task")
-        return self._latest
+        return self._latest_layout
 
 
 def _stream_without_schema(batch: pa.RecordBatch) -> memoryview:
@@ -101,23 +101,24 @@ class StoredRuns:
     def _groups(self) -> Iterator[tuple[_BatchLayout, list[Frame]]]:
         """Yield the frames of each batch: a single one, or consecutive small ones with the same flat schema."""
         layouts_of = lru_cache(maxsize=1)(_decode_layouts)  # Most block files have the same schemas.
-        held: list[Frame] = []
-        held_layout = None
-        held_bytes = 0
+        group: list[Frame] = []
+        group_layout = None
+        group_bytes = 0
         for run in self._runs:
             for frame in run.frames():
                 layout = layouts_of(run.schemas)[frame.header.layout]
                 size = max(frame.header.size, frame.header.rows)
-                is_full = held_bytes + size > _JOINED_BYTES_MAX
-                if held_layout is not None and (is_full or layout.message != held_layout.message or not layout.is_flat):
-                    yield held_layout, held
-                    held = []
-                    held_bytes = 0
-                held.append(frame)
-                held_layout = layout
-                held_bytes += size
-        if held_layout is not None:
-            yield held_layout, held
+                is_full = group_bytes + size > _DECODED_BYTES_MAX
+                is_same_layout = group_layout is not None and layout.message == group_layout.message
+                if group_layout is not None and (is_full or not is_same_layout or not layout.is_flat):
+                    yield group_layout, group
+                    group = []
+                    group_bytes = 0
+                group.append(frame)
+                group_layout = layout
+                group_bytes += size
+        if group_layout is not None:
+            yield group_layout, group
 
     @property
     def rows(self) -> int:

@@ -56,7 +56,7 @@ class _Trailer(msgspec.Struct, frozen=True):
 
 
 class BlockDescription(msgspec.Struct, frozen=True, array_like=True):
-    """What a map reports about its output, in case the worker exits before it has reported it."""
+    """A map attempt's report, stored in its block file in case the worker exits before sending the report."""
 
     attempt: AttemptId
     token: Token
@@ -176,15 +176,15 @@ class PartitionFile:
 
 
 def _encode_tail(index: BlockIndex, description: BlockDescription) -> bytes:
-    """Return all that follows the last block of a file."""
+    """Encode the index, description, schemas and trailer, which follow the last block of a file."""
     ends = map(add, index.offsets, index.lengths)
     entries = b"".join(map(_ENTRY.pack, ends, index.checksums))
-    described = msgspec.msgpack.encode(description)
+    encoded = msgspec.msgpack.encode(description)
     fields = _FIELDS.pack(
-        index.digest, _blocks_end(index), len(index.lengths), len(described), crc32(described), len(index.schemas)
+        index.digest, _blocks_end(index), len(index.lengths), len(encoded), crc32(encoded), len(index.schemas)
     )
     end = _END.pack(crc32(index.schemas + fields), _MAGIC)
-    return b"".join([entries, described, index.schemas, fields, end])
+    return b"".join([entries, encoded, index.schemas, fields, end])
 
 
 def _blocks_end(index: BlockIndex) -> int:
@@ -194,7 +194,7 @@ def _blocks_end(index: BlockIndex) -> int:
 def adopt_block(copy: Path, path: Path, report: MapResult) -> int:
     """Verify a copy of another attempt's block file, and move it to `path` as the output that `report` describes.
 
-    Return its new size in bytes. Raises CorruptData if it is damaged or has other rows.
+    Return its new size in bytes. Raises CorruptData if the copy is damaged or does not match `report`.
     """
     with BlockReader(copy) as reader:
         index = reader.index()
@@ -248,15 +248,15 @@ def _read_trailer(read_at: ReadAt, size: int, name: str) -> _Trailer:
     if size < len(_MAGIC) + _TRAILER_BYTES:
         raise CorruptData(f"{name}: {size} bytes is too short for a block file", path=name)
     data = _read_exactly(read_at, _TRAILER_BYTES, size - _TRAILER_BYTES, name)
-    digest, index_offset, partitions, described, described_checksum, schemas_length = _FIELDS.unpack_from(data)
+    digest, index_offset, partitions, description_length, description_crc, schemas_length = _FIELDS.unpack_from(data)
     checksum, magic = _END.unpack_from(data, _FIELDS.size)
-    schemas_offset = index_offset + partitions * _ENTRY.size + described
+    schemas_offset = index_offset + partitions * _ENTRY.size + description_length
     if magic != _MAGIC or schemas_offset + schemas_length + _TRAILER_BYTES != size:
         raise CorruptData(f"{name}: not a block file, or torn", path=name)
     schemas = _read_exactly(read_at, schemas_length, schemas_offset, name)
     if crc32(schemas + data[: _FIELDS.size]) != checksum:
         raise CorruptData(f"{name}: the trailer is damaged", path=name)
-    return _Trailer(digest, index_offset, partitions, described, described_checksum, schemas)
+    return _Trailer(digest, index_offset, partitions, description_length, description_crc, schemas)
 
 
 def _read_exactly(read_at: ReadAt, length: int, offset: int, name: str) -> bytes:
@@ -307,7 +307,7 @@ class BlockReader:
     def block(self, index: BlockIndex, number: int) -> bytes:
         """Read and verify the block that is at position `number` of `index`."""
         data = self.read(index.offsets[number], index.lengths[number])
-        self._compare(crc32(data), index, number)
+        self._verify_checksum(crc32(data), index, number)
         return data
 
     def check(self, index: BlockIndex, number: int) -> None:
@@ -316,9 +316,9 @@ class BlockReader:
         end = index.offsets[number] + index.lengths[number]
         for start in range(index.offsets[number], end, CHUNK_BYTES):
             checksum = crc32(self.read(start, min(CHUNK_BYTES, end - start)), checksum)
-        self._compare(checksum, index, number)
+        self._verify_checksum(checksum, index, number)
 
-    def _compare(self, checksum: int, index: BlockIndex, number: int) -> None:
+    def _verify_checksum(self, checksum: int, index: BlockIndex, number: int) -> None:
         if checksum != index.checksums[number]:
             raise CorruptData(f"{self.name}: the block at byte {index.offsets[number]} is damaged", path=self.name)
 

@@ -6,8 +6,8 @@
             each column in turn                 fixed width: the values; booleans take a byte each
                                                 strings and bytes: a u32 length for each row, then the data
 
-Every section of a body can be appended to the same section of another. Many small frames are therefore cut from one
-batch, and decoded into one batch, by copying bytes, without a call to Arrow or NumPy for each.
+Every section of a body can be appended to the same section of another. Copying bytes is therefore enough to cut a batch
+into many small frames, or to join them into one batch. No Arrow or NumPy call is needed for each frame.
 """
 
 import struct
@@ -33,8 +33,8 @@ _CODEC_NUMBERS = {"none": 0, "lz4": 1, "zstd": 2}
 _ARROW_CODECS = {1: "lz4_raw", 2: "zstd"}
 _FRAME_BYTES_MAX = (1 << 32) - 1
 _COMPRESSED_BYTES_MIN = 512  # A smaller body gains too little.
-_COMPRESSED_BYTES_MAX = 3 << 29  # LZ4 takes less than 2 GiB.
-_SAMPLED_BYTES = 1 << 18  # A smaller body is compressed without first testing a sample.
+_COMPRESSED_BYTES_MAX = 3 << 29  # The input of LZ4 must be smaller than 2 GiB.
+_LARGE_BODY_BYTES = 1 << 18  # A smaller body is compressed without first testing a sample.
 _SAMPLE_BYTES = 1 << 14
 _LENGTH_BYTES = 4
 
@@ -151,7 +151,7 @@ def write_frame(
             file.write(memoryview(packed))
             return size
     header = HEADER.pack(0, has_nulls, layout, rows, size, size)
-    if size < _SAMPLED_BYTES:
+    if size < _LARGE_BODY_BYTES:
         file.write(b"".join([header, *pieces]))
     else:
         file.write(header)
@@ -164,7 +164,7 @@ def _is_worth_compressing(pieces: list[memoryview], size: int, codec: int) -> bo
     """For a large body, estimate from samples whether compression saves 20%, the minimum that is worth the CPU time."""
     if not _COMPRESSED_BYTES_MIN <= size <= _COMPRESSED_BYTES_MAX:
         return False
-    if size < _SAMPLED_BYTES:
+    if size < _LARGE_BODY_BYTES:
         return True
     estimate = 0
     for piece in filter(len, pieces):
@@ -259,7 +259,8 @@ class _SectionReader:
         np.add.accumulate(offsets, dtype=offset_type, out=offsets)
         sizes = [end - start for start, end in pairwise(offsets[self._bounds].tolist())]
         pieces = self._take(sizes)
-        if len(pieces) == 1 and 4 * sizes[0] > 3 * len(self._bodies[0]):  # A view keeps the whole body alive.
+        # A view keeps the whole body alive, so use one only if it covers most of the body.
+        if len(pieces) == 1 and 4 * sizes[0] > 3 * len(self._bodies[0]):
             return [pa.py_buffer(offsets), pa.py_buffer(pieces[0])]
         return [pa.py_buffer(offsets), pa.py_buffer(b"".join(pieces))]
 

@@ -36,16 +36,16 @@ def merge_batches(runs: Sequence[SortedRun]) -> Iterator[pa.RecordBatch]:
     if len(runs) == 1:
         yield from runs[0].batches()
         return
-    heads = [_RunCursor(run) for run in runs]
-    heads = [head for head in heads if head.batch is not None]
-    while heads:
-        slices = _take_safe(heads)
+    cursors = [_RunCursor(run) for run in runs]
+    cursors = [cursor for cursor in cursors if cursor.batch is not None]
+    while cursors:
+        slices = _take_next_rows(cursors)
         if len(slices) == 1:
             yield slices[0]
         else:
             joined = concat_rows(slices)
             yield from sorted_chunks(joined, sort_order(joined.column("key")))
-        heads = [head for head in heads if head.refill()]
+        cursors = [cursor for cursor in cursors if cursor.refill()]
 
 
 class _RunCursor:
@@ -54,7 +54,7 @@ class _RunCursor:
     def __init__(self, run: SortedRun) -> None:
         self.source = run.batches()
         self.batch: pa.RecordBatch = next(self.source, None)
-        self.ahead: pa.RecordBatch | None = next(self.source, None)
+        self.lookahead: pa.RecordBatch | None = next(self.source, None)
         self._open()
 
     def _open(self) -> None:
@@ -62,9 +62,9 @@ class _RunCursor:
         if self.batch is not None:
             self._keys = self.batch.column("key")
             self._words = first_words(self._keys)
-            self.last: bytes = self._keys[len(self._keys) - 1].as_py()
+            self.last_key: bytes = self._keys[len(self._keys) - 1].as_py()
 
-    def before(self, bound: bytes, word: np.uint64, *, equal: bool) -> int:
+    def count_before(self, bound: bytes, word: np.uint64, *, equal: bool) -> int:
         """Count the remaining rows less than `bound`, or less than or equal to it if `equal`.
 
         `word` is the first word of `bound`. Only rows with the same first word are converted to Python objects.
@@ -90,29 +90,29 @@ class _RunCursor:
     def refill(self) -> bool:
         """Advance to the next batch if this one is exhausted. Return False at the end of the run."""
         if self._row == len(self._words):
-            self.batch = self.ahead
-            self.ahead = next(self.source, None)
+            self.batch = self.lookahead
+            self.lookahead = next(self.source, None)
             self._open()
         return self.batch is not None
 
 
-def _take_safe(heads: list[_RunCursor]) -> list[pa.RecordBatch]:
+def _take_next_rows(cursors: list[_RunCursor]) -> list[pa.RecordBatch]:
     """Take from each run the rows that are known to precede all unread rows.
 
     The bound is the smallest last key of the current batches, among runs that have another batch. Rows equal to the
-    bound are taken from that run and earlier ones. In later runs they must wait, because the bounding run may have
-    more.
+    bound are taken from the bounding run and from earlier runs. Those in later runs must wait, because the bounding
+    run's next batch may start with the same key.
     """
-    unfinished = [(head.last, number) for number, head in enumerate(heads) if head.ahead is not None]
+    unfinished = [(cursor.last_key, number) for number, cursor in enumerate(cursors) if cursor.lookahead is not None]
     if not unfinished:
-        return [head.rest() for head in heads]
+        return [cursor.rest() for cursor in cursors]
     bound, last_run = min(unfinished)
     word = first_word(bound)
     slices = []
-    for number, head in enumerate(heads):
-        count = head.before(bound, word, equal=number <= last_run)
+    for number, cursor in enumerate(cursors):
+        count = cursor.count_before(bound, word, equal=number <= last_run)
         if count:
-            slices.append(head.take(count))
+            slices.append(cursor.take(count))
     return slices
 
 
@@ -182,13 +182,13 @@ def _remove_pass(scratch: Path, level: int) -> None:
 
 def fold_batches(batches: Iterable[pa.RecordBatch], reducer: BuiltinReducer) -> Iterator[pa.RecordBatch]:
     """Fold a sorted stream so that its keys are distinct. Batches may differ in value type. Raises BadValue."""
-    held: list[pa.RecordBatch] = []  # Partial result of the last key, which may continue in the next batch.
+    last_row: list[pa.RecordBatch] = []  # Partial result of the last key, which may continue in the next batch.
     for batch in batches:
-        rows = fold_sorted(concat_rows([*held, batch]), reducer)
-        held = [rows.slice(len(rows) - 1)]
+        rows = fold_sorted(concat_rows([*last_row, batch]), reducer)
+        last_row = [rows.slice(len(rows) - 1)]
         if len(rows) > 1:
             yield rows.slice(0, len(rows) - 1)
-    yield from held
+    yield from last_row
 
 
 def sort_group(
@@ -198,15 +198,15 @@ def sort_group(
 
     A group that is too large to hold as Python objects is sorted externally, in a subdirectory of `scratch`.
     """
-    held = _take_bytes(batches, limits.buffer_bytes // 16)
-    more = next(batches, None)
-    if more is None:
-        values = chain.from_iterable(values_list(rows.column("value")) for rows in held)
+    first_batches = _take_bytes(batches, limits.buffer_bytes // 16)
+    next_batch = next(batches, None)
+    if next_batch is None:
+        values = chain.from_iterable(values_list(rows.column("value")) for rows in first_batches)
         yield sorted_values(key, list(values))
         return
-    batches = chain(held, [more], batches)
+    batches = chain(first_batches, [next_batch], batches)
     zones = Zones()
-    del held, more
+    del first_batches, next_batch
 
     def until_zones_are_mixed() -> Iterator[pa.RecordBatch]:
         for rows in batches:
@@ -230,15 +230,14 @@ def _sort_externally(
     """Write all batches to a new directory as sorted runs, and return their lazy merge."""
     directory.mkdir()
     runs: list[SortedRun] = []
-    while held := _take_bytes(batches, limits.buffer_bytes // 4):
-        rows = concat_rows(held)
+    while run_batches := _take_bytes(batches, limits.buffer_bytes // 4):
+        rows = concat_rows(run_batches)
         run = RowsRun(rows, sort_order(rows.column("key")), limits)
         runs.append(_write_run(directory / f"{len(runs)}.run", [run], limits, None))
     return merge_all(runs, limits, directory)
 
 
 def _take_bytes(batches: Iterator[pa.RecordBatch], bytes_max: int) -> list[pa.RecordBatch]:
-    """Take batches until their size reaches `bytes_max`."""
     taken = []
     size = 0
     for rows in batches:

@@ -41,8 +41,8 @@ from jobrunner.engine.shuffle.kernels.sorting import sort_order, sorted_chunks
 from jobrunner.support.errors import CorruptData
 from jobrunner.support.spec.plan_values import ShufflePlan
 
-_SMALL_SHARE = 512  # A run is small if it has at most this fraction of the buffer: 128 KiB by default.
-_JOINED_SHARE = 4  # Small runs are joined up to this fraction of the buffer.
+_SMALL_DIVISOR = 512  # A run is small if it takes at most 1/512 of the buffer: 128 KiB by default.
+_JOINED_DIVISOR = 4  # Small runs are joined up to 1/4 of the buffer.
 
 
 class _PairLayout(msgspec.Struct, frozen=True):
@@ -176,24 +176,24 @@ class JoinedRun(msgspec.Struct, frozen=True):
 
 
 def join_small_runs(runs: Iterable[StoredRun], limits: ShufflePlan) -> list[SortedRun]:
-    """Return runs that merge to the same rows, with adjacent small ones joined, since each run slows a merge down.
+    """Join adjacent small runs, because every additional run slows a merge down. The merged rows stay the same.
 
     The result depends only on the sizes of the runs, not on whether they are in memory.
     """
-    small_bytes = limits.buffer_bytes // _SMALL_SHARE
+    small_bytes = limits.buffer_bytes // _SMALL_DIVISOR
     groups: list[list[StoredRun]] = []
     sizes: list[int] = []
-    is_open = False  # The last group takes more runs.
+    can_extend = False  # More runs may be added to the last group.
     for run in runs:
         size = sum(header.size for header in run.headers())
         is_small = size <= small_bytes
-        if is_open and is_small and sizes[-1] + size <= limits.buffer_bytes // _JOINED_SHARE:
+        if can_extend and is_small and sizes[-1] + size <= limits.buffer_bytes // _JOINED_DIVISOR:
             groups[-1].append(run)
             sizes[-1] += size
         elif size:
             groups.append([run])
             sizes.append(size)
-            is_open = is_small
+            can_extend = is_small
     joined: list[SortedRun] = []
     for group, size in zip(groups, sizes, strict=True):
         if len(group) == 1:
@@ -206,8 +206,8 @@ def join_small_runs(runs: Iterable[StoredRun], limits: ShufflePlan) -> list[Sort
 def read_rows(runs: Iterable[StoredRun]) -> pa.RecordBatch:
     """Return the pairs of all runs as one batch, in their stored order. There must be at least one."""
     frames = (frame for run in runs for frame in run.frames())
-    alike = groupby(frames, key=lambda frame: frame.header.layout)
-    return concat_rows([_decode_frames(*group) for _, group in alike])
+    by_layout = groupby(frames, key=lambda frame: frame.header.layout)
+    return concat_rows([_decode_frames(*group) for _, group in by_layout])
 
 
 def _decode_frames(*frames: Frame) -> pa.RecordBatch:
@@ -290,26 +290,26 @@ def even_batches(batches: Iterable[pa.RecordBatch], limits: ShufflePlan) -> Iter
     """Rebatch rows into batches of batch_rows_max, or fewer if rows are large or their type changes."""
     rows_max = limits.batch_rows_max
     bytes_max = limits.batch_bytes
-    held: list[pa.RecordBatch] = []
+    pending: list[pa.RecordBatch] = []
     count = 0
     size = 0
     for batch in batches:
-        more = rows_bytes(batch)
-        overfull = count + len(batch) > rows_max or size + more > bytes_max
+        batch_size = rows_bytes(batch)
+        overfull = count + len(batch) > rows_max or size + batch_size > bytes_max
         half_full = 2 * count >= rows_max or 2 * size >= bytes_max  # If so, topping up is not worth a copy.
-        if held and (held[-1].schema != batch.schema or (overfull and half_full)):
-            yield from cut_rows(concat_rows(held), rows_max=rows_max, bytes_max=bytes_max)
-            held = []
+        if pending and (pending[-1].schema != batch.schema or (overfull and half_full)):
+            yield from cut_rows(concat_rows(pending), rows_max=rows_max, bytes_max=bytes_max)
+            pending = []
             count = 0
             size = 0
-        held.append(batch)
+        pending.append(batch)
         count += len(batch)
-        size += more
+        size += batch_size
         if count >= rows_max or size >= bytes_max:
-            *whole, rest = cut_rows(concat_rows(held), rows_max=rows_max, bytes_max=bytes_max)
-            yield from whole
-            held = [rest]
+            *full_batches, rest = cut_rows(concat_rows(pending), rows_max=rows_max, bytes_max=bytes_max)
+            yield from full_batches
+            pending = [rest]
             count = len(rest)
             size = rows_bytes(rest)
-    if held:
-        yield from cut_rows(concat_rows(held), rows_max=rows_max, bytes_max=bytes_max)
+    if pending:
+        yield from cut_rows(concat_rows(pending), rows_max=rows_max, bytes_max=bytes_max)

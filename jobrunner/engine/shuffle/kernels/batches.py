@@ -23,7 +23,7 @@ def batch_bytes(batch: pa.RecordBatch | pa.Array) -> int:
 
 
 def cut_batch(batch: pa.RecordBatch, *, rows_max: int, bytes_max: int) -> Iterator[tuple[pa.RecordBatch, int]]:
-    """Yield slices within the limits, each with its `batch_bytes`. A slice is larger only if cutting does not help."""
+    """Yield slices with their `batch_bytes`. A slice exceeds `bytes_max` only if cutting would not shrink it."""
     batch = _with_used_dictionaries(batch)
     size = batch_bytes(batch)
     if len(batch) > rows_max or (len(batch) > 1 and size > bytes_max):
@@ -86,7 +86,7 @@ class BatchDigest:
             self._schema = schema
             types = _describe(pa.struct(list(schema)))
             if types != self._types:
-                self._earlier.update(self._latest())
+                self._earlier.update(self._current_state())
                 self._types = types
                 self._rows = _Checksums()
         self._rows.count += len(batch)
@@ -95,10 +95,10 @@ class BatchDigest:
 
     def digest(self) -> bytes:
         whole = self._earlier.copy()
-        whole.update(self._latest())
+        whole.update(self._current_state())
         return whole.digest()
 
-    def _latest(self) -> bytes:
+    def _current_state(self) -> bytes:
         return repr((self._types, self._rows.state())).encode()
 
 
@@ -115,8 +115,8 @@ def _describe(data_type: pa.DataType) -> str:
 class _Checksums:
     """Running checksums of one column, or of one level of a nested column.
 
-    Each covers a stream of bytes that is the same however the column is cut: the positions of the nulls, and the other
-    values. Lengths, fields and list items are columns of their own.
+    One checksum covers the positions of the nulls, and another the non-null values, so neither depends on how the
+    column is cut into arrays. Lengths, struct fields and list items are treated as child columns.
     """
 
     def __init__(self) -> None:

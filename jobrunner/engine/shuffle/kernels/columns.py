@@ -374,10 +374,10 @@ def plain_columns(rows: pa.RecordBatch) -> tuple[pa.Array, pa.Array] | None:
     """
     if keys_of(rows).originals is not None:
         return None
-    keys = _plain(rows.column("key"))
+    keys = _decode_uniform(rows.column("key"))
     values = rows.column("value")
     if values.type == ENCODED:
-        values = _plain(values)
+        values = _decode_uniform(values)
     elif not (pa.types.is_int64(values.type) or pa.types.is_float64(values.type)):
         return None
     if keys is None or values is None:
@@ -385,7 +385,7 @@ def plain_columns(rows: pa.RecordBatch) -> tuple[pa.Array, pa.Array] | None:
     return keys, values
 
 
-def _plain(column: pa.Array) -> pa.Array | None:
+def _decode_uniform(column: pa.Array) -> pa.Array | None:
     """Decode a column that is all strings, all bytes or all None. Return None for other columns."""
     if not len(column):
         return None

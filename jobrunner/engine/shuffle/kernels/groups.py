@@ -43,7 +43,7 @@ def _describe(key: object) -> str:
     return f"values of key {key!r:.200}"
 
 
-def _too_late(key: object) -> ExhaustedIteratorError:
+def _expired_error(key: object) -> ExhaustedIteratorError:
     return ExhaustedIteratorError(
         f"the {_describe(key)} were read after their group ended: keep a list of them, not the iterator"
     )
@@ -64,7 +64,7 @@ class ValueIterator:
         if self.items is None:
             self.items = iter(self.source)
         elif self.items is _EXPIRED:
-            raise _too_late(self.key)
+            raise _expired_error(self.key)
         elif self._is_exhausted():
             raise ExhaustedIteratorError(
                 f"the {_describe(self.key)} were already consumed: to iterate over them again, convert them to a list "
@@ -76,7 +76,7 @@ class ValueIterator:
         if self.items is None:
             self.items = iter(self.source)
         elif self.items is _EXPIRED:
-            raise _too_late(self.key)
+            raise _expired_error(self.key)
         return next(self.items)
 
     def _is_exhausted(self) -> bool:
@@ -132,7 +132,7 @@ def read_once(parts: Iterable[Iterable[object]]) -> ValueIterator:
 
 
 class GroupIterator:
-    """A caller of a reduce or combine function for each key of a sorted stream.
+    """Calls a reduce or combine function for each key of a sorted stream.
 
     Values are passed in steps. After each step, `next_step` receives the step's size in values and returns the
     size of the next one, which lets the caller report progress.
@@ -168,16 +168,16 @@ class GroupIterator:
     def _results(self, function: UserFunction, all_groups: Iterator[Any]) -> Iterator[Iterable[object]]:
         calls = TimedCalls(function.call, function.label, gives_many=True)
         is_checked = function.always_iterable
-        left = self._step  # Values until the next step.
+        values_left = self._step  # Until the current step ends.
         for call, groups in calls.runs(chain.from_iterable(all_groups)):
             for key, source, size in groups:
-                left -= size
-                if left < 0:
+                values_left -= size
+                if values_left < 0:
                     self._step = self._next_step(self._step)
-                    left = self._step - size
+                    values_left = self._step - size
                 values = ValueIterator()
                 self.key = values.key = key
-                if left >= 0:
+                if values_left >= 0:
                     values.source = source
                     if is_checked:
                         yield call(key, values)
@@ -242,7 +242,7 @@ class GroupIterator:
                 yield step
                 if len(step) == self._step:
                     self._step = self._next_step(self._step)
-        raise _too_late(key)
+        raise _expired_error(key)
 
 
 def _value_lists(keys: list[object], rows: pa.RecordBatch, starts: Integers, *, sorts: bool) -> Iterator[list[object]]:

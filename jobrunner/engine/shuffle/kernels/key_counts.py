@@ -136,22 +136,22 @@ class TextCounter:
 
     def __init__(self, short_max: int) -> None:
         self._short_max = short_max
-        self._integers: Words | None = None  # Pending short strings; 0 marks other strings.
-        self._filled = 0  # Number of entries used in `_integers`.
-        self._slices: list[pa.Array] = []  # Pending long strings.
-        self._slices_bytes = 0
-        self._short: list[tuple[Words, Integers]] = []  # Counted: distinct strings as integers, and their counts.
-        self._long: list[pa.RecordBatch] = []  # Counted: (string, count) rows of long strings.
+        self._pending_short: Words | None = None  # As integers; 0 marks other strings.
+        self._filled = 0  # Number of entries used in `_pending_short`.
+        self._pending_long: list[pa.Array] = []
+        self._pending_long_bytes = 0
+        self._short_counts: list[tuple[Words, Integers]] = []  # Distinct strings as integers, and their counts.
+        self._long_counts: list[pa.RecordBatch] = []  # (string, count) rows.
         self._are_disjoint = True  # No string occurs in both of these lists.
         self._rows = 0  # Total rows in both lists.
-        self._empty = 0
+        self._empty_strings = 0
 
     def add(self, strings: pa.Array) -> None:
         """Count a non-empty pa.BinaryArray without nulls."""
         if not self.add_short(strings):
             self._are_disjoint = False
             self._add_long(strings)
-            self._group()  # User code may own the memory of `strings` and reuse it.
+            self._count_pending_long()  # User code may own the memory of `strings` and reuse it.
 
     def add_short(self, strings: pa.Array, skip: int = 0) -> bool:
         """Count the strings if most of them fit in integers, ignoring their first byte if `skip` is 1.
@@ -163,7 +163,7 @@ class TextCounter:
         are_mostly_long = np.count_nonzero(sizes > skip + SHORT) * 2 > len(sizes)
         if are_mostly_long or not raw.all():  # Integers cannot represent zero bytes.
             return False
-        self._empty += int(np.count_nonzero(sizes == skip))
+        self._empty_strings += int(np.count_nonzero(sizes == skip))
         long = load_strings(raw, offsets, self._reserve(len(sizes)), skip)
         if len(long):
             others = strings.take(number_column(long))
@@ -174,45 +174,44 @@ class TextCounter:
 
     def _reserve(self, count: int) -> Words:
         """Reserve an array for `count` short strings as integers. The caller fills it; zeros are not counted."""
-        if self._integers is None:
-            self._integers = np.empty(self._short_max, np.uint64)
-        if self._filled + count > len(self._integers):
-            self._sort()
-            if count > len(self._integers):
-                self._integers = np.empty(count, np.uint64)
+        if self._pending_short is None:
+            self._pending_short = np.empty(self._short_max, np.uint64)
+        if self._filled + count > len(self._pending_short):
+            self._count_pending_short()
+            if count > len(self._pending_short):
+                self._pending_short = np.empty(count, np.uint64)
         self._filled += count
-        return self._integers[self._filled - count : self._filled]
+        return self._pending_short[self._filled - count : self._filled]
 
     def _add_long(self, strings: pa.Array) -> None:
-        """Count a pa.BinaryArray of strings that do not fit in integers."""
         if len(strings):
-            self._slices.append(strings)
-            self._slices_bytes += strings.nbytes
-        if self._slices_bytes >= _LONG_BYTES_MAX:
-            self._group()
+            self._pending_long.append(strings)
+            self._pending_long_bytes += strings.nbytes
+        if self._pending_long_bytes >= _LONG_BYTES_MAX:
+            self._count_pending_long()
 
     def full(self) -> bool:
         """Return True if there are so many distinct strings that the caller should call `take`."""
         if self._rows < self._short_max // 2:
             return False
-        self._fold()
+        self._merge_counts()
         return self._rows > self._short_max // 4
 
     def take(self, head: bytes = b"") -> pa.RecordBatch:
         """Return and reset the counts, as unordered (string, count) rows with distinct strings prefixed by `head`."""
-        self._sort()
-        self._group()
-        self._fold()
-        rows = [make_rows(decode_strings(words, head), number_column(counts)) for words, counts in self._short]
-        rows += [make_rows(add_prefix(counted.column("key"), head), counted.column("value")) for counted in self._long]
-        if self._empty:
-            rows.append(make_rows(binary_column([head]), number_column(np.array([self._empty], np.int64))))
+        self._count_pending_short()
+        self._count_pending_long()
+        self._merge_counts()
+        rows = [make_rows(decode_strings(words, head), number_column(counts)) for words, counts in self._short_counts]
+        rows += [make_rows(add_prefix(batch.column("key"), head), batch.column("value")) for batch in self._long_counts]
+        if self._empty_strings:
+            rows.append(make_rows(binary_column([head]), number_column(np.array([self._empty_strings], np.int64))))
         are_disjoint = self._are_disjoint
         self._are_disjoint = True
-        self._short = []
-        self._long = []
+        self._short_counts = []
+        self._long_counts = []
         self._rows = 0
-        self._empty = 0
+        self._empty_strings = 0
         if not rows:
             rows.append(make_rows(pa.nulls(0, pa.binary()), pa.nulls(0, pa.int64())))
         joined = concat_rows(rows)
@@ -220,31 +219,28 @@ class TextCounter:
             return joined
         return _summed([joined])
 
-    def _sort(self) -> None:
-        """Count the pending short strings."""
+    def _count_pending_short(self) -> None:
         if self._filled:
-            assert self._integers is not None
-            words, counts = count_runs(self._integers[: self._filled])
-            self._short.append((words, counts))
+            assert self._pending_short is not None
+            words, counts = count_runs(self._pending_short[: self._filled])
+            self._short_counts.append((words, counts))
             self._rows += len(words)
             self._filled = 0
 
-    def _group(self) -> None:
-        """Count the pending long strings."""
-        if self._slices:
-            self._long.append(make_rows(*aggregate("count_all", pa.chunked_array(self._slices))))
-            self._rows += len(self._long[-1])
-            self._slices = []
-            self._slices_bytes = 0
+    def _count_pending_long(self) -> None:
+        if self._pending_long:
+            self._long_counts.append(make_rows(*aggregate("count_all", pa.chunked_array(self._pending_long))))
+            self._rows += len(self._long_counts[-1])
+            self._pending_long = []
+            self._pending_long_bytes = 0
 
-    def _fold(self) -> None:
-        if len(self._short) > 1:
-            self._short = [sum_runs(self._short)]
-        if len(self._long) > 1:
-            self._long = [_summed(self._long)]
-        self._rows = sum(len(words) for words, _ in self._short) + sum(map(len, self._long))
+    def _merge_counts(self) -> None:
+        if len(self._short_counts) > 1:
+            self._short_counts = [sum_runs(self._short_counts)]
+        if len(self._long_counts) > 1:
+            self._long_counts = [_summed(self._long_counts)]
+        self._rows = sum(len(words) for words, _ in self._short_counts) + sum(map(len, self._long_counts))
 
 
 def _summed(rows: Sequence[pa.RecordBatch]) -> pa.RecordBatch:
-    """Merge batches of counts, summing the counts of equal strings."""
     return make_rows(*aggregate("sum", *pa.Table.from_batches(rows).columns))

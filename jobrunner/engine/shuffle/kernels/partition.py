@@ -33,12 +33,13 @@ from jobrunner.support.errors import TaskError
 ReducerNumbers = np.ndarray[Any, np.dtype[np.uint32]]
 
 
+# The constants of splitmix64: its two multipliers and its increment.
 _M1 = np.uint64(0xBF58476D1CE4E5B9)
 _M2 = np.uint64(0x94D049BB133111EB)
 _G = np.uint64(0x9E3779B97F4A7C15)
 _MASK = np.array([(1 << (8 * i)) - 1 for i in range(8)] + [(1 << 64) - 1], dtype=np.uint64)
 _NAN = np.uint64(0x7FF8000000000000)
-_LONG = 256  # Longer rows are hashed individually; otherwise every 8 bytes of a long row would cost a vectorized pass.
+_LONG_ROW_BYTES = 256  # Longer rows are hashed individually, because every 8 bytes would cost a vectorized pass.
 
 
 def mix(x: Words) -> Words:
@@ -49,7 +50,7 @@ def mix(x: Words) -> Words:
 
 
 # Pseudorandom odd constants, one per word of a row.
-_FACTORS: Words = mix(np.arange(1, _LONG // 8 + 1, dtype=np.uint64) * _G) | np.uint64(1)
+_FACTORS: Words = mix(np.arange(1, _LONG_ROW_BYTES // 8 + 1, dtype=np.uint64) * _G) | np.uint64(1)
 
 
 def hash_column(column: pa.Array) -> Words:
@@ -59,11 +60,11 @@ def hash_column(column: pa.Array) -> Words:
     starts, lengths, padded, words = row_words(column)
     hashes = mix((lengths.astype(np.uint64) + np.uint64(1)) * _G)
     offset = 0
-    while offset < lengths.min() <= _LONG:  # No rows need to be selected yet.
+    while offset < lengths.min() <= _LONG_ROW_BYTES:  # Every row still has bytes at this offset.
         word = words[starts + offset] & _MASK[np.minimum(lengths - offset, 8)]
         hashes = mix((hashes ^ word) * _G)
         offset += 8
-    rows = np.flatnonzero((offset < lengths) & (lengths <= _LONG))
+    rows = np.flatnonzero((offset < lengths) & (lengths <= _LONG_ROW_BYTES))
     while len(rows):
         word = words[starts[rows] + offset] & _MASK[np.minimum(lengths[rows] - offset, 8)]
         hashes[rows] = mix((hashes[rows] ^ word) * _G)
@@ -90,7 +91,7 @@ def row_words(column: pa.Array) -> tuple[Integers, Integers, Bytes, Words]:
 
 
 def _hash_long(hashes: Words, starts: Integers, lengths: Integers, padded: Bytes) -> None:
-    for row in np.flatnonzero(lengths > _LONG).tolist():
+    for row in np.flatnonzero(lengths > _LONG_ROW_BYTES).tolist():
         body = padded[starts[row] : starts[row] + lengths[row]]
         digest = hashlib.blake2b(body.data, digest_size=8).digest()
         hashes[row] = np.uint64(int.from_bytes(digest, "little"))
@@ -192,12 +193,12 @@ def _row_sums(column: pa.Array) -> Words:
         return np.empty(0, np.uint64)
     offsets = column_offsets(column)
     width = int(offsets[1] - offsets[0])
-    if 8 <= width <= _LONG and bool((np.diff(offsets) == width).all()):
+    if 8 <= width <= _LONG_ROW_BYTES and bool((np.diff(offsets) == width).all()):
         return _sums_of_one_width(column, int(offsets[0]), width)
     starts, lengths, padded, words = row_words(column)
     sums: Words = (lengths.astype(np.uint64) + np.uint64(1)) * _G
     sums += _weigh(words[starts] & _MASK.take(lengths, mode="clip"), 0)
-    rows = np.flatnonzero((lengths > 8) & (lengths <= _LONG))
+    rows = np.flatnonzero((lengths > 8) & (lengths <= _LONG_ROW_BYTES))
     offset = 8
     while len(rows):
         sums[rows] += _weigh(words[starts[rows] + np.minimum(offset, lengths[rows] - 8)], offset)
@@ -252,13 +253,13 @@ def _hash_values(values: pa.Array) -> Words:
 # Each full buffer contributes up to a few thousand rows. They are spread evenly but with jitter, because the data may
 # be periodic. Sampling is deterministic, so a rerun map finds the same keys.
 
-_WHOLE_ROWS = 512
+_SAMPLE_MIN = 512
 _SAMPLE_MAX = 4096
-_KEPT_MAX = 1024
-_KEPT_BYTES = 2 << 20  # The size limit of a sample, and of the keys that are kept.
-_HELD_ROWS = 32_768  # Pending samples are aggregated once they reach either limit.
-_HELD_BYTES = 1 << 20
-_SHARE_MIN = 1_000  # Keys with less than a thousandth of the rows are too rare to estimate from a sample.
+_TRACKED_KEYS_MAX = 1024
+_TRACKED_BYTES_MAX = 2 << 20  # The size limit of a sample, and of the most frequent keys so far.
+_PENDING_ROWS_MAX = 32_768  # Pending samples are aggregated once they reach either limit.
+_PENDING_BYTES_MAX = 1 << 20
+_RARE_DIVISOR = 1_000  # Keys with less than a thousandth of the rows are too rare to estimate from a sample.
 _SHOWN_CHARS = 64
 
 
@@ -270,63 +271,63 @@ class HeavyHitters:
         self._sampled = 0
         self._keys: list[KeyColumns] = []  # The most frequent so far, followed by pending samples.
         self._weights: list[np.ndarray] = []  # The number of rows that each key represents.
-        self._held_rows = 0
-        self._held_bytes = 0
+        self._pending_rows = 0
+        self._pending_bytes = 0
 
     def add(self, keys: Any, encode: Callable[[Any], KeyColumns] = lambda keys: keys) -> None:
         """Sample KeyColumns, or a table's column of keys if `encode` converts that to KeyColumns."""
         rows = len(keys)
         if not rows:
             return
-        size = min(rows, _SAMPLE_MAX, max(_WHOLE_ROWS, rows // 32))
+        size = min(rows, _SAMPLE_MAX, max(_SAMPLE_MIN, rows // 32))
         if isinstance(keys, KeyColumns):
-            size = min(size, 1 + _KEPT_BYTES * rows // (keys.bytes + 1))
+            size = min(size, 1 + _TRACKED_BYTES_MAX * rows // (keys.bytes + 1))
         chosen = keys.take(number_column(_sample_rows(rows, size)))  # A slice would keep all of `keys` in memory.
         sample = encode(chosen)
         self._rows += rows
         self._sampled += size
-        self._hold(sample, np.full(size, rows / size))
-        if self._held_rows >= _HELD_ROWS or self._held_bytes >= _HELD_BYTES:
-            self._count()
+        self._add_sample(sample, np.full(size, rows / size))
+        if self._pending_rows >= _PENDING_ROWS_MAX or self._pending_bytes >= _PENDING_BYTES_MAX:
+            self._aggregate()
 
     def heaviest(self) -> tuple[KeyWeight, ...]:
         """Return up to KEYS_MAX keys, most frequent first, omitting those too rare to estimate."""
-        self._count()
+        self._aggregate()
         if not self._keys:
             return ()
         (keys,) = self._keys
         (weights,) = self._weights
-        least = 0.0
+        rows_min = 0.0
         if self._sampled < self._rows:
-            least = self._rows / _SHARE_MIN
+            rows_min = self._rows / _RARE_DIVISOR
         counts = weights.tolist()
         encoded = keys.encoded.to_pylist()
-        frequent = [(-rows, encoded[index], index) for index, rows in enumerate(counts) if rows > least]
+        frequent = [(-rows, encoded[index], index) for index, rows in enumerate(counts) if rows > rows_min]
         indices = [index for _, _, index in nsmallest(KEYS_MAX, frequent)]
         heaviest = keys.take(number_column(np.array(indices, np.int64))).to_list()
         return tuple(KeyWeight(_shown(key), round(counts[index])) for key, index in zip(heaviest, indices, strict=True))
 
-    def _hold(self, keys: KeyColumns, weights: np.ndarray) -> None:
+    def _add_sample(self, keys: KeyColumns, weights: np.ndarray) -> None:
         self._keys.append(keys)
         self._weights.append(weights)
-        self._held_rows += len(keys)
-        self._held_bytes += keys.bytes
+        self._pending_rows += len(keys)
+        self._pending_bytes += keys.bytes
 
-    def _count(self) -> None:
+    def _aggregate(self) -> None:
         """Aggregate equal keys and keep only the most frequent."""
         if not self._keys:
             return
-        held = concat_keys(self._keys)
-        groups = numbers_of(held.encoded.dictionary_encode().indices)
+        keys = concat_keys(self._keys)
+        groups = numbers_of(keys.encoded.dictionary_encode().indices)
         weights = np.bincount(groups, np.concatenate(self._weights))
-        heaviest = np.argsort(-weights, kind="stable")[:_KEPT_MAX]
+        heaviest = np.argsort(-weights, kind="stable")[:_TRACKED_KEYS_MAX]
         firsts = np.flatnonzero(np.diff(np.maximum.accumulate(groups), prepend=-1))  # Groups are numbered in order.
-        bytes_so_far = np.cumsum(held.sizes()[firsts[heaviest]])
-        heaviest = heaviest[: 1 + np.searchsorted(bytes_so_far, _KEPT_BYTES)]
-        self._keys = [held.take(number_column(firsts[heaviest]))]
+        bytes_so_far = np.cumsum(keys.sizes()[firsts[heaviest]])
+        heaviest = heaviest[: 1 + np.searchsorted(bytes_so_far, _TRACKED_BYTES_MAX)]
+        self._keys = [keys.take(number_column(firsts[heaviest]))]
         self._weights = [weights[heaviest]]
-        self._held_rows = 0  # Only pending samples count towards the limits.
-        self._held_bytes = 0
+        self._pending_rows = 0  # Only pending samples count towards the limits.
+        self._pending_bytes = 0
 
 
 def _sample_rows(rows: int, size: int) -> Integers:

@@ -85,9 +85,9 @@ def _sort_ties(keys: "_KeyWords | _FixedKeyWords", order: Integers, ties: _Ties,
     words = keys.words(rows, offset)
     unequal = np.flatnonzero((words[1:] != words[:-1]) & same_group)
     if len(unequal) * _SPARSE_RATIO > len(rows):
-        moved, left, bytes_compared = _sort_words(words, groups)
+        moved, remaining, bytes_compared = _sort_words(words, groups)
         order[positions] = rows[moved]
-        return _Ties(positions[left.positions], left.groups), bytes_compared
+        return _Ties(positions[remaining.positions], remaining.groups), bytes_compared
     if len(unequal):  # Most rows are still tied, so sort only the groups that contain differences.
         is_unsorted = np.zeros(int(groups[-1]) + 1, np.bool_)
         is_unsorted[groups[unequal]] = True
@@ -95,8 +95,8 @@ def _sort_ties(keys: "_KeyWords | _FixedKeyWords", order: Integers, ties: _Ties,
         moved = unsorted[np.lexsort((words[unsorted], groups[unsorted]))]
         order[positions[unsorted]] = rows[moved]
         words[unsorted] = words[moved]
-    left = _find_ties((words[1:] != words[:-1]) | ~same_group)
-    return _Ties(positions[left.positions], left.groups), 8
+    remaining = _find_ties((words[1:] != words[:-1]) | ~same_group)
+    return _Ties(positions[remaining.positions], remaining.groups), 8
 
 
 class _PackedLayout:
@@ -276,16 +276,16 @@ class _KeyWords:
             self._raw[start : start + size].tobytes()
             for start, size in zip(self._starts[sampled], self._lengths[sampled], strict=True)
         ]
-        least = min(heads)
-        most = max(heads)
-        longest = next((i for i in range(len(least)) if least[i] != most[i]), len(least))
+        smallest = min(heads)
+        largest = max(heads)
+        longest = next((i for i in range(len(smallest)) if smallest[i] != largest[i]), len(smallest))
         longest = min(longest, int(self._lengths.min()))
         offset = 0
         while offset < longest:
             words = self.words(None, offset)
-            same = (64 - int(words.min() ^ words.max()).bit_length()) // 8
-            offset += same
-            if same < 8:
+            equal_bytes = (64 - int(words.min() ^ words.max()).bit_length()) // 8
+            offset += equal_bytes
+            if equal_bytes < 8:
                 break
         return min(offset, longest)
 
@@ -300,9 +300,9 @@ class _KeyWords:
         else:
             starts = self._starts[rows]
             lengths = self._lengths[rows]
-        left = np.clip(lengths - offset, 0, 8)
+        valid_bytes = np.clip(lengths - offset, 0, 8)
         words: Words = self._words[np.minimum(starts + offset, len(self._words) - 1)].byteswap()
-        words &= _MASK[left]
+        words &= _MASK[valid_bytes]
         return words
 
     def lengths(self, rows: Integers) -> Integers:

@@ -1,6 +1,6 @@
 """Conversion of tables from batch functions to shuffle rows, with the same result as for equivalent pairs.
 
-    key and value columns of any Arrow type ─► fold, if keys are plain strings ─► encode the rest ─► rows
+    key and value columns of any Arrow type ─► fold, if keys are plain strings ─► encode the keys ─► rows
 
 Strings and numbers are converted a column at a time. Nulls and other types are converted value by value in Python.
 """
@@ -19,8 +19,8 @@ from jobrunner.engine.shuffle.kernels.fold import fold_rows, gather_rows, vector
 from jobrunner.engine.shuffle.kernels.key_counts import TextCounter, add_prefix, common_first_byte, count_rows
 from jobrunner.engine.shuffle.map_side.buffer import partial_column, partial_numbers
 
-_STR = b"\x06"
-_BYTES = b"\x07"
+_STR_TAG = b"\x06"
+_BYTES_TAG = b"\x07"
 
 
 def table_chunks(table: object, *, bytes_max: int, keys_only: bool) -> Iterator[tuple[pa.Array, pa.Array | None]]:
@@ -46,11 +46,11 @@ def table_chunks(table: object, *, bytes_max: int, keys_only: bool) -> Iterator[
         rows_max = max(1, bytes_max * len(chunk) // (chunk.nbytes + 1))
         for start in range(0, len(chunk), rows_max):
             rows = chunk.slice(start, rows_max)
-            keys = _plain(rows.column("key"))
+            keys = _normalize_layout(rows.column("key"))
             if keys_only:
                 yield keys, None
             else:
-                yield keys, _plain(rows.column("value"))
+                yield keys, _normalize_layout(rows.column("value"))
 
 
 def table_pairs(table: object) -> Iterator[tuple[object, object]]:
@@ -61,7 +61,7 @@ def table_pairs(table: object) -> Iterator[tuple[object, object]]:
 
 def rows_of(keys: pa.Array, values: pa.Array, reducer: BuiltinReducer | None) -> pa.RecordBatch:
     """Encode two columns as rows, and fold them if there is a reducer. Raises UnsupportedKey, BadValue."""
-    column = _mapped(keys, values, reducer)
+    column = _partial_column_from_arrow(keys, values, reducer)
     if reducer is None:
         return column_keys(keys).with_values(column)
     if isinstance(reducer, TopK):
@@ -94,7 +94,7 @@ class CountedKeys:
     def add_encoded(self, keys: pa.Array) -> Iterator[pa.RecordBatch]:
         """Count a non-empty encoded column. Yields rows when the counter is full."""
         tag = common_first_byte(keys)
-        if tag in (_STR, _BYTES):
+        if tag in (_STR_TAG, _BYTES_TAG):
             yield from self._switch_tag(tag)
             if self._counter.add_short(keys, len(tag)):
                 yield from self._take_if_full()
@@ -102,7 +102,6 @@ class CountedKeys:
         yield count_rows(keys)
 
     def _switch_tag(self, tag: bytes) -> Iterator[pa.RecordBatch]:
-        """Switch to keys with this tag, yielding the rows counted under the previous one."""
         if tag != self._tag:
             yield from self.take()
             self._tag = tag
@@ -142,11 +141,11 @@ def _encode_natively(column: pa.Array) -> pa.Array | None:
     return None
 
 
-def _plain(column: pa.Array) -> pa.Array:
+def _normalize_layout(column: pa.Array) -> pa.Array:
     """Normalize a column's physical layout, such as dictionary encoding, without changing its values."""
     data_type = column.type
     if pa.types.is_dictionary(data_type):
-        return _plain(column.dictionary_decode())
+        return _normalize_layout(column.dictionary_decode())
     if pa.types.is_large_string(data_type) or data_type == pa.string_view():
         return cast_bytes(column, pa.string())
     if pa.types.is_fixed_size_binary(data_type) and data_type.byte_width and column.null_count == 0:
@@ -160,24 +159,24 @@ def _plain(column: pa.Array) -> pa.Array:
 def _raw_text(keys: pa.Array) -> tuple[bytes, pa.Array | None]:
     """Return the tag and raw bytes of a string or binary column without nulls. The tag is empty for other columns."""
     if keys.null_count == 0 and pa.types.is_string(keys.type):
-        return _STR, keys.view(pa.binary())
+        return _STR_TAG, keys.view(pa.binary())
     if keys.null_count == 0 and pa.types.is_binary(keys.type):
-        return _BYTES, keys
+        return _BYTES_TAG, keys
     return b"", None
 
 
-def _mapped(keys: pa.Array, values: pa.Array, reducer: BuiltinReducer | None) -> pa.Array:
+def _partial_column_from_arrow(keys: pa.Array, values: pa.Array, reducer: BuiltinReducer | None) -> pa.Array:
     """Return the column that `partial_column` would build from these values. Raises BadValue."""
     data_type = values.type
-    adds = isinstance(reducer, Sum | Mean | Std)
+    is_additive = isinstance(reducer, Sum | Mean | Std)
     if values.null_count == 0:
         fits_int64 = pa.types.is_integer(data_type) and data_type != pa.uint64()
         # The numbers are copied, because user code may own their memory and reuse it.
-        if fits_int64 or (pa.types.is_boolean(data_type) and adds):
+        if fits_int64 or (pa.types.is_boolean(data_type) and is_additive):
             return partial_numbers(numbers_of(values.cast(pa.int64())).copy(), reducer)
         if pa.types.is_float64(data_type):
             return partial_numbers(numbers_of(values).copy(), reducer)
-    if not adds and (encoded := _encode_natively(values)) is not None:
+    if not is_additive and (encoded := _encode_natively(values)) is not None:
         return encoded
     return partial_column(_values(keys), _values(values), reducer)
 

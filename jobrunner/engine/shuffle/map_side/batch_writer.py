@@ -27,9 +27,9 @@ from jobrunner.support.spec.notes import TallyFunction, empty_tally
 from jobrunner.support.spec.plan_values import ShufflePlan
 from jobrunner.support.system.files import make_directories
 
-# A unit is the plan's batch size for pairs, in rows or bytes. Batches smaller than one unit are joined.
-_JOINED_UNITS = 4
-_BATCH_UNITS_MAX = 8
+# Sizes are measured in units of the plan's `batch_rows_max` or `batch_bytes`, whichever is reached first.
+_JOINED_UNITS = 4  # Batches smaller than one unit are joined up to this size.
+_BATCH_UNITS_MAX = 8  # Larger batches are cut.
 _COLUMN_BYTES = 512  # The memory of the objects that describe a held column.
 
 _Sized = tuple[pa.RecordBatch, int]  # A batch and its `batch_bytes`.
@@ -45,7 +45,7 @@ class _Partition(msgspec.Struct):
 class BatchWriter:
     """The writer of one attempt's block file. In a `with` block, call `add` any number of times, then `finish` once.
 
-    It holds at most `plan.buffer_bytes`, and one more batch. A batch must not change after it has been added.
+    It buffers at most `plan.buffer_bytes` plus one batch. A batch must not change after it has been added.
     """
 
     def __init__(
@@ -63,7 +63,7 @@ class BatchWriter:
         self._path = path
         self._attempt = attempt
         self._token = token
-        self._count = partitions
+        self._partition_count = partitions
         self._plan = plan
         self._progress = progress
         self._encoder = BatchEncoder(plan.compression)
@@ -71,7 +71,7 @@ class BatchWriter:
         self._held_rows = 0
         self._held_bytes = 0  # The size of the held values.
         self._memory_bytes = 0  # The size of all buffers that the held batches keep alive.
-        self._shared: set[tuple[int, int]] = set()  # The address and size of each buffer of the held slices.
+        self._shared_buffers: set[tuple[int, int]] = set()  # The address and size of each buffer of the held slices.
         self._files = ExitStack()
         self._block: PartitionFile | None = None
         self._spill: PartitionFile | None = None
@@ -91,7 +91,7 @@ class BatchWriter:
 
     def add(self, partition: int, batch: pa.RecordBatch) -> int:
         """Append a batch to a partition, and return its number of rows."""
-        assert 0 <= partition < self._count, (partition, self._count)
+        assert 0 <= partition < self._partition_count, (partition, self._partition_count)
         if not len(batch):
             return 0
         if partition not in self._partitions:
@@ -100,29 +100,30 @@ class BatchWriter:
         bytes_max = _BATCH_UNITS_MAX * self._plan.batch_bytes
         for piece, size in cut_batch(batch, rows_max=rows_max, bytes_max=bytes_max):
             self._hold(self._partitions[partition], piece, size)
-            is_streamed = self._count == 1 and self._has_units(self._held_rows, self._held_bytes, _JOINED_UNITS)
+            has_full_batch = self._has_units(self._held_rows, self._held_bytes, _JOINED_UNITS)
+            is_streamed = self._partition_count == 1 and has_full_batch
             if is_streamed or self._memory_bytes >= self._plan.buffer_bytes:
                 with phase("write"):
-                    self._release()
+                    self._write_held()
         self._progress()
         return len(batch)
 
     def _hold(self, partition: _Partition, batch: pa.RecordBatch, size: int) -> None:
         memory = batch.get_total_buffer_size()
         is_slice = memory > size + size // 4
-        is_written_now = self._count == 1 and self._has_units(len(batch), size, 1)
+        is_written_now = self._partition_count == 1 and self._has_units(len(batch), size, 1)
         if is_slice and 2 * memory > self._plan.buffer_bytes and not is_written_now:
             with suppress(pa.ArrowInvalid, pa.ArrowNotImplementedError):
                 batch = copy_if_table(batch)  # Otherwise every slice of this parent would cause a spill.
             memory = batch.get_total_buffer_size()
         elif is_slice:
-            memory -= self._counted_bytes(batch)
+            memory -= self._already_counted_bytes(batch)
         partition.held.append((batch, size))
         self._held_rows += len(batch)
         self._held_bytes += size
         self._memory_bytes += memory + _COLUMN_BYTES * (1 + batch.num_columns)
 
-    def _counted_bytes(self, batch: pa.RecordBatch) -> int:
+    def _already_counted_bytes(self, batch: pa.RecordBatch) -> int:
         """Note the buffers of a slice, and return the size of those that an earlier slice has already kept alive."""
         buffers = {
             (buffer.address, buffer.size)
@@ -130,16 +131,16 @@ class BatchWriter:
             for buffer in column.buffers()
             if buffer is not None
         }
-        counted = sum(size for _, size in buffers & self._shared)
-        self._shared |= buffers
+        counted = sum(size for _, size in buffers & self._shared_buffers)
+        self._shared_buffers |= buffers
         return counted
 
     def _has_units(self, rows: int, size: int, units: int) -> bool:
         return rows >= units * self._plan.batch_rows_max or size >= units * self._plan.batch_bytes
 
-    def _release(self) -> None:
+    def _write_held(self) -> None:
         """Write all held batches to the spill file, or to the block file if it has only one partition."""
-        if self._count == 1:
+        if self._partition_count == 1:
             self._encode(self._partitions[0], self._block_file())
         else:
             if self._spill is None:
@@ -154,7 +155,7 @@ class BatchWriter:
         self._held_rows = 0
         self._held_bytes = 0
         self._memory_bytes = 0
-        self._shared.clear()
+        self._shared_buffers.clear()
 
     def _block_file(self) -> PartitionFile:
         if self._block is None:
@@ -203,10 +204,10 @@ class BatchWriter:
                 self._spill.close()
             file = self._block_file()
             digests = hashlib.blake2b(digest_size=8)
-            for number in range(self._count):
+            for number in range(self._partition_count):
                 rows = 0
                 if partition := self._partitions.get(number):
-                    self._complete(partition, file)
+                    self._write_partition(partition, file)
                     digests.update(number.to_bytes(8, "little") + partition.digest.digest())
                     rows = partition.rows
                 file.end(rows)
@@ -228,7 +229,7 @@ class BatchWriter:
             )
         return BlockSummary(digest=digest, rows=sum(file.rows), bytes=size, spills=self._spills, weights=weights)
 
-    def _complete(self, partition: _Partition, file: PartitionFile) -> None:
+    def _write_partition(self, partition: _Partition, file: PartitionFile) -> None:
         for offset, length in partition.spilled:
             for chunk in read_range(self._spill_path, offset, length):
                 file.write(chunk)

@@ -36,9 +36,7 @@ from jobrunner.support.ids import STAGE_PATTERN, AttemptId, StageName, Token, pa
 _STAGE = re.compile(STAGE_PATTERN)
 _READ_BYTES_MAX = 1 << 18  # Larger partitions are sent with sendfile.
 _DRAIN_POLL_S = 0.001
-_PRELOADED_BYTES_MAX = (
-    1 << 20
-)  # The first small blocks of a response are read with their index, while the file is open.
+_PRELOADED_BYTES_MAX = 1 << 20  # Up to this total, small blocks are read together with their index.
 
 _decoder = msgspec.msgpack.Decoder(BlocksRequest)
 
@@ -122,10 +120,10 @@ async def _send(request: web.Request, response: web.StreamResponse, answers: lis
     transport = request.transport
     if transport is None:
         raise ConnectionResetError("the reducer hung up")
-    whole_max = None
+    read_bytes_max = None
     if transport.get_extra_info("sslcontext") is None:  # sendfile cannot encrypt.
-        whole_max = _READ_BYTES_MAX
-    chunks = _chunks(answers, whole_max=whole_max)
+        read_bytes_max = _READ_BYTES_MAX
+    chunks = _chunks(answers, read_bytes_max=read_bytes_max)
     while chunk := await in_thread(next, chunks, b""):
         if isinstance(chunk, bytes):
             await response.write(chunk)
@@ -136,26 +134,26 @@ async def _send(request: web.Request, response: web.StreamResponse, answers: lis
             await _send_range(transport, chunk)
 
 
-def _chunks(answers: Iterable[_BlockResponse], *, whole_max: int | None) -> Iterator[bytes | _BlockResponse]:
-    """Yield chunks of about CHUNK_BYTES. For a range longer than `whole_max`, yield the head, then the answer."""
-    held: list[bytes] = []
+def _chunks(answers: Iterable[_BlockResponse], *, read_bytes_max: int | None) -> Iterator[bytes | _BlockResponse]:
+    """Yield chunks of about CHUNK_BYTES. A range above `read_bytes_max` is yielded unread, for sendfile."""
+    pending: list[bytes] = []
     size = 0
     for answer in answers:
-        is_large = whole_max is not None and answer.length > whole_max
+        is_large = read_bytes_max is not None and answer.length > read_bytes_max
         body: Iterable[bytes] = ()
         if not is_large:
             body = read_range(answer.path, answer.offset, answer.length)
         for data in chain((answer.head,), body):
-            held.append(data)
+            pending.append(data)
             size += len(data)
             if size >= CHUNK_BYTES or is_large:
-                yield b"".join(held)
-                held = []
+                yield b"".join(pending)
+                pending = []
                 size = 0
         if is_large:
             yield answer
-    if held:
-        yield b"".join(held)
+    if pending:
+        yield b"".join(pending)
 
 
 async def _send_range(transport: asyncio.Transport, answer: _BlockResponse) -> None:

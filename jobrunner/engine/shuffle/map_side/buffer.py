@@ -67,14 +67,14 @@ ROWS_MAX = 500_000  # Rows in a full buffer. With more, Arrow's group_by would e
 _INT64_END = 1 << 63
 _CACHE_ENTRY_BYTES = 256  # Estimated size of a dict entry and of the objects in a small key.
 _CHUNK_BYTES_MIN = 1 << 20  # The objects of a chunk may take this much memory, however small the buffer is.
-_LONG_STEP = 500  # Pairs between size checks if only keys can be large.
+_LONG_STEP_PAIRS = 500  # Pairs between size checks if only keys can be large.
 _GROUP_BYTES = 128  # Estimated size of a dict entry and a short list.
 _OBJECT_BYTES = 40  # Estimated size of a number, a date or an empty string.
 _FLAT_BYTES: dict[type, int] = {tuple: 48, list: 64}  # Estimated sizes without the items.
-_TABLE_BYTES = 216  # The same for a set, a dict or an instance.
+_TABLE_BYTES = 216  # Estimated size of a set, a dict or an instance, without the items.
 
 _PAIR_TYPES = {tuple, list}
-_SMALL = IMMUTABLE - {str, bytes}
+_SMALL_TYPES = IMMUTABLE - {str, bytes}
 _NEVER_NAN = DECODABLE | {bool, date, datetime, tuple}
 
 
@@ -100,10 +100,10 @@ def take_chunk(source: Iterator[object], count: int) -> list[Any]:
         items = [items[0].copy()]
         source = map(copy_container, source)
     items.extend(islice(source, min(SIZE_CHECK_PAIRS, count) - 1))
-    full = SIZE_CHECK_PAIRS
-    while len(items) == full < count and not is_large(items[-1]):
-        full = min(full + SIZE_CHECK_PAIRS, count)
-        items.extend(islice(source, full - len(items)))
+    expected = SIZE_CHECK_PAIRS
+    while len(items) == expected < count and not is_large(items[-1]):
+        expected = min(expected + SIZE_CHECK_PAIRS, count)
+        items.extend(islice(source, expected - len(items)))
     return items
 
 
@@ -177,7 +177,7 @@ def partial_column(
 def partial_numbers(numbers: np.ndarray, reducer: BuiltinReducer | None) -> pa.Array:
     """Return `partial_column` for an int64 or float64 array, which it may modify."""
     if numbers.dtype == np.float64 and isinstance(reducer, Sum | Mean):
-        numbers += 0.0  # Normalizes -0.0 to 0.0, as these reducers' `first` does.
+        numbers += 0.0  # Normalizes -0.0 to 0.0, as these reducers' `_first` does.
     if isinstance(reducer, Std):
         return value_column(list(map(reducer._first, numbers.tolist())))
     if isinstance(reducer, Mean):
@@ -220,7 +220,7 @@ class _PairChunk:
         key, value = _checked_pair(first)
         self.keys: list[Any] = []
         self.are_counts = type(key) is str and type(value) is int and -_INT64_END <= value < _INT64_END
-        self._first = value
+        self._first_value = value
         self._scalars: list[object] = []
         if type(value) in IMMUTABLE or isinstance(value, np.number):
             self._captured = None
@@ -234,10 +234,10 @@ class _PairChunk:
         """Add pairs, or fewer if the chunk becomes large. Raises BadPair, BadValue."""
         rest: Iterator[Any] | None = pairs
         if self.are_counts:
-            rest = _read_counts(pairs, self._first, self.keys)
+            rest = _read_counts(pairs, self._first_value, self.keys)
             if rest is not None:
                 self.are_counts = False
-                self._scalars = [self._first] * len(self.keys)
+                self._scalars = [self._first_value] * len(self.keys)
         if rest is not None and self._captured is None:
             rest = self._read_scalars(rest)
         if rest is not None:
@@ -247,7 +247,7 @@ class _PairChunk:
     def _read_scalars(self, pairs: Iterator[Any]) -> Iterator[Any] | None:
         keys = self.keys
         values = self._scalars
-        value_type = type(self._first)
+        value_type = type(self._first_value)
         type_ = type
         tuple_ = tuple
         for pair in pairs:
@@ -271,7 +271,6 @@ class _PairChunk:
         return chain((pair,), pairs)
 
     def _read_objects(self, pairs: Iterator[Any]) -> Iterator[object]:
-        """Append the key of each pair, and yield its value."""
         keys = self.keys
         start = None
         if isinstance(self._reducer, Sum | Mean | Std):
@@ -290,8 +289,8 @@ class _PairChunk:
     @property
     def step(self) -> int:
         """The number of pairs to read before the next size check."""
-        if self._captured is None and type(self._first) in _SMALL:
-            return _LONG_STEP
+        if self._captured is None and type(self._first_value) in _SMALL_TYPES:
+            return _LONG_STEP_PAIRS
         return SIZE_CHECK_PAIRS
 
     @property
@@ -317,10 +316,10 @@ class _PairChunk:
     def values(self) -> pa.Array:
         """Return the value column. Raises BadValue."""
         if self.are_counts:
-            return partial_numbers(np.full(len(self.keys), self._first, np.int64), self._reducer)
+            return partial_numbers(np.full(len(self.keys), self._first_value, np.int64), self._reducer)
         if self._captured is not None:
             return self._captured.column()
-        return partial_column(self.keys, self._scalars, self._reducer, type(self._first))
+        return partial_column(self.keys, self._scalars, self._reducer, type(self._first_value))
 
 
 class PairBuffer:
@@ -432,19 +431,19 @@ class GroupBuffer:
 
     def __init__(self, bytes_max: int) -> None:
         self.rows = 0
-        self._ones: KeyBuffer | None = KeyBuffer(0)  # Keys that are not counted yet. None after any other pair.
+        self._uncounted_keys: KeyBuffer | None = KeyBuffer(0)  # Of (str, 1) pairs. None after any other pair.
         self._uncounted = 0
         self._counts: list[pa.RecordBatch] = []  # At most one batch of (key, count) rows.
         self._bytes = 0
         self._bytes_max = bytes_max
         self._groups: dict[object, list[object]] = defaultdict(list)
         self._nan_groups: dict[bytes, list[object]] = {}  # The groups whose key may hold a NaN, by encoded key.
-        self._originals: list[tuple[list[object], object]] = []  # Groups under a normalized key, with the real key.
+        self._originals: list[tuple[list[object], object]] = []  # Each normalized key's values and original key.
         self._pickler = RowPickler()
         # Sets are copied in one step.
         self._layouts = {**layouts(), set: ObjectLayout(set.copy), frozenset: ObjectLayout(frozenset)}
         self._pickles: list[bytes] = []  # Values of the current chunk that are copied by loading them again.
-        self._places: list[tuple[list[object], int]] = []  # The list and index for each of those values.
+        self._pickle_targets: list[tuple[list[object], int]] = []  # The list and index for each of those values.
 
     @property
     def is_full(self) -> bool:
@@ -454,7 +453,7 @@ class GroupBuffer:
         """Consume the next chunk of pairs, as `PairBuffer.fill` does."""
         count = 0
         while count < CHUNK and not self.is_full:
-            wanted = min(self.rows + count + 1, _LONG_STEP)
+            wanted = min(self.rows + count + 1, _LONG_STEP_PAIRS)
             taken = self._read_step(islice(source, wanted))
             self._bytes += 8 * taken
             count += taken
@@ -467,41 +466,41 @@ class GroupBuffer:
     def _load_pickles(self) -> None:
         if self._pickles:
             copies = load_rows(b"".join(self._pickles))
-            for (values, index), value in zip(self._places, copies, strict=True):
+            for (values, index), value in zip(self._pickle_targets, copies, strict=True):
                 values[index] = value
             self._pickles = []
-            self._places = []
+            self._pickle_targets = []
 
     def _read_step(self, pairs: Iterator[object]) -> int:
         keys: list[str] = []
-        if self._ones is not None:
+        if self._uncounted_keys is not None:
             rest = _read_counts(pairs, 1, keys)
             if keys:
-                self._ones.add(keys, are_strings=True)
+                self._uncounted_keys.add(keys, are_strings=True)
                 self._uncounted += len(keys)
-            if self._uncounted * _GROUP_BYTES + self._ones.bytes >= self._bytes_max:
+            if self._uncounted * _GROUP_BYTES + self._uncounted_keys.bytes >= self._bytes_max:
                 self._count_ones()
             if rest is None:
                 return len(keys)
             self._group_ones()
             pairs = rest
-            self._ones = None
-        known = len(self._groups)
+            self._uncounted_keys = None
+        known_keys = len(self._groups)
         targets = self._read(pairs)
-        new = _keys_after(self._groups, known)
-        size, may_hold_nan = _measure_keys(new)
+        new_keys = _keys_after(self._groups, known_keys)
+        size, may_hold_nan = _measure_keys(new_keys)
         self._bytes += size
-        if may_hold_nan and holds_nan(new):
-            self._merge_nan_groups(new, targets)
+        if may_hold_nan and holds_nan(new_keys):
+            self._merge_nan_groups(new_keys, targets)
         return len(keys) + len(targets)
 
-    def _merge_nan_groups(self, new: list[object], targets: list[list[object]]) -> None:
+    def _merge_nan_groups(self, new_keys: list[object], targets: list[list[object]]) -> None:
         """Merge the groups of new keys into those of equal keys, in input order. A dict treats NaNs as distinct.
 
         `targets` is the result of the call to `_read` that has added the keys.
         """
         merged: dict[int, list[object]] = {}  # The list to move to, by the id of the list that has the value.
-        for key, encoded in zip(new, encode_keys(new).to_pylist(), strict=True):
+        for key, encoded in zip(new_keys, encode_keys(new_keys).to_pylist(), strict=True):
             if encoded in self._nan_groups:
                 first = self._nan_groups[encoded]
                 duplicate = self._groups.pop(key)
@@ -516,9 +515,9 @@ class GroupBuffer:
 
     def _count_ones(self) -> None:
         """Add the uncounted keys to the counts, and reserve memory for the groups that new keys will become."""
-        if self._ones is None or not self._uncounted:
+        if self._uncounted_keys is None or not self._uncounted:
             return
-        new_counts = count_rows(self._ones.take().encoded)
+        new_counts = count_rows(self._uncounted_keys.take().encoded)
         counts = fold_rows(concat_rows([*self._counts, new_counts]), Count())
         self._bytes += _counts_bytes(counts) - sum(map(_counts_bytes, self._counts))
         self._counts = [counts]
@@ -549,13 +548,13 @@ class GroupBuffer:
                 key, _ = _checked_pair(pair)
                 values = self._group_by_normal_form(key)
             targets.append(values)
-            if type(value) in _SMALL:
+            if type(value) in _SMALL_TYPES:
                 values.append(value)
                 objects += 1
                 continue
             if type(value) is tuple:
                 for item in value:
-                    if type(item) not in _SMALL:
+                    if type(item) not in _SMALL_TYPES:
                         break
                 else:
                     values.append(value)
@@ -589,11 +588,11 @@ class GroupBuffer:
         for item in items:
             if type(item) is str or type(item) is bytes:
                 size += _OBJECT_BYTES + len(item)
-            elif type(item) in _SMALL:
+            elif type(item) in _SMALL_TYPES:
                 size += _OBJECT_BYTES
             else:
                 self._pickles.append(self._pickler.dump(value))
-                self._places.append((values, len(values)))
+                self._pickle_targets.append((values, len(values)))
                 values.append(None)
                 return 4 * _OBJECT_BYTES + 4 * len(self._pickles[-1])
         if restore is None:
@@ -640,7 +639,7 @@ def _measure_keys(keys: list[object]) -> tuple[int, bool]:
         if not types <= KEY_TYPES:  # Other types need validation.
             return size + 4 * _OBJECT_BYTES * len(items) + column_bytes(encode_keys(keys)), True
         size += _OBJECT_BYTES * len(items)
-        if not types <= _SMALL:
+        if not types <= _SMALL_TYPES:
             size += sum(map(length_hint, items))
         may_hold_nan |= not types <= _NEVER_NAN
     return size, may_hold_nan
@@ -673,7 +672,7 @@ class KeyBuffer:
             self._joined_keys += len(keys)
             self.bytes += len(joined)
             return
-        self._close_strings()
+        self._flush_joined_strings()
         uses_cache = self._cache_bytes > 0 and not types <= DECODABLE
         if uses_cache and self._add_cached(keys):
             return
@@ -703,7 +702,7 @@ class KeyBuffer:
     def _resolved_parts(self) -> list[KeyColumns]:
         return [part if isinstance(part, KeyColumns) else self._cache.take(part) for part in self._parts]
 
-    def _close_strings(self) -> None:
+    def _flush_joined_strings(self) -> None:
         if self._joined:
             encoded = joined_keys(b"".join(self._joined), self._joined_keys)
             self._parts.append(KeyColumns(encoded))
@@ -712,7 +711,7 @@ class KeyBuffer:
 
     def take(self) -> KeyColumns:
         """Return all keys, and clear the buffer."""
-        self._close_strings()
+        self._flush_joined_strings()
         parts = self._resolved_parts()
         self._parts = []
         self.bytes = 0

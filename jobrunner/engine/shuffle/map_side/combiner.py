@@ -37,7 +37,7 @@ from jobrunner.support.errors import TaskError
 Combine = BuiltinReducer | Callable[[Any, Iterator[Any]], Any]
 
 _TRIAL_ROWS = 100_000  # After this many rows, a combine function is bypassed unless it has halved their number.
-_SINGLES_MAX = 10_000  # Above this threshold, keys with a single value bypass the combine function.
+_SINGLES_MAX = 10_000  # If more keys than this have only one value, those keys bypass the combine function.
 
 
 def combiner_for(
@@ -158,7 +158,7 @@ class CountCombiner(FoldCombiner):
 
 
 class FunctionCombiner(NullCombiner):
-    """A combiner that calls the user's combine function, unless that proves to remove too few rows.
+    """A combiner that calls the user's combine function, and bypasses it if it removes too few rows.
 
     Rows from the function's setup() and close() are not combined again.
     """
@@ -213,7 +213,6 @@ class FunctionCombiner(NullCombiner):
         return self._rows_from(self._function.closing)
 
     def _rows_from(self, emit: Callable[[], Iterable[object]]) -> Iterator[pa.RecordBatch]:
-        """Call `emit` and yield the pairs that it returns as batches of rows."""
         assert not self._buffer.rows
         with self._naming_function():
             pairs = iter(emit())

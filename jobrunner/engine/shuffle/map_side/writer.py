@@ -83,7 +83,7 @@ NO_ROWS = BlockSummary(digest=0, rows=0, bytes=0, spills=0, weights=Weights())
 
 
 class PartitionSpan(msgspec.Struct, frozen=True):
-    """Consecutive partitions, which are written together: the sorted rows of one after another, and their counts."""
+    """Consecutive partitions that are written together: their sorted rows in order, and each partition's row count."""
 
     batches: Iterable[pa.RecordBatch]
     counts: list[int]
@@ -163,12 +163,13 @@ class MapOutputWriter:
         self._cuts = cuts
         self._has_headers = has_headers
         self._partitioner: PartitionFunction | None = None  # Created lazily from `partition_fn`.
-        self._half = plan.buffer_bytes // 2  # One half is for the pair buffer, and the other for held rows.
-        self._held_max = self._half
+        self._half_buffer = plan.buffer_bytes // 2  # One half is for the pair buffer, and the other for held rows.
+        self._held_bytes_max = self._half_buffer
         self._is_composite = isinstance(combine, Distinct)
         self._sorts_values = plan.sort_values and is_reduced
+        groups = groups or GroupIterator()
         self._combiner = combiner_for(
-            combine, self._half, groups or GroupIterator(), merges_keys=is_reduced, sorts_values=self._sorts_values
+            combine, self._half_buffer, groups, merges_keys=is_reduced, sorts_values=self._sorts_values
         )
         self._flush_phase = "map" if combine is None else "combine"  # Only jobs that combine report that phase.
         self._is_ended = False
@@ -210,9 +211,9 @@ class MapOutputWriter:
         if isinstance(self._buffer, GroupBuffer):
             return self.add(table_pairs(table))
         if self._combiner.reducer is None:
-            self._held_max = self._half * 3 // 2  # The pair buffer stays empty, so held rows can use its memory.
+            self._held_bytes_max = self._half_buffer * 3 // 2  # Held rows can use the memory of the empty pair buffer.
         keys_only = isinstance(self._buffer, KeyOnlyBuffer)
-        for keys, values in table_chunks(table, bytes_max=self._half // 2, keys_only=keys_only):
+        for keys, values in table_chunks(table, bytes_max=self._half_buffer // 2, keys_only=keys_only):
             # Pairs that were added earlier go first, so that the values of a key stay in the order of their emission.
             self._flush()
             self._heavy_hitters.add(keys, column_keys)
@@ -227,7 +228,6 @@ class MapOutputWriter:
         return len(rows)
 
     def _flush(self) -> None:
-        """Combine the buffered rows and add them to the held rows."""
         if not self._buffer.rows:
             return
         with phase(self._flush_phase):
@@ -240,7 +240,7 @@ class MapOutputWriter:
             self._hold(rows)
             # Only the rows decide when to fold or spill, never the clock or the free memory. A rerun would otherwise
             # group its float additions differently, get a different digest, and appear nondeterministic.
-            if self._held_bytes < self._held_max:
+            if self._held_bytes < self._held_bytes_max:
                 continue
             reducer = self._combiner.reducer
             if reducer is not None and len(self._held) > 1:
@@ -248,7 +248,7 @@ class MapOutputWriter:
                 self._held = []
                 self._held_bytes = 0
                 self._hold(folded)
-            if self._held_bytes >= self._half // 2:  # Folding did not help enough.
+            if self._held_bytes >= self._half_buffer // 2:  # Folding did not help enough.
                 self._spill()
 
     def _hold(self, rows: pa.RecordBatch) -> None:
@@ -441,7 +441,7 @@ class MapOutputWriter:
             yield chain(self.headers, batches)
 
     def _merged_ranges(self, held: _PartitionedRows) -> Iterator[range]:
-        """Divide the reducers into ranges that have about a batch of rows at most, or a single reducer."""
+        """Divide the reducers into ranges of up to about one batch of rows. A larger reducer gets its own range."""
         if self.headers:
             yield from (range(reducer, reducer + 1) for reducer in range(self._reducers))
             return
@@ -516,7 +516,6 @@ def write_partitions(
 
 
 def _digested(batches: Iterable[pa.RecordBatch], partition: int, digest: OutputDigest) -> Iterator[pa.RecordBatch]:
-    """Yield the batches of a partition, and add each to the digest."""
     for batch in batches:
         digest.add(partition, row_hashes(batch.column("key"), batch.column("value")))
         yield batch

@@ -7,8 +7,8 @@ Up to fetch_bytes_max is kept in memory, and the rest spills to the scratch dire
 checksum in the block's index, and every index against the digest that the masters recorded.
 
 An unresponsive worker is tried up to fetch_retries_max times without progress, unless the masters give up on it first.
-What a worker cannot serve is read from the job's checkpoint, if it has one. Otherwise the reducer keeps what it has,
-reports the rest, and waits for it.
+Output that a worker cannot serve is read from the job's checkpoint, if there is one. Otherwise the reducer keeps the
+blocks that it has fetched, reports the missing outputs, and waits for them to be recomputed.
 """
 
 import random
@@ -118,14 +118,14 @@ class _MemoryBudget:
     """The remaining memory budget for fetched data. Thread-safe."""
 
     def __init__(self, bytes_max: int) -> None:
-        self._left = bytes_max
+        self._bytes_left = bytes_max
         self._lock = threading.Lock()
 
     def take(self, count: int) -> bool:
         with self._lock:
-            if count > self._left:
+            if count > self._bytes_left:
                 return False
-            self._left -= count
+            self._bytes_left -= count
             return True
 
 
@@ -241,7 +241,7 @@ def _fetch_from_checkpoint(fetch: PartitionFetch, numbers: list[int], open_copy:
 
 
 def _fetch_copy(fetch: PartitionFetch, open_copy: OpenCopy, number: int) -> None:
-    """Read one map's blocks from the checkpoint. If that fails too, its worker's failure is the one to report."""
+    """Read one map's blocks from the checkpoint. If that fails too, any earlier loss reason is kept."""
     try:
         copy = open_copy(Token(fetch.outputs.token[number]))
         index = locate_blocks(copy.read_at, copy.size, fetch.partitions, copy.name)
@@ -328,8 +328,8 @@ T = TypeVar("T")
 _STREAMS_MAX = 4  # Workers fetched from concurrently.
 _BACKOFF = Backoff(first_s=0.05, max_s=1.0)
 _SILENT_S = 0.5  # After this long without data from a worker, a reducer asks whether the outputs have moved.
-_CONNECT_SHARE = 0.4  # The share of shuffle.fetch_timeout_ms for connecting, which detects dropped packets.
-_DAMAGED_MAX = 2  # Checksum mismatches per map. One may be a network error; two indicate a corrupt file.
+_CONNECT_FRACTION = 0.4  # The part of shuffle.fetch_timeout_ms after which connecting times out.
+_MISMATCHES_MAX = 2  # Checksum mismatches per map. One may be a network error; two indicate a corrupt file.
 
 
 def fetch_remote(fetch: PartitionFetch, numbers: dict[int, list[int]]) -> None:
@@ -390,18 +390,18 @@ class _WorkerFetcher:
         self._fetch = fetch
         self._peer = _peer_of(fetch, owner)
         self._address = self._peer.address
-        self._damaged: dict[int, int] = {}
+        self._mismatches: dict[int, int] = {}
         self._spill = fetch.scratch / f"fetch-{owner}.run"
         self._spill_file: BinaryIO | None = None  # Open until the end of the current response.
         self._schemas = b""  # The latest schemas in the current response.
-        self._heard_at: float | None = None  # None until it is this worker's turn.
+        self._last_data_at: float | None = None  # None until `fetch` starts.
         self._is_abandoned = False
         self._socket: socket.socket | None = None  # The socket of the current request.
         self._lock = threading.Lock()  # Guards `_is_abandoned` and `_socket`.
 
     @property
     def is_silent(self) -> bool:
-        return self._heard_at is not None and time.monotonic() - self._heard_at >= _SILENT_S
+        return self._last_data_at is not None and time.monotonic() - self._last_data_at >= _SILENT_S
 
     def abandon(self) -> None:
         """Make `fetch` return without blaming the worker. A connection attempt is not interrupted."""
@@ -416,7 +416,7 @@ class _WorkerFetcher:
 
         tries = 0
         reason = ""
-        self._heard_at = time.monotonic()
+        self._last_data_at = time.monotonic()
         maps_max = min(MAPS_MAX, max(BLOCKS_MAX // len(self._fetch.partitions), 1))
         while self.todo and not self._is_abandoned:
             if tries >= self._fetch.limits.fetch_retries_max:
@@ -431,19 +431,19 @@ class _WorkerFetcher:
             except (OSError, http.client.HTTPException) as error:
                 reason = f"{type(error).__name__}: {error}"
             finally:
-                self._watch(None)
+                self._set_abandonable_socket(None)
             unread = (number for number in self.todo if self._fetch.runs[number] is None)
-            left = [number for number in unread if number not in self._fetch.lost]
-            if len(left) < len(self.todo):
+            remaining = [number for number in unread if number not in self._fetch.lost]
+            if len(remaining) < len(self.todo):
                 # A worker that delivers something on each try is not unreachable, however often the connection breaks.
                 tries = 0
-            self.todo = left
+            self.todo = remaining
 
     def _progress(self) -> None:
-        self._heard_at = time.monotonic()
+        self._last_data_at = time.monotonic()
         self._fetch.progress()
 
-    def _watch(self, connected: socket.socket | None) -> None:
+    def _set_abandonable_socket(self, connected: socket.socket | None) -> None:
         """Set the socket that `abandon` shuts down. A duplicate is stored, which has no TLS state and stays open."""
         with self._lock:
             if self._socket is not None:
@@ -467,7 +467,7 @@ class _WorkerFetcher:
             self._schemas = b""
             try:
                 for number in numbers:
-                    self._take(response, number)
+                    self._read_map_output(response, number)
             finally:
                 self._close_spill()
             if response.isclosed() and not response.will_close:  # All of the response has been read.
@@ -498,20 +498,19 @@ class _WorkerFetcher:
                 if self._is_abandoned:
                     raise
                 connection.close()
-        connection = self._peer.connect(timeout_s=_CONNECT_SHARE * self._fetch.limits.fetch_timeout_ms / 1000)
+        connection = self._peer.connect(timeout_s=_CONNECT_FRACTION * self._fetch.limits.fetch_timeout_ms / 1000)
         return connection, self._post(connection, body, closing)
 
     def _post(
         self, connection: "http.client.HTTPConnection", body: bytes, closing: ExitStack
     ) -> "http.client.HTTPResponse":
         closing.callback(connection.close)
-        self._watch(connection.sock)
+        self._set_abandonable_socket(connection.sock)
         connection.sock.settimeout(self._fetch.limits.fetch_timeout_ms / 1000)
         connection.request("POST", PATH, body, {"Authorization": f"Bearer {self._fetch.cluster_token}"})
         return closing.enter_context(connection.getresponse())
 
-    def _take(self, response: "http.client.HTTPResponse", number: int) -> None:
-        """Read the part of the response for one map."""
+    def _read_map_output(self, response: "http.client.HTTPResponse", number: int) -> None:
         header = HEADER.unpack(_read(response, HEADER.size))
         partition, status, digest, has_schemas, schemas_length, schemas_checksum = header
         if partition != number:
@@ -533,7 +532,7 @@ class _WorkerFetcher:
         for partition, (length, checksum) in zip(fetch.partitions, places, strict=True):
             received_checksum = 0
             if length:
-                runs[partition], received_checksum = self._keep(response, length)
+                runs[partition], received_checksum = self._read_block(response, length)
             is_intact = is_intact and received_checksum == checksum
         self._progress()
         # Checksums show only that the blocks are intact. The digest shows that they are the output that the masters
@@ -545,14 +544,14 @@ class _WorkerFetcher:
         elif is_intact:
             fetch.runs[number] = runs
         else:
-            self._damaged[number] = self._damaged.get(number, 0) + 1
-            if self._damaged[number] >= _DAMAGED_MAX:
+            self._mismatches[number] = self._mismatches.get(number, 0) + 1
+            if self._mismatches[number] >= _MISMATCHES_MAX:
                 fetch.lost[number] = LossReason(LossKind.CORRUPT, f"{self._address}: map {number} has a wrong checksum")
 
-    def _keep(self, response: "http.client.HTTPResponse", length: int) -> tuple[BytesRun | FileRun, int]:
+    def _read_block(self, response: "http.client.HTTPResponse", length: int) -> tuple[BytesRun | FileRun, int]:
         """Read a block into memory or to disk. Return the run and its checksum."""
         if not self._fetch.budget.take(length):
-            return self._keep_on_disk(response, length)
+            return self._read_block_to_disk(response, length)
         if length <= CHUNK_BYTES:
             small = _read(response, length)
             return BytesRun(small, self._address, schemas=self._schemas), crc32(small)
@@ -565,7 +564,7 @@ class _WorkerFetcher:
             self._progress()
         return BytesRun(data, self._address, schemas=self._schemas), checksum
 
-    def _keep_on_disk(self, response: "http.client.HTTPResponse", length: int) -> tuple[FileRun, int]:
+    def _read_block_to_disk(self, response: "http.client.HTTPResponse", length: int) -> tuple[FileRun, int]:
         if self._spill_file is None:
             _on_disk(lambda: make_directories(self._spill.parent, levels=2))  # <job>/<slot>
             self._spill_file = _on_disk(open_named, self._spill, "a")

@@ -106,16 +106,16 @@ def _folded_runs(
 
 def _rows_that_fit(runs: Sequence[SortedRun], limits: ShufflePlan) -> pa.RecordBatch | None:
     """Return the rows of all runs in order. Return None if there are none, or if they exceed half of the buffer."""
-    held = []
+    batches = []
     size = 0
     for batch in chain.from_iterable(run.batches() for run in runs):
-        held.append(batch)
+        batches.append(batch)
         size += rows_bytes(batch)
         if size > limits.buffer_bytes // 2:  # Concatenating the batches doubles memory use.
             return None
-    if not held:
+    if not batches:
         return None
-    return concat_rows(held)
+    return concat_rows(batches)
 
 
 def _finish(batches: Iterator[pa.RecordBatch], reducer: BuiltinReducer) -> Iterator[Iterator[tuple[object, object]]]:
