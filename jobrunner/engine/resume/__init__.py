@@ -2,7 +2,7 @@
 
     attempt finishes ──► its files and a record ──► a store: this disk, another worker's, or the checkpoint
     --resume: records + fingerprints ──► `matching` ──► the plan names a record for each reusable task
-    lost or drained worker: the masters name the attempt whose record the next attempt copies
+    lost or drained worker: the masters tell the next attempt which earlier attempt to copy
 
 A run and the runs that resume it form a lineage, which is one directory in each store:
 

@@ -54,9 +54,9 @@ from jobrunner.support.spec.plan_values import (
 )
 
 UNFINISHED = "they did not finish"
-_READS_MAX = 16  # Concurrent requests to a remote store.
-_NAMED_MAX = 3
-_OPENED_MAX = 1_000  # The limit on files opened by a stage's ancestors, because the plan lists them.
+_CONCURRENT_READS_MAX = 16  # Concurrent requests to a remote store.
+_NAMES_SHOWN_MAX = 3
+_OPENED_FILES_MAX = 1_000  # The limit on files opened by a stage's ancestors, because the plan lists them.
 _START = attrgetter("start")
 
 
@@ -72,7 +72,7 @@ class KeptTask(msgspec.Struct, frozen=True):
 
 
 class History(msgspec.Struct):
-    """The content of one lineage over all stores. If a task has several records, the last is preferred."""
+    """The records of one lineage, merged from all stores. If a task has several records, the last is preferred."""
 
     lineage: str
     runs: dict[str, RunRecord] = {}
@@ -90,7 +90,7 @@ class History(msgspec.Struct):
         names = set(store.names(self.lineage))
         journals = sorted(name for name in names if name.endswith(JOURNAL))
         is_parallel = not (is_local(store.url) or store.url.startswith(WORKER) or is_file_server(store.url))
-        with ThreadPoolExecutor(_READS_MAX if is_parallel else 1) as pool:
+        with ThreadPoolExecutor(_CONCURRENT_READS_MAX if is_parallel else 1) as pool:
             contents = pool.map(lambda name: store.read(f"{self.lineage}/{name}"), journals)
             for journal, content in zip(journals, contents, strict=True):
                 self._add_journal(content, store=store.url, journal=journal, names=names)
@@ -144,7 +144,7 @@ def _source_of(run: RunRecord, stage: StagePlan, partition: int) -> int | None:
     return run.inputs[ranges[0].file].source
 
 
-def _fingerprints(run: RunRecord) -> Callable[[str, int | None], Fingerprint | None]:
+def _fingerprint_lookup(run: RunRecord) -> Callable[[str, int | None], Fingerprint | None]:
     """Return a function that finds a fingerprint by stage and input. Input None selects the stage's first one."""
     by_source: dict[tuple[str, int | None], Fingerprint] = {
         (fingerprint.stage, fingerprint.source): fingerprint for fingerprint in run.fingerprints
@@ -162,7 +162,11 @@ def _has_version(file: PlannedInput) -> bool:
     return file.mtime_ns > 0 and file.bytes != UNSIZED
 
 
-def _code(fingerprint: Fingerprint, *, ignores_code: bool) -> object:
+def _is_same_code(first: Fingerprint, second: Fingerprint, *, ignores_code: bool) -> bool:
+    return _compared_code(first, ignores_code=ignores_code) == _compared_code(second, ignores_code=ignores_code)
+
+
+def _compared_code(fingerprint: Fingerprint, *, ignores_code: bool) -> object:
     if ignores_code:
         return fingerprint.invariants
     return fingerprint.parts
@@ -170,7 +174,7 @@ def _code(fingerprint: Fingerprint, *, ignores_code: bool) -> object:
 
 def task_keys(run: RunRecord, *, ignores_code: bool = False) -> dict[str, list[str]]:
     """Return the key of each task, by stage."""
-    find_fingerprint = _fingerprints(run)
+    find_fingerprint = _fingerprint_lookup(run)
     keys: dict[str, list[str]] = {}
     # A file without a version matches only within its own run.
     files = [digest(replace(file, source=0), _has_version(file) or run.run) for file in run.inputs]
@@ -179,7 +183,7 @@ def task_keys(run: RunRecord, *, ignores_code: bool = False) -> dict[str, list[s
     def of_stage(name: str, source: int | None) -> tuple[str, bool]:
         fingerprint = find_fingerprint(name, source)
         assert fingerprint is not None, name
-        return digest(name, _code(fingerprint, ignores_code=ignores_code)), fingerprint.uses_position
+        return digest(name, _compared_code(fingerprint, ignores_code=ignores_code)), fingerprint.uses_position
 
     for stage in run.stages:
         paired_keys = [keys[parent] for parent in stage.one_to_one]
@@ -230,77 +234,78 @@ class _Matcher:
             self._keys = task_keys(run, ignores_code=True)
             self._earlier_keys = {id: task_keys(earlier, ignores_code=True) for id, earlier in history.runs.items()}
         # Maps (run, stage, partition) to the job that ran the task.
-        self._authors: dict[tuple[str, str, int], str] = {}
+        self._producing_jobs: dict[tuple[str, str, int], str] = {}
         for id, earlier in history.runs.items():
             for code in earlier.earlier_code:
-                self._authors |= {(id, code.stage, partition): code.job for partition in code.tasks}
-        self._mixed = {id: _mixed_stages(earlier) for id, earlier in history.runs.items()}
-        self._kept: dict[str, dict[str, list[KeptTask]]] = {}  # By stage and key.
+                self._producing_jobs |= {(id, code.stage, partition): code.job for partition in code.tasks}
+        self._after_earlier_code = {id: _stages_after_earlier_code(past) for id, past in history.runs.items()}
+        self._finished_tasks: dict[str, dict[str, list[KeptTask]]] = {}  # By stage and key.
         for earlier, task in history.known_tasks():
             attempt = task.record.report.attempt
             key = self._earlier_keys[earlier.run][attempt.stage][attempt.partition]
-            by_key = self._kept.setdefault(attempt.stage, {})
+            by_key = self._finished_tasks.setdefault(attempt.stage, {})
             by_key.setdefault(key, []).append(task)
         reports = (task.record.report for _, task in history.known_tasks())
         self._stages_with_kept_records = {report.attempt.stage for report in reports if KEPT in report.counters}
         self._reads: dict[str, set[str]] = {}  # The values that each stage or its ancestors may have read.
         self._opened: dict[str, set[tuple[str, str]]] = {}  # Likewise for files.
         self._unobserved: set[str] = set()  # Stages whose file reads are unknown, and their descendants.
-        self._fingerprint = _fingerprints(run)
-        self._latest_fingerprint = _fingerprints(history.latest)
-        self._changed = {id: _changed_values(run, earlier) for id, earlier in history.runs.items()}
+        self._fingerprint = _fingerprint_lookup(run)
+        self._latest_fingerprint = _fingerprint_lookup(history.latest)
+        self._changed_values_by_run = {id: _changed_values(run, earlier) for id, earlier in history.runs.items()}
 
     def match(self, stage: StagePlan) -> StageMatch:
         """Match the tasks of a stage. Its parent stages must have been matched already."""
         keys = self._keys[stage.name]
-        kept = self._kept.get(stage.name, {})
+        finished_by_key = self._finished_tasks.get(stage.name, {})
         result = StageMatch()
-        inherited: set[str] = set()
+        ancestor_reads: set[str] = set()
         for edge in stage.edges:
-            inherited |= self._reads[edge.source]
+            ancestor_reads |= self._reads[edge.source]
             result.opened |= self._opened[edge.source]
-        reads = self._reads[stage.name] = set(inherited)
+        reads = self._reads[stage.name] = set(ancestor_reads)
         opened = self._opened[stage.name] = set(result.opened)
         follows_unobserved = any(edge.source in self._unobserved for edge in stage.edges)
-        if follows_unobserved or any(task.record.reuse_blocker for tasks in kept.values() for task in tasks):
+        if follows_unobserved or any(task.record.reuse_blocker for tasks in finished_by_key.values() for task in tasks):
             self._unobserved.add(stage.name)
-        planned = {key for keys in self._earlier_keys.values() for key in keys.get(stage.name, ())}
+        earlier_keys = {key for keys in self._earlier_keys.values() for key in keys.get(stage.name, ())}
         coalesced = self._coalesced_keys(stage.name)
         for partition, key in enumerate(keys):
-            if key in planned:
+            if key in earlier_keys:
                 reason = UNFINISHED
             else:
-                reason = self._difference(stage, partition)
-            for task in kept.get(key, ()):
+                reason = self._reason_for_new_key(stage, partition)
+            for task in finished_by_key.get(key, ()):
                 reads.update(task.record.reads)
                 opened.update(task.record.opened)
                 if task.record.reuse_blocker:
                     reason = task.record.reuse_blocker
-                elif follows_unobserved or len(result.opened) > _OPENED_MAX:
+                elif follows_unobserved or len(result.opened) > _OPENED_FILES_MAX:
                     reason = "the files that the tasks before them opened cannot be compared"
-                elif obstacle := self._reason_to_rerun(task, partition, inherited):
+                elif obstacle := self._reason_to_rerun(task, partition, ancestor_reads):
                     reason = obstacle
-                elif (other := self._job_of_earlier_code(task, partition)) and not self._ignores_code:
+                elif (earlier_job := self._job_of_earlier_code(task, partition)) and not self._ignores_code:
                     reason = "their output comes from earlier code"
-                elif other is None:
+                elif earlier_job is None:
                     result.reusable[partition] = task
                     result.authors.pop(partition, None)
                 elif partition in result.authors or partition not in result.reusable:  # The current code's output wins.
                     result.reusable[partition] = task
-                    result.authors[partition] = other
-            if key not in kept and key not in coalesced:  # Without a record, assume that the task read every value.
-                reads.update(*self._changed.values())
+                    result.authors[partition] = earlier_job
+            # Without a record, assume that the task read every value.
+            if key not in finished_by_key and key not in coalesced:
+                reads.update(*self._changed_values_by_run.values())
             if partition not in result.reusable:
                 result.reasons[reason] += 1
         return result
 
     def _coalesced_keys(self, name: str) -> set[str]:
-        """Return the keys of the tasks that coalescing made unnecessary, in runs that recorded all remaining tasks.
+        """Return the keys of planned tasks that coalescing removed, in runs that have a record for every other task.
 
         Those records cover the stage's whole input, so they list every value that the stage reads.
         """
         finished: dict[tuple[str, int], set[int]] = {}  # The partitions, by run and its number of tasks.
-        for task in chain.from_iterable(self._kept.get(name, {}).values()):
+        for task in chain.from_iterable(self._finished_tasks.get(name, {}).values()):
             record = task.record
             finished.setdefault((record.run, record.stage_tasks), set()).add(record.report.attempt.partition)
         keys: set[str] = set()
@@ -313,23 +318,23 @@ class _Matcher:
         """Return the job whose code produced a record or its input, or None if that code is the current one."""
         run = task.record.run
         attempt = task.record.report.attempt
-        if job := self._authors.get((run, attempt.stage, attempt.partition)):
+        if job := self._producing_jobs.get((run, attempt.stage, attempt.partition)):
             return job
         earlier_key = self._exact_earlier_keys[run][attempt.stage][attempt.partition]
         current_key = self._exact_keys[attempt.stage][partition]
-        if earlier_key == current_key and attempt.stage not in self._mixed[run]:
+        if earlier_key == current_key and attempt.stage not in self._after_earlier_code[run]:
             return None
         return self._history.runs[run].job
 
-    def _reason_to_rerun(self, task: KeptTask, partition: int, inherited: set[str]) -> str:
+    def _reason_to_rerun(self, task: KeptTask, partition: int, ancestor_reads: set[str]) -> str:
         """Return why a record with the right key cannot be reused, or "".
 
-        `inherited` names the values that ancestors read. These can change the order of rows, which digests ignore.
+        `ancestor_reads` names the values that ancestors read. These can change the order of rows, which digests ignore.
         """
         record = task.record
-        changed = self._changed[record.run]
-        if names := changed.intersection(record.reads) or changed & inherited:
-            return _changed(names)
+        changed = self._changed_values_by_run[record.run]
+        if names := changed.intersection(record.reads) or changed & ancestor_reads:
+            return _describe_changes(names)
         earlier = self._history.runs[record.run]
         keeps_classes = earlier.classes == self._run.classes[: len(earlier.classes)]
         if not keeps_classes or earlier.memo_classes != self._run.memo_classes:
@@ -355,18 +360,18 @@ class _Matcher:
         stage = next(stage for stage in self._run.stages if stage.name == name)
         return stage.is_side and stage.edges[0].source in self._stages_with_kept_records
 
-    def _difference(self, stage: StagePlan, partition: int) -> str:
+    def _reason_for_new_key(self, stage: StagePlan, partition: int) -> str:
         """Return why no earlier run had this task."""
         source = _source_of(self._run, stage, partition)
         now = self._fingerprint(stage.name, source)
         before = self._latest_fingerprint(stage.name, source)
         if now is None or before is None:
             return "the stage or its input is new"
-        if _code(now, ignores_code=self._ignores_code) != _code(before, ignores_code=self._ignores_code):
+        if not _is_same_code(now, before, ignores_code=self._ignores_code):
             if blockers := [name for name, value in now.parts.items() if value == self._run.run]:
                 return blockers[0]
             differing = [name for name in now.parts if name in before.parts and now.parts[name] != before.parts[name]]
-            return _changed(differing or now.parts.keys() ^ before.parts.keys())
+            return _describe_changes(differing or now.parts.keys() ^ before.parts.keys())
         if source is None:
             return "their input changed"
         files = [self._run.inputs[piece.file] for piece in _split_of(self._run, stage, partition)]
@@ -381,11 +386,11 @@ class _Matcher:
         reused = [task for match in matches.values() for task in match.reusable.values()]
         reused_ids = set(map(id, reused))
         widened: set[tuple[str, str]] = set()
-        for by_key in self._kept.values():
+        for by_key in self._finished_tasks.values():
             for tasks in by_key.values():
                 if reused_ids.isdisjoint(map(id, tasks)):
-                    widened.update(*map(_widened, tasks))
-        outputs = {output for output, _ in widened.difference(*map(_widened, reused))}
+                    widened.update(*map(_widened_schemas, tasks))
+        outputs = {output for output, _ in widened.difference(*map(_widened_schemas, reused))}
         if not outputs:
             return
         for stage in self._run.stages:
@@ -398,18 +403,17 @@ class _Matcher:
 
 
 def _changed_values(run: RunRecord, earlier: RunRecord) -> set[str]:
-    """Return the keys of `RunRecord.values` that differ between two runs."""
     return {name for name in {*run.values, *earlier.values} if run.values.get(name) != earlier.values.get(name)}
 
 
-def _mixed_stages(run: RunRecord) -> set[str]:
+def _stages_after_earlier_code(run: RunRecord) -> set[str]:
     """Return the stages of a run that read output of earlier code, directly or not."""
-    kept = {code.stage for code in run.earlier_code}
-    mixed: set[str] = set()
+    with_earlier_code = {code.stage for code in run.earlier_code}
+    descendants: set[str] = set()
     for stage in run.stages:
-        if any(edge.source in kept or edge.source in mixed for edge in stage.edges):
-            mixed.add(stage.name)
-    return mixed
+        if any(edge.source in with_earlier_code or edge.source in descendants for edge in stage.edges):
+            descendants.add(stage.name)
+    return descendants
 
 
 def _files(task: KeptTask) -> list[OutputFile]:
@@ -418,16 +422,16 @@ def _files(task: KeptTask) -> list[OutputFile]:
     return task.record.report.files
 
 
-def _widened(task: KeptTask) -> set[tuple[str, str]]:
+def _widened_schemas(task: KeptTask) -> set[tuple[str, str]]:
     """Return the outputs whose schema a task has set or widened, each with the new schema."""
     return {(file.output, file.schema) for file in _files(task) if file.schema} - task.record.schemas.items()
 
 
-def _changed(names: Iterable[str]) -> str:
+def _describe_changes(names: Iterable[str]) -> str:
     """Describe what has changed. The map or reduce function is named only if nothing more specific has changed."""
     changed = set(names)
     specific = changed - {"the map function", "the reduce function"}
-    return f"{first_few(sorted(specific or changed), _NAMED_MAX)} changed"
+    return f"{first_few(sorted(specific or changed), _NAMES_SHOWN_MAX)} changed"
 
 
 def match(run: RunRecord, history: History, *, ignores_code: bool) -> dict[str, StageMatch]:
@@ -451,7 +455,7 @@ def with_layout(file: PlannedInput, other: PlannedInput) -> PlannedInput:
 
 
 def _identity(file: PlannedInput) -> PlannedInput:
-    """Return the file without its `cut` if that field depends on the cluster's size."""
+    """Return a key that identifies a file across runs. It omits a `cut` that depends on the cluster's size."""
     if isinstance(file, InputFile) and isinstance(file.cut, TextRanges | RecordShares):
         return replace(file, cut=None)
     return file
@@ -464,42 +468,42 @@ def keep_splits(
 
     Returns the earlier files whose layout the kept splits assume, by file index, and the splits of each input stage.
     """
-    read = [piece.file for split in run.splits for piece in split]
-    numbers = {_identity(run.inputs[number]): number for number in read if _has_version(run.inputs[number])}
-    ranks = {number: rank for rank, number in enumerate(dict.fromkeys(read))}
-    find_fingerprint = _fingerprints(run)
-    earlier_lookups = {id: _fingerprints(earlier) for id, earlier in history.runs.items()}
+    file_numbers = [piece.file for split in run.splits for piece in split]
+    numbers = {_identity(run.inputs[number]): number for number in file_numbers if _has_version(run.inputs[number])}
+    ranks = {number: rank for rank, number in enumerate(dict.fromkeys(file_numbers))}
+    find_fingerprint = _fingerprint_lookup(run)
+    earlier_lookups = {id: _fingerprint_lookup(earlier) for id, earlier in history.runs.items()}
     files: dict[int, PlannedInput] = {}
     taken: dict[int, list[FileRange]] = {}
-    kept: dict[str, list[list[FileRange]]] = {}
+    reused_splits: dict[str, list[list[FileRange]]] = {}
     for earlier, task in sorted(history.known_tasks(), key=lambda pair: pair[0].run, reverse=True):
         attempt = task.record.report.attempt
         stage = next((stage for stage in earlier.stages if stage.name == attempt.stage and stage.reads_splits), None)
         if stage is None or not task.is_complete:
             continue
         source = _source_of(earlier, stage, attempt.partition)
-        now = find_fingerprint(stage.name, source)
-        before = earlier_lookups[earlier.run](stage.name, source)
-        if now is None or before is None:
+        fingerprint = find_fingerprint(stage.name, source)
+        earlier_fingerprint = earlier_lookups[earlier.run](stage.name, source)
+        if fingerprint is None or earlier_fingerprint is None:
             continue
-        if _code(now, ignores_code=ignores_code) != _code(before, ignores_code=ignores_code):
+        if not _is_same_code(fingerprint, earlier_fingerprint, ignores_code=ignores_code):
             continue
-        old = _split_of(earlier, stage, attempt.partition)
-        split = [replace(piece, file=numbers.get(_identity(earlier.inputs[piece.file]), -1)) for piece in old]
+        earlier_split = _split_of(earlier, stage, attempt.partition)
+        split = [replace(piece, file=numbers.get(_identity(earlier.inputs[piece.file]), -1)) for piece in earlier_split]
         if not split or any(piece.file < 0 for piece in split):  # A file has changed or is no longer an input.
             continue
-        wanted = {new.file: earlier.inputs[piece.file] for new, piece in zip(split, old, strict=True)}
+        earlier_files = {new.file: earlier.inputs[piece.file] for new, piece in zip(split, earlier_split, strict=True)}
         consecutive = range(ranks[split[0].file], ranks[split[-1].file] + 1)
-        is_in_order = [ranks[file] for file in wanted] == list(consecutive)
+        is_in_order = [ranks[file] for file in earlier_files] == list(consecutive)
         is_free = not any(_overlapping(piece, taken) for piece in split)
-        keeps_layouts = all(files.get(number, file) == file for number, file in wanted.items())
+        keeps_layouts = all(files.get(number, file) == file for number, file in earlier_files.items())
         if is_in_order and is_free and keeps_layouts:
-            files |= wanted
-            kept.setdefault(stage.name, []).append(split)
+            files |= earlier_files
+            reused_splits.setdefault(stage.name, []).append(split)
             for piece in split:
                 insort(taken.setdefault(piece.file, []), piece, key=_START)
     roots = [stage for stage in run.stages if stage.reads_splits]
-    return files, {stage.name: _fill(run, stage, kept.get(stage.name, []), taken) for stage in roots}
+    return files, {stage.name: _fill_gaps(run, stage, reused_splits.get(stage.name, []), taken) for stage in roots}
 
 
 def _overlapping(whole: FileRange, taken: dict[int, list[FileRange]]) -> list[FileRange]:
@@ -512,15 +516,15 @@ def _overlapping(whole: FileRange, taken: dict[int, list[FileRange]]) -> list[Fi
     return ranges[first:end]
 
 
-def _fill(
-    run: RunRecord, stage: StagePlan, kept: list[list[FileRange]], taken: dict[int, list[FileRange]]
+def _fill_gaps(
+    run: RunRecord, stage: StagePlan, reused: list[list[FileRange]], taken: dict[int, list[FileRange]]
 ) -> list[list[FileRange]]:
-    """Return the `kept` splits and the parts of the newly planned splits that they do not cover, in input order."""
+    """Return the `reused` splits and the parts of the newly planned splits that they do not cover, in input order."""
     planned = [_split_of(run, stage, partition) for partition in range(stage.tasks)]
-    if not kept:
+    if not reused:
         return planned
-    # Each range is labelled with its split. Kept splits have negative numbers.
-    labelled = [(piece, -1 - number) for number, split in enumerate(kept) for piece in split]
+    # Each range is labelled with its split. Reused splits have negative numbers.
+    labelled = [(piece, -1 - number) for number, split in enumerate(reused) for piece in split]
     for number, split in enumerate(planned):
         labelled += [(gap, number) for piece in split for gap in _gaps(piece, taken)]
     labelled.sort(key=lambda pair: (pair[0].file, pair[0].start))
@@ -528,7 +532,6 @@ def _fill(
 
 
 def _gaps(whole: FileRange, taken: dict[int, list[FileRange]]) -> Iterator[FileRange]:
-    """Yield the parts of a byte range that are not taken."""
     start = whole.start
     end = whole.start + whole.length
     overlapping = _overlapping(whole, taken)

@@ -62,14 +62,14 @@ class FinishedTask(JournalRecord, frozen=True):
     run: str
     environment: str
     report: MapResult | OutputResult  # It lists every file, even if the masters received summaries.
-    block: str = ""  # The name of its block file, unless it wrote none.
+    block: str = ""  # The name of the attempt's block file, or "" if it wrote none.
     block_bytes: int = 0  # The size of that file. The size in `report` may refer to a copy.
     parts: tuple[str, ...] = ()  # The names of its output files, in the order of the report.
     input: str = ""  # A hash of the ordered digests of the map output that it read.
     reads: tuple[str, ...] = ()  # The keys of `RunRecord.values` that it depends on, or POSITION or TASK_COUNT.
     schemas: dict[str, str] = {}  # The schemas that it was given, by output.
     opened: tuple[tuple[str, str], ...] = ()  # The path and version of each file that its functions have opened.
-    reuse_blocker: str = ""  # Why `opened` is not known, in which case no other run may reuse the task.
+    reuse_blocker: str = ""  # If `opened` could not be observed, the reason. No other run may then reuse the task.
     stage_tasks: int = 0  # As in `Start`.
 
     @property

@@ -21,9 +21,9 @@ from jobrunner.support.system.ownership import other_writers
 FINISHED = "finished"  # The name of the store in a worker's directory, and in the user's cache.
 
 # A disk is short of space if less than a tenth of it is free, within these bounds.
-_SHORT_SHARE = 10
-_SHORT_BYTES_MIN = 16 << 20
-_SHORT_BYTES_MAX = 1 << 30
+_RESERVE_DIVISOR = 10
+_RESERVE_BYTES_MIN = 16 << 20
+_RESERVE_BYTES_MAX = 1 << 30
 
 
 class _Usage(msgspec.Struct):
@@ -63,17 +63,17 @@ def create_cache() -> str:
 def is_disk_short(path: str) -> bool:
     """Return whether the disk of `path` is low on bytes or inodes. Raises OSError."""
     disk = os.statvfs(path)
-    share = disk.f_blocks * disk.f_frsize // _SHORT_SHARE
-    reserve = min(max(share, _SHORT_BYTES_MIN), _SHORT_BYTES_MAX)
+    proportional_reserve = disk.f_blocks * disk.f_frsize // _RESERVE_DIVISOR
+    reserve = min(max(proportional_reserve, _RESERVE_BYTES_MIN), _RESERVE_BYTES_MAX)
     lacks_bytes = disk.f_bavail * disk.f_frsize < reserve
-    lacks_inodes = disk.f_favail < disk.f_files // _SHORT_SHARE
+    lacks_inodes = disk.f_favail < disk.f_files // _RESERVE_DIVISOR
     return lacks_bytes or lacks_inodes
 
 
 def prune(root: str, limits: ResumeSection) -> None:
     """Delete expired work, and then the oldest work while there is too much or the disk is low on space.
 
-    If `limits.bytes_max` is 0, the default size limit applies to the work of other runs. Ignores errors.
+    A `limits.bytes_max` of 0 only disables storing new work, so the default size limit then applies. Ignores errors.
     """
     with contextlib.suppress(OSError):
         usages = [_usage(os.path.join(root, name)) for name in DirectoryStore(root).lineages()]
@@ -132,13 +132,13 @@ def move_to_cache(root: str, limits: ResumeSection) -> None:
     with contextlib.suppress(OSError):
         for lineage in DirectoryStore(root).lineages():
             target = os.path.join(create_cache(), lineage)
-            left = limits.bytes_max
+            bytes_left = limits.bytes_max
             os.makedirs(target, mode=0o700, exist_ok=True)
             for path in sorted(Path(root, lineage).iterdir(), key=lambda path: path.suffix != JOURNAL):
-                left -= path.stat().st_size
+                bytes_left -= path.stat().st_size
                 if path.suffix == JOURNAL:  # The cache may have a journal of the same name, for the output files.
                     with open(os.path.join(target, path.name), "ab") as journal:
                         journal.write(path.read_bytes())
-                elif left >= 0 and not is_disk_short(target):
+                elif bytes_left >= 0 and not is_disk_short(target):
                     shutil.move(path, os.path.join(target, path.name))
                 path.unlink(missing_ok=True)

@@ -25,6 +25,7 @@ from jobrunner.data.storage.urls import is_local, is_object_store, local_path, s
 from jobrunner.engine.resume.records import JOURNAL, FinishedTask, digest, find_task
 from jobrunner.engine.shuffle.reduce_side.connections import BlockServerAddress
 from jobrunner.protocol.rpc.tls import Certificates
+from jobrunner.support.encoding.integers import divide_up
 from jobrunner.support.errors import CorruptData
 from jobrunner.support.system.files import TEMPORARY, RealFileSystem, name_in_errors, remove_tree
 from jobrunner.support.system.ownership import other_writers
@@ -202,26 +203,26 @@ class RemoteStore(WorkStore):
         self.url = url
 
     @cached_property
-    def _opened(self) -> tuple[Any, str]:
+    def _filesystem_and_root(self) -> tuple[Any, str]:
         return open_filesystem(self.url)
 
     @contextlib.contextmanager
-    def _at(self, name: str) -> Iterator[tuple[Any, str]]:
+    def _locate(self, name: str) -> Iterator[tuple[Any, str]]:
         """Yield the file system and a path in it, and convert the errors of its library."""
         try:
-            filesystem, root = self._opened
+            filesystem, root = self._filesystem_and_root
             yield filesystem, f"{root}/{name}".rstrip("/")
         except Exception as error:
             raise to_os_error(error, shown_url(f"{self.url}/{name}")) from error
 
     def names(self, directory: str = "") -> list[str]:
-        with contextlib.suppress(FileNotFoundError), self._at(directory) as (filesystem, path):
+        with contextlib.suppress(FileNotFoundError), self._locate(directory) as (filesystem, path):
             filesystem.invalidate_cache()
             return [name.rstrip("/").rpartition("/")[2] for name in filesystem.ls(path, detail=False)]
         return []
 
     def chunks(self, name: str, start: int = 0, length: int | None = None) -> Iterator[bytes]:
-        with self._at(name) as (filesystem, path):
+        with self._locate(name) as (filesystem, path):
             if name.endswith(JOURNAL):  # Small, so one request is enough.
                 yield bytes(filesystem.cat_file(path))[start:][:length]
                 return
@@ -232,11 +233,11 @@ class RemoteStore(WorkStore):
                 yield from iter(lambda: file.read(CHUNK_BYTES), b"")
 
     def delete(self, lineage: str) -> None:
-        with contextlib.suppress(FileNotFoundError), self._at(lineage) as (filesystem, path):
+        with contextlib.suppress(FileNotFoundError), self._locate(lineage) as (filesystem, path):
             filesystem.rm(path, recursive=True)
 
     def write(self, name: str, chunks: Iterable[bytes]) -> None:
-        with self._at(name) as (filesystem, path):
+        with self._locate(name) as (filesystem, path):
             if scheme_of(self.url) != "s3":
                 with filesystem.open(path, "wb") as file:
                     file.writelines(chunks)
@@ -249,11 +250,11 @@ class RemoteStore(WorkStore):
 
     def create(self, lineage: str) -> None:
         if not is_object_store(self.url):  # Object stores have no directories, and `makedirs` would create a bucket.
-            with self._at(lineage) as (filesystem, path):
+            with self._locate(lineage) as (filesystem, path):
                 filesystem.makedirs(path, exist_ok=True)
 
     def written_ms(self, lineage: str) -> int:
-        with self._at(lineage) as (filesystem, path):
+        with self._locate(lineage) as (filesystem, path):
             times = [stat_info(info, "").mtime_ns for info in filesystem.ls(path, detail=True)]
         return max(times, default=-1) // 1_000_000
 
@@ -321,10 +322,10 @@ class SignedStore(WorkStore):
         if not name.endswith(JOURNAL):
             if length is None:
                 assert start == 0, "a range needs a length"
-                return self._verified(name)
+                return self._verified_pages(name)
             return iter([self._verified_range(name, start, length)])
         try:
-            journal = b"".join(self._verified(name))
+            journal = b"".join(self._verified_pages(name))
         except CorruptData:
             journal = _UNSIGNED_JOURNAL
         return iter([journal[start:][:length]])
@@ -333,7 +334,7 @@ class SignedStore(WorkStore):
         self._store.delete(lineage)
 
     def write(self, name: str, chunks: Iterable[bytes]) -> None:
-        self._store.write(name, self._signed(name, chunks))
+        self._store.write(name, self._signed_pages(name, chunks))
 
     def create(self, lineage: str) -> None:
         self._store.create(lineage)
@@ -346,28 +347,28 @@ class SignedStore(WorkStore):
         signature.update(content)
         return f"\n{signature.hexdigest()}".encode()
 
-    def _signed(self, name: str, chunks: Iterable[bytes]) -> Iterator[bytes]:
+    def _signed_pages(self, name: str, chunks: Iterable[bytes]) -> Iterator[bytes]:
         for number, content in enumerate(_pages(chunks, _PAGE_BYTES)):
             yield content + self._signature(name, number, content)
 
-    def _content(self, name: str, number: int, page: bytes) -> bytes:
+    def _verify_page(self, name: str, number: int, page: bytes) -> bytes:
         content = page[:-_SIGNATURE_BYTES]
         if not hmac.compare_digest(page[-_SIGNATURE_BYTES:], self._signature(name, number, content)):
             raise CorruptData(f"{self}/{name} has a wrong signature")
         return content
 
-    def _verified(self, name: str) -> Iterator[bytes]:
+    def _verified_pages(self, name: str) -> Iterator[bytes]:
         for number, page in enumerate(_pages(self._store.chunks(name), _PAGE_BYTES + _SIGNATURE_BYTES)):
-            yield self._content(name, number, page)
+            yield self._verify_page(name, number, page)
 
     def _verified_range(self, name: str, start: int, length: int) -> bytes:
         stored_bytes = _PAGE_BYTES + _SIGNATURE_BYTES
         first, skipped = divmod(start, _PAGE_BYTES)
-        count = -(-(skipped + length) // _PAGE_BYTES)
+        count = divide_up(skipped + length, _PAGE_BYTES)
         data = self._store.read(name, first * stored_bytes, count * stored_bytes)
         contents = []
         for number, page in enumerate(islice(_pages([data], stored_bytes), count), first):
-            contents.append(self._content(name, number, page))
+            contents.append(self._verify_page(name, number, page))
         return b"".join(contents)[skipped : skipped + length]
 
 

@@ -61,12 +61,12 @@ class Requirements(msgspec.Struct, frozen=True):
 class PackageFiles(msgspec.Struct, frozen=True):
     """The content of a job's local packages. All paths, including the names of `files`, are the submitter's."""
 
-    roots: dict[str, str]  # The real path of each package, keyed by each path that resolves to it.
+    roots: dict[str, str]  # Maps each spelling of a package's path to its real path.
     importable: dict[str, str]  # The directory that contains each top-level package.
     files: list[SideFile]
     modified_ns: dict[str, int]
-    left_out: list[str]
-    metadata: dict[str, str]  # For importlib.metadata, by the name of the `.dist-info`.
+    left_out: list[str]  # The paths that do not ship.
+    metadata: dict[str, str]  # The text of each METADATA file, by the name of its `.dist-info` directory.
 
 
 class Bundle(msgspec.Struct, frozen=True):

@@ -1,4 +1,4 @@
-"""The distributions that are installed in this process, by the names of their metadata directories.
+"""The distributions that this process can import, found from the names of their metadata directories.
 
 `importlib.metadata.packages_distributions` would add up to a second to every submission.
 """
@@ -71,14 +71,14 @@ def _modules_of(distribution: Distribution, top: str) -> set[str]:
 
 
 def own_requirements(more: Iterable[str] = (), *, replaced: Collection[str] = ()) -> Iterator["Requirement"]:
-    """Yield jobrunner's requirements, `more`, and their transitive dependencies. `replaced` is not expanded."""
+    """Yield jobrunner's requirements, `more`, and their transitive dependencies, without following `replaced`."""
     from importlib.metadata import PackageNotFoundError, requires
 
     from packaging.requirements import Requirement
 
     seen = set(replaced)
     lines = [*DEPENDENCIES, *more]
-    for line in lines:  # The list grows.
+    for line in lines:  # The loop appends dependencies to `lines`.
         requirement = Requirement(line)
         requirement.name = normalized(requirement.name)
         if requirement.marker and not requirement.marker.evaluate({"extra": ""}):

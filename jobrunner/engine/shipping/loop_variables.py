@@ -19,26 +19,27 @@ from jobrunner.support.errors import SpecError
 
 _SCALARS = (bool, int, float, str, bytes)
 
-_noted: WeakKeyDictionary[FunctionType, tuple[dict[str, object], object]] = WeakKeyDictionary()  # Variables and token.
-_latest: WeakKeyDictionary[CodeType, object] = WeakKeyDictionary()  # The token of each definition's latest function.
+# For each function, its variables when it was passed to a dataset, and a token that identifies the function.
+_noted_variables: WeakKeyDictionary[FunctionType, tuple[dict[str, object], object]] = WeakKeyDictionary()
+_latest_tokens: WeakKeyDictionary[CodeType, object] = WeakKeyDictionary()  # For each definition, the newest token.
 
 
 def note_variables(function: object) -> None:
     """Remember the variables of a function as it is passed to a dataset."""
     if isinstance(function, FunctionType):
         token = object()
-        _latest[function.__code__] = token
-        _noted[function] = _variables(function), token
+        _latest_tokens[function.__code__] = token
+        _noted_variables[function] = _variables(function), token
 
 
 def check_loop_variables(functions: Iterable[object]) -> None:
     """Raise SpecError if a function would see the value that one of its variables has in a later iteration."""
     for function in functions:
-        if not isinstance(function, FunctionType) or function not in _noted:
+        if not isinstance(function, FunctionType) or function not in _noted_variables:
             continue
         code = function.__code__
-        earlier, token = _noted[function]
-        if _latest.get(code, token) is token:  # The definition has not been executed again.
+        earlier, token = _noted_variables[function]
+        if _latest_tokens.get(code, token) is token:  # The definition has not been executed again.
             continue
         for name, value in _variables(function).items():
             old = earlier.get(name, value)

@@ -1,6 +1,6 @@
 """The submitter's side of finished work.
 
 resumption           puts fingerprints and reusable tasks into the plan
-stage_fingerprint    hashes what each stage's functions reach, with `file_digests` and `named_files`
+stage_fingerprint    hashes the code and values that each stage uses, with `file_digests` and `named_files`
 dependencies         hashes the files in `depends_on`
 """

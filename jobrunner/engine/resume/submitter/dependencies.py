@@ -21,13 +21,13 @@ def dependency_versions(job: JobGraph) -> dict[str, str]:
     """Return a hash for each of a job's dependencies, under the name that messages use. Raises SpecError."""
     hashes = {}
     for dependency in job.depends_on:
-        given = os.fspath(dependency)
-        shown = shown_url(given)
+        url = os.fspath(dependency)
+        shown = shown_url(url)
         try:
-            if is_local(given):
-                versions = dict(_local_versions(local_path(given), home=directory_of(job)))
+            if is_local(url):
+                versions = dict(_local_versions(local_path(url), job_directory=directory_of(job)))
             else:
-                versions = dict(_remote_versions(given))
+                versions = dict(_remote_versions(url))
         except SpecError:
             raise
         except Exception as error:  # Each store's library has its own exception types.
@@ -38,9 +38,9 @@ def dependency_versions(job: JobGraph) -> dict[str, str]:
     return hashes
 
 
-def _local_versions(pattern: str, home: str | None) -> Iterator[tuple[bytes, str]]:
-    """Yield the path and version of each file. Relative paths are also tried in `home`. Raises OSError."""
-    for base in ("", home or ""):
+def _local_versions(pattern: str, job_directory: str | None) -> Iterator[tuple[bytes, str]]:
+    """Yield the path and version of each file. Relative paths are also tried in `job_directory`. Raises OSError."""
+    for base in ("", job_directory or ""):
         if exists(os.path.join(base, pattern)):
             matches = [pattern]
         else:
@@ -68,7 +68,7 @@ def _tree(path: str, ancestors: frozenset[str]) -> Iterator[str]:
 def _version(path: str) -> str:
     if os.path.isdir(path):  # Its entries are listed separately.
         return "directory"
-    return file_version(path) or _unknown()
+    return file_version(path) or _random_version()
 
 
 def _remote_versions(url: str) -> Iterator[tuple[bytes, str]]:
@@ -88,9 +88,9 @@ def _remote_versions(url: str) -> Iterator[tuple[bytes, str]]:
         if file.etag or file.mtime_ns > 0:
             yield name.encode(), f"{file.bytes} {file.etag or file.mtime_ns}"
         else:
-            yield name.encode(), _unknown()
+            yield name.encode(), _random_version()
 
 
-def _unknown() -> str:
-    """Return a random version, so that the file always appears changed."""
+def _random_version() -> str:
+    """Return a version for a file whose changes cannot be detected, so that it always appears changed."""
     return secrets.token_hex(8)

@@ -59,9 +59,9 @@ _PARTS_MAX = 200  # Further parts of a fingerprint share one hash.
 _REASONS_MAX = 3
 _TEMPORARY_OUTPUT = "jobrunner-result-"
 # Output of old and new code is compatible only if both partition, combine and encode records alike. Therefore
-# `ignore_code_changes` ignores only the map and reduce functions, and the helpers that the _REDUCING roles call.
-_REDUCING = ("combine function", "kind of reduce function")
-_FUNCTIONS = {"map function", "reduce function", *_REDUCING}
+# `ignore_code_changes` ignores only the map and reduce functions, and the helpers called by the _COMBINING_ROLES roles.
+_COMBINING_ROLES = ("combine function", "kind of reduce function")
+_CHANGEABLE_ROLES = {"map function", "reduce function", *_COMBINING_ROLES}
 
 # These fields do not affect a task's output, or are covered elsewhere. Any other field is part of the fingerprint.
 _PLAN_IGNORED = {
@@ -105,47 +105,47 @@ def check_checkpoint(url: str, output: str) -> str:
     return checkpoint
 
 
-def find_history(scope: str, kept: KeptWork, checkpoint: str = "", key: str = "") -> "History | None":
+def find_history(scope: str, cluster_work: KeptWork, checkpoint: str = "", key: str = "") -> "History | None":
     """Return the last lineage of a scope that has a finished task, or None.
 
     An inaccessible worker is skipped with a warning. An unreadable checkpoint raises SpecError or CorruptData.
     """
     from jobrunner.engine.resume.matching import History
 
-    shared = None
+    shared_store = None
     if checkpoint:
-        shared = checkpoint_store(checkpoint, key)
-    holders: dict[str, list[WorkStore]] = {}
+        shared_store = checkpoint_store(checkpoint, key)
+    stores_by_lineage: dict[str, list[WorkStore]] = {}
 
     def read(store: WorkStore, action: Callable[[WorkStore], None]) -> None:
         try:
             action(store)
         except OSError as error:
-            if store is shared:
+            if store is shared_store:
                 raise SpecError(f"checkpoint: cannot read {store}: {error.strerror or error}") from error
             logger.warning("resume: skipping the finished work of %s: %s", store, error.strerror or error)
 
     def list_lineages(store: WorkStore) -> None:
         for lineage in store.lineages(scope):
-            holders.setdefault(lineage, []).append(store)
+            stores_by_lineage.setdefault(lineage, []).append(store)
 
-    for store in kept.stores:
+    for store in cluster_work.stores:
         read(store, list_lineages)
-    if shared is not None:  # Read the checkpoint last, so that its copies are preferred. They outlive workers.
-        read(shared, list_lineages)
-    uncommitted = [lineage for lineage in holders if started_ms(lineage) > kept.committed_ms]
+    if shared_store is not None:  # Read the checkpoint last, so that its copies are preferred. They outlive workers.
+        read(shared_store, list_lineages)
+    uncommitted = [lineage for lineage in stores_by_lineage if started_ms(lineage) > cluster_work.committed_ms]
     for lineage in sorted(uncommitted, reverse=True):
         history = History(lineage)
-        for store in holders[lineage]:
+        for store in stores_by_lineage[lineage]:
             read(store, history.add)
-        if shared in holders[lineage] and history.damaged and not any(history.known_tasks()):
+        if shared_store in stores_by_lineage[lineage] and history.damaged and not any(history.known_tasks()):
             fix = f"run without {option('resume', True)}"
             if key and not history.tasks:  # If any record were readable, the key would be right.
                 raise SpecError(
-                    f"checkpoint: the work in {shared}/{lineage} is not signed with your key, so it may contain "
+                    f"checkpoint: the work in {shared_store}/{lineage} is not signed with your key, so it may contain "
                     f"another user's code; set resume.key_file to the key of the first run, or {fix}"
                 )
-            raise CorruptData(f"checkpoint: the records in {shared}/{lineage} are unreadable; {fix}")
+            raise CorruptData(f"checkpoint: the records in {shared_store}/{lineage} are unreadable; {fix}")
         if history.damaged:
             logger.warning("resume: ignoring %d records that are damaged or from another version", history.damaged)
         if any(history.known_tasks()):
@@ -188,22 +188,22 @@ def _checked_inputs(run: RunRecord) -> list[PlannedInput]:
 
 
 class Resumption:
-    """The finished work of one submission. Its methods are called in the order in which they are defined."""
+    """Plans how one submission stores and reuses finished work. Call the methods in their order of definition."""
 
     def __init__(
-        self, scope: str, settings: ResumeSection, checkpoint: str, kept: KeptWork | None, *, ignores_code: bool
+        self, scope: str, settings: ResumeSection, checkpoint: str, cluster_work: KeptWork | None, *, ignores_code: bool
     ) -> None:
-        """Look for earlier work unless `kept` is None. Raises the errors of `find_history`."""
+        """Look for earlier work unless `cluster_work` is None. Raises the errors of `find_history`."""
         self._settings = settings
         self._checkpoint = checkpoint
-        self._is_resuming = kept is not None
+        self._is_resuming = cluster_work is not None
         self._ignores_code = ignores_code
         self._key = ""
         if checkpoint:
             self._key = checkpoint_key(checkpoint, scope, settings)
         self._history = None
-        if kept is not None:
-            self._history = find_history(scope, kept, checkpoint, self._key)
+        if cluster_work is not None:
+            self._history = find_history(scope, cluster_work, checkpoint, self._key)
         self._run = new_id()
         if self._history is None:
             self._lineage = scope + self._run
@@ -240,7 +240,7 @@ class Resumption:
             return None
         latest = self._history.latest
         code = next(iter(self._code.stages.values()))
-        is_same = self._ignores_code or _limited(code.parts).items() <= latest.fingerprints[0].parts.items()
+        is_same = self._ignores_code or _limit_parts(code.parts).items() <= latest.fingerprints[0].parts.items()
         cuts = next((stage.shuffle.cuts for stage in latest.stages if stage.shuffle.cuts is not None), None)
         if is_same and cuts is not None and len(cuts) == reducers - 1:
             return cuts
@@ -260,19 +260,19 @@ class Resumption:
             )
             plan = self._code.added_to(plan, resume, self._history)
         if self._history is not None and self._code is not None:
-            plan = self._continued(plan, self._code, self._history)
+            plan = self._resumed_plan(plan, self._code, self._history)
         elif self._is_resuming:
             logger.warning("resume: nothing to reuse: no finished work is kept for this output; running all tasks")
         if self._checkpoint:
             self._begin_checkpoint(plan)
         return plan
 
-    def _continued(self, plan: JobPlan, code: "JobCodeFingerprints", history: "History") -> JobPlan:
+    def _resumed_plan(self, plan: JobPlan, code: "JobCodeFingerprints", history: "History") -> JobPlan:
         """Return the plan with the seeds and splits of the last run, and with the tasks that it can reuse."""
         assert plan.resume is not None
         if self._ignores_code and -1 in plan.resume.class_order:
-            gone = plan.resume.classes[plan.resume.class_order.index(-1)]
-            raise SpecError(f"ignore_code_changes: kept rows may hold a class that the job no longer has: {gone}")
+            missing = plan.resume.classes[plan.resume.class_order.index(-1)]
+            raise SpecError(f"ignore_code_changes: kept rows may hold a class that the job no longer has: {missing}")
         if not code.fingerprinter.may_be_seeded():
             plan = replace(plan, seeds=history.latest.seeds)
         plan = _with_earlier_splits(plan, history, ignores_code=self._ignores_code)
@@ -307,7 +307,7 @@ class JobCodeFingerprints:
         self.fingerprinter = JobFingerprinter(snapshot, open_code(code))
         formats: dict[int | str, object] = snapshot.roots.formats
         functions = [function for stage in job.stages for _, function in stage.functions.by_role()]
-        named = {f"format of output {name}": formats[name] for name in job.named_outputs if name in formats}
+        named_formats = {f"format of output {name}": formats[name] for name in job.named_outputs if name in formats}
         self.stages: dict[tuple[str, int], CodeFingerprint] = {}
         self._invariants: dict[tuple[str, int], CodeFingerprint] = {}
         for stage in job.stages:
@@ -318,14 +318,15 @@ class JobCodeFingerprints:
                 if stage.sources:
                     roles["input format"] = formats.get(source)
                 if stage.output:  # Other stages leave their named outputs to a side stage.
-                    roles |= named
+                    roles |= named_formats
                     roles[f"format of output {stage.output}"] = formats.get(stage.output)
                 self.stages[stage.name, source] = self.fingerprinter.of(dict(sorted(roles.items())), functions)
-                invariant = {role: roles[role] for role in sorted(roles.keys() - _FUNCTIONS) if roles[role] is not None}
+                invariant_roles = sorted(roles.keys() - _CHANGEABLE_ROLES)
+                invariant = {role: roles[role] for role in invariant_roles if roles[role] is not None}
                 if invariant:
                     self._invariants[stage.name, source] = self.fingerprinter.of(invariant, functions)
-        written = {f"format of output {name}": formats.get(name) for name in job.outputs}
-        self._side_stage = self.fingerprinter.of(named | written, functions)
+        output_formats = {f"format of output {name}": formats.get(name) for name in job.outputs}
+        self._side_stage = self.fingerprinter.of(named_formats | output_formats, functions)
         self._classes = self.fingerprinter.class_names()
         self._dependencies: dict[str, str] = {}
         if job.depends_on:
@@ -359,9 +360,9 @@ class JobCodeFingerprints:
         for (name, source), code in codes.items():
             stage = plan.stage(StageName(name))
             settings = shared | _settings_parts(plan, stage, source)
-            fixed = self._invariants.get((name, source))
+            invariant_code = self._invariants.get((name, source))
             if stage.is_side:  # The only user code of a side stage is its output formats.
-                fixed = code
+                invariant_code = code
             variables = set(code.variables)
             parents = {edge.source for edge in stage.edges}
             for earlier in fingerprints:
@@ -370,17 +371,16 @@ class JobCodeFingerprints:
             fingerprint = Fingerprint(
                 stage=name,
                 source=source,
-                parts=_limited(code.parts) | dict.fromkeys(code.reuse_blockers, run) | settings,
+                parts=_limit_parts(code.parts) | dict.fromkeys(code.reuse_blockers, run) | settings,
                 variables=tuple(sorted(variables)),
                 uses_position=code.uses_position,
-                invariants=_hash_invariants(settings, code, fixed, run),
+                invariants=_invariant_hash(settings, code, invariant_code, run),
                 files=self.fingerprinter.named_files(code, plan.params),
             )
             fingerprints.append(fingerprint)
         return tuple(fingerprints)
 
     def _shared_parts(self, plan: JobPlan) -> dict[str, str]:
-        """Return the hashes that belong to the fingerprint of every stage."""
         fields = asdict(plan)
         parts = {f"the job's {name}": digest(fields[name]) for name in fields if name not in _PLAN_IGNORED}
         parts["a shipped file"] = digest(self.fingerprinter.bundle.files)
@@ -388,14 +388,16 @@ class JobCodeFingerprints:
         return parts | self._dependencies
 
 
-def _hash_invariants(settings: dict[str, str], code: CodeFingerprint, fixed: CodeFingerprint | None, run: str) -> str:
-    """Hash what must be unchanged even with `ignore_code_changes`. `fixed` covers the roles outside _FUNCTIONS."""
-    reducing = [code.parts.get(f"the {role}") for role in _REDUCING]
-    if fixed is None:
+def _invariant_hash(
+    settings: dict[str, str], code: CodeFingerprint, invariant: CodeFingerprint | None, run: str
+) -> str:
+    """Hash what `ignore_code_changes` does not ignore. `invariant` covers the roles outside _CHANGEABLE_ROLES."""
+    reducing = [code.parts.get(f"the {role}") for role in _COMBINING_ROLES]
+    if invariant is None:
         return digest(settings, reducing)
-    if fixed.reuse_blockers:
-        return digest(settings, reducing, fixed.parts, run)
-    return digest(settings, reducing, fixed.parts)
+    if invariant.reuse_blockers:
+        return digest(settings, reducing, invariant.parts, run)
+    return digest(settings, reducing, invariant.parts)
 
 
 def _function_roles(stage: Stage, source: int) -> dict[str, object]:
@@ -411,7 +413,7 @@ def _function_roles(stage: Stage, source: int) -> dict[str, object]:
     }
 
 
-def _limited(parts: dict[str, str]) -> dict[str, str]:
+def _limit_parts(parts: dict[str, str]) -> dict[str, str]:
     if len(parts) <= _PARTS_MAX:
         return parts
     items = sorted(parts.items())
@@ -427,9 +429,10 @@ def _settings_parts(plan: JobPlan, stage: StagePlan, source: int) -> dict[str, s
         "the partitioning": digest(shuffle.cuts, shuffle.sort_values),
     }
     if stage.reads_splits:
-        given = plan.sources[source]
-        parts["an option of the input format"] = digest(describe_format(given.format))
-        parts |= {f"input.{name}": digest(value) for name, value in asdict(given).items() if name not in _INPUT_IGNORED}
+        input_plan = plan.sources[source]
+        parts["an option of the input format"] = digest(describe_format(input_plan.format))
+        options = {name: value for name, value in asdict(input_plan).items() if name not in _INPUT_IGNORED}
+        parts |= {f"input.{name}": digest(value) for name, value in options.items()}
     if plan.merge_files:  # Any stage may convert the new rows, and only reduce stages read the table.
         target = load_format(plan.output.format).target
         parts["the schema of the table"] = digest(replace(target, merged_version=None))
@@ -493,7 +496,7 @@ def with_reusable(
 
 
 def _refuse_second_append(plan: JobPlan, matches: "dict[str, StageMatch]", history: "History") -> None:
-    """Raise SpecError if the reused work is in the output table already: a run may be killed after its commit.
+    """Raise SpecError if the reused work is already in the output table, as when a run is killed after its commit.
 
     An incremental job needs no such check, since it reads no file that is in the table.
     """

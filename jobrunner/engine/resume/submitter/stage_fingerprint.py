@@ -48,7 +48,7 @@ _LARGE_BYTES = 1 << 16  # Larger values are not hashed again for each stage.
 # Larger collections and longer strings are not searched for file names.
 _STRINGS_MAX = 500
 _TEXT_CHARS_MAX = 20_000
-_WITHOUT_EFFECT = frozenset({"builtins", "jobrunner", "logging", "warnings"})  # Calling these changes no output.
+_HARMLESS_PACKAGES = frozenset({"builtins", "jobrunner", "logging", "warnings"})  # Calling these changes no output.
 _HOOKS = frozenset({"setup", "setup_slot", "close"})
 _SETTER = re.compile(r"_?(set|init|configure|register|patch|install)(up|ialize|attr)?(_|$)")  # Called for its effect.
 _WRITE_MODE = re.compile(r"[awx][bt+]{0,2}")
@@ -57,7 +57,7 @@ _UNPICKLERS = frozenset({"pickle", "_pickle", "cloudpickle", "dill", "joblib", "
 _DERIVED = re.compile(
     r"__pydantic_(core_schema|validator|serializer|setattr_handlers|parent_namespace)__|__signature__"
 )
-_SEEDING = re.compile(rb"seed\w*\s*\(")
+_SEED_CALL = re.compile(rb"seed\w*\s*\(")
 
 
 class CodeFingerprint(msgspec.Struct, frozen=True):
@@ -109,9 +109,9 @@ class JobFingerprinter:
 
     def named_files(self, code: CodeFingerprint, params: Params) -> tuple[str, ...]:
         """Return the data files whose paths occur in the functions' strings, or in the parameters that they read."""
-        homes = sorted({os.path.dirname(module.file) for module in self.bundle.modules})
+        module_directories = sorted({os.path.dirname(module.file) for module in self.bundle.modules})
         values = (str(value)[:_TEXT_CHARS_MAX] for name, value in params.items() if name in code.texts)
-        return named_files({*code.texts, *values}, homes)
+        return named_files({*code.texts, *values}, module_directories)
 
     def may_be_seeded(self) -> bool:
         """Return False if the program has certainly not seeded a global random number generator."""
@@ -123,7 +123,7 @@ class JobFingerprinter:
                     sources.append(file.read())
             except (KeyError, TypeError, OSError):  # A notebook or a prompt.
                 return True
-        return any(map(_SEEDING.search, sources))
+        return any(map(_SEED_CALL.search, sources))
 
     def packages(self, names: Iterable[str]) -> dict[str, str]:
         """Return the digests of these installed packages, following the imports of small packages."""
@@ -162,12 +162,12 @@ class _Statement(msgspec.Struct, frozen=True, eq=False):
         """Return whether the statement may change a module, class or function, and so affects every stage."""
         match self.node:
             case ast.Assign(targets=[ast.Attribute(value=ast.Name(id=name))]) if self.affects == {name}:
-                has_call = any(isinstance(node, ast.Call) and _root(node) == name for node in ast.walk(self.node))
+                has_call = any(isinstance(node, ast.Call) and _root_name(node) == name for node in ast.walk(self.node))
                 if not has_call and is_own(_package_of(namespace.get(name))):
                     return False  # The stages that reach this attribute compare its value.
         values = (namespace[name] for name in self.affects & namespace.keys())
         code = (value for value in values if callable(value) or isinstance(value, ModuleType))
-        return not _WITHOUT_EFFECT.issuperset(map(_package_of, code))
+        return not _HARMLESS_PACKAGES.issuperset(map(_package_of, code))
 
 
 @lru_cache(maxsize=256)
@@ -188,7 +188,7 @@ def _statement(statement: ast.stmt) -> _Statement:
             case ast.FunctionDef() | ast.AsyncFunctionDef() | ast.ClassDef():
                 binds.add(node.name)
                 affects.update(
-                    _root(decorator) for decorator in node.decorator_list if "register" in _called(decorator)
+                    _root_name(decorator) for decorator in node.decorator_list if "register" in _called_name(decorator)
                 )
                 continue
             case ast.alias():
@@ -196,18 +196,18 @@ def _statement(statement: ast.stmt) -> _Statement:
             case ast.Name(ctx=ast.Store()):
                 binds.add(node.id)
             case ast.Expr(value=ast.Call()):
-                affects.add(_root(node.value))
+                affects.add(_root_name(node.value))
             case ast.Call(func=ast.Name(id="setattr"), args=[target, *_]):
-                affects.add(_root(target))
-            case ast.Call() if _SETTER.match(_called(node)):
-                affects.add(_root(node))
+                affects.add(_root_name(target))
+            case ast.Call() if _SETTER.match(_called_name(node)):
+                affects.add(_root_name(node))
             case ast.Attribute(ctx=ast.Store() | ast.Del()) | ast.Subscript(ctx=ast.Store() | ast.Del()):
-                affects.add(_root(node))
+                affects.add(_root_name(node))
         nodes += ast.iter_child_nodes(node)
     return _Statement(statement, binds=frozenset(binds), affects=frozenset(affects))
 
 
-def _root(node: ast.expr) -> str:
+def _root_name(node: ast.expr) -> str:
     while isinstance(node, ast.Attribute | ast.Subscript | ast.Call):
         if isinstance(node, ast.Call):
             node = node.func
@@ -218,7 +218,7 @@ def _root(node: ast.expr) -> str:
     return node.id
 
 
-def _called(node: ast.expr) -> str:
+def _called_name(node: ast.expr) -> str:
     """Return `c` for `a.b.c(...)`, and for the decorator `a.b.c`."""
     if isinstance(node, ast.Call):
         node = node.func
@@ -281,7 +281,7 @@ class _StageSnapshot(JobSnapshot):
         self._other_methods = _function_ids(others) - _function_ids(functions.values())
         self._skipped: list[tuple[Any, Place]] = []
         super().__init__(None, job.snapshot.home)
-        self._own |= job.snapshot._own
+        self._is_own_by_module |= job.snapshot._is_own_by_module
         for role, function in functions.items():
             if function is not None:
                 self._add_value(function, ("", role))
@@ -289,7 +289,7 @@ class _StageSnapshot(JobSnapshot):
         while self._add_skipped() | self._add_statements() | self._add_unpickled():
             self._read_all()
 
-    # --- what is reached ---
+    # --- collecting the reachable values ---
 
     def visit(self, value: Any) -> None:
         is_code = isinstance(value, type | ModuleType | FunctionType | BuiltinFunctionType)
@@ -351,7 +351,7 @@ class _StageSnapshot(JobSnapshot):
             super()._add_value(value, place)
 
     def _add_skipped(self) -> bool:
-        """Add the methods of other stages that this one may call. Return whether there were any."""
+        """Add the methods of other stages that this stage may call. Return whether there were any."""
         is_dynamic = not READS_ANY_ATTRIBUTE.isdisjoint(self.names)
         skipped = self._skipped
         self._skipped = []
@@ -386,13 +386,12 @@ class _StageSnapshot(JobSnapshot):
         }
         count = len(self._included)
         for module, statements in self._job.statements.items():
-            own_handles = {name for owner, name in handles if owner == module}
+            module_handles = {name for owner, name in handles if owner == module}
             for statement in statements:
                 if statement in self._included or module not in sys.modules:
                     continue
-                if own_handles & (statement.binds | statement.affects) or statement.has_effect(
-                    vars(sys.modules[module]), self.is_own
-                ):
+                touches_handle = module_handles & (statement.binds | statement.affects)
+                if touches_handle or statement.has_effect(vars(sys.modules[module]), self.is_own):
                     self._include(module, statement)
         return len(self._included) > count
 
@@ -414,35 +413,35 @@ class _StageSnapshot(JobSnapshot):
     def _files_read(self, module: str, statement: _Statement) -> Iterator[str]:
         """Yield the paths that a statement may pass to a library, such as the database that it opens."""
         namespace = vars(sys.modules[module])
-        home = os.path.dirname(namespace.get("__file__") or "")
+        module_directory = os.path.dirname(namespace.get("__file__") or "")
         for call in (node for node in ast.walk(statement.node) if isinstance(node, ast.Call)):
             nodes = list(ast.walk(call))
             values = [node.value for node in nodes if isinstance(node, ast.Constant)]
             values += [namespace.get(node.id) for node in nodes if isinstance(node, ast.Name)]
             strings = [str(value) for value in values if isinstance(value, str | PurePath)]
             if not any(map(_WRITE_MODE.fullmatch, strings)):
-                paths = (os.path.join(start, text) for text in strings for start in ("", home))
+                paths = (os.path.join(start, text) for text in strings for start in ("", module_directory))
                 yield from (path for path in paths if not path.endswith((".log", ".py")) and os.path.isfile(path))
 
-    # --- how it is hashed ---
+    # --- hashing the values ---
 
     def _read_value(self, reached: ReachedValue) -> None:
-        known = self._job.snapshot._values.get(id(reached.value))
-        classes = self._job.snapshot.class_numbers  # The whole job's fingerprints contain these numbers.
-        if known is None or known.rank[1] < _LARGE_BYTES or any(id(part) in classes for part in known.code):
+        job_value = self._job.snapshot._values.get(id(reached.value))
+        classes = self._job.snapshot.class_numbers  # A job-wide fingerprint that has class numbers is unusable here.
+        if job_value is None or job_value.rank[1] < _LARGE_BYTES or any(id(part) in classes for part in job_value.code):
             super()._read_value(reached)
             return
-        reached.fingerprint = known.fingerprint
-        reached.handle = known.handle
-        for part in known.code:
+        reached.fingerprint = job_value.fingerprint
+        reached.handle = job_value.handle
+        for part in job_value.code:
             self.visit(part)
 
-    def _of_object(self, value: Any) -> Any:
+    def _represent_object(self, value: Any) -> Any:
         if id(value) in self.class_numbers:
             return "class", self._label(value)
         if type(value) is CallLimits:  # Limits affect only timing, and are often lowered after a failure.
             return "limits"
-        return super()._of_object(value)
+        return super()._represent_object(value)
 
     def _reduce(self, value: Any) -> list[Any]:
         match f"{type(value).__module__.partition('.')[0]}.{type(value).__name__}":
@@ -467,8 +466,8 @@ class _StageSnapshot(JobSnapshot):
             internals["fields"] = cls.__struct_encode_fields__, cls.__struct_defaults__
         return internals
 
-    def _of_function(self, function: FunctionType) -> Any:
-        result = super()._of_function(function)
+    def _represent_function(self, function: FunctionType) -> Any:
+        result = super()._represent_function(function)
         if self.is_named(function):
             return result
         annotations = annotations_of(function)

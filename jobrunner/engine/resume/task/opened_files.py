@@ -1,6 +1,6 @@
 """The files that a job's import and its tasks read, so that finished work is not reused after they change.
 
-    audit events ─► is it the job's read? ─► path and version ─► the record of each task that may depend on it
+    audit events ─► did the job's code read it? ─► path and version ─► the record of each task that may depend on it
 
 Python raises an audit event whenever it opens a file, lists a directory or connects to SQLite, whichever function asks
 for it. A task depends on its own reads, on those of the import, and on those of earlier tasks that may have left state
@@ -91,9 +91,9 @@ def file_version(path: str) -> str:
         if not stat.S_ISREG(status.st_mode):
             return _SPECIAL
         if status.st_size > _HASHED_BYTES_MAX:
-            return f"{status.st_size} {status.st_mtime_ns}{_log_version(path)}"
+            return f"{status.st_size} {status.st_mtime_ns}{_wal_version(path)}"
         with open(path, "rb", buffering=0) as file:
-            return _hash(file.read()) + _log_version(path)
+            return _hash(file.read()) + _wal_version(path)
     return ""
 
 
@@ -101,7 +101,7 @@ def _hash(content: bytes) -> str:
     return hashlib.sha256(content).hexdigest()[:24]
 
 
-def _log_version(path: str) -> str:
+def _wal_version(path: str) -> str:
     """Describe the write-ahead log of SQLite or DuckDB, which has changes that the database file still lacks."""
     for suffix in ("-wal", ".wal"):
         with contextlib.suppress(OSError):
@@ -113,7 +113,7 @@ def _log_version(path: str) -> str:
 class _OpenedFile(msgspec.Struct, frozen=True):
     path: str  # The path under which a later run finds the file.
     real: str  # Without symbolic links.
-    version: str  # Before it was first read.
+    version: str  # The file's version just before it was first read.
     is_input: bool  # Input is covered by this task's key, but not by the keys of later tasks that cache its content.
 
     def is_deleted(self) -> bool:
@@ -128,21 +128,21 @@ class ReadObserver:
 
     def reset(self) -> None:
         """Forget everything, and observe nothing until the next `observing`."""
-        self._imported = ReadSet()
-        self._remembered: set[tuple[str, str]] = set()  # From the tasks since the last `forget_tasks`.
+        self._import_reads = ReadSet()
+        self._task_reads: set[tuple[str, str]] = set()  # From the tasks since the last `forget_tasks`.
         self._last_input: set[tuple[str, str]] = set()  # The input files that the last task opened.
         self._reuse_blocker = ""
         # The import or task that is being observed. Files are keyed by their absolute paths.
-        self._read: dict[str, _OpenedFile | None] = {}  # None marks an ignored file.
-        self._writable: set[str] = set()  # The files in `_read` that were also opened for writing.
+        self._current_reads: dict[str, _OpenedFile | None] = {}  # None marks an ignored file.
+        self._writable: set[str] = set()  # The files in `_current_reads` that were also opened for writing.
         self._created: set[str] = set()  # Written before they were read.
         self._directory = ""
         self._working_directory = ""
-        self._input: Callable[[], Collection[str]] = tuple
+        self._input_paths: Callable[[], Collection[str]] = tuple
         self._opens_input = False
         self._idle_thread: int | None = None  # Between tasks, this thread is ignored, since it runs no user code.
         self._pid = 0
-        self._child_flags: list[mmap.mmap] = []  # A byte of shared memory, which a forked child sets if it reads.
+        self._child_flags: list[mmap.mmap] = []  # Shared bytes, which a forked child sets if it reads a file.
 
     @contextlib.contextmanager
     def observing(
@@ -166,9 +166,9 @@ class ReadObserver:
             self._child_flags.append(mmap.mmap(-1, 1))
         self._directory = directory
         self._working_directory = _absolute(".")
-        self._input = cache(input)
+        self._input_paths = cache(input)
         self._opens_input = opens_input
-        self._remembered |= self._last_input
+        self._task_reads |= self._last_input
         self._last_input = set()
         for path in filter(os.path.isfile, map(package_copy.path_of, named)):
             self._note_read(path)
@@ -182,8 +182,8 @@ class ReadObserver:
     @property
     def reads(self) -> ReadSet:
         """Everything that the last task may depend on."""
-        files = {*self._imported.files, *self._remembered}
-        reuse_blocker = self._imported.reuse_blocker or self._reuse_blocker
+        files = {*self._import_reads.files, *self._task_reads}
+        reuse_blocker = self._import_reads.reuse_blocker or self._reuse_blocker
         if any(flag[0] for flag in self._child_flags):
             reuse_blocker = _CHILD_READ
         if len(files) > FILES_MAX:
@@ -194,35 +194,35 @@ class ReadObserver:
 
     def arguments(self) -> dict[str, Any]:
         """Return the arguments of `observing` for a child that runs a function of this task, in a picklable form."""
-        files = frozenset(self._input())
+        files = frozenset(self._input_paths())
         return {"directory": self._directory, "input": files.copy, "opens_input": self._opens_input}
 
     def add(self, reads: ReadSet) -> None:
         """Add the reads of a child process to the task's dependencies."""
-        self._remembered.update(reads.files)
+        self._task_reads.update(reads.files)
         self._reuse_blocker = self._reuse_blocker or reads.reuse_blocker
 
     def end_import(self, reuse_blocker: str = "") -> None:
         """Make all tasks depend on what has been observed so far. A `reuse_blocker` applies to all of them."""
         self._reuse_blocker = self._reuse_blocker or reuse_blocker
-        self._imported = self.reads
+        self._import_reads = self.reads
         self.forget_tasks()
 
     def forget_tasks(self) -> None:
         """Forget what tasks have read, because they have left no state for later tasks."""
-        self._remembered = set()
+        self._task_reads = set()
         self._last_input = set()
         self._reuse_blocker = ""
 
     def _finish(self) -> None:
         """Remember the files that were read, except for scratch files that the task also changed or deleted."""
-        read = self._read
+        current_reads = self._current_reads
         writable = self._writable
-        self._read = {}
+        self._current_reads = {}
         self._writable = set()
         self._created = set()
-        for absolute, file in list(read.items()):  # Another thread may still add one.
-            if file is None or len(self._remembered) > FILES_MAX:
+        for absolute, file in list(current_reads.items()):  # Another thread may still add one.
+            if file is None or len(self._task_reads) > FILES_MAX:
                 continue
             is_changed = absolute in writable and file_version(file.real) != file.version
             if is_changed or file.is_deleted():
@@ -235,7 +235,7 @@ class ReadObserver:
             if file.is_input:
                 self._last_input.add(entry)
             else:
-                self._remembered.add(entry)
+                self._task_reads.add(entry)
 
     # --- events ---
 
@@ -267,13 +267,13 @@ class ReadObserver:
             self._note_read(path)
         if access == os.O_RDONLY:
             return
-        if absolute in self._read:
+        if absolute in self._current_reads:
             self._writable.add(absolute)
         elif (starts_empty or not os.path.exists(absolute)) and len(self._created) < FILES_MAX:
             self._created.add(absolute)
 
     def _opens_data_directory(self, path: str) -> bool:
-        """Return whether `os.open` is about to return a `dir_fd`, which the events of later calls leave out."""
+        """Return whether `os.open` is opening a directory. Audit events omit `dir_fd`, so later paths are ambiguous."""
         if not os.path.isdir(path) or self._is_exempt(os.path.realpath(path) + os.sep):
             return False
         return next(_callers(), "") != shutil.__file__  # `rmtree` only deletes.
@@ -320,24 +320,25 @@ class ReadObserver:
 
     def _note_read(self, path: str) -> None:
         absolute = _absolute(path)
-        if absolute in self._read or absolute in self._created or self._reuse_blocker or self._imported.reuse_blocker:
+        is_reuse_blocked = self._reuse_blocker or self._import_reads.reuse_blocker
+        if absolute in self._current_reads or absolute in self._created or is_reuse_blocked:
             return
         file = self._identify(path, absolute)
         if file is not None and os.getpid() != self._pid:
             if not file.is_input:
                 self._add_reuse_blocker(_CHILD_READ)
-        elif len(self._read) <= FILES_MAX:
-            self._read[absolute] = file
+        elif len(self._current_reads) <= FILES_MAX:
+            self._current_reads[absolute] = file
         elif file is not None:
             self._make_room()
-            self._read[absolute] = file
+            self._current_reads[absolute] = file
 
     def _make_room(self) -> None:
         """Drop the entries of ignored and deleted files. Block reuse if too many entries remain."""
-        for absolute, file in list(self._read.items()):
+        for absolute, file in list(self._current_reads.items()):
             if file is None or file.is_deleted():
-                self._read.pop(absolute, None)
-        if len(self._read) >= FILES_MAX:
+                self._current_reads.pop(absolute, None)
+        if len(self._current_reads) >= FILES_MAX:
             self._add_reuse_blocker(_TOO_MANY)
 
     def _identify(self, path: str, absolute: str) -> _OpenedFile | None:
@@ -347,7 +348,7 @@ class ReadObserver:
             return _OpenedFile(real.removeprefix(package_copy.directory), real, file_version(real), is_input=False)
         if self._is_exempt(real):
             return None
-        is_input = real in self._input()
+        is_input = real in self._input_paths()
         if is_input and self._opens_input:
             return None
         if _absolute(".") != self._working_directory:
@@ -429,10 +430,11 @@ def _is_for_job(unless: re.Pattern[str] | None = None) -> bool:
     """
     if threading.current_thread().name == REQUEST_THREAD:
         return False
-    is_own_io = False
+    is_jobrunner_io = False
     callee = ""
     for file in _callers():
-        if callee == linecache.__file__ != file:  # Libraries call it for the source lines of tracebacks and warnings.
+        # Libraries call linecache for the source lines of tracebacks and warnings.
+        if callee == linecache.__file__ and file != callee:
             return not _is_library(file) and not file.startswith(OWN_DIRECTORY)
         if file.endswith(_NETRC) and _is_library(file):
             return False
@@ -442,12 +444,12 @@ def _is_for_job(unless: re.Pattern[str] | None = None) -> bool:
         if file.startswith(_OWN_IO):
             if file == __file__:
                 return False
-            is_own_io = True
+            is_jobrunner_io = True
         elif file.startswith(OWN_DIRECTORY) or not _is_library(file):
-            return not is_own_io
+            return not is_jobrunner_io
         elif unless is not None and unless.search(file):
             return False
-    return not is_own_io and threading.current_thread().name != _STORE_THREAD
+    return not is_jobrunner_io and threading.current_thread().name != _STORE_THREAD
 
 
 def _is_library(file: str) -> bool:

@@ -5,6 +5,6 @@ restore         restores the submitter's global values, comparing them by `finge
 environment     installs required packages
 side_files      extracts the files shipped with the job
 input_paths     refuses input that contains paths into a package that was copied to the worker
-audit           passes Python's audit events to the modules that guard or observe file access
+audit           passes Python's audit events to the modules that restrict or record file access
 process_reuse   decides whether a process can run more than one task
 """

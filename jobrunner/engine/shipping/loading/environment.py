@@ -4,7 +4,7 @@
     ~/.cache/jobrunner/environments/<hash>.lock     shared lock while in use, exclusive lock for eviction
     ~/.cache/jobrunner/environments/<hash>.install  exclusive lock during creation
 
-uv installs the packages. They take precedence over the worker's own, which provide the rest, including jobrunner.
+uv installs the packages. They take precedence over the worker's packages, which supply all else, such as jobrunner.
 """
 
 import contextlib
@@ -29,9 +29,9 @@ from jobrunner.support.extras import DEPENDENCIES
 from jobrunner.support.system.files import make_directories, user_cache
 from jobrunner.support.system.ownership import other_writers
 
-_KEPT = 10  # Maximum number of cached environments. The least recently used is evicted first.
-_INSTALL_S = 1800.0
-_LINES_MAX = 12  # Maximum lines of uv's error output in a message.
+_ENVIRONMENTS_MAX = 10  # The least recently used environment is evicted first.
+_TIMEOUT_S = 1800.0
+_ERROR_LINES_MAX = 12
 ARROW_FOR_NUMPY_1 = "pyarrow>=17,<26"  # Later versions need numpy 2, but do not declare it.
 
 
@@ -44,25 +44,25 @@ def enter_environment(code_file: str, *, on_install: Callable[[], None], on_conf
     requirements = open_code(Path(code_file).read_bytes()).requirements
     assert requirements is not None
     name = hashlib.sha256(msgspec.msgpack.encode([requirements, sys.version, sys.prefix])).hexdigest()[:32]
-    directory = _home(os.path.dirname(os.path.dirname(code_file))) / name
-    in_use = os.open(f"{directory}.lock", os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600)
-    fcntl.flock(in_use, fcntl.LOCK_SH)  # Held until this process exits.
+    directory = _environments_root(os.path.dirname(os.path.dirname(code_file))) / name
+    usage_lock = os.open(f"{directory}.lock", os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600)
+    fcntl.flock(usage_lock, fcntl.LOCK_SH)  # Held until this process exits.
     if not (directory / "ready").exists():
         on_install()
-        with open(f"{directory}.install", "w") as installing:
-            fcntl.flock(installing, fcntl.LOCK_EX)
+        with open(f"{directory}.install", "w") as install_lock:
+            fcntl.flock(install_lock, fcntl.LOCK_EX)
             if not (directory / "ready").exists():
                 _prune(directory.parent)
-                _create(directory, requirements, locks=[in_use, installing.fileno()])
+                _create(directory, requirements, locks=[usage_lock, install_lock.fileno()])
     os.utime(directory)
-    provided = {entry.partition(".")[0] for entry in os.listdir(_packages(directory))}
-    loaded = versions_of(provided & sys.modules.keys())
+    provided_modules = {entry.partition(".")[0] for entry in os.listdir(_site_packages(directory))}
+    loaded_versions = versions_of(provided_modules & sys.modules.keys())
     sys.dont_write_bytecode = False  # uv writes no bytecode, so every job would otherwise compile the packages.
-    before = list(sys.path)
-    site.addsitedir(str(_packages(directory)))
-    sys.path[:] = [path for path in sys.path if path not in before] + before
+    old_path = list(sys.path)
+    site.addsitedir(str(_site_packages(directory)))
+    sys.path[:] = [path for path in sys.path if path not in old_path] + old_path
     installed = installed_distributions()
-    if any(installed[name].version != version for name, version in loaded.items()):
+    if any(installed[name].version != version for name, version in loaded_versions.items()):
         on_conflict()
     sys.executable = str(directory / "bin" / "python")
     os.environ["VIRTUAL_ENV"] = str(directory)
@@ -70,21 +70,21 @@ def enter_environment(code_file: str, *, on_install: Callable[[], None], on_conf
     importlib.invalidate_caches()
 
 
-def _home(worker_directory: str) -> Path:
+def _environments_root(worker_directory: str) -> Path:
     """Return the root directory for environments: in the user's cache if private, else in the worker directory."""
     cache = user_cache()
     with contextlib.suppress(OSError):
         os.makedirs(cache, exist_ok=True)
     for parent in (cache, worker_directory):
-        home = Path(parent, "jobrunner", "environments")
+        root = Path(parent, "jobrunner", "environments")
         with contextlib.suppress(OSError):
-            make_directories(home, levels=2)
-            if os.access(home, os.W_OK) and not other_writers(home.parent) and not other_writers(home):
-                return home
+            make_directories(root, levels=2)
+            if os.access(root, os.W_OK) and not other_writers(root.parent) and not other_writers(root):
+                return root
     raise TaskError(f"requirements: neither {cache} nor {worker_directory} has a place that only you can write to")
 
 
-def _packages(directory: Path) -> Path:
+def _site_packages(directory: Path) -> Path:
     return directory / "lib" / f"python{sys.version_info.major}.{sys.version_info.minor}" / "site-packages"
 
 
@@ -102,10 +102,11 @@ def _create(directory: Path, requirements: Requirements, *, locks: Sequence[int]
         (directory / "excluded.txt").write_text("jobrunner")  # On PyPI, that is an unrelated project.
         options = ["--constraints=supported.txt", "--excludes=excluded.txt"]
     run_uv([*install, *options, "--requirements", requirements.file_name], directory, locks)
-    if any(_packages(directory).glob("numpy-1.*")):
+    if any(_site_packages(directory).glob("numpy-1.*")):
         run_uv([*install, "--no-deps", ARROW_FOR_NUMPY_1], directory, locks)
     worker_packages = [path for path in sys.path if path.endswith(("site-packages", "dist-packages"))]
-    (_packages(directory) / "worker.pth").write_text("\n".join(worker_packages))  # For interpreters that tasks start.
+    # Interpreters that tasks start find the worker's packages through this file.
+    (_site_packages(directory) / "worker.pth").write_text("\n".join(worker_packages))
     (directory / "ready").touch()
 
 
@@ -114,23 +115,24 @@ def run_uv(arguments: Sequence[str], directory: Path, locks: Sequence[int] = ())
     command = [find_uv_bin(), "--color=never", *arguments]
     try:
         done = subprocess.run(
-            command, cwd=directory, pass_fds=locks, capture_output=True, text=True, timeout=_INSTALL_S, check=False
+            command, cwd=directory, pass_fds=locks, capture_output=True, text=True, timeout=_TIMEOUT_S, check=False
         )
     except subprocess.TimeoutExpired:
-        raise SpecError(f"requirements: uv timed out after {_INSTALL_S:g} s") from None
+        raise SpecError(f"requirements: uv timed out after {_TIMEOUT_S:g} s") from None
     if done.returncode:
-        raise SpecError("requirements: uv failed: " + " ".join(map(str.strip, done.stderr.splitlines()[-_LINES_MAX:])))
+        last_lines = done.stderr.splitlines()[-_ERROR_LINES_MAX:]
+        raise SpecError("requirements: uv failed: " + " ".join(map(str.strip, last_lines)))
     print(done.stderr, end="", file=sys.stderr)
     return done.stdout
 
 
-def _prune(home: Path) -> None:
+def _prune(root: Path) -> None:
     """Evict the least recently used environments, complete or not, skipping those in use."""
     used_at = {}
-    for directory in filter(Path.is_dir, home.iterdir()):
+    for directory in filter(Path.is_dir, root.iterdir()):
         with contextlib.suppress(FileNotFoundError):  # Another worker has just evicted it.
             used_at[directory] = directory.stat().st_mtime
-    for directory in sorted(used_at, key=used_at.__getitem__)[:-_KEPT]:
+    for directory in sorted(used_at, key=used_at.__getitem__)[:-_ENVIRONMENTS_MAX]:
         lock = os.open(f"{directory}.lock", os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600)
         try:
             fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)

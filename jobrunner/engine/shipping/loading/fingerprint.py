@@ -47,11 +47,11 @@ class Fingerprinter:
         self.class_numbers: dict[int, int] = {}  # By id. These classes are identified by number, not by name.
         self.generators: dict[int, object] = {}  # All RNGs seen so far, by id.
         self.size = 0
-        self.has_own_instance = False
+        self.has_own_instance = False  # The value contains an instance of one of the job's classes.
         self.handle: type | None = None  # Type of the last handle in the value. Handles are hashed by type only.
         self._is_ordered = True
         self._classes_by_name = False
-        self._opaque = 0  # Number of unpicklable objects.
+        self._unpicklable_count = 0
         self._memo: dict[int, tuple[object, object]] = {}  # Keeps the objects alive, so that their ids stay unique.
 
     def is_own(self, module: str | None) -> bool:
@@ -79,7 +79,7 @@ class Fingerprinter:
             self._memo = {}
 
     def shape(self, cls: type) -> bytes:
-        """Return a fingerprint of the parts of a class that setting an attribute cannot change."""
+        """Return a fingerprint of a class's structure: its bases, fields and whatever else `setattr` cannot change."""
         parts: list[Any] = [cls.__name__, *cls.__bases__]
         if isinstance(cls, EnumType):
             members: Any = cls.__members__
@@ -113,7 +113,7 @@ class Fingerprinter:
         module = module_of_globals(function)
         return module is not None and self.is_own(module.__name__)
 
-    def _of(self, value: Any) -> Any:
+    def _represent(self, value: Any) -> Any:
         """Return a small, marshallable representation of `value`."""
         cls = type(value)
         if cls in ATOMS:
@@ -128,12 +128,12 @@ class Fingerprinter:
         elif cls is dict and self._is_ordered:
             result = self._hash("dict", [*value, *value.values()])
         elif cls is dict:
-            items = zip(map(self._of, value), map(self._of, value.values()), strict=True)
+            items = zip(map(self._represent, value), map(self._represent, value.values()), strict=True)
             result = self._hash_unordered("dict", items)
         elif cls in (set, frozenset):
-            result = self._hash_unordered(cls.__name__, map(self._of, value))
+            result = self._hash_unordered(cls.__name__, map(self._represent, value))
         else:
-            result = self._of_object(value)
+            result = self._represent_object(value)
         self._memo[id(value)] = value, result
         return result
 
@@ -141,7 +141,7 @@ class Fingerprinter:
         if ATOMS.issuperset(map(type, parts)):  # The fast path for large tables of plain values.
             represented = parts
         else:
-            represented = [self._of(part) for part in parts]
+            represented = [self._represent(part) for part in parts]
         data = marshal.dumps((name, represented), _MARSHAL_VERSION)
         self.size += len(data)
         if len(data) > LARGE_ATOM_BYTES and len(parts) < _FEW_PARTS:
@@ -152,7 +152,7 @@ class Fingerprinter:
     def _hash_unordered(self, name: str, represented: Iterable[Any]) -> tuple[bytes]:
         return self._hash(name, sorted(marshal.dumps(part, _MARSHAL_VERSION) for part in represented))
 
-    def _of_object(self, value: Any) -> Any:
+    def _represent_object(self, value: Any) -> Any:
         cls = type(value)
         if issubclass(cls, type):
             if id(value) in self.class_numbers and not self._classes_by_name:
@@ -161,7 +161,7 @@ class Fingerprinter:
         if issubclass(cls, ModuleType):
             return "module", _plain_name(value.__name__)
         if cls is FunctionType:
-            return self._of_function(value)
+            return self._represent_function(value)
         if cls is CodeType:
             names = (value.co_names, value.co_varnames, value.co_freevars, value.co_argcount, value.co_kwonlyargcount)
             return self._hash("code", [value.co_code, value.co_exceptiontable, value.co_consts, *names])
@@ -176,9 +176,9 @@ class Fingerprinter:
             return (hashlib.sha256(data).digest(),)
         if name := global_generator_name(value):
             return "generator", name
-        return self._of_instance(value)
+        return self._represent_instance(value)
 
-    def _of_function(self, function: FunctionType) -> Any:
+    def _represent_function(self, function: FunctionType) -> Any:
         if self.is_named(function):
             return "function", function.__module__, function.__qualname__
         parts: list[object] = [function.__code__, function.__defaults__, function.__kwdefaults__, function.__closure__]
@@ -187,9 +187,9 @@ class Fingerprinter:
             parts += [function.__globals__.get(name) for name in global_names(function.__code__)]
         return self._hash("function", parts)
 
-    def _of_instance(self, value: Any) -> Any:
+    def _represent_instance(self, value: Any) -> Any:
         cls = type(value)
-        opaque = self._opaque
+        unpicklable_before = self._unpicklable_count
         is_container = type(value).__module__ in CONTAINER_MODULES
         if is_generator(value):
             self.generators[id(value)] = value
@@ -198,7 +198,7 @@ class Fingerprinter:
         except RecursionError:
             raise
         except Exception:  # Possibly a lock or a connection, or an error in a user-defined __reduce__.
-            self._opaque += 1
+            self._unpicklable_count += 1
             if cls is ContextVar:
                 parts = [cls, value.get(None)]
             else:
@@ -207,7 +207,7 @@ class Fingerprinter:
         result = self._hash("object", parts)
         if id(cls) in self.class_numbers:
             self.has_own_instance = True
-        elif self._opaque > opaque and not is_container:  # Handles, such as clients, differ per process.
+        elif self._unpicklable_count > unpicklable_before and not is_container:  # Handles differ in each process.
             if cls.__module__ not in ("_thread", "threading"):  # A lock has no state that is worth a warning.
                 self.handle = cls
             return "handle", cls.__qualname__
@@ -322,7 +322,7 @@ def nested_code(code: CodeType) -> Iterable[CodeType]:
 
 @lru_cache(maxsize=1024)
 def operations(code: CodeType) -> tuple[tuple[str, str], ...]:
-    """Return the distinct name operations, such as ("STORE_GLOBAL", "total"), including those of nested code."""
+    """Return the distinct instructions that use a name, such as ("STORE_GLOBAL", "total"), also in nested code."""
     instructions = chain.from_iterable(map(dis.get_instructions, nested_code(code)))
     named = (*dis.hasname, *dis.hasfree)
     return tuple(dict.fromkeys((step.opname, step.argval) for step in instructions if step.opcode in named))

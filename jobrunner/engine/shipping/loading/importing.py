@@ -31,14 +31,14 @@ from jobrunner.support.spec.notes import TEXT_CHARS_MAX
 from jobrunner.support.system.gc_pause import gc_paused
 
 OWN_DIRECTORY = os.path.dirname(os.path.abspath(jobrunner.__file__)) + os.sep
-_STANDARD = os.path.dirname(os.path.abspath(os.__file__)) + os.sep
-_INSTALLED = tuple(part + os.sep for part in ("site-packages", "dist-packages", ".whl", ".egg"))
-_parsing: "dict[int, threading.Lock]" = {}  # Keyed by pid, because a forked child may inherit a held lock.
+_STDLIB_DIRECTORY = os.path.dirname(os.path.abspath(os.__file__)) + os.sep
+_INSTALLED_MARKERS = tuple(part + os.sep for part in ("site-packages", "dist-packages", ".whl", ".egg"))
+_parse_locks: "dict[int, threading.Lock]" = {}  # Keyed by pid, because a forked child may inherit a held lock.
 
 
 def is_installed(file: str) -> bool:
     """Return True if the file belongs to the standard library, an installed package or jobrunner."""
-    return file.startswith((OWN_DIRECTORY, _STANDARD)) or any(part in file for part in _INSTALLED)
+    return file.startswith((OWN_DIRECTORY, _STDLIB_DIRECTORY)) or any(part in file for part in _INSTALLED_MARKERS)
 
 
 # Prevents a worker's import from repeating side effects that must happen only once, in the submitter. At its top level,
@@ -99,7 +99,7 @@ def _audit(event: str, arguments: tuple[Any, ...]) -> None:
             _created.add(os.path.abspath(os.fsdecode(arguments[0])))
     if event == "open" and not arguments[_OPEN_FLAGS] & os.O_TRUNC:
         return
-    if event == "os.remove" and arguments[1] != -1:  # Uses dir_fd, as in shutil.rmtree, which is checked itself.
+    if event == "os.remove" and arguments[1] != -1:  # Uses dir_fd, as in shutil.rmtree, which has its own event.
         return
     for index in _PATH_ARGUMENTS.get(event, ()):
         if isinstance(arguments[index], int):  # A file descriptor.
@@ -244,7 +244,7 @@ def _may_change_files(statement: ast.stmt) -> bool:
 
 def parse_module(source: str | bytes, path: str = "<unknown>") -> ast.Module:
     """Call `ast.parse` under a lock, because it is not thread-safe in Python 3.11.5 to 3.11.7."""
-    with _parsing.setdefault(os.getpid(), threading.Lock()), gc_paused(freezes=False):
+    with _parse_locks.setdefault(os.getpid(), threading.Lock()), gc_paused(freezes=False):
         return ast.parse(source, path)
 
 

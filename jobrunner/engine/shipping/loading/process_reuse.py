@@ -61,23 +61,23 @@ _ASSIGNMENTS = frozenset({"STORE_GLOBAL", "DELETE_GLOBAL", "STORE_ATTR", "DELETE
 
 def may_leave_state(functions: Iterable[object]) -> bool:
     """Return False only if calling these functions cannot affect a later task in the same process."""
-    waiting = [called for function in functions for called in user_functions(function) if not _is_built_in(called)]
+    pending = [called for function in functions for called in user_functions(function) if not _is_built_in(called)]
     seen: dict[int, object] = {}
     names: set[str] = set()
     modules: list[ModuleType] = []
-    while waiting:
-        value = waiting.pop()
+    while pending:
+        value = pending.pop()
         if id(value) not in seen:
             seen[id(value)] = value
             if type(value) is ModuleType:
                 modules.append(value)
-            elif (parts := _parts(value, names)) is None:
+            elif (parts := _referents(value, names)) is None:
                 return True
             else:
-                waiting += parts
-        if not waiting:  # A module can be passed to any function, so treat every name as a possible attribute.
+                pending += parts
+        if not pending:  # A module can be passed to any function, so treat every name as a possible attribute.
             attributes = (vars(module)[name] for module in modules for name in names & vars(module).keys())
-            waiting = [value for value in attributes if id(value) not in seen]
+            pending = [value for value in attributes if id(value) not in seen]
     return any("__getattr__" in vars(module) and not _is_stateless_module(module.__name__) for module in modules)
 
 
@@ -86,7 +86,7 @@ def _is_built_in(function: object) -> bool:
     return type(function).__module__ in (reducers.__name__, repartition.__name__)
 
 
-def _parts(value: Any, names: set[str]) -> Iterable[object] | None:
+def _referents(value: Any, names: set[str]) -> Iterable[object] | None:
     """Return the objects reachable from a value, or None if it is stateful. Add the names it uses to `names`."""
     cls = type(value)
     if cls in _IMMUTABLE or _is_stateless(value):
@@ -102,11 +102,11 @@ def _parts(value: Any, names: set[str]) -> Iterable[object] | None:
     if cls is BuiltinFunctionType and not isinstance(value.__self__, ModuleType | None):
         return [value.__self__]
     if cls is FunctionType:
-        return _function_parts(value, names)
+        return _function_referents(value, names)
     return None
 
 
-def _function_parts(function: FunctionType, names: set[str]) -> list[object] | None:
+def _function_referents(function: FunctionType, names: set[str]) -> list[object] | None:
     code = function.__code__
     parts = [*(function.__defaults__ or ()), *(function.__kwdefaults__ or {}).values(), *vars(function).values()]
     for operation, name in operations(code):
@@ -125,7 +125,6 @@ def _function_parts(function: FunctionType, names: set[str]) -> list[object] | N
 
 
 def _is_stateless(value: object) -> bool:
-    """Return whether this is a function or class of a stateless module."""
     if any(value is function for function in _STATELESS_FUNCTIONS):
         return True
     numpy = sys.modules.get("numpy")

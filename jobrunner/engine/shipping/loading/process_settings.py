@@ -19,21 +19,21 @@ from jobrunner.support.system import portability
 
 logger = logging.getLogger(__name__)
 
-_DECIMAL = ("prec", "rounding", "Emin", "Emax", "capitals", "clamp")
-_LOCALE = ("LC_COLLATE", "LC_MONETARY", "LC_NUMERIC", "LC_TIME")
+_DECIMAL_ATTRIBUTES = ("prec", "rounding", "Emin", "Emax", "capitals", "clamp")
+_LOCALE_CATEGORIES = ("LC_COLLATE", "LC_MONETARY", "LC_NUMERIC", "LC_TIME")
 LOOKUPS = frozenset({"environ", "getenv", "expandvars"})
 
 
 def _read_decimal(decimal: ModuleType) -> tuple[object, ...]:
     context = decimal.getcontext()
     traps = sorted(signal.__name__ for signal, is_trapped in context.traps.items() if is_trapped)
-    return *(getattr(context, name) for name in _DECIMAL), traps
+    return *(getattr(context, name) for name in _DECIMAL_ATTRIBUTES), traps
 
 
 def _write_decimal(decimal: ModuleType, value: Sequence[Any]) -> None:
     *parts, traps = value
     context = decimal.getcontext()
-    for name, part in zip(_DECIMAL, parts, strict=True):
+    for name, part in zip(_DECIMAL_ATTRIBUTES, parts, strict=True):
         setattr(context, name, part)
     for signal in list(context.traps):
         context.traps[signal] = signal.__name__ in traps
@@ -48,7 +48,7 @@ def _write_locale(locale: ModuleType, values: dict[str, str]) -> None:
 
 
 def _read_locale(locale: ModuleType) -> dict[str, str]:
-    return {category: locale.setlocale(getattr(locale, category)) for category in _LOCALE}
+    return {category: locale.setlocale(getattr(locale, category)) for category in _LOCALE_CATEGORIES}
 
 
 def _read_numpy(numpy: ModuleType) -> dict[str, str]:
@@ -100,7 +100,8 @@ def read_variables(functions: Iterable[FunctionType]) -> dict[bytes, bytes]:
         return {}
     inherited = portability.initial_environment()
     changed = {name: value for name, value in os.environ.items() if inherited.get(name) != value}
-    is_reliable = 2 * len(inherited.keys() & os.environ.keys()) > len(inherited)  # False with setproctitle.
+    # setproctitle overwrites the memory from which the initial environment is read.
+    is_reliable = 2 * len(inherited.keys() & os.environ.keys()) > len(inherited)
     sent = {name: changed[name] for name in sorted(changed) if is_reliable and name in {*lookups, "TZ"}}
     may_be_read = changed.keys() if None in lookups else changed.keys() & lookups
     if unsent := sorted(may_be_read - sent.keys()):

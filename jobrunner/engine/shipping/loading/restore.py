@@ -128,9 +128,9 @@ class _Restorer(Fingerprinter):
         self._snapshot = snapshot
         self._modules: dict[str, ModuleType] = {}
         self._classes: dict[int, type] = {}
-        self._unset: list[tuple[type, str, bytes]] = []  # Internals of rebuilt classes.
+        self._pending_internals: list[tuple[type, str, bytes]] = []  # Internals of rebuilt classes.
         self._values: list[object] = []
-        self._kept: dict[int, object] = {}  # Imported objects that matched a SavedValue, by id.
+        self._matched_objects: dict[int, object] = {}  # Imported objects that matched a SavedValue, by id.
 
     def is_own(self, module: str | None) -> bool:
         return module in self._modules or module == MAIN_ALIAS
@@ -169,8 +169,8 @@ class _Restorer(Fingerprinter):
         # Compare all values before replacing any, because one may contain another.
         imported = [self._find_equal(value) for value in values]
         differing = {value.group for value, equal in zip(values, imported, strict=True) if equal is MISSING}
-        pinned = {value.group for value in values if value.problem}  # Only the import can create these.
-        replaced = differing - pinned
+        unshipped = {value.group for value in values if value.problem}  # Only the import can create these.
+        replaced = differing - unshipped
         for value, equal in zip(values, imported, strict=True):
             chosen = equal
             if not value.problem:
@@ -226,7 +226,7 @@ class _Restorer(Fingerprinter):
                     "define it at the top level of a module, independent of files and environment"
                 )
             cls = _SnapshotUnpickler(record.skeleton, self._resolve).load()
-            self._unset += [(cls, name, data) for name, data in record.internals.items()]
+            self._pending_internals += [(cls, name, data) for name, data in record.internals.items()]
             if record.place is not None:
                 self._assign(record.place, cls)
         self._classes[number] = cls
@@ -234,27 +234,28 @@ class _Restorer(Fingerprinter):
         return cls  # type: ignore[no-any-return]
 
     def _set_internals(self, *, is_last_try: bool) -> None:
-        """Set the internals of rebuilt classes. This takes two passes: instances and internals can need each other."""
-        unset = self._unset
-        self._unset = []
-        for cls, name, data in unset:
+        """Set the internals of rebuilt classes. Two passes are needed, as internals may refer to values."""
+        pending = self._pending_internals
+        self._pending_internals = []
+        for cls, name, data in pending:
             try:
                 setattr(cls, name, _SnapshotUnpickler(data, self._resolve).load())
             except Exception:
                 if is_last_try:
                     raise
-                self._unset.append((cls, name, data))
+                self._pending_internals.append((cls, name, data))
 
     def _find_equal(self, value: SavedValue) -> Any:
         """Return the imported object that equals the value, or MISSING if the pickled value should be used."""
         imported = [self._look_up(place) for place in value.places]
         candidates = {id(candidate): candidate for candidate in imported if candidate is not MISSING}
         for candidate in candidates.values():
-            is_taken = id(candidate) in self._kept and not value.problem  # Distinct objects in the submitter.
+            # Objects that are distinct in the submitter must not become one object here.
+            is_taken = id(candidate) in self._matched_objects and not value.problem
             if is_taken or not value.fingerprint:  # A value that is nested too deeply has no fingerprint.
                 continue
             if self.fingerprint(candidate, is_ordered=not value.problem) == value.fingerprint:
-                self._kept[id(candidate)] = candidate
+                self._matched_objects[id(candidate)] = candidate
                 return candidate
         if not value.problem:
             return MISSING

@@ -66,8 +66,8 @@ def _write_packages(packages: PackageFiles, directory: str) -> None:
         for parent in map(str, Path(root).parents[:_LINKED_LEVELS]):
             if package_copy.path_of(parent) == parent and not os.path.islink(directory + parent):
                 _link_all(directory + parent, source=parent)
-    for folder, _, _ in os.walk(directory):
-        os.chmod(folder, 0o500)  # Read-only, because files written here would be lost when the job ends.
+    for subdirectory, _, _ in os.walk(directory):
+        os.chmod(subdirectory, 0o500)  # Read-only, because files written here would be lost when the job ends.
 
 
 def _extract(directory: str, write: Callable[[str], None]) -> None:
@@ -88,14 +88,14 @@ def files_here(files: Sequence[SideFile]) -> Iterator[None]:
     if not files:
         yield
         return
-    before = os.getcwd()
+    previous_directory = os.getcwd()
     with tempfile.TemporaryDirectory(prefix="jobrunner-files-") as directory:
         _write_files(files, directory)
         _change_to(directory, files)
         try:
             yield
         finally:
-            os.chdir(before)
+            os.chdir(previous_directory)
             set_files({})
 
 
@@ -126,7 +126,6 @@ def _write(file: SideFile, path: str) -> None:
 
 
 def _unpack(archive: SideFile, path: str) -> None:
-    """Extract an archive into a directory of the same name."""
     packed = f"{path}.packed"
     _write(archive, packed)
     os.mkdir(path)

@@ -53,7 +53,7 @@ def _compared_names(codes: Sequence[CodeType]) -> Iterator[str]:
 
 
 def _operand_names(node: ast.AST) -> Iterator[str]:
-    """Yield the names that make up an operand. In `word in load(PATH)`, the path is only opened."""
+    """Yield the names that make up an operand. In `word in load(PATH)`, PATH is not one of them."""
     if isinstance(node, ast.Call):
         if _last_name(node.func) in _CONVERTING_CALLS:
             yield from chain.from_iterable(map(_operand_names, [*ast.iter_child_nodes(node.func), *node.args]))

@@ -43,11 +43,11 @@ class _Variable(msgspec.Struct, frozen=True):
     value: object
 
     def is_rebound(self) -> bool:
-        now = vars(self.owner).get(self.name, MISSING)
-        if now is self.value or type(now) is ModuleType:  # An import inside a function binds a module.
+        current = vars(self.owner).get(self.name, MISSING)
+        if current is self.value or type(current) is ModuleType:  # An import inside a function binds a module.
             return False
-        is_atom = type(now) in ATOMS and type(now) is type(self.value)
-        return not (is_atom and now == self.value)
+        is_atom = type(current) in ATOMS and type(current) is type(self.value)
+        return not (is_atom and current == self.value)
 
 
 class _TrackedObject(msgspec.Struct, frozen=True):
@@ -78,7 +78,7 @@ class Isolation(Fingerprinter):
         self._cached_functions: set[Any] = set()
         self._unset_properties: list[tuple[dict[str, object], str]] = []  # An instance's __dict__ and a key.
         self._cached_properties: dict[type, list[str]] = {}
-        self._rebound: list[_Variable] = []  # With the values that a failed run has left in them.
+        self._rebound: list[_Variable] = []  # The variables that a failed run has assigned, with their new values.
         self._changed: list[_TrackedObject] = []
 
         owners = _owners_of(snapshot)
@@ -86,14 +86,14 @@ class Isolation(Fingerprinter):
         self._variables = [_Variable(owner, name, vars(owner).get(name, MISSING)) for owner in owners for name in names]
         self._class_attributes = {cls: set(vars(cls)) for cls in snapshot.classes}
 
-        watched = {id(value): (name, value) for name, value in _state_of(snapshot) if type(value) not in ATOMS}
-        # A watched object inside another is hashed as a reference, so that errors name the innermost changed object.
-        self._references = {key: (value, ("watched", key)) for key, (_, value) in watched.items()}
+        tracked = {id(value): (name, value) for name, value in _state_of(snapshot) if type(value) not in ATOMS}
+        # A tracked object inside another is hashed as a reference, so that errors name the innermost changed object.
+        self._references = {key: (value, ("watched", key)) for key, (_, value) in tracked.items()}
         self._is_finding_caches = True
-        self._contents = []
-        for description, value in watched.values():
-            fingerprint = self._own_fingerprint(value)
-            self._contents.append(_TrackedObject(description, value, fingerprint, is_large=self.size > _LARGE_BYTES))
+        self._tracked = []
+        for description, value in tracked.values():
+            fingerprint = self._shallow_fingerprint(value)
+            self._tracked.append(_TrackedObject(description, value, fingerprint, is_large=self.size > _LARGE_BYTES))
         self._is_finding_caches = False
         self._caches = {function: self._cache_of(function) for function in self._cached_functions}
 
@@ -142,7 +142,7 @@ class Isolation(Fingerprinter):
             for variable in self._rebound_variables():
                 value = vars(variable.owner).get(variable.name, MISSING)
                 self._rebound.append(_Variable(variable.owner, variable.name, value))
-            self._changed = [tracked for tracked in self._contents if self._has_changed(tracked)]
+            self._changed = [tracked for tracked in self._tracked if self._has_changed(tracked)]
             if self._rebound or self._changed:
                 _failed_runs.append(self)
             raise
@@ -185,19 +185,19 @@ class Isolation(Fingerprinter):
                 self._imported.add(name)
 
     def _check_contents(self, *, large: bool) -> None:
-        for tracked in self._contents:
+        for tracked in self._tracked:
             if tracked.is_large == large and self._has_changed(tracked):
                 raise _refusal(tracked.description)
 
     def _has_changed(self, tracked: _TrackedObject) -> bool:
-        now = self._own_fingerprint(tracked.value)
+        fingerprint = self._shallow_fingerprint(tracked.value)
         # An object that pickles differently each time cannot be compared.
-        return now != tracked.fingerprint and now == self._own_fingerprint(tracked.value)
+        return fingerprint != tracked.fingerprint and fingerprint == self._shallow_fingerprint(tracked.value)
 
     # --- fingerprints -------------------------------------------------------------------------------------------------
 
-    def _own_fingerprint(self, value: object) -> bytes:
-        """Return the fingerprint of a watched object, without the contents of other watched objects."""
+    def _shallow_fingerprint(self, value: object) -> bytes:
+        """Return the fingerprint of a tracked object, without the contents of other tracked objects."""
         self._memo = dict(self._references)
         del self._memo[id(value)]
         return self.fingerprint(value)
@@ -226,11 +226,11 @@ class Isolation(Fingerprinter):
             if type(attributes) is dict and name not in attributes:
                 self._unset_properties.append((attributes, name))
 
-    def _of_object(self, value: Any) -> Any:
+    def _represent_object(self, value: Any) -> Any:
         # functools.singledispatch has its cache in a WeakKeyDictionary.
         if is_generator(value) or _is_mock(value) or type(value) is WeakKeyDictionary:
             return ("may change",)
-        return super()._of_object(value)
+        return super()._represent_object(value)
 
 
 _failed_runs: deque[Isolation] = deque(maxlen=_FAILED_RUNS_MAX)

@@ -28,9 +28,9 @@ from jobrunner.support.errors import SpecError
 MODULES_MAX = 2_000
 _IMPORT = opmap["IMPORT_NAME"]
 # Code that uses one of these names may import any module.
-_DYNAMIC = frozenset({"import_module", "__import__", "iter_modules", "walk_packages"})
+_DYNAMIC_IMPORTS = frozenset({"import_module", "__import__", "iter_modules", "walk_packages"})
 # These functions of importlib, importlib.resources and pkgutil import the module that their first argument names.
-_BY_NAME = frozenset({"import_module", "__import__", "files", "get_data"})
+_IMPORTS_BY_NAME = frozenset({"import_module", "__import__", "files", "get_data"})
 _PADDING = frozenset({"EXTENDED_ARG", "PUSH_NULL"})
 # Code that uses one of these names may treat its imports as optional.
 _GUARDS = frozenset({"ImportError", "ModuleNotFoundError", "Exception", "BaseException", "suppress", "TYPE_CHECKING"})
@@ -46,7 +46,7 @@ def add_job_file(path: str) -> None:
 
 class FoundModules(NamedTuple):
     local: list[ModuleSource]
-    required: list[str]  # Installed top-level modules whose absence would otherwise show only when a task runs.
+    required: list[str]  # Installed top-level modules that workers check for early, instead of failing in a task.
     imported: set[str]  # All names in import statements that are not local.
 
 
@@ -58,7 +58,7 @@ def find_modules(names: Iterable[str], codes: Iterable[CodeType], optional: Iter
     """
     search = _ModuleSearch()
     for name in names:
-        search.need(name)
+        search.add_module(name)
     search.scan(codes, package="", is_required=True)
     search.finish()
     installed = set(search.installed)
@@ -66,7 +66,7 @@ def find_modules(names: Iterable[str], codes: Iterable[CodeType], optional: Iter
         if name == "__main__":
             search.add_main()
         else:
-            search.need(name)
+            search.add_module(name)
     modules = search.finish()
     imported = {name for name in search.imported if _is_installed_here(name.partition(".")[0])}
     return FoundModules(modules, sorted(filter(_is_installed_here, installed)), imported)
@@ -90,8 +90,8 @@ def has_made_up_name(name: str) -> bool:
 def imported_names(codes: Iterable[CodeType], package: str) -> Iterator[str]:
     """Yield the names of all modules that this code may import, resolving relative imports against `package`."""
     for code in codes:
-        if not _DYNAMIC.isdisjoint(code.co_names):
-            yield from _loaded()
+        if not _DYNAMIC_IMPORTS.isdisjoint(code.co_names):
+            yield from _loaded_local_modules()
         for name, members in _imports(code, package):
             yield from accumulate(name.split("."), "{}.{}".format)
             yield from (f"{name}.{member}" for member in members)
@@ -109,25 +109,25 @@ def code_of_unimported(name: str) -> tuple[Iterable[CodeType], str]:
 
 class _ModuleSearch:
     def __init__(self) -> None:
-        self._found: dict[str, ModuleSource] = {}
+        self._modules: dict[str, ModuleSource] = {}
         self._unread: list[str] = []
         self._specs: dict[str, ModuleSpec | None] = {}
-        self._dynamic = False
+        self._has_dynamic_imports = False
         self.installed: set[str] = set()
         self.imported: set[str] = set()
 
-    def need(self, name: str) -> None:
+    def add_module(self, name: str) -> None:
         """Add the module `name` and its parent packages, if they are local."""
-        if name in self._found or self._spec(name) is None:
+        if name in self._modules or self._spec(name) is None:
             return
         if "." in name:
-            self.need(name.rpartition(".")[0])
-        if len(self._found) == MODULES_MAX:
+            self.add_module(name.rpartition(".")[0])
+        if len(self._modules) == MODULES_MAX:
             raise SpecError(
                 f"the job's functions import more than {MODULES_MAX} modules that are not installed, {name!r} among "
                 "them: install the largest packages (pip install), here and on the workers"
             )
-        self._found[name] = ModuleSource(name, "")
+        self._modules[name] = ModuleSource(name, "")
         self._unread.append(name)
 
     def add_main(self) -> None:
@@ -139,23 +139,23 @@ class _ModuleSearch:
                 source = opened.read()
         except OSError:
             source = "".join(linecache.getlines(file)).encode()
-        self._found[MAIN_ALIAS] = ModuleSource(MAIN_ALIAS, file, source, was_imported=True)
+        self._modules[MAIN_ALIAS] = ModuleSource(MAIN_ALIAS, file, source, was_imported=True)
         if main.__package__:
-            self.need(main.__package__)
-        self.scan(_compiled(source, file), package=main.__package__ or "")
+            self.add_module(main.__package__)
+        self.scan(_code_with_imports(source, file), package=main.__package__ or "")
 
     def scan(self, codes: Iterable[CodeType], *, package: str, is_required: bool = False) -> None:
         """Add the modules that `codes` import, resolving relative imports against `package`."""
         for code in codes:
-            if not self._dynamic and not _DYNAMIC.isdisjoint(code.co_names):
-                self._dynamic = True
-                for name in _loaded():
-                    self.need(name)
+            if not self._has_dynamic_imports and not _DYNAMIC_IMPORTS.isdisjoint(code.co_names):
+                self._has_dynamic_imports = True
+                for name in _loaded_local_modules():
+                    self.add_module(name)
             for name, members in _imports(code, package):
-                self.need(name)
+                self.add_module(name)
                 if self._spec(name) is not None:
                     for member in members:  # A member may be a module.
-                        self.need(f"{name}.{member}")
+                        self.add_module(f"{name}.{member}")
                     continue
                 self.imported |= {name, *(f"{name}.{member}" for member in members)}
                 if is_required and _GUARDS.isdisjoint(code.co_names):
@@ -174,19 +174,19 @@ class _ModuleSearch:
                 search = [*spec.submodule_search_locations]
                 package = name
             if not spec.has_location:
-                self._found[name] = ModuleSource(name, "", search=search)
+                self._modules[name] = ModuleSource(name, "", search=search)
                 continue
             assert spec.origin is not None, name
             loader: Any = spec.loader
             if not hasattr(loader, "get_code"):  # The pytest loader provides neither source nor code.
                 loader = SourceFileLoader(name, spec.origin)
             source = loader.get_data(spec.origin)
-            self._found[name] = ModuleSource(
+            self._modules[name] = ModuleSource(
                 name=name, file=spec.origin, source=source, search=search, was_imported=name in sys.modules
             )
             # For an imported module, the caller has already scanned the functions that tasks can reach.
-            self.scan(_compiled(source, spec.origin), package=package, is_required=name not in sys.modules)
-        return [self._found[name] for name in sorted(self._found)]
+            self.scan(_code_with_imports(source, spec.origin), package=package, is_required=name not in sys.modules)
+        return [self._modules[name] for name in sorted(self._modules)]
 
     def _spec(self, name: str) -> ModuleSpec | None:
         """Return the spec of a local module, or None for any other name."""
@@ -221,8 +221,7 @@ def _is_installed_here(name: str) -> bool:
     return name in sys.modules or importlib.util.find_spec(name) is not None
 
 
-def _loaded() -> list[str]:
-    """Return the names of the local modules that this process has imported."""
+def _loaded_local_modules() -> list[str]:
     return [name for name in list(sys.modules) if is_local_module(name)]
 
 
@@ -286,13 +285,13 @@ def _import_statements(code: CodeType) -> list[tuple[int, str, tuple[str, ...]]]
         elif instruction.opname == "LOAD_CONST" and isinstance(name := instruction.argval, str):
             function = instructions[number - 1]
             is_name = function.opname.startswith("LOAD_") and function.opcode not in dis.hasconst
-            if is_name and function.argval in _BY_NAME and all(map(str.isidentifier, name.split("."))):
+            if is_name and function.argval in _IMPORTS_BY_NAME and all(map(str.isidentifier, name.split("."))):
                 statements.append((0, name, ()))
     return statements
 
 
 def _may_import(code: CodeType) -> bool:
-    return _IMPORT in code.co_code[::2] or not _BY_NAME.isdisjoint(code.co_names)
+    return _IMPORT in code.co_code[::2] or not _IMPORTS_BY_NAME.isdisjoint(code.co_names)
 
 
 def _imports(code: CodeType, package: str) -> Iterator[tuple[str, tuple[str, ...]]]:
@@ -309,10 +308,9 @@ def _imports(code: CodeType, package: str) -> Iterator[tuple[str, tuple[str, ...
 
 
 @lru_cache(maxsize=MODULES_MAX)  # Each job visits its modules in the same order, so a smaller cache would never hit.
-def _compiled(source: bytes, file: str) -> Iterable[CodeType]:
-    """Return the module's code objects that contain imports."""
+def _code_with_imports(source: bytes, file: str) -> Iterable[CodeType]:
     try:
         codes = nested_code(compile(source, file, "exec", dont_inherit=True))
     except (SyntaxError, ValueError):  # Importing the module in a task raises the same error.
         return []
-    return [code for code in codes if _may_import(code) or not _DYNAMIC.isdisjoint(code.co_names)]
+    return [code for code in codes if _may_import(code) or not _DYNAMIC_IMPORTS.isdisjoint(code.co_names)]

@@ -25,10 +25,10 @@ logger = logging.getLogger(__name__)
 _FILE_BYTES_MAX = 10 << 20
 _TOTAL_BYTES_MAX = 100 << 20
 _FILES_MAX = 10_000
-_NAMED_MAX = 10
+_SHOWN_MAX = 10
 _HIDDEN = re.compile(r"\..*|__pycache__|.*\.(env|key|token)|.*key\.pem")
 _SKIP = ".jobrunner-skip"
-_MARKERS = (_SKIP, "pyvenv.cfg", "cluster.toml", "_SUCCESS")  # A directory with one of these is not package data.
+_NON_DATA_MARKERS = (_SKIP, "pyvenv.cfg", "cluster.toml", "_SUCCESS")  # These exclude their directory.
 _USES_FILES = re.compile(rb"__file__|importlib|pkgutil|__import__")
 
 
@@ -48,9 +48,9 @@ def read_packages(modules: Sequence[ModuleSource], projects: Sequence[Path], spo
     if not (has_data or installed or any(_USES_FILES.search(module.source) for module in modules)):
         return None
     omitted = {path for path in paths if _is_ignored(path, ignored)}
-    if names_omitted := sorted(set(map(str, omitted)) - {module.file for module in modules}):
+    if omitted_names := sorted(set(map(str, omitted)) - {module.file for module in modules}):
         logger.warning(
-            "package files that Git ignores do not ship: %s; use files=", first_few(names_omitted, _NAMED_MAX, ", ")
+            "package files that Git ignores do not ship: %s; use files=", first_few(omitted_names, _SHOWN_MAX, ", ")
         )
     shipped = _small_files([path for path in paths if path not in omitted])
     return PackageFiles(
@@ -92,8 +92,8 @@ def _installed_projects(projects: Sequence[Path], roots: set[Path]) -> tuple[set
             continue
         project = Path(unquote(origin["url"].removeprefix("file://"))).resolve()
         if project in projects and not origin["dir_info"].get("editable"):
-            tops = re.findall(r"^(?!__pycache__)(\w+(?:\.py)?)[/,]", distribution.read("RECORD"), re.MULTILINE)
-            copies |= {Path(distribution.metadata).with_name(top) for top in tops}
+            top_names = re.findall(r"^(?!__pycache__)(\w+(?:\.py)?)[/,]", distribution.read("RECORD"), re.MULTILINE)
+            copies |= {Path(distribution.metadata).with_name(top) for top in top_names}
         elif not any(root.resolve().is_relative_to(project) for root in roots):
             continue
         metadata[os.path.basename(distribution.metadata)] = distribution.read("METADATA")
@@ -101,7 +101,6 @@ def _installed_projects(projects: Sequence[Path], roots: set[Path]) -> tuple[set
 
 
 def _ignored_by_git(root: Path) -> list[Path]:
-    """Return the files and directories that Git ignores in a package's repository."""
     repository = next(filter(_is_repository, (root, *root.parents)), None)
     if repository is None:
         return []
@@ -131,7 +130,7 @@ def _walk(path: Path, ignored: set[Path], ancestors: tuple[Path, ...] = ()) -> I
     is_loop = any(directory.is_relative_to(real) for directory in ancestors)
     is_listable = path.is_dir() and os.access(path, os.R_OK | os.X_OK)
     is_ignored = bool(ancestors) and is_listable and _is_ignored(path, ignored)
-    if is_loop or is_ignored or not is_listable or any((path / marker).exists() for marker in _MARKERS):
+    if is_loop or is_ignored or not is_listable or any((path / marker).exists() for marker in _NON_DATA_MARKERS):
         yield path
         return
     for child in path.iterdir():
@@ -147,6 +146,6 @@ def _small_files(paths: Sequence[Path]) -> dict[str, FoundFile]:
     small = {file.path: file for file in files[:fitting] if file.size <= _FILE_BYTES_MAX}
     if large := [file.path for file in files if file.path not in small]:
         limits = f"{_FILE_BYTES_MAX >> 20} MiB each and {_TOTAL_BYTES_MAX >> 20} MiB in total"
-        names = ", ".join(large[-_NAMED_MAX:])
+        names = ", ".join(large[-_SHOWN_MAX:])
         logger.warning("package files ship up to %s, which leaves out %d: %s; use files=", limits, len(large), names)
     return small

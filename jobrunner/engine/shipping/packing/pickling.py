@@ -34,7 +34,7 @@ from jobrunner.engine.shipping.packing.snapshot import JobSnapshot
 from jobrunner.engine.shipping.packing.table_writes import refuse_table_writes
 from jobrunner.support.errors import SpecError
 
-_FILES_SHARE = 16  # Side files take at most 1/16 of the bundle's limit. Those that do not fit become a large blob.
+_FILES_DIVISOR = 16  # Side files take at most 1/16 of the bundle's limit. Those that do not fit become a large blob.
 _VALUES_BYTES_MIN = 1 << 16  # Minimum budget for values, so that an oversized bundle is blamed on its files.
 
 
@@ -54,13 +54,13 @@ def pack_job(
     """
     snapshot = snapshot or snapshot_of(job)
     spools = spools or BlobSpools(sys.maxsize)
-    if not job.keeps_processes:  # Such a job declares that its output does not depend on what earlier tasks leave.
+    if not job.keeps_processes:  # A job that keeps processes declares that leftover state cannot affect it.
         refuse_leftover_state(snapshot)
     imported = [name for name, module in snapshot.modules.items() if module.is_importable]
     dependencies = find_modules([name for name in imported if name in snapshot.used], snapshot.codes, imported)
     modules = dependencies.local
-    refuse_table_writes([module for module in modules if _is_run(module, snapshot)], imported)
-    files = read_side_files(job, spools, bytes_max=bytes_max // _FILES_SHARE) if job.files or job.archives else []
+    refuse_table_writes([module for module in modules if _runs_top_level(module, snapshot)], imported)
+    files = read_side_files(job, spools, bytes_max=bytes_max // _FILES_DIVISOR) if job.files or job.archives else []
     versions = versions_of(dependencies.imported | snapshot.installed_modules())
     requirements = None
     projects: list[Path] = []
@@ -90,11 +90,11 @@ def pack_job(
         reuse_processes=job.keeps_processes,
     )
     sizes = _sizes_by_name(bundle)
-    taken = sum(sizes.values()) + sum(map(len, texts.values()))
-    if taken > bytes_max // 16:  # Compress an extra time only if the exact size may matter.
-        taken = len(pack_code(bundle))
+    used_bytes = sum(sizes.values()) + sum(map(len, texts.values()))
+    if used_bytes > bytes_max // 16:  # Compress an extra time only if the exact size may matter.
+        used_bytes = len(pack_code(bundle))
     try:
-        pickled = snapshot.pickle(max(_VALUES_BYTES_MIN, (bytes_max - taken) * 63 // 64))
+        pickled = snapshot.pickle(max(_VALUES_BYTES_MIN, (bytes_max - used_bytes) * 63 // 64))
     except SpecError:
         raise
     except Exception as error:  # Pickling runs user-defined __reduce__ and __getstate__ methods.
@@ -102,9 +102,9 @@ def pack_job(
     packed = pack_code(msgspec.structs.replace(bundle, pickled=pickled))
     if len(packed) > bytes_max and sum(sizes.values()) > len(pickled):
         largest = sorted(sizes, key=lambda name: sizes[name], reverse=True)[:3]
-        named = ", ".join(f"{name} of {sizes[name] / (1 << 20):.1f} MiB" for name in largest)
+        description = ", ".join(f"{name} of {sizes[name] / (1 << 20):.1f} MiB" for name in largest)
         limit = f"limits.job_bytes_max allows {bytes_max} bytes of modules and packages, compressed"
-        raise SpecError(f"the job ships {len(packed)} bytes, mostly in {named}, but {limit}")
+        raise SpecError(f"the job ships {len(packed)} bytes, mostly in {description}, but {limit}")
     advance_generators(snapshot.values())
     return packed
 
@@ -119,7 +119,7 @@ def snapshot_of(job: JobGraph) -> JobSnapshot:
     return JobSnapshot(shipped_functions(job), job.module)
 
 
-def _is_run(module: ModuleSource, snapshot: JobSnapshot) -> bool:
+def _runs_top_level(module: ModuleSource, snapshot: JobSnapshot) -> bool:
     """Return False for a module that starts empty on workers, because its top level submits the job."""
     saved = snapshot.modules.get(module.name)
     return saved is None or saved.is_importable
@@ -134,7 +134,7 @@ def _function_sources(codes: Iterable[CodeType], modules: list[ModuleSource]) ->
 
 
 def shipped_functions(job: JobGraph) -> JobFunctions:
-    """Return the part of the graph that is pickled. It has no URL or label, so runs on other data share their code."""
+    """Return the part of the graph that is pickled. It has no URL or label, so runs on other data share a bundle."""
     return JobFunctions({stage.name: stage.functions for stage in job.stages}, _custom_formats(job))
 
 
@@ -190,7 +190,6 @@ def _unpicklable(job: JobGraph, error: Exception) -> SpecError:
 
 
 def _pickling_error(value: object) -> str | None:
-    """Return why `value` cannot be pickled, or None if it can."""
     try:
         pickle_code(value)
     except Exception as error:

@@ -31,7 +31,7 @@ _LOCAL = re.compile(
 _CONSTRAINTS = re.compile(r"(?:-c|--constraint)[ =]*+(?!\w+://)(.+)")
 _RELATIVE_LINKS = re.compile(r"(?:-f|--find-links)[ =]*+(?!\w+://|[/$])(.+)")
 # A repository or an archive whose URL has no commit or hash.
-_BRANCH = re.compile(r"(?:\bgit\+\w+://|://(?=\S+(?:/archive/\S+\.(?:zip|gz)|\.git\b)))(?!.*[0-9a-f]{40})")
+_UNPINNED_URL = re.compile(r"(?:\bgit\+\w+://|://(?=\S+(?:/archive/\S+\.(?:zip|gz)|\.git\b)))(?!.*[0-9a-f]{40})")
 _DEPTH_MAX = 20
 
 
@@ -47,62 +47,63 @@ class RequirementsReader:
         """Return the requirements. Raises SpecError for an unreadable file, or a version that jobrunner cannot use."""
         name = "requirements.txt"
         if not isinstance(job.requirements, str | os.PathLike):
-            text = "\n".join(self._lines(job.requirements, Path.cwd(), _DEPTH_MAX))
+            text = "\n".join(self._expand_lines(job.requirements, Path.cwd(), _DEPTH_MAX))
         elif (file := Path(job.requirements).absolute()).name == "uv.lock" or file.suffix == ".toml":
             name = "pylock.toml"
             try:
-                text = self._lock(file)
+                text = self._read_lock_file(file)
             except (tomllib.TOMLDecodeError, KeyError, TypeError):
                 raise SpecError(f"requirements: {file} is not a valid uv.lock or pylock.toml") from None
         else:
-            text = "\n".join(self._lines([f"-r {file}"], file.parent, _DEPTH_MAX))
+            text = "\n".join(self._expand_lines([f"-r {file}"], file.parent, _DEPTH_MAX))
         self._check_pins(job)
         return Requirements(text, list(self._packages.values()), name)
 
-    def _lock(self, file: Path) -> str:
+    def _read_lock_file(self, file: Path) -> str:
         text = _read_text(file)
         if file.name == "uv.lock":
             text = run_uv(["export", "--quiet", "--frozen", "--all-packages", "--format=pylock.toml"], file.parent)
         lock = tomllib.loads(text)
-        kept = []
+        packages = []
         for package in lock["packages"]:
             if "directory" in package:
                 self.directories.append((file.parent / package["directory"]["path"]).resolve())
             elif package["name"] != "jobrunner":
-                kept.append(package)
+                packages.append(package)
                 for source in (package.get("archive", {}), package.get("sdist", {}), *package.get("wheels", ())):
                     if "path" in source:
                         source["path"] = self._attach(file.parent / source["path"])
                 if "version" in package:
                     self._note_pin(f"{package['name']}=={package['version']};{package.get('marker', '')}".rstrip(";"))
-        return tomli_w.dumps(lock | {"packages": kept})
+        return tomli_w.dumps(lock | {"packages": packages})
 
-    def _lines(self, lines: Sequence[str], home: Path, depth: int) -> Iterator[str]:
+    def _expand_lines(self, lines: Sequence[str], parent: Path, depth: int) -> Iterator[str]:
         if not depth:
-            raise SpecError(f"the requirements have more than {_DEPTH_MAX} levels of -r includes in {home}")
+            raise SpecError(f"the requirements have more than {_DEPTH_MAX} levels of -r includes in {parent}")
         for line in lines:
             line = re.sub(r"(^|\s+)#.*", "", line).strip()
             if nested := _NESTED.fullmatch(line):
-                file = home / nested[1]
-                yield from self._lines(_read_text(file).replace("\\\n", " ").splitlines(), file.parent, depth - 1)
+                file = parent / nested[1]
+                included = _read_text(file).replace("\\\n", " ").splitlines()
+                yield from self._expand_lines(included, file.parent, depth - 1)
             elif constraints := _CONSTRAINTS.fullmatch(line):
                 pins = dict(self.pins)
-                text = "\n".join(self._lines([f"-r {constraints[1]}"], home, depth - 1))
+                text = "\n".join(self._expand_lines([f"-r {constraints[1]}"], parent, depth - 1))
                 self.pins = pins  # A constraint installs nothing.
                 name = f"constraints-{len(self._packages)}.txt"
                 self._packages[name] = SideFile(name, text.encode())
                 yield f"-c {name}"
             elif links := _RELATIVE_LINKS.fullmatch(line):
-                directory = next(filter(Path.is_dir, (home / links[1], Path(links[1]))), None)
+                directory = next(filter(Path.is_dir, (parent / links[1], Path(links[1]))), None)
                 if directory is None:
-                    raise SpecError(f"requirements: --find-links names {home / links[1]}, which is not a directory")
+                    raise SpecError(f"requirements: --find-links names {parent / links[1]}, which is not a directory")
                 for file in sorted(directory.iterdir()):
                     if file.name.endswith((".whl", ".tar.gz", ".zip")):
                         self._packages[file.name] = SideFile(file.name, file.read_bytes())
                 yield "--find-links ."
             elif local := _LOCAL.fullmatch(line):
-                # In a workspace's member, uv exports paths that are relative to the workspace.
-                candidates = [base / unquote(local["path"]) for base in (Path.cwd(), home, *home.parents)]
+                # For a member of a workspace, uv exports paths that are relative to the workspace.
+                candidates = [base / unquote(local["path"]) for base in (Path.cwd(), parent, *parent.parents)]
                 path = next(filter(Path.exists, candidates), candidates[0])
                 if path.is_dir() or line.startswith("-e"):
                     self.directories.append(path.resolve())
@@ -111,7 +112,7 @@ class RequirementsReader:
             elif is_jobrunner(line.partition("@")[0]):  # Workers already have it.
                 if "[" in line:
                     raise SpecError(f"requirements: replace {line!r} with the libraries of those extras; {NOT_ON_PYPI}")
-            elif _BRANCH.search(line):
+            elif _UNPINNED_URL.search(line):
                 raise SpecError(
                     f"requirements: {shown_url(line)} can change, but workers would keep their first installation; "
                     "name the full hash of a commit, or use a lock file"

@@ -32,7 +32,7 @@ def read_side_files(job: JobGraph, spools: BlobSpools, *, bytes_max: int) -> lis
 
 
 def load_files(files: dict[str, FoundFile], spools: BlobSpools, blob: str, *, bytes_max: int) -> list[SideFile]:
-    """Return the smallest files, up to `bytes_max` in total, with their content, and stream the others to a blob."""
+    """Load files. The smallest, up to `bytes_max` in total, hold their content, and the rest refer to a blob."""
     by_size = sorted(files, key=lambda name: files[name].size)
     totals = accumulate(files[name].size for name in by_size)
     large = sorted(name for name, total in zip(by_size, totals, strict=True) if total > bytes_max)
@@ -58,13 +58,13 @@ def load_files(files: dict[str, FoundFile], spools: BlobSpools, blob: str, *, by
 
 def _find_files(job: JobGraph) -> dict[str, FoundFile]:
     """Return the job's files and archives by their names in tasks."""
-    home = directory_of(job)
+    job_directory = directory_of(job)
     files: dict[str, FoundFile] = {}
     for key, paths in (("files", job.files), ("archives", job.archives)):
-        for given in [os.fspath(path) for path in paths]:
-            top, top_name = _split(key, given, home)
+        for entry in [os.fspath(path) for path in paths]:
+            top, top_name = _parse_file_argument(key, entry, job_directory)
             if key == "archives" and not (os.path.isfile(top) and top.lower().endswith(_ARCHIVES)):
-                raise SpecError(f"{option(key)} takes a file that ends in one of {', '.join(_ARCHIVES)}, not {given!r}")
+                raise SpecError(f"{option(key)} takes a file that ends in one of {', '.join(_ARCHIVES)}, not {entry!r}")
             for path, name in _tree(top, top_name):
                 if name in files:
                     raise SpecError(f"{option(key)} has two files named {name!r}; rename one with PATH#NAME")
@@ -86,19 +86,19 @@ def _read_errors(key: str, path: str) -> Iterator[None]:
         raise SpecError(f"{key}: {path} cannot be read: {error.strerror}") from error
 
 
-def _split(key: str, given: str, home: str | None) -> tuple[str, str]:
+def _parse_file_argument(key: str, argument: str, job_directory: str | None) -> tuple[str, str]:
     """Parse PATH or PATH#NAME into (path, name)."""
-    if "#" in given and not os.path.exists(given):
-        path, _, name = given.rpartition("#")
+    if "#" in argument and not os.path.exists(argument):
+        path, _, name = argument.rpartition("#")
     else:
-        path = given
+        path = argument
         name = ""
     if "://" in path:
         raise SpecError(f"{option(key)} takes local files, not {path!r}; open URLs in the function instead")
-    candidates = dict.fromkeys(os.path.join(base, path) for base in (os.getcwd(), home) if base is not None)
+    candidates = dict.fromkeys(os.path.join(base, path) for base in (os.getcwd(), job_directory) if base is not None)
     files = [file for file in candidates if os.path.exists(file)]
     if not files:
-        elsewhere = f", nor in {home}" if home else ""
+        elsewhere = f", nor in {job_directory}" if job_directory else ""
         raise SpecError(f"{option(key)} names {path!r}, but there is no such file{elsewhere}")
     if len(files) > 1 and not os.path.samefile(*files):
         raise SpecError(f"{option(key)} finds {path!r} both here and next to the job file; use an absolute path")
@@ -119,7 +119,7 @@ def _tree(path: str, name: str) -> Iterator[tuple[str, str]]:
 
 
 def directory_of(job: JobGraph) -> str | None:
-    """Return the directory of the file that defines the first of the user's functions that has a file, or None."""
+    """Return the source directory of the first user function that is defined in a file, or None."""
     for function in job.user_functions():
         definition = inspect.unwrap(function)
         if not (inspect.isroutine(definition) or isinstance(definition, type)):

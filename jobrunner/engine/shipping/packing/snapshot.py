@@ -117,14 +117,14 @@ class JobSnapshot(Fingerprinter):
         self.roots = roots
         self.home = home
         self.given_values: Iterable[object] = ()  # The URLs of the job's input files and output, and its parameters.
-        self.given_splits: Iterable[OpaqueSplit] = ()  # Its other input, such as items.
+        self.given_splits: Iterable[OpaqueSplit] = ()  # The job's input other than files, such as items.
         self.package_roots: tuple[str, ...] = ()  # Paths into these are pickled as paths into a worker's copy.
         self.lookups: list[Iterable[object]] = []  # The reachable dicts, sets and constants of expressions.
-        self._reading: ReachedValue | None = None
+        self._current_value: ReachedValue | None = None
         self._holders: dict[int, tuple[object, ReachedValue]] = {}  # Instance id -> first value that contains it.
         self._scanned: set[str] = set()
         self._annotations: list[object] = []  # Pickled with their functions, but not compared.
-        self._own: dict[str | None, bool] = {}
+        self._is_own_by_module: dict[str | None, bool] = {}
         self._globals: dict[int, list[Place]] = {}  # Value id -> its locations in `modules`.
         self._values: dict[int, ReachedValue] = {}
         self._unread: list[ReachedValue] = []
@@ -134,7 +134,7 @@ class JobSnapshot(Fingerprinter):
         self.names: dict[str, None] = {}  # Names used by any of the functions.
         self._assigned: set[str] = set()
         self._module_values: dict[str, ModuleType] = {}  # Modules whose attributes the functions can read.
-        self._libraries: dict[str, None] = {}  # Likewise, for installed modules.
+        self._libraries: dict[str, None] = {}  # The installed modules that the functions can reach.
         if self.is_own(home):
             self._add_module(home)
             self.used.clear()
@@ -142,13 +142,14 @@ class JobSnapshot(Fingerprinter):
         self._read_all()
 
     def is_own(self, module: str | None) -> bool:
-        if module not in self._own:
-            self._own[module] = module in sys.modules and (module == "__main__" or is_local_module(module or ""))
-        return self._own[module]
+        if module not in self._is_own_by_module:
+            is_own = module in sys.modules and (module == "__main__" or is_local_module(module or ""))
+            self._is_own_by_module[module] = is_own
+        return self._is_own_by_module[module]
 
     def installed_modules(self) -> set[str]:
         """Return the installed modules that the roots can reach, directly or through a function or class."""
-        return {name for name, is_own in self._own.items() if name and name in sys.modules and not is_own}
+        return {name for name, is_own in self._is_own_by_module.items() if name and name in sys.modules and not is_own}
 
     def values_named(self, names: set[str]) -> list[object]:
         """Return the values of the reachable variables and attributes that have these names."""
@@ -167,8 +168,8 @@ class JobSnapshot(Fingerprinter):
 
     def visit(self, value: Any) -> None:
         cls = type(value)
-        if self._reading and issubclass(cls, type | ModuleType | FunctionType):
-            self._reading.code.append(value)
+        if self._current_value and issubclass(cls, type | ModuleType | FunctionType):
+            self._current_value.code.append(value)
         if cls in (dict, set, frozenset):
             self.lookups.append(value)
         elif "_shipped_constants" in vars(cls):  # An expression of a dataset.
@@ -183,10 +184,10 @@ class JobSnapshot(Fingerprinter):
             else:
                 self._libraries[value.__name__] = None
             return
-        if self._reading and self._has_identity(cls):
-            _, holder = self._holders.setdefault(id(value), (value, self._reading))
-            if holder.group is not self._reading.group:
-                self._reading.group.linked = holder.group
+        if self._current_value and self._has_identity(cls):
+            _, holder = self._holders.setdefault(id(value), (value, self._current_value))
+            if holder.group is not self._current_value.group:
+                self._current_value.group.linked = holder.group
         if cls is FunctionType and id(value) not in self._functions and not self.is_named(value):
             self._add_function(value)
         is_singleton = value is None or (cls is tuple and not value)  # Unrelated globals share such an object.
@@ -211,17 +212,16 @@ class JobSnapshot(Fingerprinter):
             while self._annotations:
                 self.fingerprint(self._annotations.pop())
             while self._unread:
-                self._reading = self._unread.pop()
-                self._read_value(self._reading)
-            self._reading = None
+                self._current_value = self._unread.pop()
+                self._read_value(self._current_value)
+            self._current_value = None
 
     def _add_module_attributes(self) -> None:
-        """Add the attributes that the functions may read from the modules that they can reach."""
         for name, module in list(self._module_values.items()):
             if READS_ANY_ATTRIBUTE.isdisjoint(self.names):
                 self._add_globals(name, [*self.names, "__getattr__"])
             else:
-                self._add_globals(name, _public(module))
+                self._add_globals(name, _global_names_in(module))
 
     def _add_subclasses(self) -> None:
         if "__subclasses__" not in self.names:
@@ -248,7 +248,7 @@ class JobSnapshot(Fingerprinter):
         self.modules[name] = restore.SavedModule(
             name, _is_importable(name), namespace.get("__package__"), namespace.get("__file__")
         )
-        for key in _public(module):
+        for key in _global_names_in(module):
             value = namespace[key]
             self._globals.setdefault(id(value), []).append((name, key))
             if issubclass(type(value), JobDefinition):
@@ -271,7 +271,7 @@ class JobSnapshot(Fingerprinter):
         if module is not None:
             self._add_module(module.__name__)
             if self._reads_any_global(code, names):
-                self._add_globals(module.__name__, _public(module))
+                self._add_globals(module.__name__, _global_names_in(module))
             else:
                 self._add_globals(module.__name__, global_names(code))
             if not _READS_GLOBALS_IN_TEXT.isdisjoint(names):
@@ -310,7 +310,7 @@ class JobSnapshot(Fingerprinter):
             return
         if self.is_own(cls.__module__):
             self._add_module(cls.__module__)
-        elif cls.__module__ in sys.modules and cls.__module__ not in ("types", "abc"):  # Set by make_dataclass.
+        elif cls.__module__ in sys.modules and cls.__module__ not in ("types", "abc"):  # Made by make_dataclass.
             return
         for base in (*cls.__bases__, type(cls)):  # Bases get lower numbers, so that workers restore them first.
             self._add_class(base)
@@ -545,9 +545,11 @@ class _SnapshotPickler(CodePickler):
             return reduce_cached(value)
         is_sentinel = cls is getattr(builtins, "sentinel", None)
         if is_sentinel or is_type_alias(value):  # These pickle by name, but workers cannot import a notebook.
-            home = snapshot.modules.get(value.__module__)
-            if home is not None and not home.is_importable:
-                return (restore.make_sentinel, (home.name, value.__name__)) if is_sentinel else _reduce_alias(value)
+            saved_module = snapshot.modules.get(value.__module__)
+            if saved_module is not None and not saved_module.is_importable:
+                if is_sentinel:
+                    return restore.make_sentinel, (saved_module.name, value.__name__)
+                return _reduce_alias(value)
         if value is os.environ:
             return reduce_environment(value)
         if name := global_generator_name(value):
@@ -609,7 +611,7 @@ def _is_special(name: str) -> bool:
     return name.startswith("__") and name.endswith("__")
 
 
-def _public(module: ModuleType) -> list[str]:
+def _global_names_in(module: ModuleType) -> list[str]:
     return [name for name in list(vars(module)) if isinstance(name, str) and not _is_special(name)]
 
 
@@ -629,7 +631,7 @@ def _is_importable(name: str) -> bool:
     """Return whether a worker can import the module without executing the line that submits this job."""
     namespace = vars(sys.modules[name])
     if has_made_up_name(name) and any(frame.f_globals is namespace for frame in _running_frames()):
-        return False  # Its top level may work only inside the program that has loaded it and called it.
+        return False  # The module's top level may work only inside the program that loaded it.
     if name != "__main__" and not getattr(namespace["__spec__"], "_initializing", False):
         return True
     file = namespace.get("__file__")
@@ -644,7 +646,6 @@ def _is_importable(name: str) -> bool:
 
 
 def _running_frames() -> Iterator[FrameType]:
-    """Yield the frames of all threads."""
     for innermost in sys._current_frames().values():
         for frame, _ in traceback.walk_stack(innermost):
             yield frame

@@ -19,9 +19,9 @@ _FORMATS = (
     "avro|csv|database|dataset|delta|deltalake|excel|feather|iceberg|ipc|json|ndjson|orc|parquet|sql|table|to_dataset"
 )
 _WRITE = f"(write|sink|to)_({_FORMATS})"
-# If its result is used, a call such as `to_table(...)` or `to_json(...)` converts a value instead.
-_CERTAIN_FUNCTION = f"(write|sink)_({_FORMATS})"
-_CERTAIN_METHOD = f"{_CERTAIN_FUNCTION}|to_(csv|feather|parquet|sql)"
+# These calls write even if their result is used. Others, such as `to_json(...)`, then only convert a value.
+_WRITING_FUNCTION = f"(write|sink)_({_FORMATS})"
+_WRITING_METHOD = f"{_WRITING_FUNCTION}|to_(csv|feather|parquet|sql)"
 # These methods have common names, so they are matched only on the result of a function in _OPENS_TABLE.
 _TABLE_METHOD = "add_files|append|delete|dynamic_partition_overwrite|merge|overwrite|update|upsert"
 _OPENS_TABLE = "DeltaTable|create_table|create_table_if_not_exists|load_table"
@@ -60,14 +60,14 @@ def _run_on_import(tree: ast.Module) -> Iterator[ast.AST]:
         node = pending.pop()
         if isinstance(node, ast.FunctionDef | ast.AsyncFunctionDef | ast.Lambda):
             continue
-        if isinstance(node, ast.If) and _needs_main(node):
+        if isinstance(node, ast.If) and _has_main_guard(node):
             pending += reversed(node.orelse)
             continue
         yield node
         pending += reversed(list(ast.iter_child_nodes(node)))
 
 
-def _needs_main(statement: ast.If) -> bool:
+def _has_main_guard(statement: ast.If) -> bool:
     """Return True for a main guard, even if it has further conditions."""
     conditions = [statement.test]
     if isinstance(statement.test, ast.BoolOp) and isinstance(statement.test.op, ast.And):
@@ -97,8 +97,8 @@ def _writes_file(call: ast.Call, *, is_statement: bool) -> bool:
     if not call.args:  # Without a path, `to_csv` returns text.
         return False
     if isinstance(call.func, ast.Attribute):
-        return re.fullmatch(_CERTAIN_METHOD, name) is not None
-    return re.fullmatch(_CERTAIN_FUNCTION, name) is not None
+        return re.fullmatch(_WRITING_METHOD, name) is not None
+    return re.fullmatch(_WRITING_FUNCTION, name) is not None
 
 
 def _changes_table(call: ast.Call, tables: set[str]) -> bool:

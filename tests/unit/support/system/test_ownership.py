@@ -10,7 +10,7 @@ from jobrunner.cluster.directory import ClusterDir, create_cluster_dir
 from jobrunner.cluster.ray.daemon import ClusterFiles
 from jobrunner.cluster.ray.placement import check_section
 from jobrunner.engine.resume.retention import create_cache
-from jobrunner.engine.shipping.loading.environment import _home
+from jobrunner.engine.shipping.loading.environment import _environments_root
 from jobrunner.support.errors import SpecError
 from jobrunner.support.settings.structs import RaySection, Settings
 from jobrunner.support.system.ownership import other_writers, other_writers_along
@@ -83,7 +83,7 @@ def test_open_cache_holds_neither_work_nor_environments(tmp_path: Path, monkeypa
     monkeypatch.setenv("XDG_CACHE_HOME", str(directory(tmp_path / "cache/jobrunner", 0o777).parent))
     with pytest.raises(PermissionError):
         create_cache()
-    assert _home(str(directory(tmp_path / "worker", 0o700))) == tmp_path / "worker/jobrunner/environments"
+    assert _environments_root(str(directory(tmp_path / "worker", 0o700))) == tmp_path / "worker/jobrunner/environments"
 
 
 def test_no_child_interpreter_imports_from_its_working_directory() -> None:

@@ -95,8 +95,8 @@ def test_only_complete_environment_is_shared(tmp_path: Path, monkeypatch: pytest
         environment.enter_environment(str(code), on_install=lambda: installations.append(1), on_conflict=pytest.fail)
 
     def interrupted(directory: Path, *_: object, **__: object) -> None:
-        environment._packages(directory).mkdir(parents=True)
-        (environment._packages(directory) / "half.py").touch()
+        environment._site_packages(directory).mkdir(parents=True)
+        (environment._site_packages(directory) / "half.py").touch()
         raise KeyboardInterrupt
 
     with monkeypatch.context() as patch, pytest.raises(KeyboardInterrupt):  # noqa: PT012
@@ -110,7 +110,7 @@ def test_only_complete_environment_is_shared(tmp_path: Path, monkeypatch: pytest
 
 
 def test_oldest_environments_are_evicted_unless_in_use(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(environment, "_KEPT", 1)
+    monkeypatch.setattr(environment, "_ENVIRONMENTS_MAX", 1)
     for used_at, name in enumerate(("busy", "old", "new")):
         (tmp_path / name).mkdir()
         (tmp_path / name / "ready").touch()
