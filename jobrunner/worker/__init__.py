@@ -18,6 +18,6 @@ process has threads or an event loop, then `run_worker_process(config, fork_serv
 
 The agent never runs or unpickles user code, and a slot never contacts a master.
 
-May use: `engine` and all below it, but never `master`.
+May use: `engine` and the packages below it, but never `master`.
 Start reading at `core/attempts.py`.
 """

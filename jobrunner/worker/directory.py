@@ -86,13 +86,13 @@ def open_directory(path: str, cluster_id: str) -> Directory:
         with open(file, "rb") as stored:
             identity = json.loads(stored.read())
         directory_id = DirectoryId(identity["uuid"])
-        owner = identity["cluster_id"]
+        stored_cluster_id = identity["cluster_id"]
     except (ValueError, KeyError, TypeError) as error:
         os.close(lock)
         raise CorruptData(f"{file}: {error!r}", path=file) from None
-    if owner != cluster_id:
+    if stored_cluster_id != cluster_id:
         os.close(lock)
-        raise SpecError(f"{path} belongs to cluster {owner}, not {cluster_id}", path=path)
+        raise SpecError(f"{path} belongs to cluster {stored_cluster_id}, not {cluster_id}", path=path)
     return Directory(path, directory_id, lock, identity.get("number"))
 
 
@@ -255,7 +255,7 @@ class AgentConfig(msgspec.Struct, frozen=True):
 logger = logging.getLogger(__name__)
 
 _PERIOD_S = 10.0  # Check periodically, because other programs can fill the disk too.
-_STUCK_MAX = 1_000  # Maximum number of paths to retry. The rest are deleted when the worker restarts.
+_RETRIED_PATHS_MAX = 1_000  # Any further undeletable paths are deleted when the worker restarts.
 
 
 class Janitor:
@@ -270,7 +270,7 @@ class Janitor:
         finished: Sequence[str] = (),
         limits: ResumeSection = ResumeSection(),
     ) -> None:
-        self._finished = finished
+        self._finished_roots = finished
         self._limits = limits
         self._prune_at = time.monotonic() + _PERIOD_S
         self._cluster_dir = cluster_dir
@@ -289,12 +289,12 @@ class Janitor:
         if is_resumable:
             self._prune_at = 0.0
             return
-        for root in self._finished:
+        for root in self._finished_roots:
             with contextlib.suppress(OSError):
                 self.delete(os.path.join(root, name) for name in DirectoryStore(root).superseded_by(lineage))
 
     async def run(self) -> None:
-        stuck: list[str] = []
+        retried_paths: list[str] = []
         while True:
             with contextlib.suppress(TimeoutError):
                 async with asyncio.timeout(_PERIOD_S):
@@ -305,17 +305,17 @@ class Janitor:
             should_prune = time.monotonic() >= self._prune_at
             if should_prune:
                 self._prune_at = time.monotonic() + _PERIOD_S
-            left = await asyncio.to_thread(_remove_all, [*paths, *stuck])
-            for path in set(left).difference(stuck):
+            undeleted = await asyncio.to_thread(_remove_all, [*paths, *retried_paths])
+            for path in set(undeleted).difference(retried_paths):
                 logger.warning("cannot delete %s; retrying every %g s", path, _PERIOD_S)
-            stuck = left[:_STUCK_MAX]
+            retried_paths = undeleted[:_RETRIED_PATHS_MAX]
             with contextlib.suppress(OSError):
                 # Do not prune logs for space while pending deletions will free some.
                 running = None if self._paths else self._running()
                 await asyncio.to_thread(self._prune, running, finished_work=should_prune)
 
     def _prune(self, running: set[JobId] | None, *, finished_work: bool) -> None:
-        for root in self._finished:
+        for root in self._finished_roots:
             if finished_work or (os.path.isdir(root) and is_disk_short(root)):
                 prune(root, self._limits)
         prune_logs(self._cluster_dir, self._jobs_max, running)

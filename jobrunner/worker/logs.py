@@ -31,7 +31,7 @@ logger = logging.getLogger(__name__)
 STREAMS = ("stdout", "stderr", "traceback")
 TAIL_BYTES = 16_384  # The end of a failed attempt's log, which the masters store.
 # A disk is nearly full if less than a tenth of it and less than 1 GiB is free.
-_LOW_SHARE = 10
+_LOW_DIVISOR = 10
 _LOW_BYTES = 1 << 30
 
 
@@ -64,14 +64,14 @@ class StreamLog:
     def write(self, data: bytes) -> None:
         """Write up to the size limit, and count the dropped bytes. Raises OSError."""
         self._tail.add(data)
-        kept = data[: self._remaining]
-        self._dropped += len(data) - len(kept)
-        self._remaining -= len(kept)
-        if kept:
+        fitting = data[: self._remaining]
+        self._dropped += len(data) - len(fitting)
+        self._remaining -= len(fitting)
+        if fitting:
             if self._file is None:
                 _make_subdirectory(self._cluster_dir, os.path.dirname(self._path))
                 self._file = open(self._path, "ab", buffering=0)  # noqa: SIM115
-            self._file.write(kept)
+            self._file.write(fitting)
 
     def close(self) -> None:
         """Write how many bytes were dropped, and close the file."""
@@ -160,8 +160,8 @@ def _make_space(jobs: str, oldest_first: list[str]) -> None:
     disk = os.statvfs(jobs)
     free_bytes = disk.f_bavail * disk.f_frsize
     free_inodes = disk.f_favail
-    lacks_bytes = free_bytes < min(disk.f_blocks * disk.f_frsize // _LOW_SHARE, _LOW_BYTES)
-    lacks_inodes = free_inodes < disk.f_files // _LOW_SHARE
+    lacks_bytes = free_bytes < min(disk.f_blocks * disk.f_frsize // _LOW_DIVISOR, _LOW_BYTES)
+    lacks_inodes = free_inodes < disk.f_files // _LOW_DIVISOR
     if not (lacks_bytes or lacks_inodes):
         return
     usages = [_usage(path) for path in oldest_first]
@@ -207,14 +207,14 @@ def keep_for_replay(cluster_dir: str, job: JobId, *, plan: str, code: str, large
     """Preserve the job's plan and code for replay, and its large blobs if they can be linked. Raises OSError."""
     _make_subdirectory(cluster_dir, os.path.join(cluster_dir, "jobs", job))
     for name, blob in (("code", code), ("plan", plan)):
-        kept = replay_file(cluster_dir, job, name)
+        target = replay_file(cluster_dir, job, name)
         try:
-            os.link(blob, kept)
+            os.link(blob, target)
         except FileExistsError:
             continue
         except OSError:  # Hard links do not work across file systems.
             with open(blob, "rb") as file:
-                write_atomically(kept, file.read(), sync_file=False, sync_name=False)
+                write_atomically(target, file.read(), sync_file=False, sync_name=False)
     for blob in large_blobs:
         with contextlib.suppress(FileExistsError):
             os.link(blob, replay_file(cluster_dir, job, os.path.basename(blob)))
@@ -238,7 +238,7 @@ def replay_blobs(cluster_dir: str) -> dict[JobId, list[str]]:
 
 
 _THREADS = 2
-_WAITING_MAX = 1_000  # Maximum number of pending uploads. Further logs are skipped.
+_PENDING_UPLOADS_MAX = 1_000  # Further logs are skipped.
 _TRIES_MAX = 3
 _WITH_DIRECTORIES = ("hdfs", "webhdfs", "sftp")  # Other stores create parent directories implicitly or have none.
 
@@ -253,7 +253,7 @@ class LogArchive:
         self._config_dir = settings.storage.config_dir
         self._cluster_dir = cluster_dir
         self._threads: ThreadPoolExecutor | None = None
-        self._waiting = 0
+        self._pending_uploads = 0
         self._skipped = 0
         self._lock = threading.Lock()
         if self._url:
@@ -267,10 +267,10 @@ class LogArchive:
         if not self._url or not is_wanted:
             return
         with self._lock:
-            if self._waiting >= _WAITING_MAX:
+            if self._pending_uploads >= _PENDING_UPLOADS_MAX:
                 self._skipped += 1
                 return
-            self._waiting += 1
+            self._pending_uploads += 1
         self._threads = self._threads or ThreadPoolExecutor(_THREADS, "log-store")
         self._threads.submit(self._copy, ended.attempt)
 
@@ -284,7 +284,7 @@ class LogArchive:
                 if tries == _TRIES_MAX:
                     logger.warning("%s: cannot upload its logs to %s: %s", attempt, shown_url(self._url), error)
         with self._lock:
-            self._waiting -= 1
+            self._pending_uploads -= 1
             skipped = self._skipped
             self._skipped = 0
         if skipped:

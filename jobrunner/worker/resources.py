@@ -57,7 +57,7 @@ def find_gpus(setting: str, environ: Mapping[str, str] = os.environ, devices: st
 
 MEMORY_SIGNAL = signal.SIGUSR2
 GRACE_S = 1.0  # Delay between the warning and the kill, so that the slot can report its error.
-_SHARE = 0.75  # Fraction of the machine's memory for attempts. Masters, agents and the page cache need the rest.
+_ATTEMPTS_FRACTION = 0.75  # Of the machine's memory. Masters, agents and the page cache need the rest.
 
 
 class WatchedAttempt(msgspec.Struct, frozen=True):
@@ -73,23 +73,23 @@ class MemoryWatch:
     """A monitor that detects attempts over their memory limit and tracks which were warned."""
 
     def __init__(self) -> None:
-        self._warned: dict[Token, float] = {}  # Time of the first warning, in monotonic seconds.
+        self._warned_at: dict[Token, float] = {}  # Time of the first warning, in monotonic seconds.
 
     def check(self, running: Iterable[WatchedAttempt], now: float) -> Iterator[tuple[WatchedAttempt, int | None]]:
         """Yield the attempts that are over their limit. Call this on each tick.
 
         Each is paired with None if it must be warned (possibly again), or with its size in bytes if it must be killed.
         """
-        before = self._warned
-        self._warned = {}
+        earlier_warnings = self._warned_at
+        self._warned_at = {}
         for watched in running:
             size = 0
             if watched.pid and watched.limit:
                 size = tree_bytes(watched.pid)
             if size <= watched.limit:
                 continue
-            warned = self._warned[watched.token] = before.get(watched.token, now)
-            if size >= 2 * watched.limit or now - warned >= GRACE_S:
+            warned_at = self._warned_at[watched.token] = earlier_warnings.get(watched.token, now)
+            if size >= 2 * watched.limit or now - warned_at >= GRACE_S:
                 yield watched, size
             else:
                 yield watched, None
@@ -107,7 +107,8 @@ def memory_share(worker_bytes: int, *, slots: int) -> int:
     """Return the per-slot limit in bytes, or 0 if the machine's memory size is unknown."""
     if worker_bytes:
         return worker_bytes // slots
-    return int(machine_bytes() * _SHARE) // max(slots, cpu_count())  # Other workers may run on this machine.
+    shares = max(slots, cpu_count())  # Other workers may run on this machine.
+    return int(machine_bytes() * _ATTEMPTS_FRACTION) // shares
 
 
 def tree_bytes(pid: int) -> int:

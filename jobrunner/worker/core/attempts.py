@@ -63,7 +63,7 @@ class AttemptTable:
         self.epoch = Epoch(0)
         self.session = SessionId(0)  # 0 if there is no session.
         self.sequence = 0  # Every Instruct of `epoch` up to this number was accepted, or cancelled by the leader.
-        self._sequence_last = 0  # The last accepted Instruct. Exceeds `sequence` if there is a gap.
+        self._last_sequence = 0  # The last accepted Instruct. Exceeds `sequence` if there is a gap.
         self.token_peak = Token(0)
         self._attempts: dict[Token, LocalAttempt] = {}
         # Heaps of (position, token), keyed by whether the attempts run user code. The position is normally the token.
@@ -80,7 +80,7 @@ class AttemptTable:
         if session != self.session:
             self.session = session
             self.sequence = 0
-            self._sequence_last = 0
+            self._last_sequence = 0
         self.leader(epoch)
 
     def leader(self, epoch: Epoch) -> bool:
@@ -89,7 +89,7 @@ class AttemptTable:
             return False
         self.epoch = epoch
         self.sequence = 0
-        self._sequence_last = 0
+        self._last_sequence = 0
         return True
 
     def instruct(self, message: worker_protocol.Instruct) -> list[Action]:
@@ -99,9 +99,9 @@ class AttemptTable:
         if message.epoch < self.epoch:
             return [RefuseAttempt(f"instruction from stale epoch {message.epoch}, current epoch is {self.epoch}")]
         self.leader(message.epoch)
-        if message.sequence <= self._sequence_last:
-            return [RefuseAttempt(f"duplicate instruction {message.sequence}, last was {self._sequence_last}")]
-        self._sequence_last = message.sequence
+        if message.sequence <= self._last_sequence:
+            return [RefuseAttempt(f"duplicate instruction {message.sequence}, last was {self._last_sequence}")]
+        self._last_sequence = message.sequence
         self.sequence = max(self.sequence, message.void)
         if message.sequence == self.sequence + 1:
             self.sequence = message.sequence
@@ -134,9 +134,8 @@ class AttemptTable:
             if verdict is worker_protocol.Verdict.REFUSED:
                 reason = f"{report.attempt}: its token sealed a different result; keeping its files"
                 actions.append(RefuseAttempt(reason))
-            if verdict in (worker_protocol.Verdict.LOST, worker_protocol.Verdict.GONE) or isinstance(
-                report, worker_protocol.AttemptFailure
-            ):
+            is_discarded = verdict in (worker_protocol.Verdict.LOST, worker_protocol.Verdict.GONE)
+            if is_discarded or isinstance(report, worker_protocol.AttemptFailure):
                 actions.append(DeleteFiles(attempt.start))
         return actions
 
@@ -144,7 +143,7 @@ class AttemptTable:
         """Stop everything after the session expires. Possible winners are kept and reported in the next session."""
         self.session = SessionId(0)
         self.sequence = 0
-        self._sequence_last = 0
+        self._last_sequence = 0
         actions: list[Action] = []
         for token, attempt in list(self._attempts.items()):
             if attempt.phase is not AttemptPhase.ENDED:
@@ -455,7 +454,7 @@ class AttemptTable:
         Attempts that are queued behind waiting attempts are skipped, so as not to block the tasks that recompute input.
         """
         actions: list[Action] = []
-        for user, ready in self._ready.items():
+        for runs_user_code, ready in self._ready.items():
             if not ready:
                 continue
             waiting_stages = self._waiting_stages()
@@ -471,7 +470,7 @@ class AttemptTable:
                     if attempt.stage in waiting_stages and is_held_back(self._slots, attempt, slots_max=self.slots_max):
                         skipped.append(heappop(ready))
                         continue
-                    actions += self._place(attempt, user=user)
+                    actions += self._place(attempt, runs_user_code=runs_user_code)
                     if attempt.phase is AttemptPhase.READY:
                         break
                 heappop(ready)
@@ -480,7 +479,6 @@ class AttemptTable:
         return actions
 
     def _resume(self, attempt: LocalAttempt) -> list[Action]:
-        """Resume a woken attempt if enough slots are free."""
         slot = self._slots[attempt.slot]
         if slot.is_dying:
             attempt.is_woken = False
@@ -498,14 +496,14 @@ class AttemptTable:
         slot.waits_in = None
         return [*actions, ResumeAttempt(attempt.slot, attempt.start.token)]
 
-    def _place(self, attempt: LocalAttempt, *, user: bool) -> list[Action]:
+    def _place(self, attempt: LocalAttempt, *, runs_user_code: bool) -> list[Action]:
         """Dispatch an attempt to an idle slot of its owner, or to a new slot.
 
         Idle slots of other owners are killed if there is no capacity for a new slot.
         """
         size = attempt.start.size
-        owner = attempt.start.attempt.job if user else None
-        slots_max = self.slots_max if user else _COMMIT_SLOTS_MAX
+        owner = attempt.start.attempt.job if runs_user_code else None
+        slots_max = self.slots_max if runs_user_code else _COMMIT_SLOTS_MAX
         # Give an isolated attempt a new slot, because only a fresh process can fork safely. No slot has the owner "".
         reusable_owner = JobId("") if attempt.start.is_isolated else owner
         choice = choose_slot(self._slots, reusable_owner, size, slots_max=slots_max, gpus=self.gpus)
@@ -514,9 +512,9 @@ class AttemptTable:
             return actions
         if not choice.idle:
             actions.append(self._open_slot(owner, size, choice.gpus))
-        return [*actions, self._send(choice.idle or self._last_slot_number, attempt)]
+        return [*actions, self._dispatch(choice.idle or self._last_slot_number, attempt)]
 
-    def _send(self, number: int, attempt: LocalAttempt) -> RunAttempt:
+    def _dispatch(self, number: int, attempt: LocalAttempt) -> RunAttempt:
         slot = self._slots[number]
         slot.token = attempt.start.token
         slot.job = attempt.start.attempt.job

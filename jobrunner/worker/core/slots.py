@@ -68,7 +68,7 @@ class Slot(msgspec.Struct):
     sent: int = 0  # Total attempts dispatched to this slot.
     end: tuple[EndCause, str] | None = None  # Why the attempt is being killed. Reported instead of the signal.
     forget_again: JobId | None = None  # A job that was forgotten while this slot could still write its files.
-    width: int = 1  # Number of slots that it occupies.
+    width: int = 1  # How many of the worker's `slots_max` slots this process counts as.
     gpus: tuple[str, ...] = ()
     milli_gpus: int = 0  # The slot's total share of `gpus`, in thousandths of a GPU.
     waits_in: JobStage | None = None  # The stage of its attempt while the attempt waits for input, else None.
@@ -120,13 +120,13 @@ def choose_slot(
         return SlotChoice(has_capacity=False)
     if not size.milli_gpus:
         return SlotChoice(to_evict=tuple(to_evict))
-    taken = dict.fromkeys(gpus, 0)
+    milli_gpus_used = dict.fromkeys(gpus, 0)
     for slot in slots.values():
         for gpu in slot.gpus:
-            taken[gpu] += slot.milli_gpus // len(slot.gpus)
-    count = max(1, size.milli_gpus // 1000)
-    free = tuple(gpu for gpu in gpus if taken[gpu] + size.milli_gpus // count <= 1000)[:count]
-    if len(free) < count:  # Evict idle slots that hold GPUs. The attempt waits until they have exited.
+            milli_gpus_used[gpu] += slot.milli_gpus // len(slot.gpus)
+    gpu_count = max(1, size.milli_gpus // 1000)
+    free = tuple(gpu for gpu in gpus if milli_gpus_used[gpu] + size.milli_gpus // gpu_count <= 1000)[:gpu_count]
+    if len(free) < gpu_count:  # Evict idle slots that hold GPUs. The attempt waits until they have exited.
         holders = tuple(number for number in idle + to_evict if slots[number].gpus)
         return SlotChoice(to_evict=holders, has_capacity=False)
     return SlotChoice(to_evict=tuple(to_evict), gpus=free)
@@ -145,5 +145,5 @@ def is_held_back(slots: Mapping[int, Slot], attempt: LocalAttempt, *, slots_max:
     processes would grow without limit.
     """
     busy = [slot for slot in slots.values() if slot.token and slot.owner is not None and not slot.is_dying]
-    taken = sum(slot.width for slot in busy if slot.waits_in in (None, attempt.stage))
-    return taken + attempt.start.size.slots > slots_max
+    used = sum(slot.width for slot in busy if slot.waits_in in (None, attempt.stage))
+    return used + attempt.start.size.slots > slots_max

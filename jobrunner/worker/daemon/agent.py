@@ -97,8 +97,8 @@ _RETRY_S = 0.5  # Delay between artifact fetch retries.
 _EXIT_WAIT_S = 30.0  # How long to wait for a killed slot to exit. Only a slot stuck on a dead mount takes longer.
 _REFUSALS_MAX = 60  # Maximum rejected fetches. For Unavailable, see MasterSession.may_retry.
 _EARLY_INSTRUCTIONS_MAX = 64  # Buffered until the session starts. The leader resends any that are dropped.
-_LAST_TASKS = (TaskKind.PUBLISH, TaskKind.RETRACT, TaskKind.CLEANUP)  # No user code of the job runs after these.
-_IDLE_MAX = 4  # Maximum number of idle jobs that may keep their processes.
+_FINAL_TASK_KINDS = (TaskKind.PUBLISH, TaskKind.RETRACT, TaskKind.CLEANUP)  # No user code runs after these.
+_IDLE_JOBS_MAX = 4  # Maximum number of idle jobs that may keep their processes.
 
 
 class Agent:
@@ -116,20 +116,20 @@ class Agent:
         )
         self._directory = open_directory(config.directory, config.cluster_id)
         self._blocks = Path(self._directory.below("blocks"))
-        self._finished = config.finished or (self._directory.below(FINISHED),)
+        self._finished_roots = config.finished or (self._directory.below(FINISHED),)
         self._pool = Pool(fork_server, self)
         self._decoder = message_decoder()
-        self._early: deque[Instruct] = deque(maxlen=_EARLY_INSTRUCTIONS_MAX)
+        self._early_instructions: deque[Instruct] = deque(maxlen=_EARLY_INSTRUCTIONS_MAX)
         self._stopping: asyncio.Future[int] = asyncio.get_running_loop().create_future()
         self._was_terminated = False
         self._tasks: set[asyncio.Task[None]] = set()
         self._scratch: dict[int, str] = {}  # Scratch directory of each slot that has run an attempt.
         self._importing: dict[Token, JobId] = {}
         self._preparing: dict[Token, asyncio.Task[None]] = {}
-        self._has_replay_blobs: set[JobId] = set()  # Unfinished jobs whose large blobs are kept for replay.
+        self._jobs_with_replay_blobs: set[JobId] = set()  # Only unfinished jobs.
         self._memory = MemoryWatch()
         self._thread_variables = unset_thread_variables()
-        self._actions: deque[actions.Action] = deque()  # The first action is being performed.
+        self._actions: deque[actions.Action] = deque()  # The action at the front is the one in progress.
         self._slot_memory = memory_share(config.settings.worker.memory_bytes, slots=config.slots or 1)
         self._totals = WorkerTotals()
         self._log_store = LogArchive(config.settings, config.cluster_dir)
@@ -139,7 +139,7 @@ class Agent:
             self._log_store,
             identity=self._directory.uuid,
             blocks=self._blocks,
-            finished=self._finished[0],
+            finished=self._finished_roots[0],
             masters=lambda: self._masters,
         )
 
@@ -176,7 +176,7 @@ class Agent:
             config.cluster_dir,
             jobs_max=jobs_max,
             running=self._artifacts.jobs,
-            finished=self._finished,
+            finished=self._finished_roots,
             limits=self._settings.resume,
         )
         number = config.name if self._directory.number is None else self._directory.number
@@ -322,7 +322,7 @@ class Agent:
             self._masters.set_masters(message.index, [master.address for master in message.masters])
         elif isinstance(message, Instruct):
             if message.session > self._core.session:
-                self._early.append(message)  # The instruction arrived before the registration response.
+                self._early_instructions.append(message)  # The instruction arrived before the registration response.
             else:
                 self._instruct(message)
         else:
@@ -341,20 +341,20 @@ class Agent:
 
     def on_session_begun(self) -> None:
         self._totals.session_began = time.time()
-        early = list(self._early)
-        self._early.clear()
+        early = list(self._early_instructions)
+        self._early_instructions.clear()
         for message in early:
             self._instruct(message)
 
     # --- actions -----------------------------------------------------------------------------------------------------
 
-    def perform(self, decided: Sequence[actions.Action]) -> None:
+    def perform(self, new_actions: Sequence[actions.Action]) -> None:
         """Perform the core's actions in order, followed by any actions that they trigger.
 
         A failed action is a bug and stops the agent, because the core's state would no longer be accurate.
         """
-        self._actions += decided
-        if len(self._actions) > len(decided):
+        self._actions += new_actions
+        if len(self._actions) > len(new_actions):
             return  # Reentrant call: the outer call performs them.
         try:
             while self._actions:
@@ -398,7 +398,7 @@ class Agent:
     # --- preparation -------------------------------------------------------------------------------------------------
 
     def _prepare(self, start: Start) -> None:
-        if start.kind in _LAST_TASKS:
+        if start.kind in _FINAL_TASK_KINDS:
             self._pool.forget(start.attempt.job)
         plan = self._artifacts.cached_plan(start.plan)
         if plan is not None and self._is_prepared(start, plan):
@@ -463,7 +463,7 @@ class Agent:
         with contextlib.suppress(ImportFailure, JobrunnerError, OSError):
             await self._artifacts.blob(plan.code)
             is_known = self._artifacts.cached_plan(start.plan) is not None  # False if the job has since finished.
-            if is_known and len(self._idle_jobs()) < _IDLE_MAX:
+            if is_known and len(self._idle_jobs()) < _IDLE_JOBS_MAX:
                 await self._import_modules(start, plan)
                 if self._pool.can_fork(plan.job):
                     first_tasks = sum(stage.tasks for stage in plan.stages if not stage.edges)
@@ -475,9 +475,9 @@ class Agent:
         for blob in plan.large_blobs.values():
             await self._artifacts.large_blob(job, blob)
         if not self._pool.has_imported(job):
-            for idle in self._idle_jobs()[:-_IDLE_MAX]:
-                self.perform(self._core.end_idle(idle))
-                self._pool.forget(idle)
+            for idle_job in self._idle_jobs()[:-_IDLE_JOBS_MAX]:
+                self.perform(self._core.end_idle(idle_job))
+                self._pool.forget(idle_job)
         log = AttemptLog(
             self.config.cluster_dir,
             os.path.join(self.config.cluster_dir, "jobs", job, "logs", "import", f"worker-{self.config.name}"),
@@ -524,7 +524,7 @@ class Agent:
             outputs=outputs,
             gpus=gpus,
             thread_variables=self._thread_variables,
-            finished=self._finished,
+            finished=self._finished_roots,
             split=split,
         )
         self._pool.run(slot, run, lambda: self._log(start, limits))
@@ -629,13 +629,13 @@ class Agent:
             return
         plan_file = blob_file(self._directory, start.plan)
         code_file = blob_file(self._directory, plan.code)
-        large = [blob_file(self._directory, blob) for blob in plan.large_blobs.values()]
-        if plan.listing is not None and plan.job not in self._has_replay_blobs:
+        large_blobs = [blob_file(self._directory, blob) for blob in plan.large_blobs.values()]
+        if plan.listing is not None and plan.job not in self._jobs_with_replay_blobs:
             self._spawn(self._download_for_replay(BlobId(plan.job, plan.listing.whole)))
-        if large or plan.listing is not None:
-            self._has_replay_blobs.add(plan.job)
+        if large_blobs or plan.listing is not None:
+            self._jobs_with_replay_blobs.add(plan.job)
         with contextlib.suppress(OSError):  # Replay will be unavailable, but the job continues.
-            keep_for_replay(self.config.cluster_dir, plan.job, plan=plan_file, code=code_file, large_blobs=large)
+            keep_for_replay(self.config.cluster_dir, plan.job, plan=plan_file, code=code_file, large_blobs=large_blobs)
 
     async def _download_for_replay(self, blob: BlobId) -> None:
         with contextlib.suppress(OSError, JobrunnerError):  # Replay will be unavailable, but the job continues.
@@ -650,13 +650,12 @@ class Agent:
             if status.state is JobState.COMMITTED:
                 self._janitor.delete(paths.get(job, ()))
             else:
-                kept = {job, *self._has_replay_blobs}
-                self._janitor.delete(path for other in paths.keys() - kept for path in paths[other])
+                retained_jobs = {job, *self._jobs_with_replay_blobs}
+                self._janitor.delete(path for other in paths.keys() - retained_jobs for path in paths[other])
 
     # --- files -------------------------------------------------------------------------------------------------------
 
     def _delete_files(self, start: Start) -> None:
-        """Delete the files of a discarded attempt in the background."""
         plan = self._artifacts.cached_plan(start.plan)
         self._spawn(asyncio.to_thread(delete_attempt, self._directory, start, plan))
         if plan is None:
@@ -680,8 +679,8 @@ class Agent:
             self._janitor.job_ended(plan.resume.lineage, is_resumable=is_resumable)
         blobs = self._artifacts.forget(job, self._core.jobs())
         self._janitor.delete(drop_job(self._directory, job, blobs))
-        if job in self._has_replay_blobs:
-            self._has_replay_blobs.remove(job)
+        if job in self._jobs_with_replay_blobs:
+            self._jobs_with_replay_blobs.remove(job)
             self._spawn(self._prune_replay_blobs(job))
 
     def forget_all_but(self, jobs: set[JobId]) -> None:

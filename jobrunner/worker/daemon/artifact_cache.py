@@ -2,7 +2,7 @@
 
 plan, code           ── GET /blobs/<hash> from a master ──► a file, verified against its hash
 large blobs          ── GET /blobs/<job>/<hash>, streamed ──► the same
-a task's own split   ── a call to any master ──► a file that its slot reads
+one task's split     ── a call to any master ──► a file that its slot reads
 MapOutputs, Winners  ── a call to the leader ──► a file that slots read, or inline in their message
 """
 
@@ -79,7 +79,7 @@ class ArtifactCache:
         self._files: dict[tuple[str, Hash], str] = {}  # Blob paths, by kind and name.
         self._large_blobs: dict[JobId, set[Hash]] = {}  # The large blobs that each job has requested.
         self._outputs: dict[GetMapOutputs | GetWinners, EncodedOutputs] = {}
-        self._tables: dict[tuple[JobId, StageName], _OutputLocations] = {}
+        self._locations: dict[tuple[JobId, StageName], _OutputLocations] = {}
         self._fetch_semaphore = asyncio.Semaphore(_FETCHES_MAX)
         self._download_semaphore = asyncio.Semaphore(_DOWNLOADS_MAX)
         self._fetching: dict[object, asyncio.Task[Any]] = {}
@@ -158,16 +158,16 @@ class ArtifactCache:
 
     async def map_outputs(self, job: JobId, stage: StageName) -> MapOutputs:
         """Return the leader's current locations of a stage's outputs. Only what has changed is transferred."""
-        table = self._table_of(job, stage)
-        async with table.lock:
-            return await self._update(table.reader, version=0)
+        locations = self._locations_of(job, stage)
+        async with locations.lock:
+            return await self._update(locations.reader, version=0)
 
     def known_map_outputs(self, job: JobId, stage: StageName) -> MapOutputs | None:
         """Return the locations that the leader sent last, if any."""
-        table = self._tables.get((job, stage))
-        if table is None:
+        locations = self._locations.get((job, stage))
+        if locations is None:
             return None
-        return table.reader.outputs
+        return locations.reader.outputs
 
     def keep_latest(self, job: JobId, stage: StageName, outputs: MapOutputs) -> EncodedOutputs:
         """Encode a result of `map_outputs` for slots. Each call reuses one path, so earlier references stay valid."""
@@ -181,7 +181,7 @@ class ArtifactCache:
         return {plan.job for plan in self._plans.values()}
 
     def forget(self, job: JobId, running: set[JobId]) -> list[Hash]:
-        """Evict a job's artifacts and return the blobs that are now unused. `running` is the jobs with attempts."""
+        """Evict a job's artifacts and return the blobs that are now unused. `running` jobs have attempts here."""
         dropped = self._large_blobs.pop(job, set())
         for plan in [plan for plan, cached in self._plans.items() if cached.job == job]:
             dropped |= {plan, self._plans.pop(plan).code}
@@ -196,7 +196,7 @@ class ArtifactCache:
                 fetching.cancel()
         for key in [key for key in self._outputs if key.job == job]:
             del self._outputs[key]
-        self._tables = {key: table for key, table in self._tables.items() if key[0] != job}
+        self._locations = {key: locations for key, locations in self._locations.items() if key[0] != job}
         return sorted(dropped - used)
 
     async def _fetch_blob(self, blob: Hash) -> str:
@@ -218,18 +218,18 @@ class ArtifactCache:
     async def _fetch_outputs(self, request: GetMapOutputs | GetWinners) -> EncodedOutputs:
         if isinstance(request, GetWinners):
             return keep_outputs(self._directory, request.job, "winners", await self._fetch_winners(request))
-        table = self._table_of(request.job, request.stage)
-        async with table.lock:
-            outputs = table.reader.outputs
+        locations = self._locations_of(request.job, request.stage)
+        async with locations.lock:
+            outputs = locations.reader.outputs
             if outputs is None or outputs.version < request.version:
-                outputs = await self._update(table.reader, request.version)
+                outputs = await self._update(locations.reader, request.version)
         self._evict_older(request)
         return keep_outputs(self._directory, request.job, f"outputs-{request.stage}-{request.version}", outputs)
 
-    def _table_of(self, job: JobId, stage: StageName) -> _OutputLocations:
-        if (job, stage) not in self._tables:
-            self._tables[job, stage] = _OutputLocations(MapOutputsReader(job, stage), asyncio.Lock())
-        return self._tables[job, stage]
+    def _locations_of(self, job: JobId, stage: StageName) -> _OutputLocations:
+        if (job, stage) not in self._locations:
+            self._locations[job, stage] = _OutputLocations(MapOutputsReader(job, stage), asyncio.Lock())
+        return self._locations[job, stage]
 
     async def _update(self, reader: MapOutputsReader, version: int) -> MapOutputs:
         await update_locations(self._masters, reader, version, timeout_s=self._timeout_s)
@@ -237,13 +237,13 @@ class ArtifactCache:
         return reader.outputs
 
     async def _fetch_winners(self, request: GetWinners) -> Winners:
-        whole = await self._masters.call(request)
-        assert isinstance(whole, Winners), whole
-        while whole.more:
-            page = await self._masters.call(msgspec.structs.replace(request, offset=len(whole.winners)))
+        result = await self._masters.call(request)
+        assert isinstance(result, Winners), result
+        while result.more:
+            page = await self._masters.call(msgspec.structs.replace(request, offset=len(result.winners)))
             assert isinstance(page, Winners), page
-            whole = Winners(whole.winners + page.winners, whole.counters, page.more)
-        return whole
+            result = Winners(result.winners + page.winners, result.counters, page.more)
+        return result
 
     def _evict_older(self, new: GetMapOutputs) -> None:
         """Evict the unused older versions of a stage's locations, which would accumulate as outputs are lost."""

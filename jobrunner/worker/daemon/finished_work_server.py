@@ -66,8 +66,8 @@ def finished_routes(root: str, limits: ResumeSection) -> list[web.RouteDef]:
     ]
 
 
-def _lineage(request: web.Request, given: str = "") -> str:
-    lineage = _checked(given or request.match_info["lineage"], LINEAGE)
+def _lineage(request: web.Request, name: str = "") -> str:
+    lineage = _checked(name or request.match_info["lineage"], LINEAGE)
     if not _is_visible(request, lineage):
         raise FileNotFoundError(lineage)
     return lineage

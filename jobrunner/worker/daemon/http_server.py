@@ -74,7 +74,6 @@ async def _serve_log(request: web.Request, cluster_dir: str, store: LogArchive) 
 
 
 def _read_log(cluster_dir: str, store: LogArchive, attempt: AttemptId, stream: str, offset: int) -> LogChunk | None:
-    """Read a log from local disk, falling back to the log store."""
     chunk = read_log(cluster_dir, attempt, stream=stream, offset=offset, bytes_max=_BYTES_MAX)
     if chunk is None or not chunk.total:  # The attempt may have run on another host.
         try:

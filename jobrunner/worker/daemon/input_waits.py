@@ -3,7 +3,7 @@
     slot ── InputWanted ──► agent ── ReportLostOutput, GetMapOutputs ──► leader
          ◄─ InputLocated ──   once a missing output is available and the attempt has regained its slot
     slot ── InputStalled ─► agent ── GetMapOutputs ──► leader
-         ◄─ InputMoved ────   at once, from the previous poll
+         ◄─ InputMoved ────   at once, based on the result of the previous poll
 
 All attempts that read one stage share one request, and the leader responds only with what has changed.
 """

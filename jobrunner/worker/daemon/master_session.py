@@ -1,6 +1,6 @@
 """The worker's session with the masters: registration, heartbeats, reports, and host load measurement.
 
-A heartbeat lists all of the worker's attempts and blocks only on the leader. Reports are retried until a master returns
+A heartbeat lists all of the worker's attempts, and waits only for the leader. Reports are retried until a master gives
 a verdict. Attempts keep running while there is no leader. Only a SessionEnded response stops them, after which the
 worker registers again.
 """
@@ -56,7 +56,7 @@ _OFFER_COUNT_MAX = 2_000
 _REPORT_BYTES_MAX = 786_432  # A report becomes one log entry, so this is ConsensusSettings.bulk_bytes_max.
 _ENVELOPE_BYTES = 2_048  # Overhead for a single report in a frame or log entry.
 _Reply = TypeVar("_Reply", bound=msgspec.Struct)
-_Row = TypeVar("_Row", worker_protocol.Ended, worker_protocol.BlockOffer, AttemptId)
+_Item = TypeVar("_Item", worker_protocol.Ended, worker_protocol.BlockOffer, AttemptId)
 
 
 class SessionOwner(Protocol):
@@ -83,7 +83,7 @@ class SessionOwner(Protocol):
     async def delete_blocks(self, blocks: Sequence[worker_protocol.BlockOffer]) -> None: ...
 
     def forget_all_but(self, jobs: set[JobId]) -> None:
-        """Delete the local state of jobs that are not in `jobs`, since no master knows that this worker has it."""
+        """Delete the local state of all other jobs. No master knows about that state, so none will ask to delete it."""
         ...
 
 
@@ -108,15 +108,15 @@ class MasterSession:
         self._core = core
         self._masters = masters
         self._hello = hello
-        self._leave_s = settings.probe_timeout_s / 3  # A short timeout suffices, since the connection is open.
+        self._leave_timeout_s = settings.probe_timeout_s / 3  # Short, since the connection is already open.
         self._ttl_s = settings.session.ttl_ms / 1000
         self._is_drained = False
         self._leaderless_at = 0.0  # When a heartbeat last failed.
         self._heartbeat_s = settings.session.heartbeat_ms / 1000
         self._heartbeat_due = asyncio.Event()
         self._report_due = asyncio.Event()
-        self._batching: asyncio.TimerHandle | None = None
-        self._lost: deque[tuple[AttemptId, list[AttemptId], worker_protocol.LossKind]] = deque()
+        self._batch_timer: asyncio.TimerHandle | None = None
+        self._pending_loss_reports: deque[tuple[AttemptId, list[AttemptId], worker_protocol.LossKind]] = deque()
         self.load: WorkerLoad | None = None  # Sent with the next heartbeat.
 
     def may_retry(self, since: float) -> bool:
@@ -134,14 +134,14 @@ class MasterSession:
         """Report finished attempts, after a short batching delay if more attempts will finish soon."""
         delay_s = self._core.report_delay_s
         if not delay_s:
-            if self._batching is not None:
-                self._batching.cancel()
+            if self._batch_timer is not None:
+                self._batch_timer.cancel()
             self._end_batching()
-        elif self._batching is None:
-            self._batching = asyncio.get_running_loop().call_later(delay_s, self._end_batching)
+        elif self._batch_timer is None:
+            self._batch_timer = asyncio.get_running_loop().call_later(delay_s, self._end_batching)
 
     def _end_batching(self) -> None:
-        self._batching = None
+        self._batch_timer = None
         self._report_due.set()
 
     def report_lost(self, reader: AttemptId, lost: list[AttemptId], kind: worker_protocol.LossKind) -> None:
@@ -149,9 +149,9 @@ class MasterSession:
 
         The list is truncated to fit in one message. The attempt reports the rest after its next try.
         """
-        if any(pending == reader for pending, _, _ in self._lost):
+        if any(pending == reader for pending, _, _ in self._pending_loss_reports):
             return
-        self._lost.append((reader, self._prefix_that_fits(lost), kind))
+        self._pending_loss_reports.append((reader, self._prefix_that_fits(lost), kind))
         self._report_due.set()
 
     async def run(self) -> None:
@@ -166,7 +166,7 @@ class MasterSession:
             self._owner.on_session_begun()
             await self._run_session(blocks)
             logger.warning("session %d expired: stopping its attempts", registered.session)
-            self._lost.clear()
+            self._pending_loss_reports.clear()
             self._owner.perform(self._core.session_ended())
             await self._owner.wait_for_slots()
 
@@ -222,7 +222,7 @@ class MasterSession:
 
         This precedes the first heartbeat, which triggers assignments, so that tasks with accepted output are not rerun.
         """
-        kept: set[JobId] = set()
+        jobs_with_blocks: set[JobId] = set()
         session = self._core.session
         while blocks:
             batch = self._prefix_that_fits(blocks[:_OFFER_COUNT_MAX])
@@ -230,27 +230,27 @@ class MasterSession:
             offered = await self._call(worker_protocol.OfferBlocks(session, batch), worker_protocol.OfferResponse)
             verdicts = list(zip(batch, offered.keep, strict=True))
             await self._owner.delete_blocks([block for block, keep in verdicts if not keep])
-            kept |= {block.attempt.job for block, keep in verdicts if keep}
+            jobs_with_blocks |= {block.attempt.job for block, keep in verdicts if keep}
         while self._core.has_reports:
             await self._report()
-        self._owner.forget_all_but(kept)
+        self._owner.forget_all_but(jobs_with_blocks)
 
     async def _report_all(self) -> None:
         self._report_due.set()
         while True:
             await self._report_due.wait()
             self._report_due.clear()
-            while self._lost or self._core.has_reports:
+            while self._pending_loss_reports or self._core.has_reports:
                 await self._report()
-                if self._core.has_reports and not self._lost and self._core.report_delay_s:
+                if self._core.has_reports and not self._pending_loss_reports and self._core.report_delay_s:
                     self.send_reports()
                     break
 
     async def _report(self) -> None:
-        while self._lost:
-            reader, lost, kind = self._lost[0]
+        while self._pending_loss_reports:
+            reader, lost, kind = self._pending_loss_reports[0]
             await self._call(worker_protocol.ReportLostOutput(self._core.session, reader, lost, kind), Ack)
-            self._lost.popleft()
+            self._pending_loss_reports.popleft()
         reports = self._prefix_that_fits([self._masked(ended) for ended in self._core.reports(_REPORT_COUNT_MAX)])
         if len(reports) == 1:  # A single report may exceed the limit.
             reports = [self._fail_if_too_large(reports[0])]
@@ -285,7 +285,8 @@ class MasterSession:
         """Notify the leader of a graceful shutdown, so that the lost attempts do not count as task failures."""
         if self._core.session and (self._core.has_unfinished or self._is_drained):
             with contextlib.suppress(JobrunnerError):  # The masters may be shutting down too.
-                await self._masters.call(worker_protocol.LeaveCluster(self._core.session), deadline_s=self._leave_s)
+                request = worker_protocol.LeaveCluster(self._core.session)
+                await self._masters.call(request, deadline_s=self._leave_timeout_s)
 
     async def clean_up_late(self, plan: JobPlan) -> None:
         """Repeat the cleanup of a finished job, because an attempt may have written files since the first cleanup."""
@@ -323,14 +324,14 @@ class MasterSession:
         message = f"the attempt's report, with its counters and column names, has {size} bytes; the limit is {size_max}"
         return worker_protocol.AttemptFailure(report.attempt, report.token, EndCause.FATAL, message)
 
-    def _prefix_that_fits(self, rows: list[_Row]) -> list[_Row]:
-        """Return the longest prefix of `rows` that fits in one message, but at least one row."""
+    def _prefix_that_fits(self, items: list[_Item]) -> list[_Item]:
+        """Return the longest prefix of `items` that fits in one message, but at least one item."""
         size = 0
-        for count, row in enumerate(rows):
-            size += len(msgspec.msgpack.encode(row))
+        for count, item in enumerate(items):
+            size += len(msgspec.msgpack.encode(item))
             if size > _REPORT_BYTES_MAX // 2 and count:
-                return rows[:count]
-        return rows
+                return items[:count]
+        return items
 
     async def _call(self, message: msgspec.Struct, kind: type[_Reply]) -> _Reply:
         """Call the leader until it responds. Raises SessionEnded, Denied, DirectoryCopied or CorruptData."""
@@ -348,14 +349,14 @@ class MasterSession:
                 return response
 
 
-_PAUSE_S = 5.0  # Interval between measurements.
+_LOAD_INTERVAL_S = 5.0
 
 
 async def watch_load(session: MasterSession, directory: str, memory_max_bytes: int) -> None:
     """Periodically measure the host load and attach it to the next heartbeat, without ever delaying a heartbeat."""
     while True:
         session.load = await asyncio.to_thread(measure_load, directory, memory_max_bytes)
-        await asyncio.sleep(_PAUSE_S)
+        await asyncio.sleep(_LOAD_INTERVAL_S)
 
 
 def measure_load(directory: str, memory_max_bytes: int) -> WorkerLoad:

@@ -29,9 +29,9 @@ from jobrunner.support.errors import CommitRefused, JobrunnerError, StageGone, S
 from jobrunner.support.spec.plan_values import InputFile, is_external
 
 _PROGRESS_S = 5.0
-_PROOF_VALID_S = 5.0
+_ACCESS_VALID_S = 5.0
 _HOST_SPECIFIC_ERRORS = (errno.EACCES, errno.EPERM, errno.EROFS)  # Another worker may run as another user.
-_proven_until: dict[str, float] = {}  # When the verified output access of the last job set up here expires.
+_access_valid_until: dict[str, float] = {}  # For the job last set up here: when its output access check expires.
 
 
 def run_commit_task(run: ipc.ExecuteAttempt, plan: JobPlan) -> CommitTaskResult:
@@ -44,8 +44,8 @@ def run_commit_task(run: ipc.ExecuteAttempt, plan: JobPlan) -> CommitTaskResult:
     try:
         if start.kind is TaskKind.SETUP:
             committer.set_up()
-            _proven_until.clear()
-            _proven_until[plan.job] = time.monotonic() + _PROOF_VALID_S
+            _access_valid_until.clear()
+            _access_valid_until[plan.job] = time.monotonic() + _ACCESS_VALID_S
         elif start.kind is TaskKind.PUBLISH:
             winners = msgspec.msgpack.decode(run.outputs[0].read(), type=Winners, strict=False)
             report = committer.publish(winners)
@@ -110,17 +110,17 @@ class ProgressTicker:
 
 HANG_S = 20.0  # A mount that is unresponsive for this long is treated as missing.
 _NO_SPACE_ERRORS = (errno.ENOSPC, errno.EDQUOT)  # Not access errors: the storage would be full for any worker.
-_TRIED_ONCE = ("file", "s3", "gs", "abfs")  # Checks are not retried, because these stores retry each request.
+_SCHEMES_WITHOUT_RETRY = ("file", "s3", "gs", "abfs")  # These stores already retry each request.
 _Check = tuple[int, str, Callable[[], None]]  # Path number, a URL under it, and a function that raises on failure.
 
 
 def check_paths(start: Start, plan: JobPlan) -> tuple[Denial, ...]:
     """Return the paths among `start.check` that this host cannot access."""
-    wanted = start.check
-    checks = [_input_check(number, file) for number, file in enumerate(plan.path_files, 1) if wanted >> number & 1]
-    if wanted >> OUTPUT_PATH & 1:
+    path_mask = start.check
+    checks = [_input_check(number, file) for number, file in enumerate(plan.path_files, 1) if path_mask >> number & 1]
+    if path_mask >> OUTPUT_PATH & 1:
         # Setup and cleanup verify access themselves, and a recent verification on an object store is still valid.
-        is_recent = time.monotonic() < _proven_until.get(plan.job, 0)
+        is_recent = time.monotonic() < _access_valid_until.get(plan.job, 0)
         is_proven = is_object_store(plan.output.url) and (start.kind in (TaskKind.SETUP, TaskKind.CLEANUP) or is_recent)
         checks.append(_output_check(plan, thorough=False, is_proven=is_proven))
     return _run_checks(checks, plan)
@@ -128,7 +128,7 @@ def check_paths(start: Start, plan: JobPlan) -> tuple[Denial, ...]:
 
 def explain_failure(start: Start, plan: JobPlan, error: BaseException) -> tuple[Denial, ...]:
     """Return the paths of a failed attempt that this host cannot access. If there are none, the task is at fault."""
-    spec = plan.find_stage(start.attempt.stage)
+    stage = plan.find_stage(start.attempt.stage)
     inputs = dict[int, InputFile]()
     is_split_known = plan.listing is None or plan.own_split is not None  # Reading the split may have failed.
     if is_split_known and (split := plan.split_for(start.attempt)):
@@ -142,7 +142,7 @@ def explain_failure(start: Start, plan: JobPlan, error: BaseException) -> tuple[
     if isinstance(error, OSError) and error.filename:
         candidates = [file for file in files if inputs[file].url.endswith(str(error.filename))] or files
     checks = [_input_check(path_of_file(plan.input_paths, file), inputs[file]) for file in candidates[:1]]
-    if spec is None or spec.final:
+    if stage is None or stage.final:
         checks.append(_output_check(plan, thorough=True))
     return _run_checks(checks, plan)
 
@@ -177,19 +177,19 @@ def _run_checks(checks: list[_Check], plan: JobPlan) -> tuple[Denial, ...]:
 
     def run(path_check: _Check) -> None:
         path, url, check = path_check
-        tries = 1 if scheme_of(url) in _TRIED_ONCE else plan.output_settings.publish_attempts_max
+        tries = 1 if scheme_of(url) in _SCHEMES_WITHOUT_RETRY else plan.output_settings.publish_attempts_max
         results[path] = _check_with_retries(path, check, tries, plan.output_settings.retry_ms / 1000)
 
     mounts = read_mounts()
-    risky = {
+    on_mounts = {
         path: (path, url, check) for path, url, check in checks if is_local(url) and may_hang(local_path(url), mounts)
     }
-    threads = [threading.Thread(target=run, args=(check,), name="access", daemon=True) for check in risky.values()]
+    threads = [threading.Thread(target=run, args=(check,), name="access", daemon=True) for check in on_mounts.values()]
     deadline = time.monotonic() + HANG_S
     for thread in threads:
         thread.start()
-    others = [check for check in checks if check[0] not in risky]
-    list(map_urls(run, others, urls=[url for _, url, _ in others]))
+    other_checks = [check for check in checks if check[0] not in on_mounts]
+    list(map_urls(run, other_checks, urls=[url for _, url, _ in other_checks]))
     for thread in threads:
         thread.join(max(0.0, deadline - time.monotonic()))
     hung = {path: Denial(path, DenialKind.TEMPORARY, f"{url}: no response for {HANG_S:g} s") for path, url, _ in checks}
@@ -197,7 +197,6 @@ def _run_checks(checks: list[_Check], plan: JobPlan) -> tuple[Denial, ...]:
 
 
 def _check_with_retries(path: int, check: Callable[[], None], tries: int, pause_s: float) -> Denial | None:
-    """Run a check, retrying transient errors."""
     while True:
         try:
             check()

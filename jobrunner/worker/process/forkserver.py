@@ -41,7 +41,7 @@ from jobrunner.worker.resources import MEMORY_SIGNAL
 if TYPE_CHECKING:
     from jobrunner.engine.runtime.job_code import JobCode
 
-JOB_MODULES = ("jobrunner.client.job",)  # The module that defines a `Job` needs them, but a dataset does not.
+JOB_MODULES = ("jobrunner.client.job",)  # Preloaded for modules that define a `Job`. Datasets do not need them.
 _FORK_BACKOFF_S = 0.2
 _POLL_S = 5.0  # Fallback in case user code replaces the SIGCHLD handler that normally wakes the loop.
 _NUMPY_DISABLED = "NPY_DISABLE_CPU_FEATURES"
@@ -125,20 +125,20 @@ class ForkServer:
         self._pids: dict[int, int] = {}  # By child id.
         self._orphan_sources: set[int] = set()  # Live children whose orphans are reparented to this process.
         self._helpers: frozenset[int] = frozenset()  # Processes started by the job's modules at import.
-        self._wake, self._waker = socket.socketpair()
-        self._wake.setblocking(False)
-        self._waker.setblocking(False)
+        self._wakeup_reader, self._wakeup_writer = socket.socketpair()
+        self._wakeup_reader.setblocking(False)
+        self._wakeup_writer.setblocking(False)
 
     def serve(self, agent_pid: int) -> None:
         """Serve until the agent exits, then kill all descendants."""
         signal.signal(signal.SIGCHLD, lambda *_: None)
-        signal.set_wakeup_fd(self._waker.fileno(), warn_on_full_buffer=False)
+        signal.set_wakeup_fd(self._wakeup_writer.fileno(), warn_on_full_buffer=False)
         selector = selectors.DefaultSelector()
         selector.register(self.agent.socket, selectors.EVENT_READ, self._handle_requests)
-        selector.register(self._wake, selectors.EVENT_READ, self._drain)
-        watch = portability.open_pid(agent_pid)
-        if watch is not None:
-            selector.register(watch, selectors.EVENT_READ, lambda: False)
+        selector.register(self._wakeup_reader, selectors.EVENT_READ, self._drain)
+        agent_pidfd = portability.open_pid(agent_pid)
+        if agent_pidfd is not None:
+            selector.register(agent_pidfd, selectors.EVENT_READ, lambda: False)
         running = True
         if self.agent.waiting:
             running = self._handle_requests()
@@ -205,7 +205,7 @@ class ForkServer:
 
     def _drain(self) -> bool:
         with contextlib.suppress(BlockingIOError):
-            while self._wake.recv(4096):
+            while self._wakeup_reader.recv(4096):
                 pass
         return True
 
@@ -231,10 +231,10 @@ class ForkServer:
             portability.kill_group(pid)
         for _ in range(100):  # Orphans of killed processes are reparented here and may have children too.
             processes.reap()
-            rest = portability.children()
-            if not rest:
+            survivors = portability.children()
+            if not survivors:
                 return
-            _kill(rest)
+            _kill(survivors)
             portability.wait_for_child()
 
 

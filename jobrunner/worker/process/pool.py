@@ -108,7 +108,7 @@ class Pool:
         self._children: dict[int, _SlotChild | _ForkServerChild] = {}  # By child id.
         self._last_child_id = 0
         self._slots: dict[int, _SlotChild] = {}  # By slot number.
-        self._loaded: dict[JobId, _LoadedCode] = {}
+        self._job_code: dict[JobId, _LoadedCode] = {}
         self._spare_server: _ForkServerChild | None = None
         self._spare_server_timer: asyncio.TimerHandle | None = None
         self._closing = False
@@ -126,16 +126,18 @@ class Pool:
 
         Raises ImportFailure, in which case the next call retries.
         """
-        loaded = self._loaded.get(owner)
+        loaded = self._job_code.get(owner)
         if loaded is None:
-            loaded = self._loaded[owner] = _LoadedCode(owner, request, log, asyncio.get_running_loop().create_future())
+            loaded = self._job_code[owner] = _LoadedCode(
+                owner, request, log, asyncio.get_running_loop().create_future()
+            )
             loaded.imported.add_done_callback(_ignore_failure)
             self._import_in_fork_server(loaded, lambda: log)
         await asyncio.shield(loaded.imported)
 
     def forget(self, owner: JobId) -> None:
         """Terminate the job's processes, including any that its user code left behind."""
-        loaded = self._loaded.pop(owner, None)
+        loaded = self._job_code.pop(owner, None)
         if loaded is None:
             return
         server = loaded.fork_server
@@ -145,30 +147,29 @@ class Pool:
             server.link.finish()  # It kills all its children, then exits.
 
     def has_imported(self, owner: JobId) -> bool:
-        loaded = self._loaded.get(owner)
+        loaded = self._job_code.get(owner)
         return loaded is not None and loaded.imported.done() and loaded.imported.exception() is None
 
     def is_installing(self, owner: JobId) -> bool:
-        loaded = self._loaded.get(owner)
+        loaded = self._job_code.get(owner)
         return loaded is not None and loaded.installing_since is not None and not loaded.imported.done()
 
     def install_us(self, owner: JobId) -> int:
-        loaded = self._loaded.get(owner)
+        loaded = self._job_code.get(owner)
         return loaded.install_us if loaded else 0
 
     def can_fork(self, owner: JobId) -> bool:
         """Return whether slots can be forked from the job's fork server."""
-        loaded = self._loaded.get(owner)
+        loaded = self._job_code.get(owner)
         if loaded is None or loaded.fork_server is None:
             return False
         return loaded.fork_server.state is ForkServerState.READY
 
     def jobs(self) -> list[JobId]:
         """Return the jobs that have processes, oldest first."""
-        return list(self._loaded)
+        return list(self._job_code)
 
     def _import_in_fork_server(self, job: _LoadedCode, make_log: MakeLog) -> None:
-        """Assign a fork server to the job, unless it already has one."""
         if job.fork_server is not None:
             return
         job.fork_server = self._spare_server or self._fork_server()
@@ -211,7 +212,7 @@ class Pool:
     def _fail_import(self, job: _LoadedCode, failure: ImportFailure) -> None:
         if not job.imported.done():
             job.imported.set_exception(failure)
-            if self._loaded.get(job.owner) is job:
+            if self._job_code.get(job.owner) is job:
                 self.forget(job.owner)
 
     # --- forks -------------------------------------------------------------------------------------------------------
@@ -255,7 +256,7 @@ class Pool:
         """Start a slot for a job, or for commit tasks if `owner` is None."""
         loaded = None
         if owner is not None:
-            loaded = self._loaded.get(owner)
+            loaded = self._job_code.get(owner)
         if loaded is None:
             slot = self._fork_slot(number, self._base)
         elif loaded.fork_server is not None and loaded.fork_server.state is ForkServerState.READY:

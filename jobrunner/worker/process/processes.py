@@ -130,22 +130,22 @@ def close_all_but(keep: Iterable[int]) -> None:
     If libuv or Arrow is loaded, redirect the descriptors to /dev/null instead. Both libraries close the descriptor
     numbers of an internal pipe in each forked child, even if they have been reused. Arrow aborts if they are not open.
     """
-    kept = sorted({fd for fd in keep if fd > 2})
+    sorted_fds = sorted({fd for fd in keep if fd > 2})
     if "uvloop" in sys.modules or "pyarrow" in sys.modules:
-        replace_all_but(kept)
+        replace_all_but(sorted_fds)
         return
     low = 3
-    for fd in kept:
+    for fd in sorted_fds:
         os.closerange(low, fd)
         low = fd + 1
     os.closerange(low, portability.descriptor_end())
 
 
-def replace_all_but(kept: list[int]) -> None:
-    """Redirect every open descriptor above 2 that is not in `kept` to /dev/null, so that its number is not reused."""
+def replace_all_but(keep: list[int]) -> None:
+    """Redirect every open descriptor above 2 that is not in `keep` to /dev/null, so that its number is not reused."""
     null = os.open(os.devnull, os.O_RDWR)
     for fd in range(3, portability.descriptor_end()):
-        if fd != null and fd not in kept:
+        if fd != null and fd not in keep:
             with contextlib.suppress(OSError):
                 os.fstat(fd)  # Raises OSError for an unused number, which stays unused.
                 os.dup2(null, fd, inheritable=False)

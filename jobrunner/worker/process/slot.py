@@ -46,6 +46,7 @@ from jobrunner.protocol.worker import (
     ReserveCalls,
     Start,
 )
+from jobrunner.support.encoding.integers import divide_up
 from jobrunner.support.errors import CommitRefused, Fatal, JobrunnerError, Unavailable
 from jobrunner.support.ids import Token
 from jobrunner.support.spec.notes import TEXT_CHARS_MAX
@@ -87,12 +88,12 @@ class SlotProcess:
         self._threads = 1
         self._resize_pools: Callable[[], None] | None = None
         self._children: FunctionProcesses | None = None
-        self._spent = False  # The attempt may have left state in this process.
+        self._is_spent = False  # The attempt may have left state in this process, which must not be reused.
         self._returned_memory_at = -GRACE_S
         self._ticker: ProgressTicker | None = None
         self._plan: JobPlan | None = None  # The current attempt's plan, once loaded.
-        self._checked: tuple[str, int] | None = None  # The job and paths of the last access check that passed.
-        self._checked_at = 0.0
+        self._last_passed_check: tuple[str, int] | None = None  # The job, and the mask of its checked paths.
+        self._last_check_at = 0.0
 
     def serve(self) -> None:
         """Run attempts until the agent closes its end. After a failure or a stateful attempt, wait to be killed."""
@@ -104,8 +105,8 @@ class SlotProcess:
             report_delays_to(partial(self._report_delay, run.start.token))
             traffic_before = traffic.counts()
             ended = self._execute(run)
-            if own_traffic := traffic.since(traffic_before):
-                report = msgspec.structs.replace(ended.report, traffic=own_traffic)
+            if attempt_traffic := traffic.since(traffic_before):
+                report = msgspec.structs.replace(ended.report, traffic=attempt_traffic)
                 ended = msgspec.structs.replace(ended, report=report)
             flush_stdio()
             self._agent.send(ended)
@@ -173,12 +174,14 @@ class SlotProcess:
                 self._memory_bytes = 0
             run_us = int((time.perf_counter() - started) * 1_000_000)
             work_us = run_us - int(self._waited_s * 1_000_000)  # The leader uses this time to find stragglers.
-            return ipc.AttemptFinished(_with_measurements(report, run_us), run.start.kind, max(work_us, 0), self._spent)
+            return ipc.AttemptFinished(
+                _with_measurements(report, run_us), run.start.kind, max(work_us, 0), self._is_spent
+            )
         except LostOutput as error:
             failed = AttemptFailure(run.start.attempt, run.start.token, EndCause.LOST_INPUT, str(error))
             return ipc.AttemptFinished(failed, run.start.kind)
         except BaseException as error:
-            failed = _failed(run, error, int((time.perf_counter() - started) * 1_000))
+            failed = _failure_report(run, error, int((time.perf_counter() - started) * 1_000))
             if self._code is not None and not self._code.plan.attempt.show_record:
                 failed = msgspec.structs.replace(failed, record="")
             if failed.cause in (EndCause.STORAGE, EndCause.INPUT_CHANGED):
@@ -212,7 +215,7 @@ class SlotProcess:
         if refusal := self._check_access(start, self._plan):
             return refusal
         stage = self._stages[start.attempt.stage]
-        self._spent = stage.stateful or start.is_isolated
+        self._is_spent = stage.stateful or start.is_isolated
         threads = max(1, self._plan.stage(start.attempt.stage).resources.milli_cpus // 1000)
         if threads != self._threads:
             self._threads = threads
@@ -250,13 +253,13 @@ class SlotProcess:
 
         Masters stop requesting a check once it has passed, but they may queue many attempts before that.
         """
-        wanted = (start.attempt.job, start.check)
+        check = (start.attempt.job, start.check)
         now = time.monotonic()
-        if wanted == self._checked and now - self._checked_at < _CHECK_VALID_S:
+        if check == self._last_passed_check and now - self._last_check_at < _CHECK_VALID_S:
             return None
         refusal = _refuse_without_access(start, plan)
-        self._checked = None if refusal else wanted
-        self._checked_at = now
+        self._last_passed_check = None if refusal else check
+        self._last_check_at = now
         return refusal
 
     def _commit(self, run: ipc.ExecuteAttempt, plan: JobPlan) -> CommitTaskResult | AttemptFailure:
@@ -294,14 +297,13 @@ def _refuse_without_access(start: Start, plan: JobPlan) -> AttemptFailure | None
 
 
 def _with_measurements(report: Ended, run_us: int) -> Ended:
-    """Add the attempt's duration and bytes read to its report."""
-    ran_ms = -(-run_us // 1_000)
+    ran_ms = divide_up(run_us, 1_000)
     if isinstance(report, MapResult | OutputResult):
         return msgspec.structs.replace(report, ran_ms=ran_ms, read_bytes=stopwatch.read_bytes)
     return msgspec.structs.replace(report, ran_ms=ran_ms)
 
 
-def _failed(run: ipc.ExecuteAttempt, error: BaseException, ran_ms: int) -> AttemptFailure:
+def _failure_report(run: ipc.ExecuteAttempt, error: BaseException, ran_ms: int) -> AttemptFailure:
     failure = describe_failure(error)
     if not failure.traceback and not isinstance(original_error(error), JobrunnerError | OSError):
         # Possibly a bug in jobrunner, so record it in the attempt's log.

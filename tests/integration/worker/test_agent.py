@@ -346,7 +346,7 @@ def test_setup_of_many_jobs_starts_few_processes(tmp_path: Path, fork_server: Fo
             await asyncio.gather(*(cluster.master.do(job, TaskKind.SETUP) for job in jobs))
             assert isinstance(await cluster.master.do(jobs[-1], TaskKind.MAP), MapResult)
             steps, waiting = 2, 1
-            assert len(children(fork_server.pid)) <= steps + waiting + agent._IDLE_MAX + 1
+            assert len(children(fork_server.pid)) <= steps + waiting + agent._IDLE_JOBS_MAX + 1
 
     asyncio.run(main())
 

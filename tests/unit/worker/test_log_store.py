@@ -53,7 +53,7 @@ def test_only_selected_attempts_are_uploaded(tmp_path: Path) -> None:
 
 def test_upload_queue_is_bounded_when_store_hangs(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """Skipping logs is better than delaying tasks."""
-    monkeypatch.setattr("jobrunner.worker.logs._WAITING_MAX", 0)
+    monkeypatch.setattr("jobrunner.worker.logs._PENDING_UPLOADS_MAX", 0)
     store = make_store(tmp_path, f"{tmp_path}/store")
     store.keep(FAILED)
     assert store._threads is None
