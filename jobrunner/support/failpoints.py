@@ -117,32 +117,32 @@ def failpoint(name: str) -> None:
         _armed = parse(os.environ.get("JOBRUNNER_FAILPOINTS", ""))
         _directory = os.environ.get("JOBRUNNER_FAILPOINTS_DIR", "")
     assert name in NAMES, name
-    if _directory and (action := _take(name)):
-        _act(name, action)
+    if _directory and (action := _claim_action(name)):
+        _trigger(name, action)
     if not _armed or name not in _armed:
         return
     point = _armed[name]
     point.passed += 1
     if point.passed == point.nth:
-        _act(name, point.action)
+        _trigger(name, point.action)
 
 
-def _take(name: str) -> str:
+def _claim_action(name: str) -> str:
     """Atomically claim the action in the failpoint's file and return it, or "". Raises SpecError."""
     path = os.path.join(_directory, name)
     pid = os.getpid()
-    taken = f"{path}.{pid}"
+    claimed_path = f"{path}.{pid}"
     for action_file in (f"{path}@{pid}", path):
         try:
-            os.rename(action_file, taken)
+            os.rename(action_file, claimed_path)
         except FileNotFoundError:
             continue
-        with open(taken, encoding="utf-8") as file:
+        with open(claimed_path, encoding="utf-8") as file:
             return parse(f"{name}={file.read().strip()}")[name].action
     return ""
 
 
-def _act(name: str, action: str) -> None:
+def _trigger(name: str, action: str) -> None:
     if action == "kill":
         os.kill(os.getpid(), signal.SIGKILL)
     elif action == "pause":

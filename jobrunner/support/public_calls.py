@@ -49,19 +49,19 @@ def public_call(function: Callable[Parameters, Result]) -> Callable[Parameters, 
             raise
         except TypeError as error:
             signature = inspect.getfullargspec(inspect.unwrap(function))
-            known = [name for name in (*signature.args, *signature.kwonlyargs) if name != "self"]
-            unknown = [name for name in keywords if name not in known]
+            valid = [name for name in (*signature.args, *signature.kwonlyargs) if name != "self"]
+            unknown = [name for name in keywords if name not in valid]
             if isinstance(error, UnknownOption):
                 name, options, advice = error.args
-                known += options
+                valid += options
             elif unknown and signature.varkw is None:
                 name = unknown[0]
                 advice = ""
             else:
                 raise
-            if _KEYWORDS.get(name) in known:
+            if _KEYWORDS.get(name) in valid:
                 advice = f"; use {_KEYWORDS[name]}="
-            raise TypeError(f"{function.__name__}: unknown option {name!r}{advice or nearest(name, known)}") from None
+            raise TypeError(f"{function.__name__}: unknown option {name!r}{advice or nearest(name, valid)}") from None
 
     return call
 

@@ -99,7 +99,7 @@ def override_worker(settings: Settings, options: Mapping[str, int | None], envir
 
 
 def _validate_in_child(sources: list[SettingsSource]) -> Settings:
-    # Includes the paths of Ray's runtime environment.
+    # The child needs this process's sys.path, which may include the paths of Ray's runtime environment.
     search_path = os.pathsep.join(entry for entry in sys.path if entry)
     try:
         child = subprocess.run(

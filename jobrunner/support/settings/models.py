@@ -1,4 +1,4 @@
-"""Every setting, with its default, bounds and description. `validator` checks what users give against them.
+"""Every setting, with its default, bounds and description. `validator` checks users' values against them.
 
 Only a process that must validate imports this module, because pydantic is slow to import and large. All other code
 reads the structs in `structs.py`, which have the same names, fields and properties. After a change here, run
@@ -488,7 +488,7 @@ class SinkSection(Section):
     @field_validator("on", mode="before")
     @classmethod
     def _split_events(cls, value: object) -> object:
-        """A flag or an environment variable separates the events with commas."""
+        """Split a comma-separated string, as given by a flag or an environment variable."""
         if isinstance(value, str):
             return [word.strip() for word in value.split(",") if word.strip()]
         return value
@@ -496,7 +496,7 @@ class SinkSection(Section):
     @field_validator("url")
     @classmethod
     def _check_url(cls, url: str) -> str:
-        """The error does not show the URL, because it may contain a secret."""
+        """Require an HTTP or HTTPS address. The error omits the URL, which may contain a secret."""
         if _is_web_address(url):
             return url
         raise ValueError("must be an address that begins with http:// or https://")

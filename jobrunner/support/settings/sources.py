@@ -80,11 +80,11 @@ def _overridden(table: dict[str, object], changes: dict[str, object]) -> dict[st
 
 def origin_of(path: Sequence[str], sources: Sequence[SettingsSource]) -> str:
     """Return the name of the source that sets the key at `path`, or else its closest enclosing table."""
-    return max(sources, key=lambda source: _depth_given(path, source.tables)).name
+    return max(sources, key=lambda source: _matching_depth(path, source.tables)).name
 
 
-def _depth_given(path: Sequence[str], table: object) -> int:
+def _matching_depth(path: Sequence[str], table: object) -> int:
     """Return how many of the leading parts of `path` exist in `table`."""
     if not path or not isinstance(table, dict) or path[0] not in table:
         return 0
-    return 1 + _depth_given(path[1:], table[path[0]])
+    return 1 + _matching_depth(path[1:], table[path[0]])

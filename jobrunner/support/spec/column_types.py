@@ -157,19 +157,19 @@ def widest_type(column_type: str) -> str:
 
 def _merge_names(left: dict[str, ColumnType], right: dict[str, ColumnType]) -> list[str]:
     """Merge field names. A name only in `right` goes before the next name that both share, or else at the end."""
-    before: dict[str, list[str]] = {}
-    new: list[str] = []
+    inserted_before: dict[str, list[str]] = {}
+    new_names: list[str] = []
     for name in right:
         if name in left:
-            before[name] = new
-            new = []
+            inserted_before[name] = new_names
+            new_names = []
         else:
-            new.append(name)
+            new_names.append(name)
     names = []
-    for known in left:
-        names += before.get(known, [])
-        names.append(known)
-    return names + new
+    for left_name in left:
+        names += inserted_before.get(left_name, [])
+        names.append(left_name)
+    return names + new_names
 
 
 def merge_text_types(left: dict[str, ColumnType], right: dict[str, ColumnType]) -> dict[str, ColumnType]:

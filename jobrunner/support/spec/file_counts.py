@@ -6,7 +6,7 @@ from jobrunner.support.spec.notes import CallCounts
 
 TASK_FILES_MAX = 3
 JOB_FILES_MAX = 20
-_SHOWN = 3
+_FILES_SHOWN_MAX = 3
 
 # Names of counters.
 UNDECODABLE = "input.undecodable_lines"
@@ -35,7 +35,7 @@ def too_many_bad_records(counters: Mapping[str, int], by_file: Mapping[str, int]
         return ""
     text = f"{count} bad records"
     if by_file:
-        text += f" ({_shown(by_file, count)})"
+        text += f" ({_format_file_counts(by_file, count)})"
     text += f", more than input.bad_records_max = {allowed}"
     return f"{text}; see the attempts' logs for details, or allow a share with max_error_rate"
 
@@ -73,25 +73,25 @@ def closing_lines(
     if lines := counters.get(UNDECODABLE, 0):
         summary = f"{lines} line{'s' * (lines != 1)} of the input held undecodable bytes"
         remedy = "set input.encoding to their encoding, or input.errors to choose how they are handled"
-        yield f"{summary} ({_shown(undecodable_lines, lines)}): {remedy}"
+        yield f"{summary} ({_format_file_counts(undecodable_lines, lines)}): {remedy}"
     if records := counters.get(BAD_RECORDS, 0):
         summary = f"{records} bad record{'s' * (records != 1)} skipped"
-        kept = counters.get(KEPT, 0)
+        kept_count = counters.get(KEPT, 0)
         advice = "to keep them, pass on_error='keep' to the source or function, or set input.bad_records = keep"
-        if kept and not output_stays:
+        if kept_count and not output_stays:
             advice = "they are kept only with an output (--output, or output= in Python)"
-        elif kept:
-            advice = f"{'all' if kept == records else kept} kept: see open_output(url, name='bad_records')"
+        elif kept_count:
+            advice = f"{'all' if kept_count == records else kept_count} kept: see open_output(url, name='bad_records')"
         if bad_records:
-            summary += f" ({_shown(bad_records, records)})"
+            summary += f" ({_format_file_counts(bad_records, records)})"
         yield f"{summary}; {advice}"
     for function, counts in failed_calls.items():
         yield describe_calls(function, counts)
 
 
-def _shown(by_file: Mapping[str, int], total: int) -> str:
+def _format_file_counts(by_file: Mapping[str, int], total: int) -> str:
     """Format the largest counts: `7 in /in/b.txt, 2 in /in/a.txt`."""
-    largest = sorted(by_file, key=lambda file: (-by_file[file], file))[:_SHOWN]
+    largest = sorted(by_file, key=lambda file: (-by_file[file], file))[:_FILES_SHOWN_MAX]
     shown = [f"{by_file[file]} in {file}" for file in largest]
     if sum(by_file[file] for file in largest) < total:
         shown.append("the rest in other files")

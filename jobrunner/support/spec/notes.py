@@ -38,7 +38,7 @@ class FunctionTime(msgspec.Struct, frozen=True, array_like=True):
 
 
 class CallCounts(msgspec.Struct, omit_defaults=True, forbid_unknown_fields=True):
-    """The `records` that one function has received, and how many of them `failed` after their retries.
+    """The number of `records` that one function has received, and how many of them `failed` despite any retries.
 
     `reason` is the error of one failed record. If `are_kept` is set, the job keeps the failed records with its output.
     """

@@ -22,8 +22,8 @@ MISSING: Any = object()
 # A parameter is text, except that a Python bool remains a bool, because the string "False" is truthy.
 Params = dict[str, str | bool]
 
-_SET_MAX = 200  # Parameters reported per task. Its report must fit in one message.
-_UNSET_MAX = 20  # Unset names reported per task. They are used only for spelling suggestions.
+_REPORTED_PARAMS_MAX = 200  # For each task, because its report must fit in one message.
+_REPORTED_UNSET_MAX = 20  # For each task. Unset names are used only for spelling suggestions.
 _NAME = re.compile(r"[\w-]{1,100}")  # Longer names are not reported.
 _LITERAL = re.compile(r"([\[{]|\w*\().*[\]})]", re.DOTALL)  # JSON, or the str() of a collection.
 _BOOLS = dict.fromkeys(("1", "true", "yes", "on"), True) | dict.fromkeys(("0", "false", "no", "off"), False)
@@ -31,7 +31,7 @@ _BOOLS = dict.fromkeys(("1", "true", "yes", "on"), True) | dict.fromkeys(("0", "
 # The parameters that tasks in this process have asked for, whether they were set or not. Finished work depends on all
 # of them, because a process that is reused can remember a value from an earlier task.
 asked: set[str] = set()
-ALL = "*"  # ALL, TASK_NUMBER and TASK_COUNT are special entries of `asked`. None is a valid parameter name.
+ALL = "*"  # ALL, TASK_NUMBER and TASK_COUNT are special entries of `asked`, and not valid parameter names.
 TASK_NUMBER = "#"
 TASK_COUNT = "##"
 _ASKED_MAX = 2_000
@@ -40,9 +40,9 @@ _ASKED_MAX = 2_000
 read_outside: dict[str, str] = {}
 
 
-def refuse_read_outside(given: Iterable[str]) -> None:
+def refuse_read_outside(names: Iterable[str]) -> None:
     """Raise SpecError if a run sets a parameter whose default was already read outside a task."""
-    for name in given:
+    for name in names:
         if name in read_outside:
             raise SpecError(
                 f"param {name!r} is set, but {read_outside[name]} has already read its default outside a task; "
@@ -59,9 +59,9 @@ def _watch_forks() -> None:
 class TaskParams:
     """One task's view of the parameters, which tracks reads."""
 
-    def __init__(self, given: Params) -> None:
+    def __init__(self, params: Params) -> None:
         _watch_forks()
-        self._given = given
+        self._params = params
         self._read: set[str] = set()
         self._unset: set[str] = set()
         self._values: dict[str, tuple[Any, Any]] = {}  # Cache: name -> (collection default, parsed value).
@@ -70,35 +70,35 @@ class TaskParams:
         """Return a parameter, converted to the type of `default`. Raises SpecError."""
         if name not in asked:
             asked.add(name if isinstance(name, str) and len(asked) < _ASKED_MAX else ALL)
-        if name not in self._given:
+        if name not in self._params:
             if default is MISSING:
-                known = ", ".join(sorted(self._given)) or "none"
-                raise SpecError(f"param {name!r} is not set and has no default (set: {known})", key=f"params.{name}")
-            if self._given and len(self._unset) < _UNSET_MAX:
+                names = ", ".join(sorted(self._params)) or "none"
+                raise SpecError(f"param {name!r} is not set and has no default (set: {names})", key=f"params.{name}")
+            if self._params and len(self._unset) < _REPORTED_UNSET_MAX:
                 self._unset.add(name)
             return default
         self._read.add(name)
         if default is MISSING or default is None or isinstance(default, str):
-            return self._given[name]
-        text = str(self._given[name])
+            return self._params[name]
+        text = str(self._params[name])
         value_type = type(default)
         if value_type is int or value_type is float or not _is_collection(default):
             return _parse_scalar(name, text, value_type)
-        known_default, value = self._values.get(name, (None, None))  # Parsing once per record would be too slow.
-        if type(known_default) is not value_type or not _has_same_types(known_default, default):
-            value = _collection(name, text, default)
+        cached_default, value = self._values.get(name, (None, None))  # Parsing once per record would be too slow.
+        if type(cached_default) is not value_type or not _has_same_types(cached_default, default):
+            value = _parse_collection(name, text, default)
             self._values[name] = default, value
         return value
 
     def refuse_read_outside(self) -> None:
         """Raise SpecError if this process has read the default of a parameter that is set."""
-        refuse_read_outside(self._given)
+        refuse_read_outside(self._params)
 
     def read_all(self) -> Params:
         """Return all parameters without conversion, and mark them as read."""
         asked.add(ALL)
-        self._read.update(self._given)
-        return self._given
+        self._read.update(self._params)
+        return self._params
 
     def note_reads(self, names: Collection[str]) -> None:
         """Record the parameters that a child process asked for while it ran a function of this task."""
@@ -110,8 +110,8 @@ class TaskParams:
 
     def reads(self) -> dict[str, bool]:
         """Return whether each parameter was read."""
-        names = [name for name in self._given if _NAME.fullmatch(name)]
-        return {name: name in self._read for name in names[:_SET_MAX]}
+        names = [name for name in self._params if _NAME.fullmatch(name)]
+        return {name: name in self._read for name in names[:_REPORTED_PARAMS_MAX]}
 
     def unset(self) -> tuple[str, ...]:
         """Return the names that were requested but are not set."""
@@ -155,16 +155,15 @@ def _parse_scalar(name: str, text: str, value_type: Any) -> Any:
         raise _invalid(name, text, f"a {value_type.__name__}") from error
 
 
-def _collection(name: str, text: str, default: Any) -> Any:
-    """Convert a string to a collection of the same type as `default`."""
+def _parse_collection(name: str, text: str, default: Any) -> Any:
     value_type: Any = type(default)
     if isinstance(default, Mapping):
-        return _literal(name, text, (dict,), 'a dict in JSON, such as {"a": 1}')
+        return _parse_literal(name, text, (dict,), 'a dict in JSON, such as {"a": 1}')
     if value_type not in (list, tuple, set, frozenset):
         raise _invalid(name, text, f"a {value_type.__name__}: make the default a list, tuple, set or dict")
     expected = 'a list in JSON, such as ["a", "b"]'
     if _LITERAL.fullmatch(text.strip()):
-        items = _literal(name, text, (list, tuple, set), expected)
+        items = _parse_literal(name, text, (list, tuple, set), expected)
     else:
         if text.strip():
             strings = [item.strip() for item in text.split(",")]
@@ -194,7 +193,7 @@ def _item_types(default: Any, count: int) -> list[type] | None:
     return None
 
 
-def _literal(name: str, text: str, types: tuple[type, ...], expected: str) -> Any:
+def _parse_literal(name: str, text: str, types: tuple[type, ...], expected: str) -> Any:
     """Parse JSON, or a Python literal: `Job.run(params=...)` sends str() of each value."""
     for parse in (json.loads, literal_eval):
         try:

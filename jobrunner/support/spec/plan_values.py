@@ -37,7 +37,7 @@ class TextRanges(PlanValue, frozen=True, tag=True):
 
 
 class RecordShares(PlanValue, frozen=True, tag=True):
-    """A small or Parquet file is split by records: a range with 10% of the bytes reads 10% of the records."""
+    """The division of a small or Parquet file by records: a range with 10% of the bytes reads 10% of the records."""
 
 
 class SplitStarts(PlanValue, frozen=True, tag=True):

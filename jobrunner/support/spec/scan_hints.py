@@ -12,7 +12,7 @@ class ScanHints(msgspec.Struct):
     """Optional optimizations for a scan. A reader may ignore them.
 
     key_ranges: A join discards the rows outside any of these ranges, so they need not be read.
-    encoded:    The columns of text that may be given as dictionaries.
+    encoded:    The text columns that the reader may return dictionary-encoded.
     """
 
     key_ranges: "tuple[KeyRange, ...]" = ()

@@ -71,8 +71,8 @@ logger = logging.getLogger(__name__)
 T = TypeVar("T")
 
 TEMPORARY = ".tmp"
-_DESCRIPTOR_S = 0.02  # Retry interval while file descriptors are exhausted.
-_WARN_TRIES = 250
+_DESCRIPTOR_RETRY_S = 0.02  # Retry interval while file descriptors are exhausted.
+_TRIES_PER_WARNING = 250
 
 
 class FileHandle(Protocol):
@@ -166,10 +166,10 @@ def _with_descriptor(path: str, action: Callable[[], T]) -> T:
         except OSError as error:
             if error.errno not in (errno.EMFILE, errno.ENFILE):
                 raise
-            if tries % _WARN_TRIES == 0:
+            if tries % _TRIES_PER_WARNING == 0:
                 logger.warning("%s: waiting for a free file descriptor: %s", path, error.strerror)
         tries += 1
-        time.sleep(_DESCRIPTOR_S)
+        time.sleep(_DESCRIPTOR_RETRY_S)
 
 
 class RealFileSystem:

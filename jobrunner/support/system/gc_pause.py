@@ -15,7 +15,7 @@ def gc_paused(*, freezes: bool = True) -> Iterator[None]:
     copy-on-write. Never freeze in the user's process, where frozen cycles would leak until exit.
     """
     was_enabled = gc.isenabled()
-    if was_enabled:  # Otherwise another thread may have paused it, and may already have enabled it again.
+    if was_enabled:  # If another thread has paused the collector, disabling it now could undo that thread's `enable`.
         gc.disable()
     try:
         yield

@@ -56,4 +56,4 @@ if TYPE_CHECKING:
     import pyarrow.compute as pc
 else:
     pa = LazyModule("pyarrow")
-    pc = LazyModule("pyarrow.compute")  # It takes as long as pyarrow itself, and many plans need only schemas.
+    pc = LazyModule("pyarrow.compute")  # As slow to import as pyarrow, and many plans need only schemas.

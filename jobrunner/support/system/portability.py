@@ -213,12 +213,12 @@ def kill_group(pid: int) -> None:
 
     The fallback also kills descendants that left the group, because it cannot adopt them later.
     """
-    others = []
+    descendant_pids = []
     if not LINUX:
-        others = descendants(pid)
+        descendant_pids = descendants(pid)
     with contextlib.suppress(ProcessLookupError, PermissionError):
         os.killpg(pid, signal.SIGKILL)
-    for victim in (pid, *others):  # The child may not have created its group yet.
+    for victim in (pid, *descendant_pids):  # The child may not have created its group yet.
         with contextlib.suppress(ProcessLookupError, PermissionError):
             os.kill(victim, signal.SIGKILL)
 
@@ -530,8 +530,8 @@ def _cgroups(controller: str) -> list[Path]:
                 root = _CGROUPS / controller
             else:
                 continue
-            own = Path(path.lstrip("/"))
-            groups += [root / ancestor for ancestor in (own, *own.parents)]
+            relative_path = Path(path.lstrip("/"))
+            groups += [root / ancestor for ancestor in (relative_path, *relative_path.parents)]
     return list(dict.fromkeys(groups))
 
 

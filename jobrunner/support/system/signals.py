@@ -12,13 +12,13 @@ EXTERNAL_SIGNALS = frozenset({signal.SIGKILL, signal.SIGTERM})
 @contextmanager
 def signal_handler(handler: Callable[..., object] | signal.Handlers, *numbers: int) -> Iterator[None]:
     """Handle these signals until the block ends. Does nothing outside the main thread, where Python forbids it."""
-    before = {}
+    old_handlers = {}
     if threading.current_thread() is threading.main_thread():
-        before = {number: signal.signal(number, handler) for number in numbers}
+        old_handlers = {number: signal.signal(number, handler) for number in numbers}
     try:
         yield
     finally:
-        for number, previous in before.items():
+        for number, previous in old_handlers.items():
             signal.signal(number, previous or signal.SIG_DFL)  # `previous` is None if native code had set the handler.
 
 
