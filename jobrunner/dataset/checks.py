@@ -28,10 +28,10 @@ class RecordFindings(Operator, frozen=True):
     name: str
 
     def run(self, items: Iterator[object]) -> Iterator[Finding]:
-        shown = [f"{record!r:.300}" for record in islice(items, _SHOWN_ROWS)]
-        others = sum(1 for _ in with_progress(items, task().progress))
-        if shown:
-            yield self.name, len(shown) + others, shown
+        examples = [f"{record!r:.300}" for record in islice(items, _SHOWN_ROWS)]
+        other_rows = sum(1 for _ in with_progress(items, task().progress))
+        if examples:
+            yield self.name, len(examples) + other_rows, examples
 
 
 class BatchFindings(RecordFindings, frozen=True):
@@ -41,14 +41,14 @@ class BatchFindings(RecordFindings, frozen=True):
         from jobrunner.dataset.tables.columns import shown_row  # Lazy, because it imports pyarrow.
 
         rows = 0
-        shown = list[str]()
+        examples = list[str]()
         for batch in items:
-            wanted = min(len(batch), _SHOWN_ROWS - len(shown))
-            shown += [f"{shown_row(batch, row)!r:.300}" for row in range(wanted)]
+            examples_wanted = min(len(batch), _SHOWN_ROWS - len(examples))
+            examples += [f"{shown_row(batch, row)!r:.300}" for row in range(examples_wanted)]
             rows += len(batch)
             task().progress()
-        if shown:
-            yield self.name, rows, shown
+        if examples:
+            yield self.name, rows, examples
 
 
 class CheckVerdict(Operator, frozen=True):
@@ -56,16 +56,16 @@ class CheckVerdict(Operator, frozen=True):
 
     def run(self, items: Iterator[Finding]) -> Iterator[object]:
         counts = Counter[str]()
-        shown = defaultdict[str, list[str]](list)
+        examples = defaultdict[str, list[str]](list)
         for name, rows, first_rows in items:
             counts[name] += rows
-            shown[name] = (shown[name] + first_rows)[:_SHOWN_ROWS]
+            examples[name] = (examples[name] + first_rows)[:_SHOWN_ROWS]
         if not counts:
             return iter(())
         failures = ", ".join(f"check {name!r} found {counted(rows, 'row')}" for name, rows in counts.items())
         lines = [f"{failures}, so nothing was committed"]
         if task().plan.attempt.show_record:
-            lines += [f"  {name}: {row}" for name in shown for row in shown[name]]
+            lines += [f"  {name}: {row}" for name in examples for row in examples[name]]
         raise Fatal("\n".join(lines))
 
 

@@ -347,7 +347,7 @@ class Dataset(Generic[T]):
             [{'score': 10}, {'score': 20}]
         """
         if batch_size is not None:
-            _check_count("batch_size=", batch_size, least=1)
+            _check_count("batch_size=", batch_size, minimum=1)
         if batch_format not in get_args(nodes.BatchFormat):
             raise SpecError(f"map_batches: batch_format= must be 'arrow', 'pandas' or 'numpy', not {batch_format!r}")
         if batch_format == "pandas":
@@ -395,10 +395,10 @@ class Dataset(Generic[T]):
             >>> jr.from_items([{"a": 1, "b": 2}]).select("a", twice=jr.col("b") * 2).collect()
             [{'a': 1, 'twice': 4}]
         """
-        kept = _column_names("select", names)
-        columns = [(name, col(name)) for name in kept] + _named_expressions("select", expressions)
-        _column_names("select", [name for name, _ in columns], least=1)
-        arguments = [*map(repr, kept), *(f"{name}={expression}" for name, expression in columns[len(kept) :])]
+        copied = _column_names("select", names)
+        columns = [(name, col(name)) for name in copied] + _named_expressions("select", expressions)
+        _column_names("select", [name for name, _ in columns], minimum=1)
+        arguments = [*map(repr, copied), *(f"{name}={expression}" for name, expression in columns[len(copied) :])]
         return self._project(nodes.Projection(dict(columns), keeps_others=False), "select", ", ".join(arguments))
 
     def with_columns(self, /, **expressions: Expression | str) -> "Dataset[Row]":
@@ -604,7 +604,7 @@ class Dataset(Generic[T]):
             [1, 0, 4, 3, 2]
         """
         if seed is not None:
-            _check_count("seed", seed, least=0)
+            _check_count("seed", seed, minimum=0)
         return Dataset(nodes.ShuffleNode(nodes.called("shuffle", f"seed={seed}"), (self._node,), seed))
 
     # --- others ------------------------------------------------------------------------------------------------------
@@ -628,8 +628,8 @@ class Dataset(Generic[T]):
             >>> jr.from_items(range(10)).limit(2, offset=5).collect()
             [5, 6]
         """
-        _check_count("the argument of limit()", n, least=0)
-        _check_count("offset=", offset, least=0)
+        _check_count("the argument of limit()", n, minimum=0)
+        _check_count("offset=", offset, minimum=0)
         return Dataset(self._limited(min(n, sys.maxsize - offset), offset))
 
     def _limited(self, n: int, offset: int = 0) -> nodes.LimitNode:
@@ -650,7 +650,7 @@ class Dataset(Generic[T]):
         """
         if isinstance(fraction, bool) or not isinstance(fraction, int | float) or not 0 <= fraction <= 1:
             raise SpecError(f"sample() takes a fraction from 0 to 1, not {fraction!r}; for a count, add limit()")
-        _check_count("seed=", seed, least=0)
+        _check_count("seed=", seed, minimum=0)
         return Dataset(
             nodes.SampleNode(nodes.called("sample", f"{fraction}, seed={seed}"), (self._node,), float(fraction), seed)
         )
@@ -685,7 +685,7 @@ class Dataset(Generic[T]):
         self, checks: Mapping[str, "Dataset[Any]"] | None, min_rows: int | None, compression: str | None = None
     ) -> DeferredPlan:
         if min_rows is not None:
-            _check_count("min_rows=", min_rows, least=0)
+            _check_count("min_rows=", min_rows, minimum=0)
         if not isinstance(checks, Mapping | None):
             raise SpecError(f"checks= must be a dict such as {{'name': dataset}}, not a {type(checks).__name__}")
         root = self._node
@@ -717,7 +717,7 @@ class Dataset(Generic[T]):
             >>> jr.from_items(range(10)).take(3)
             [0, 1, 2]
         """
-        _check_count("the argument of take()", n, least=0)
+        _check_count("the argument of take()", n, minimum=0)
         return self._runs.collect(self._limited(n), options)
 
     def collect(self, **options: Unpack[CollectOptions]) -> list[T]:
@@ -756,7 +756,7 @@ class Dataset(Generic[T]):
             -----  -----
                 1      2
         """
-        _check_count("the argument of show()", n, least=0)
+        _check_count("the argument of show()", n, minimum=0)
         options = results.collect_options(options)
         print(results.as_text(self._runs.first_rows(self._limited(n), options)))
 
@@ -1271,15 +1271,15 @@ def _directions(method: str, descending: object, key: nodes.Key) -> nodes.Direct
     raise SpecError(message)
 
 
-def _column_names(method: str, names: Sequence[object], *, least: int = 0) -> tuple[str, ...]:
+def _column_names(method: str, names: Sequence[object], *, minimum: int = 0) -> tuple[str, ...]:
     """Return the names of columns, which may also be given as `col(name)` or in one list. Raises SpecError."""
     if len(names) == 1 and isinstance(names[0], list | tuple) and method in ("select", "drop"):
         names = names[0]
     parsed: list[str] = []
-    for given in names:
-        name = given
-        if isinstance(given, Column):
-            name = given.name
+    for argument in names:
+        name = argument
+        if isinstance(argument, Column):
+            name = argument.name
         if isinstance(name, Expression) and method == "select":
             raise SpecError(f"select: {name} needs a name; write select(name={name})")
         if not isinstance(name, str):
@@ -1287,24 +1287,24 @@ def _column_names(method: str, names: Sequence[object], *, least: int = 0) -> tu
         if name in parsed:
             raise SpecError(f"{method}: the name {name!r} is given twice")
         parsed.append(name)
-    if len(parsed) < least:
+    if len(parsed) < minimum:
         raise SpecError(f"{method}() needs at least one column")
     return tuple(parsed)
 
 
 def _named_expressions(method: str, expressions: Mapping[str, object]) -> list[tuple[str, Expression]]:
     named = []
-    for name, given in expressions.items():
-        if isinstance(given, Expression):
-            named.append((name, given))
-        elif isinstance(given, str):
-            named.append((name, col(given)))
-        elif callable(given):
-            _refuse_uncalled(method, given)
-            fix = f'write {name}=apply({short_name(given)}, "column", type=...)'
+    for name, value in expressions.items():
+        if isinstance(value, Expression):
+            named.append((name, value))
+        elif isinstance(value, str):
+            named.append((name, col(value)))
+        elif callable(value):
+            _refuse_uncalled(method, value)
+            fix = f'write {name}=apply({short_name(value)}, "column", type=...)'
             raise SpecError(f"{method}: {name}= must be an expression, not a function; {fix}")
         else:
-            named.append((name, lit(given)))
+            named.append((name, lit(value)))
     return named
 
 
@@ -1370,6 +1370,6 @@ def _check_dataset(method: str, other: object) -> None:
         raise SpecError(f"{method}() takes a Dataset, not a {type(other).__name__}; {fix}")
 
 
-def _check_count(name: str, value: object, *, least: int) -> None:
-    if isinstance(value, bool) or not isinstance(value, int) or not least <= value < 1 << 63:
-        raise SpecError(f"{name} must be an integer of at least {least}, not {value!r}")
+def _check_count(name: str, value: object, *, minimum: int) -> None:
+    if isinstance(value, bool) or not isinstance(value, int) or not minimum <= value < 1 << 63:
+        raise SpecError(f"{name} must be an integer of at least {minimum}, not {value!r}")

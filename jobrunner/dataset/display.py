@@ -21,7 +21,7 @@ from jobrunner.data.columns.types import ColumnTypeError
 _GAP = "  "
 _VALUE_WIDTH_MAX = 40
 _DEFAULT_SIZE = (120, 24)  # Used if the output is not a terminal.
-_CUT = "..."
+_ELLIPSIS = "..."
 
 
 def format_table(table: pa.Table, *, width: int = 0) -> str:
@@ -53,8 +53,8 @@ def shown_column(values: Sequence[object]) -> pa.Array:
 
 def _column_lines(field: pa.Field, column: pa.ChunkedArray, *, width: int, value_width: int) -> list[str]:
     """Return the lines of one column, which are equally wide."""
-    heading = [_fitted(field.name, width), _fitted(str(field.type), width)]
-    cells = [_fitted(text, value_width) for text in _texts(column)]
+    heading = [_fit_to_width(field.name, width), _fit_to_width(str(field.type), width)]
+    cells = [_fit_to_width(text, value_width) for text in _texts(column)]
     column_width = max(map(cell_len, [*heading, *cells]))
     data_type = field.type
     if pa.types.is_integer(data_type) or pa.types.is_floating(data_type) or pa.types.is_decimal(data_type):
@@ -64,15 +64,15 @@ def _column_lines(field: pa.Field, column: pa.ChunkedArray, *, width: int, value
 
 def _blocks(columns: Sequence[list[str]], width: int) -> Iterator[list[list[str]]]:
     block: list[list[str]] = []
-    used = 0
+    used_width = 0
     for lines in columns:
         column_width = cell_len(lines[0])
-        if block and used + column_width > width:
+        if block and used_width + column_width > width:
             yield block
             block = []
-            used = 0
+            used_width = 0
         block.append(lines)
-        used += column_width + len(_GAP)
+        used_width += column_width + len(_GAP)
     yield block
 
 
@@ -98,10 +98,10 @@ def _text(value: object) -> str:
     return str(value)
 
 
-def _fitted(text: str, width: int) -> str:
+def _fit_to_width(text: str, width: int) -> str:
     """Escape unprintable characters, and truncate the result to `width`."""
     start = text[: 2 * width + 1]  # Truncate before escaping, because a value may be many megabytes long.
     escaped = "".join(character if character.isprintable() else ascii(character)[1:-1] for character in start)
     if start == text and cell_len(escaped) <= width:
         return escaped
-    return set_cell_size(escaped, width - len(_CUT)) + _CUT
+    return set_cell_size(escaped, width - len(_ELLIPSIS)) + _ELLIPSIS

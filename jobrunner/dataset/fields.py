@@ -96,14 +96,14 @@ class FieldStep(msgspec.Struct, frozen=True, kw_only=True):
     dropped: Sequence[str] = ()
     renamed: Mapping[Any, str] = {}
     added: Sequence[str] = ()
-    join: str = ""  # The name of the join, if this step is a join that adds the fields noted for it.
+    join: str = ""  # The name of the join, if this step is a join. It adds the fields noted for its right side.
 
     def apply(self, fields: KnownFields) -> KnownFields:
         """Mark the fields that the operation reads as found, and return the fields of its result."""
         for name in fields.keys() & self.reads:
             dismiss(_no_record_has(self.method, str(name)))
-        kept = [name for name in fields if self.keeps_others and name not in self.dropped]
-        return {self.renamed.get(name, name): fields[name] for name in kept} | dict.fromkeys(self.added, True)
+        names = [name for name in fields if self.keeps_others and name not in self.dropped]
+        return {self.renamed.get(name, name): fields[name] for name in names} | dict.fromkeys(self.added, True)
 
 
 def add_known(fields: KnownFields, others: KnownFields) -> None:

@@ -50,10 +50,10 @@ def first_rows(url: str, count: int, *, format: str | None, settings: Settings) 
             if output is not None and _format_name(output) not in _SCANNED_OUTPUTS:
                 return _table_of_output(output, count)
             format = _detect_format(url) if output is None else _format_name(output)
-        resolved = input_format(format)
-        scan = open_scan(Input(url, resolved), settings)
+        resolved_format = input_format(format)
+        scan = open_scan(Input(url, resolved_format), settings)
         if scan is None:
-            return _table_of_records(_records(url, resolved, settings), count, is_pair=False)
+            return _table_of_records(_records(url, resolved_format, settings), count, is_pair=False)
         batches = scan.narrow(scan.schema.names, []).read()
         return pa.Table.from_batches(HeadRows(count).run(batches), scan.schema)
     except TaskError as error:  # TaskError would wrongly suggest that a job has run.
@@ -117,11 +117,11 @@ def _records(url: str, format: InputFormat, settings: Settings) -> Iterator[obje
 
 def _table_of_records(records: Iterable[object], count: int, *, is_pair: bool) -> pa.Table:
     """Return the first records as a table. With `is_pair`, a tuple of two is a key and its value."""
-    unread = (_as_row(record, is_pair=is_pair) for record in records)
-    rows = list(islice(unread, max(1, count)))
+    remaining_rows = (_as_row(record, is_pair=is_pair) for record in records)
+    rows = list(islice(remaining_rows, max(1, count)))
     values = {name: [row.get(name) for row in rows] for name in dict.fromkeys(chain.from_iterable(rows))}
-    untyped = {name for name, column in values.items() if all(value is None for value in column)}
-    for name, value in _first_values(untyped, unread).items():
+    all_none_names = {name for name, column in values.items() if all(value is None for value in column)}
+    for name, value in _first_values(all_none_names, remaining_rows).items():
         values[name].append(value)
     columns = [shown_column(column).slice(0, min(count, len(rows))) for column in values.values()]
     return pa.Table.from_arrays(columns, [str(name) for name in values])

@@ -23,7 +23,7 @@ CANONICAL_TYPES = frozenset({NoneType, bool, int, float, Decimal, str, bytes, da
 def canonical(key: object) -> object:
     """Normalize a key: missing values of pandas and NumPy become None, and ambiguous datetimes get fixed offsets."""
     if isinstance(key, tuple):
-        return _with_items(canonical, key)
+        return _map_tuple(canonical, key)
     if is_missing(key):
         return None
     return with_fixed_offsets(key)
@@ -55,7 +55,7 @@ def with_fixed_offsets(value: object) -> object:
     every time in another zone. `with_original_zones` reverses the conversion.
     """
     if isinstance(value, tuple):
-        return _with_items(with_fixed_offsets, value)
+        return _map_tuple(with_fixed_offsets, value)
     if not isinstance(value, datetime) or value.tzinfo is None or type(value.tzinfo) is timezone:
         return value
     plain = datetime.combine(value, value.timetz())
@@ -68,11 +68,11 @@ def with_original_zones(value: Any) -> Any:
     if type(value) is datetime and type(value.tzinfo) is _PinnedOffset:
         return value.tzinfo.original
     if isinstance(value, tuple):
-        return _with_items(with_original_zones, value)
+        return _map_tuple(with_original_zones, value)
     return value
 
 
-def _with_items(convert: Callable[[object], object], value: tuple[object, ...]) -> tuple[object, ...]:
+def _map_tuple(convert: Callable[[object], object], value: tuple[object, ...]) -> tuple[object, ...]:
     """Convert the items of a tuple. A named tuple keeps its class."""
     if CANONICAL_TYPES.issuperset(map(type, value)):
         return value
@@ -85,8 +85,8 @@ def _with_items(convert: Callable[[object], object], value: tuple[object, ...]) 
 
 # --- the order of sort() ---------------------------------------------------------------------------------------------
 
-_FLIP = bytes(range(255, -1, -1))
-_LAST = b"\xfe"  # Sorts after every type tag of engine/functions/keys.py, whether or not its bits are flipped.
+_INVERT_BITS = bytes(range(255, -1, -1))
+_NONE_KEY = b"\xfe"  # Sorts after every type tag of engine/functions/keys.py, whether or not its bits are flipped.
 
 
 def sort_encoder(descending: bool | Sequence[bool]) -> Callable[[Any], bytes]:
@@ -99,7 +99,7 @@ def sort_encoder(descending: bool | Sequence[bool]) -> Callable[[Any], bytes]:
 
     def encode(key: object, is_descending: bool = descending is True) -> bytes:
         if key is None:
-            return _LAST
+            return _NONE_KEY
         if isinstance(key, tuple):
             body = b"".join([encode(element, is_descending) for element in key])
             if is_descending:
@@ -107,7 +107,7 @@ def sort_encoder(descending: bool | Sequence[bool]) -> Callable[[Any], bytes]:
             return b"\x0b%b\x00" % body
         data = encode_key(key, True) + b"\x00"
         if is_descending:
-            return data.translate(_FLIP)
+            return data.translate(_INVERT_BITS)
         return data
 
     if isinstance(descending, bool):

@@ -56,7 +56,7 @@ _SIZE_SAMPLE_INTERVAL = 16  # The size is estimated from one record in this many
 _LIST_ROWS = 1_024  # The number of rows converted to dicts at once: few enough to stay in the CPU cache until used.
 _POSITION = struct.Struct(">HIQ")  # Branch, task, and a number within the task. It sorts in the order of the dataset.
 _RUN_RECORDS = 64  # The number of consecutive records that share a key in `ByPosition`.
-_UNAWAITED = frozenset({CoroutineType, AsyncGeneratorType})
+_UNAWAITED_TYPES = frozenset({CoroutineType, AsyncGeneratorType})
 
 
 class Operator(msgspec.Struct, frozen=True):
@@ -71,7 +71,7 @@ class Operator(msgspec.Struct, frozen=True):
         raise NotImplementedError
 
     def start(self, items: Iterator[Any], closings: list[Iterator[object]]) -> Iterator[object]:
-        """Like `run`. Any calls of setup() and close() are also added to `closings`, as lazy iterators."""
+        """Like `run`. Also add lazy iterators that call setup() and close() to `closings`, for `_finish`."""
         return self.run(items)
 
     def _arguments(self) -> Iterator[object]:
@@ -338,8 +338,8 @@ class Apply(Operator, frozen=True):
         if function.is_concurrent:
             results = self._apply_async(function, items)
         elif self.policy is not None:
-            guarded = partial(self._apply_guarded, policy=self.policy, limits=function.limits)
-            results = chain.from_iterable(starmap(guarded, calls.runs(items)))
+            apply_guarded = partial(self._apply_guarded, policy=self.policy, limits=function.limits)
+            results = chain.from_iterable(starmap(apply_guarded, calls.runs(items)))
         elif self.takes == "batches":
             results = self.apply(calls.call, items)
         else:
@@ -348,10 +348,10 @@ class Apply(Operator, frozen=True):
             results = with_progress(results, task().progress)
         if function.setup is None and function.close is None:
             return results
-        first = self._results_of(function.setup)
-        last = self._results_of(function.close)
-        closings += [first, last]
-        return chain(first, results, last)
+        setup_results = self._results_of(function.setup)
+        close_results = self._results_of(function.close)
+        closings += [setup_results, close_results]
+        return chain(setup_results, results, close_results)
 
     def apply(self, call: Callable[..., Any], items: Iterator[Any]) -> Iterator[object]:
         raise NotImplementedError
@@ -402,13 +402,13 @@ class Apply(Operator, frozen=True):
                 return self.items_in(item)
             return (copy(item),)
 
-        called = function
+        adapted_function = function
         if not function.is_async:
-            called = msgspec.structs.replace(function, call=call_blocking)
+            adapted_function = msgspec.structs.replace(function, call=call_blocking)
         elif not inspect.isasyncgenfunction(function.call):
-            called = msgspec.structs.replace(function, call=call)
+            adapted_function = msgspec.structs.replace(function, call=call)
         calls = AsyncCalls(
-            called,
+            adapted_function,
             returned=lambda results: map(copy, results),
             yielded=yielded,
             batches=takes_batches,
@@ -427,7 +427,7 @@ class Map(Apply, frozen=True):
         for record in items:
             try:
                 result = call(record)
-                if type(result) in _UNAWAITED:
+                if type(result) in _UNAWAITED_TYPES:
                     _refuse_unawaited(result, self.method)
                 yield result
             except Exception as error:
@@ -446,8 +446,8 @@ class Filter(Apply, frozen=True):
     def apply(self, call: Callable[..., object], items: Iterator[object]) -> Iterator[object]:
         for record in items:
             try:
-                keeps = call(record)
-                if keeps is True or (keeps is not False and self.is_true(keeps)):
+                result = call(record)
+                if result is True or (result is not False and self.is_true(result)):
                     yield record
             except Exception as error:
                 blame(error, record)
@@ -543,17 +543,17 @@ def copied_chunks(
     if size == 1:  # No record is buffered, so errors can keep their exact positions.
         yield from ([row] for row in copies)
     rows: list[object] = []
-    held_bytes = 0
+    buffered_bytes = 0
     bytes_max = 2 * task().buffer_bytes if size else _BATCH_BYTES
     length = size or (1 if starts_small else _BATCH_RECORDS)
-    while run := list(islice(copies, min(length - len(rows), _SIZE_SAMPLE_INTERVAL))):
-        rows += run
-        held_bytes += object_reuse.item_bytes(run[0]) * len(run)
-        if len(rows) == length or held_bytes >= bytes_max:
+    while next_rows := list(islice(copies, min(length - len(rows), _SIZE_SAMPLE_INTERVAL))):
+        rows += next_rows
+        buffered_bytes += object_reuse.item_bytes(next_rows[0]) * len(next_rows)
+        if len(rows) == length or buffered_bytes >= bytes_max:
             length = size or min(2 * length, _BATCH_RECORDS)
             yield from read_ahead(rows)
             rows = []
-            held_bytes = 0
+            buffered_bytes = 0
     if rows:
         yield from read_ahead(rows)
 
@@ -604,10 +604,10 @@ class MarkSplits(Operator, frozen=True):
     """Insert a `_SplitMark` wherever `task().split` changes, so that a later stage can restore the split."""
 
     def run(self, items: Iterator[object]) -> Iterator[object]:
-        current = task()
+        context = task()
         split = None
         for record in items:
-            if current.split is not split and (split := current.split):
+            if context.split is not split and (split := context.split):
                 yield _SplitMark(msgspec.structs.astuple(split))
             yield record
 

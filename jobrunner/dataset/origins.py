@@ -41,16 +41,16 @@ class _SelectedPositions(RecordReader):
 
 def read_ahead(rows: T) -> Iterator[T]:
     """Yield buffered rows. Until the consumer is done, errors refer to the whole split, not to the last record read."""
-    current = task()
+    context = task()
     cursor = task_cursor()
-    split_before = current.split
+    split_before = context.split
     pinned_before = cursor.pinned
-    split = current.split = current.whole_split
+    split = context.split = context.whole_split
     cursor.pinned = CursorMark()
     if isinstance(split, SplitInfo) and split.length:
         cursor.pinned = CursorMark(KnownPositions([RecordPosition(split.path, -1)]))
     yield rows
-    current.split = split_before
+    context.split = split_before
     cursor.pinned = pinned_before
 
 

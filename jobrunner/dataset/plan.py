@@ -49,7 +49,7 @@ class CallSite(msgspec.Struct, frozen=True):
 
     @property
     def word(self) -> str:
-        """This call's part of the name of a stage."""
+        """The word that stands for this call in the name of a stage."""
         return f"{self.method}-{self.step}" if self.step else self.function or self.method
 
     def __str__(self) -> str:
@@ -71,7 +71,7 @@ def called(method: str, arguments: str = "", function: str = "") -> CallSite:
 
 
 class Key(msgspec.Struct, frozen=True):
-    """What to read of each record: the result of `function`, or else `fields`.
+    """The value to read from each record: the result of `function`, or else `fields`.
 
     Several fields are read as a tuple, as is a single field if `is_tuple`. With no fields and no function, the key is
     (). `method` appears in error messages. Do not compare Keys with `==`, because they may contain expressions.
@@ -407,10 +407,10 @@ class AggregateNode(KeyedNode, frozen=True, eq=False):
 
     @property
     def keys(self) -> tuple[Key, ...]:
-        reading = [
+        value_reducers = [
             reducer for reducer in self.reducers.values() if reducer.field is not None or not isinstance(reducer, Count)
         ]
-        return self.key, Key("aggregate", tuple(parse_field(reducer.field) for reducer in reading))
+        return self.key, Key("aggregate", tuple(parse_field(reducer.field) for reducer in value_reducers))
 
 
 class MapGroupsNode(KeyedNode, frozen=True, eq=False):
@@ -541,8 +541,8 @@ def ordered_nodes(root: Node, *, is_ordered: bool) -> set[Node]:
     if is_ordered:
         ordered.add(root)
     for node in reversed(topological(root)):
-        for source, is_seen in zip(node.inputs, sees_order(node, is_ordered=node in ordered), strict=True):
-            if is_seen:
+        for source, order_matters in zip(node.inputs, sees_order(node, is_ordered=node in ordered), strict=True):
+            if order_matters:
                 ordered.add(source)
     return ordered
 

@@ -77,9 +77,9 @@ class Explanation(str):
         return str(self)
 
 
-def collect_options(given: CollectOptions) -> CollectOptions:
+def collect_options(call_options: CollectOptions) -> CollectOptions:
     """Return the options of a query with their defaults. Raises TypeError or SpecError."""
-    options = with_defaults(CollectOptions, given)
+    options = with_defaults(CollectOptions, call_options)
     if options.get("job_id") and not options.get("output"):
         raise SpecError("job_id= needs output= here, because the id is stored with the output")
     return options
@@ -91,7 +91,7 @@ def default_settings() -> Settings | Mapping[str, object] | None:
 
 
 def _expecting_run(root: Node, options: Mapping[str, object]) -> AbstractContextManager[None]:
-    """Begin to start an embedded cluster, so that it imports its modules while this process plans the job."""
+    """Start an embedded cluster early, so that it imports its modules while this process plans the job."""
     from jobrunner.client.launch.run import expecting_run  # Lazy, because workers import this module too.
 
     formats = [input_format(node.source.format) for node in reads_of(root)]
@@ -126,9 +126,9 @@ class Runs:
         url: str | os.PathLike[str],
         format: OutputFormat | str,
         mode: OutputMode | None,
-        given: WriteOptions,
+        call_options: WriteOptions,
     ) -> JobResult:
-        options: dict[str, Any] = {**with_defaults(WriteOptions, given), "output": url}
+        options: dict[str, Any] = {**with_defaults(WriteOptions, call_options), "output": url}
         if mode is not None:
             options["mode"] = mode
         with _expecting_run(self._node, options):
@@ -160,7 +160,7 @@ class Runs:
 
     @traffic.planning()
     def first_rows(self, node: LimitNode, options: CollectOptions) -> pa.Table | list[object]:
-        """Return the records of a limit, as a table if they have a schema. A plain scan starts no cluster."""
+        """Return the records of a limit, as a table if they have a schema. A simple scan needs no cluster."""
         plan = resolve(node, options.get("settings"))
         is_local = _is_scan(node) and options.keys() <= {"settings"}
         if node in plan.schemas:
@@ -200,15 +200,15 @@ class Runs:
     def _read_back(self, compiled: CompiledPlan, options: CollectOptions, read: Callable[[JobResult], T]) -> T:
         """Run a job, and call `read` on its result before the temporary output is deleted."""
         job = job_from_graph(compiled.graph, **select_options(TaskOptions, options))
-        with _with_output(options) as given:
+        with _with_output(options) as job_options:
             try:
                 if needs_cluster(self._node, options):
-                    result = _run(job, given)
+                    result = _run(job, job_options)
                 else:
-                    result = _run_by_size(job, compiled.optimized, given)
+                    result = _run_by_size(job, compiled.optimized, job_options)
             except TaskError as error:
-                is_unshared = error.fields.get("kind") == NO_ACCESS_ERROR and str(given["output"]) in error.message
-                if is_unshared and not options.get("output"):
+                is_denied = error.fields.get("kind") == NO_ACCESS_ERROR
+                if is_denied and str(job_options["output"]) in error.message and not options.get("output"):
                     raise SpecError(_UNSHARED_DIRECTORY_MESSAGE) from None
                 raise
             self._remember(compiled, result)
@@ -232,13 +232,13 @@ def _with_output(options: CollectOptions) -> Iterator[dict[str, Any]]:
     """Yield the options with `output` set. If the user gave none, it is a temporary directory, deleted on exit."""
     from jobrunner.cluster.run_directory import temporary_output
 
-    given: dict[str, Any] = {**options}
+    run_options: dict[str, Any] = {**options}
     with ExitStack() as stack:
-        if not given.get("output") and (url := _shared_temporary_url(options)):
-            given["output"] = url
+        if not run_options.get("output") and (url := _shared_temporary_url(options)):
+            run_options["output"] = url
             stack.callback(delete_temporary, url)
-        given["output"] = given.get("output") or stack.enter_context(temporary_output())
-        yield given
+        run_options["output"] = run_options.get("output") or stack.enter_context(temporary_output())
+        yield run_options
 
 
 def _shared_temporary_url(options: CollectOptions) -> str:
@@ -286,7 +286,7 @@ def _is_scan(node: LimitNode) -> bool:
 
 @storage_errors("input")
 def _scan_in_process(plan: ResolvedPlan) -> pa.Table:
-    """Compute a limit of a plain scan in this process. It reads no further than it must."""
+    """Run a plan that satisfies `_is_scan` in this process, and stop reading as soon as the limit is reached."""
     limit = plan.root
     assert isinstance(limit, LimitNode)
     compiler = Compiler(ResolvedPlan(limit.inputs[0], plan.schemas, plan.scans))
@@ -303,7 +303,7 @@ def _scan_in_process(plan: ResolvedPlan) -> pa.Table:
 
 
 @exclusive()
-def _unpickle(job: Job, writer: str | None, lines: list[str]) -> list[Any]:
+def _unpickle(job: Job, writer_job_id: str | None, lines: list[str]) -> list[Any]:
     """Decode the lines of ToPickles. A resumed job's `class_order()` also applies to the parts that it reused."""
     from jobrunner.engine.functions.pickling import load_rows, order_classes, register_classes
     from jobrunner.engine.shipping.packing.pickling import snapshot_of
@@ -311,7 +311,7 @@ def _unpickle(job: Job, writer: str | None, lines: list[str]) -> list[Any]:
     if not lines:
         return []
     headers = [json.loads(line.rpartition(" ")[0]) for line in lines if line.startswith("[")]
-    _, order, memo_size = max(headers, key=lambda header: (header[0] == writer, header[0]))
+    _, order, memo_size = max(headers, key=lambda header: (header[0] == writer_job_id, header[0]))
     register_classes(snapshot_of(job._graph).classes)
     order_classes(tuple(order), memo_size)
     sys.modules.setdefault(MAIN_ALIAS, sys.modules["__main__"])  # Workers import `__main__` under this alias.

@@ -1,4 +1,4 @@
-"""Deciding whether a query runs in the calling process. It does if it reads little and needs no cluster feature.
+"""Deciding whether a query runs in the calling process, which requires a small input and no cluster feature.
 
 A source with a schema is measured when the query is compiled. Other sources are measured from the job's plan, so that
 their files are listed only once.
@@ -26,12 +26,12 @@ from jobrunner.support.settings.structs import Settings
 from jobrunner.support.spec.plan_values import UNSIZED, InputFile, PlannedInput
 
 SMALL_BYTES_MAX = 32 << 20  # One CPU processes this much in about the time that a cluster takes to start.
-_LARGE = SMALL_BYTES_MAX + 1
-_FILE_BYTES = 8 << 10  # Opening a file takes about as long as processing this many bytes.
-_OBJECT_BYTES = 32 << 10  # The same for an object store, whose requests take more CPU time and hold the GIL.
+_TOO_LARGE_BYTES = SMALL_BYTES_MAX + 1
+_FILE_OPEN_BYTES = 8 << 10  # Opening a file takes about as long as processing this many bytes.
+_OBJECT_OPEN_BYTES = 32 << 10  # The same for an object store, whose requests take more CPU time and hold the GIL.
 _COMPRESSION_RATIO = 4
 _TABLE_SPEEDUP = 12  # Columnar data may be this many times larger before a new cluster is faster.
-_ROW_BYTES = 4
+_ROW_BYTES = 4  # Each row counts as at least this many bytes, however well it is compressed.
 _LOCAL_OPTIONS = {"settings", "mappers", "reducers", "limit", "params", "max_error_rate", "name"}
 _CLUSTER_SECTIONS = ("cluster", "worker", "attempt", "web", "notify")
 
@@ -39,16 +39,16 @@ _CLUSTER_SECTIONS = ("cluster", "worker", "attempt", "web", "notify")
 @exclusive()  # Wait for inline tasks in other threads, which also set IN_TASK.
 def needs_cluster(root: Node, options: CollectOptions) -> bool:
     """Return whether a query's options, functions or sources prevent running it as a small query. Raises SpecError."""
-    given = {name for name, value in options.items() if value is not None}
-    if given - _LOCAL_OPTIONS or IN_TASK in os.environ or any(node.functions for node in topological(root)):
+    option_names = {name for name, value in options.items() if value is not None}
+    if option_names - _LOCAL_OPTIONS or IN_TASK in os.environ or any(node.functions for node in topological(root)):
         return True
     for node in reads_of(root):
         format = input_format(node.source.format)
         if is_database(format) or not (is_built_in(format) or type(format) in (Items, ArrowData)):
             return True
     settings = checked_settings(options.get("settings"))
-    has_changes = any(getattr(settings, name) != getattr(Settings(), name) for name in _CLUSTER_SECTIONS)
-    return has_changes or bool(settings.output.external_lock)
+    has_cluster_settings = any(getattr(settings, name) != getattr(Settings(), name) for name in _CLUSTER_SECTIONS)
+    return has_cluster_settings or bool(settings.output.external_lock)
 
 
 def looks_large(reads: Iterable[ReadNode]) -> bool:
@@ -59,7 +59,7 @@ def looks_large(reads: Iterable[ReadNode]) -> bool:
             return True
         for path in _local_paths(node):
             with suppress(OSError):  # Planning reports the error later.
-                size += _FILE_BYTES + os.path.getsize(path)
+                size += _FILE_OPEN_BYTES + os.path.getsize(path)
             if size > SMALL_BYTES_MAX:
                 return True
     return False
@@ -79,14 +79,14 @@ def scanned_bytes(plan: ResolvedPlan) -> int:
 
 
 def _source_bytes(source: PrunedSource) -> int:
-    opening_bytes = source.files * _FILE_BYTES
+    opening_bytes = source.files * _FILE_OPEN_BYTES
     if opening_bytes > SMALL_BYTES_MAX:
-        return _LARGE
+        return _TOO_LARGE_BYTES
     if source.size is not None:
         return opening_bytes + max(source.size.bytes // _TABLE_SPEEDUP, source.size.rows * _ROW_BYTES)
     if listing := input_format(source.input.format)._scan_listing:
         return sum(map(_input_bytes, listing.files))
-    return _LARGE
+    return _TOO_LARGE_BYTES
 
 
 def unscanned_bytes(job: Job, inputs: Iterable[PlannedInput]) -> int:
@@ -97,9 +97,9 @@ def unscanned_bytes(job: Job, inputs: Iterable[PlannedInput]) -> int:
 
 def _input_bytes(planned: PlannedInput) -> int:
     if not isinstance(planned, InputFile):
-        return _LARGE if planned.is_stored else len(planned.data) + planned.data_bytes
+        return _TOO_LARGE_BYTES if planned.is_stored else len(planned.data) + planned.data_bytes
     if planned.bytes == UNSIZED:
-        return _LARGE
+        return _TOO_LARGE_BYTES
     ratio = _COMPRESSION_RATIO if compression_of(planned.url) else 1
-    opening_bytes = _OBJECT_BYTES if is_object_store(planned.url) else _FILE_BYTES
+    opening_bytes = _OBJECT_OPEN_BYTES if is_object_store(planned.url) else _FILE_OPEN_BYTES
     return opening_bytes + max(planned.data_bytes, ratio * planned.bytes)

@@ -414,22 +414,22 @@ def _read(
     incremental: bool = False,
     on_changed: OnChanged = "fail",
 ) -> Dataset[Any]:
-    parsed = parse_urls("urls", urls)
-    if not parsed:
+    parsed_urls = parse_urls("urls", urls)
+    if not parsed_urls:
         raise SpecError(f"{method}() needs at least one file, glob, directory or URL")
     # Require type inference, so that files that cannot be sampled are not silently read as strings.
     if type(format) is Csv and format.infer_types is None:
         format = replace(format, infer_types=True)
-    first = shown_url(parsed[0])
-    if len(first) > _SHOWN_CHARS:
-        first = f"...{first[-_SHOWN_CHARS:]}"
-    shown = repr(first)
-    if len(parsed) > 1:
-        shown += ", ..."
+    first_url = shown_url(parsed_urls[0])
+    if len(first_url) > _SHOWN_CHARS:
+        first_url = f"...{first_url[-_SHOWN_CHARS:]}"
+    arguments = repr(first_url)
+    if len(parsed_urls) > 1:
+        arguments += ", ..."
     return Dataset(
         ReadNode(
-            called(method, shown),
+            called(method, arguments),
             (),
-            Input(parsed, format, on_error=on_error, incremental=incremental, on_changed=on_changed),
+            Input(parsed_urls, format, on_error=on_error, incremental=incremental, on_changed=on_changed),
         )
     )

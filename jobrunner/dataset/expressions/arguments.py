@@ -19,7 +19,7 @@ if TYPE_CHECKING:
 _Option = TypeVar("_Option", str, int, bool)
 
 
-_PLAIN = frozenset({type(None), bool, int, float, str, bytes, Decimal, date, datetime, time, timedelta})
+_CONSTANT_TYPES = frozenset({type(None), bool, int, float, str, bytes, Decimal, date, datetime, time, timedelta})
 _TYPE_DESCRIPTIONS = {str: "a string", int: "an integer", bool: "True or False"}
 _SHOWN_ITEMS = 10
 
@@ -47,12 +47,12 @@ def parse_type(method: str, data_type: object) -> "pyarrow.DataType":
 
 
 def literal_value(value: Any) -> object:
-    """Convert a constant to exactly one of the classes in `_PLAIN`, or a list of those. Raises SpecError."""
+    """Convert a constant to exactly one of the classes in `_CONSTANT_TYPES`, or a list of those. Raises SpecError."""
     if isinstance(value, Decimal) and not value.is_finite():
         raise SpecError(f"the constant {value!r} is not finite; use a float instead")
     if isinstance(value, time) and value.tzinfo is not None:
         raise SpecError(f"the constant {value!r} must be a time of day without a zone")
-    if type(value) in _PLAIN:
+    if type(value) in _CONSTANT_TYPES:
         return value
     if isinstance(value, list | tuple):
         return [literal_value(item) for item in value]
@@ -90,6 +90,6 @@ def shown_value(value: object) -> str:
         return f"[{', '.join(items)}]"
     if isinstance(value, Decimal):
         return f'Decimal("{value}")'
-    if type(value) in _PLAIN:
+    if type(value) in _CONSTANT_TYPES:
         return repr(value).replace("datetime.", "")
     return f'"{value}"'  # The value is a pyarrow type.

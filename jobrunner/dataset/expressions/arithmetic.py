@@ -38,7 +38,7 @@ _OPERATORS: dict[str, Callable[[Numbers, Numbers], Numbers]] = {
     "//": operator.floordiv,
     "%": operator.mod,
 }
-_ARROW = {"+": "add", "-": "subtract", "*": "multiply"}
+_ARROW_FUNCTIONS = {"+": "add", "-": "subtract", "*": "multiply"}
 _DIVISIONS = ("/", "//", "%")
 _BY_ZERO = "division by zero; protect it with jr.when() or an earlier filter()"
 _NUMBERS_AND_BOOL = NUMBERS | {Family.BOOL}
@@ -64,10 +64,10 @@ def calculate(symbol: str, left: Operand, right: Operand) -> Operand:
         scales = [scale_of(left.type), scale_of(right.type)]
         scale_max = max(_PRODUCT_SCALE_MAX, *scales)
         drops_places = symbol == "*" and sum(scales) > scale_max
-        if symbol in _ARROW and not drops_places and (_wide_bound(left) or _wide_bound(right)):
+        if symbol in _ARROW_FUNCTIONS and not drops_places and (_wide_bound(left) or _wide_bound(right)):
             with suppress(pa.ArrowInvalid):  # Some result might need more than 38 digits.
                 return _calculate_wide(symbol, left, right)
-        return _typed(_calculate_exactly(symbol, exact_of(left), exact_of(right)), families, scale_max)
+        return _as_decimal_or_int64(_calculate_exactly(symbol, exact_of(left), exact_of(right)), families, scale_max)
     if families == {Family.TEXT} and symbol == "+":
         return _concatenate(as_array(left), as_array(right))
     if Family.TEXT in families:
@@ -75,7 +75,7 @@ def calculate(symbol: str, left: Operand, right: Operand) -> Operand:
     return _calculate_times(symbol, left, right)
 
 
-def _typed(numbers: ScaledIntegers, families: set[Family], scale_max: int = DIGITS_MAX) -> DeferredArray:
+def _as_decimal_or_int64(numbers: ScaledIntegers, families: set[Family], scale_max: int = DIGITS_MAX) -> DeferredArray:
     if Family.DECIMAL in families:
         return exact_array(numbers, pa.decimal128(DIGITS_MAX, min(numbers.scale, scale_max, DIGITS_MAX)))
     return exact_array(numbers, pa.int64())
@@ -115,11 +115,11 @@ def _wide_bound(operand: Operand) -> int | None:
         return None
     if data_type.precision <= WORD_DIGITS or data_type.scale < 0:
         return None
-    high = decimal_words(operand)[:, 1]
-    words = max(int(high.max(initial=0)) + 1, -int(high.min(initial=0)))
-    if words == 1:
+    high_words = decimal_words(operand)[:, 1]
+    high_word_bound = max(int(high_words.max(initial=0)) + 1, -int(high_words.min(initial=0)))
+    if high_word_bound == 1:
         return None
-    return words << 64
+    return high_word_bound << 64
 
 
 def _calculate_wide(symbol: str, left: Operand, right: Operand) -> pa.Array:
@@ -136,7 +136,7 @@ def _calculate_wide(symbol: str, left: Operand, right: Operand) -> pa.Array:
             operands.append(as_array(exact_array(numbers, _decimal_type(numbers.bound, numbers.scale))))
         else:
             operands.append(as_array(operand).view(_decimal_type(bound, operand.type.scale)))
-    result = pc.call_function(_ARROW[symbol], broadcast(*operands))
+    result = pc.call_function(_ARROW_FUNCTIONS[symbol], broadcast(*operands))
     return result.view(pa.decimal128(DIGITS_MAX, result.type.scale))
 
 
@@ -172,7 +172,7 @@ def _power(base: Operand, exponent: Operand) -> Operand:
     """Raise integers to integer powers exactly. Any other power is a float."""
     families = {family(base.type), family(exponent.type)}
     if families <= {Family.INTEGER, Family.BOOL}:
-        return _typed(_exact_power(exact_of(base), exact_of(exponent), 0), families)
+        return _as_decimal_or_int64(_exact_power(exact_of(base), exact_of(exponent), 0), families)
     bases, bases_valid = floats_of(base)
     exponents, exponents_valid = floats_of(exponent)
     valid = both_valid(bases_valid, exponents_valid, max(len(base), len(exponent)))
@@ -190,7 +190,7 @@ def decimal_power(base: Operand, exponent: int) -> Operand:
     bases = exact_of(base)
     exponents = scaled_integers(np.array([exponent][: len(bases)], np.int64), 0, None)
     powers = _exact_power(bases, exponents, bases.scale * exponent)
-    return _typed(powers, {Family.DECIMAL}, max(_PRODUCT_SCALE_MAX, bases.scale))
+    return _as_decimal_or_int64(powers, {Family.DECIMAL}, max(_PRODUCT_SCALE_MAX, bases.scale))
 
 
 def _exact_power(bases: ScaledIntegers, exponents: ScaledIntegers, scale: int) -> ScaledIntegers:
@@ -289,7 +289,7 @@ def _change_sign(operand: Operand, change: Callable[[Numbers], Numbers]) -> Oper
     changed = ScaledIntegers(change(numbers.units), numbers.scale, numbers.bound, numbers.valid)
     if operand_family is Family.DURATION:
         return exact_array(changed, operand.type)
-    return _typed(changed, {operand_family})
+    return _as_decimal_or_int64(changed, {operand_family})
 
 
 def round_to(operand: Operand, *, decimals: int) -> Operand:
@@ -302,7 +302,7 @@ def round_to(operand: Operand, *, decimals: int) -> Operand:
         return array_of(_round_floats(floats, valid, places), pa.float64(), valid)
     if operand_family not in EXACT:
         raise Mismatch("the operand must be a number; for times there is .dt.truncate()")
-    return _typed(_round_exactly(exact_of(operand), places), {operand_family})
+    return _as_decimal_or_int64(_round_exactly(exact_of(operand), places), {operand_family})
 
 
 def _divide_half_even(dividends: Numbers, divisors: Numbers | int) -> Numbers:

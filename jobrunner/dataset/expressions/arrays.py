@@ -65,7 +65,6 @@ def plain(array: pa.Array) -> pa.Array:
 
 
 def take_rows(array: pa.Array, rows: Numbers) -> pa.Array:
-    """Return some rows of an operand."""
     if len(array) == 1:
         return array.slice(0, min(1, len(rows)))
     return in_plain_layout(array).take(number_column(rows))

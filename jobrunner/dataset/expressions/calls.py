@@ -18,7 +18,7 @@ from jobrunner.engine.functions.context import OutsideTask, task
 from jobrunner.engine.functions.timing import FunctionTimer
 from jobrunner.engine.functions.user_function import AWAIT_IT, UserFunction
 
-_RUN_CALLS_MAX = 64  # The most calls between two reports of progress.
+_RUN_CALLS_MAX = 64  # The maximum number of calls between two progress reports.
 _RUN_S = 0.001  # If a run of consecutive calls takes longer than this, the next run has only one call.
 
 
@@ -53,19 +53,19 @@ def call_for_rows(function: UserFunction, columns: Sequence[pa.Array], length: i
 
 def _collect(calls: Iterator[object], results: list[object], length: int) -> None:
     """Append the results of `calls` to `results`, a few at a time for speed, and report progress in between."""
-    current = None
+    context = None
     with suppress(OutsideTask):
-        current = task()
+        context = task()
     run_calls = 1
     while len(results) < length:
-        expected = min(len(results) + run_calls, length)
+        expected_count = min(len(results) + run_calls, length)
         started = time.monotonic()
         results.extend(islice(calls, run_calls))
-        if len(results) < expected:
+        if len(results) < expected_count:
             raise RuntimeError("the function raised StopIteration")
         if time.monotonic() - started < _RUN_S:
             run_calls = min(2 * run_calls, _RUN_CALLS_MAX)
         else:
             run_calls = 1
-        if current is not None:
-            current.progress()
+        if context is not None:
+            context.progress()

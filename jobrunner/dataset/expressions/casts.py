@@ -53,7 +53,7 @@ _CASTABLE_PATTERNS = {  # A string can be cast to a type family only if it match
     **dict.fromkeys(MOMENTS, r"\d{4}.*"),
     Family.BOOL: "true|false|0|1",
 }
-_NESTED = frozenset({Family.LIST, Family.STRUCT, Family.OTHER})
+_NESTED_FAMILIES = frozenset({Family.LIST, Family.STRUCT, Family.OTHER})
 
 
 def cast(array: pa.Array, *, type: pa.DataType, strict: bool = True) -> pa.Array:
@@ -70,9 +70,9 @@ def cast(array: pa.Array, *, type: pa.DataType, strict: bool = True) -> pa.Array
         return pa.nulls(len(array), type)
     if pa.types.is_dictionary(type):
         array = cast(array, type=type.value_type)
-    elif target is Family.TEXT and source not in _NESTED:
+    elif target is Family.TEXT and source not in _NESTED_FAMILIES:
         return cast_bytes(_to_text(array), type)
-    elif source is Family.TEXT and target not in _NESTED:
+    elif source is Family.TEXT and target not in _NESTED_FAMILIES:
         return _from_text(array, type)
     elif (source in NUMBERS or source is Family.BOOL) and (target in NUMBERS or target is Family.BOOL):
         return _convert_numbers(array, type)
@@ -83,13 +83,13 @@ def cast(array: pa.Array, *, type: pa.DataType, strict: bool = True) -> pa.Array
 
 
 def _cast_or_null(array: pa.Array, data_type: pa.DataType) -> pa.Array:
-    """Cast, with null for failures. Failures are slow, so reject values in bulk and try each distinct value once."""
+    """Cast, with null for failures. Each failure is slow, so reject values in bulk, and try each value only once."""
     try:
         return cast(array, type=data_type)
     except NoResult as failure:
         if failure.is_bad is not None:
-            others = array_of(np.arange(len(array)), pa.int64(), ~np.asarray(failure.is_bad))
-            return _cast_or_null(array.take(others), data_type)
+            good_rows = array_of(np.arange(len(array)), pa.int64(), ~np.asarray(failure.is_bad))
+            return _cast_or_null(array.take(good_rows), data_type)
     if is_list(array.type) and is_list(data_type):
         items = _cast_or_null(plain(array.flatten()), data_type.value_type)
         array = with_child_arrays(array, pa.large_list(items.type), [items])

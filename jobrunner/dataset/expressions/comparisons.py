@@ -33,19 +33,19 @@ from jobrunner.dataset.expressions.exact_numbers import (
 from jobrunner.dataset.expressions.times import tick_ns
 from jobrunner.support.system.imports import pc
 
-_ARROW = {"==": "equal", "!=": "not_equal", "<": "less", "<=": "less_equal", ">": "greater", ">=": "greater_equal"}
-_PYTHON: dict[str, Callable[[Any, Any], Any]] = {
+_KERNELS = {"==": "equal", "!=": "not_equal", "<": "less", "<=": "less_equal", ">": "greater", ">=": "greater_equal"}
+_OPERATORS: dict[str, Callable[[Any, Any], Any]] = {
     "==": operator.eq, "!=": operator.ne, "<": operator.lt, "<=": operator.le, ">": operator.gt, ">=": operator.ge,
 }  # fmt: skip
 _MIRRORED = {"==": "==", "!=": "!=", "<": ">", "<=": ">=", ">": "<", ">=": "<="}
 # The operator to use if the constant was rounded down to the column's type.
 _AFTER_ROUNDING = {"<": "<=", "<=": "<=", ">": ">", ">=": ">"}
-_UNORDERED = frozenset({Family.LIST, Family.STRUCT, Family.OTHER})
+_INCOMPARABLE = frozenset({Family.LIST, Family.STRUCT, Family.OTHER})
 _INTEGER_BACKED = EXACT | TEMPORAL
 
 
 def _check_comparable(families: set[Family]) -> None:
-    if families & _UNORDERED:
+    if families & _INCOMPARABLE:
         raise Mismatch("nested values cannot be compared; use .struct.field(), .list.len() or jr.apply()")
     if len(families) == 1 or families <= NUMBERS or families <= WALL_CLOCK:
         return
@@ -74,13 +74,13 @@ def compare(symbol: str, left: pa.Array, right: pa.Array) -> pa.Array:
     if left.type == right.type or not families & _INTEGER_BACKED:
         return _compare_directly(symbol, left, right)
     if len(right) == 1:
-        return _with_constant(symbol, left, _number(right))
+        return _compare_with_constant(symbol, left, _number(right))
     if len(left) == 1:
-        return _with_constant(_MIRRORED[symbol], right, _number(left))
+        return _compare_with_constant(_MIRRORED[symbol], right, _number(left))
     if family(left.type) is Family.FLOAT:
-        return _with_floats(_MIRRORED[symbol], right, left)
+        return _compare_with_floats(_MIRRORED[symbol], right, left)
     if family(right.type) is Family.FLOAT:
-        return _with_floats(symbol, left, right)
+        return _compare_with_floats(symbol, left, right)
     if families <= TEMPORAL:
         finest_ns = min(tick_ns(left.type), tick_ns(right.type))
         first = exact_of(left).times(tick_ns(left.type) // finest_ns)
@@ -88,21 +88,21 @@ def compare(symbol: str, left: pa.Array, right: pa.Array) -> pa.Array:
     else:
         first, second = aligned(exact_of(left), exact_of(right))
     valid = both_valid(first.valid, second.valid, length)
-    return array_of(_PYTHON[symbol](first.units, second.units), pa.bool_(), valid)
+    return array_of(_OPERATORS[symbol](first.units, second.units), pa.bool_(), valid)
 
 
 def _compare_directly(symbol: str, left: pa.Array, right: pa.Array) -> pa.Array:
     """Compare operands that need no conversion: they have the same type, or both are text or bytes."""
     # The low 64 bits are enough here, whereas Arrow would compare all 128.
     if family(left.type) is Family.DECIMAL and left.type.precision <= WORD_DIGITS:
-        results = _PYTHON[symbol](decimal_words(left)[:, 0], decimal_words(right)[:, 0])
+        results = _OPERATORS[symbol](decimal_words(left)[:, 0], decimal_words(right)[:, 0])
         return array_of(results, pa.bool_(), both_valid(validity(left), validity(right), len(results)))
     if scale_of(left.type) < 0:  # Arrow refuses negative scales. Both sides have the same scale, so drop it.
         unscaled = pa.decimal256(left.type.precision)
         if pa.types.is_decimal128(left.type):
             unscaled = pa.decimal128(left.type.precision)
         return _compare_directly(symbol, left.view(unscaled), right.view(unscaled))
-    return pc.call_function(_ARROW[symbol], broadcast(left, right))
+    return pc.call_function(_KERNELS[symbol], broadcast(left, right))
 
 
 @lru_cache(maxsize=256)
@@ -132,11 +132,11 @@ def _constant_result(result: bool, column: pa.Array) -> pa.Array:
     return array_of(np.full(len(column), result), pa.bool_(), validity(column))
 
 
-def _with_constant(symbol: str, column: pa.Array, number: Fraction | float) -> pa.Array:
+def _compare_with_constant(symbol: str, column: pa.Array, number: Fraction | float) -> pa.Array:
     """Compare a column with a constant. The constant is rounded down to the column's type, to avoid a cast."""
     constant, is_exact = _rounded_down(number, column.type)
     if constant is None:
-        return _constant_result(_PYTHON[symbol](0, number), column)
+        return _constant_result(_OPERATORS[symbol](0, number), column)
     if is_exact:
         return _compare_directly(symbol, column, constant)
     if symbol in _AFTER_ROUNDING:
@@ -161,17 +161,17 @@ def _rounded_down(number: Fraction | float, data_type: pa.DataType) -> tuple[pa.
     return array_of_units(np.array([math.floor(units)], object), data_type), units.denominator == 1
 
 
-def _with_floats(symbol: str, exact: pa.Array, floats: pa.Array) -> pa.Array:
+def _compare_with_floats(symbol: str, exact: pa.Array, floats: pa.Array) -> pa.Array:
     """Compare integers or decimals with floats. Rounding keeps the order, so only ties need an exact check."""
     numbers = exact_of(exact)
     nearest = nearest_floats(numbers)
-    others = stored(floats, np.float64)
+    float_values = stored(floats, np.float64)
     with np.errstate(invalid="ignore"):
-        results = _PYTHON[symbol](nearest, others)
+        results = _OPERATORS[symbol](nearest, float_values)
     if numbers.scale or numbers.bound > FLOAT_INTEGER_MAX:
-        for row in np.flatnonzero(nearest == others).tolist():
-            numerator, denominator = float(others[row]).as_integer_ratio()
-            results[row] = _PYTHON[symbol](int(numbers.units[row]) * denominator, numerator * 10**numbers.scale)
+        for row in np.flatnonzero(nearest == float_values).tolist():
+            numerator, denominator = float(float_values[row]).as_integer_ratio()
+            results[row] = _OPERATORS[symbol](int(numbers.units[row]) * denominator, numerator * 10**numbers.scale)
     return array_of(results, pa.bool_(), both_valid(numbers.valid, validity(floats), len(exact)))
 
 
@@ -198,21 +198,21 @@ class ValueSet(msgspec.Struct, frozen=True, eq=False):
 
 def members_of(constants: Sequence[object], data_type: pa.DataType) -> ValueSet:
     """Prepare `is_in` for a column of a plain type. Raises Mismatch."""
-    present = [value for value in constants if value is not None]
-    has_null = len(present) < len(constants)
+    non_null = [value for value in constants if value is not None]
+    has_null = len(non_null) < len(constants)
     column_family = family(data_type)
     if column_family is Family.NULL:
         return ValueSet(pa.nulls(0), has_null)
     _check_comparable({column_family})
-    examples = {(type(value), getattr(value, "tzinfo", None) is None): value for value in present}
+    examples = {(type(value), getattr(value, "tzinfo", None) is None): value for value in non_null}
     for example in examples.values():
         try:
             _check_comparable({column_family, family(constant_array(example).type)})
         except Mismatch as error:
             raise Mismatch(f"the list has {shown_value(example)}: {error}") from None
     if column_family not in _INTEGER_BACKED and column_family is not Family.FLOAT:
-        return ValueSet(column_of(present).cast(data_type), has_null)
-    numbers = [_constant_number(adapt_constant(value, [data_type])) for value in present]
+        return ValueSet(column_of(non_null).cast(data_type), has_null)
+    numbers = [_constant_number(adapt_constant(value, [data_type])) for value in non_null]
     if column_family is Family.FLOAT:
         floats = [float(number) for number in numbers if float(number) == number]  # This also drops NaN.
         if 0.0 in floats:
@@ -221,8 +221,8 @@ def members_of(constants: Sequence[object], data_type: pa.DataType) -> ValueSet:
     unit = _unit(data_type)
     least, greatest = unit_range(data_type)
     units = [number / unit for number in numbers if isinstance(number, Fraction)]
-    whole = [int(count) for count in units if count.denominator == 1 and least <= count <= greatest]
-    return ValueSet(array_of_units(np.array(whole, object), data_type), has_null)
+    whole_units = [int(count) for count in units if count.denominator == 1 and least <= count <= greatest]
+    return ValueSet(array_of_units(np.array(whole_units, object), data_type), has_null)
 
 
 def _constant_number(value: object) -> Fraction | float:

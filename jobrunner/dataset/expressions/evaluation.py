@@ -56,7 +56,7 @@ _SHOWN_NAMES = 20
 _TEXT_TESTS = frozenset({*COMPARISONS, "is_in", "str.contains", "str.starts_with", "str.ends_with"})
 
 
-def _lists(array: pa.Array) -> pa.Array:
+def _as_list_array(array: pa.Array) -> pa.Array:
     if family(array.type) is Family.NULL:
         return pa.nulls(len(array), pa.list_(pa.null()))
     array = as_list(array)  # A map is a list of pairs in Python.
@@ -66,11 +66,11 @@ def _lists(array: pa.Array) -> pa.Array:
 
 
 def _list_length(array: pa.Array) -> pa.Array:
-    return pc.list_value_length(_lists(array)).cast(pa.int64())
+    return pc.list_value_length(_as_list_array(array)).cast(pa.int64())
 
 
 def _list_item(array: pa.Array, *, index: int) -> pa.Array:
-    items = _lists(array).flatten()
+    items = _as_list_array(array).flatten()
     lengths = exact_of(_list_length(array)).units
     ends = np.cumsum(lengths)
     starts = ends - lengths
@@ -153,7 +153,7 @@ class _RowSelection:
             positions = self._in_batch[positions]
         return _RowSelection(self.batch, self, positions)
 
-    def known(self, number: int) -> Operand | None:
+    def cached_result(self, number: int) -> Operand | None:
         """Return a node's values if they have been computed for these rows, or for a superset of them."""
         owner = self
         while number not in owner.results:
@@ -196,10 +196,10 @@ class Evaluator:
         self._functions: dict[int, UserFunction] = {}
         for expression in self._expressions:
             for node in walk(expression):
-                self._numbers[id(node)] = self._number(node)
+                self._numbers[id(node)] = self._node_number(node)
             self._uses[self._numbers[id(expression)]] += 1
 
-    def _number(self, node: Expression) -> int:
+    def _node_number(self, node: Expression) -> int:
         operands: tuple[int, ...] = ()
         signature: object
         if isinstance(node, Call):
@@ -226,29 +226,29 @@ class Evaluator:
         try:
             return self._evaluate_all(rows)
         except RowError as error:
-            first = error
-        while first.row and first.__cause__ is None:  # An operation that has not run yet may fail on an earlier row.
+            earliest = error
+        while earliest.row and earliest.__cause__ is None:  # A later operation may fail on an earlier row.
             try:
-                self._evaluate_all(rows.subset(np.arange(first.row)))
+                self._evaluate_all(rows.subset(np.arange(earliest.row)))
                 break
             except RowError as error:
-                first = error
-        raise first
+                earliest = error
+        raise earliest
 
     def _evaluate_all(self, rows: _RowSelection) -> list[pa.Array]:
         return [repeated(as_array(self._values(expression, rows)), rows.length) for expression in self._expressions]
 
     def _values(self, expression: Expression, rows: _RowSelection) -> Operand:
-        running = [self._steps(expression, rows)]
+        stack = [self._steps(expression, rows)]
         values: Any = None
-        while running:
+        while stack:
             try:
-                needed = running[-1].send(values)
+                request = stack[-1].send(values)
             except StopIteration as finished:
-                running.pop()
+                stack.pop()
                 values = finished.value
             else:
-                running.append(self._steps(*needed))
+                stack.append(self._steps(*request))
                 values = None
         return values
 
@@ -260,7 +260,7 @@ class Evaluator:
         assert isinstance(node, Call), node
         number = self._numbers[id(node)]
         is_cached = self._uses[number] > 1 or isinstance(node, FunctionCall)
-        if is_cached and (values := rows.known(number)) is not None:
+        if is_cached and (values := rows.cached_result(number)) is not None:
             return values
         if node.name == "when":
             branches = yield from self._branches_of_when(node, rows)
@@ -286,18 +286,18 @@ class Evaluator:
                 raise ExpressionError(str(error)) from None
         return self._constants[key].slice(0, min(1, rows.length))
 
-    def _plain_operands(self, call: Call, given: list[Operand], rows: _RowSelection) -> list[Operand]:
-        if call.name in ("<", "<=", ">", ">=") and any(is_ordered_categorical(operand.type) for operand in given):
+    def _plain_operands(self, call: Call, inputs: list[Operand], rows: _RowSelection) -> list[Operand]:
+        if call.name in ("<", "<=", ">", ">=") and any(is_ordered_categorical(operand.type) for operand in inputs):
             raise Mismatch(NO_CATEGORY_ORDER)
-        if call.name == "hash" and contains_type(given[0].type, is_tensor):  # A tensor's storage array lacks its shape.
+        if call.name == "hash" and contains_type(inputs[0].type, is_tensor):  # The storage array lacks the shape.
             raise Mismatch("a tensor has no stable hash; hash another column, or convert it with jr.apply() first")
-        operands = [operand if isinstance(operand, DeferredArray) else plain(operand) for operand in given]
+        operands = [operand if isinstance(operand, DeferredArray) else plain(operand) for operand in inputs]
         if len(operands) == 2:
             for position, node in enumerate(call.operands):
                 if isinstance(node, Literal) and isinstance(node.value, float):
                     value = adapt_constant(node.value, [operands[1 - position].type])
                     if call.name in COMPARISONS:
-                        value = compared_with(value, given[1 - position].type)
+                        value = compared_with(value, inputs[1 - position].type)
                     operands[position] = self._constant(value, rows)
         return operands
 
@@ -354,9 +354,9 @@ class Evaluator:
         merged = self._merge(call, branches, rows)
         columns = [array for node, _, array in branches if not isinstance(node, Literal)]
         if categories := [array.dictionary for array in columns if is_ordered_categorical(array.type)]:
-            known = pa.concat_arrays([casts.to_branch_type(dictionary, merged.type) for dictionary in categories])
-            encoded = pa.concat_arrays([known, merged]).dictionary_encode()
-            return pa.DictionaryArray.from_arrays(encoded.indices[len(known) :], encoded.dictionary, ordered=True)
+            labels = pa.concat_arrays([casts.to_branch_type(dictionary, merged.type) for dictionary in categories])
+            encoded = pa.concat_arrays([labels, merged]).dictionary_encode()
+            return pa.DictionaryArray.from_arrays(encoded.indices[len(labels) :], encoded.dictionary, ordered=True)
         data_types = [array.type for array in columns if family(array.type) is not Family.NULL]
         if data_types and all(map(pa.types.is_float32, data_types)):
             constants: list[Any] = [node.value for node, _, _ in branches if isinstance(node, Literal)]
@@ -397,9 +397,9 @@ class Evaluator:
                 is_met = np.broadcast_to(is_true(comparisons.as_condition(condition_values)), len(remaining))
             except Mismatch as error:
                 raise _type_error(call, [condition_values], error) from None
-            chosen = np.compress(is_met, remaining)
+            met_rows = np.compress(is_met, remaining)
             remaining = np.compress(~is_met, remaining)
-            branches.append((value, chosen, as_array((yield value, rows.subset(chosen)))))
+            branches.append((value, met_rows, as_array((yield value, rows.subset(met_rows)))))
         otherwise: Expression = Literal(None)
         if len(call.operands) % 2:
             otherwise = call.operands[-1]
@@ -463,7 +463,7 @@ def _index_of(name: str, schema: pa.Schema) -> int:
 
 
 def _alternatives(name: str, names: Sequence[str]) -> str:
-    by_lowercase = {known.lower(): known for known in names}
+    by_lowercase = {other_name.lower(): other_name for other_name in names}
     nearest = get_close_matches(name.lower(), by_lowercase, n=1)
     shown = first_few(list(map(repr, names)), _SHOWN_NAMES) or "none"
     if nearest:

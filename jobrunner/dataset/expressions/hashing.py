@@ -17,16 +17,16 @@ _NANOSECONDS = {"day": 86_400 * 10**9, "s": 10**9, "ms": 10**6, "us": 10**3, "ns
 
 def stable_hash(array: pa.Array, *, seed: int) -> pa.Array:
     prefix = b"%d:" % seed
-    digests = b"".join(blake2b(prefix + (value or b""), digest_size=8).digest() for value in _encoded(array))
+    digests = b"".join(blake2b(prefix + (value or b""), digest_size=8).digest() for value in _canonical_bytes(array))
     return array_of(np.frombuffer(digests, "<u8") >> np.uint64(1), pa.int64(), validity(array))
 
 
-def _encoded(array: pa.Array) -> list[bytes | None]:
+def _canonical_bytes(array: pa.Array) -> list[bytes | None]:
     """Return bytes that are equal for equal values, whatever the width, unit or layout of their type."""
     array = plain(array)
     if array.null_count:
-        present = iter(_encoded(array.drop_null()))
-        return [next(present) if is_valid else None for is_valid in array.is_valid().to_pylist()]
+        non_null = iter(_canonical_bytes(array.drop_null()))
+        return [next(non_null) if is_valid else None for is_valid in array.is_valid().to_pylist()]
     type_family = family(array.type)
     if type_family in (Family.TEXT, Family.BYTES, Family.NULL):
         return python_values(array.cast(pa.large_binary()))
@@ -37,10 +37,10 @@ def _encoded(array: pa.Array) -> list[bytes | None]:
         factor = _NANOSECONDS[getattr(array.type, "unit", "day")]
         return [b"%dns" % (ticks * factor) for ticks in stored(array, f"i{array.type.byte_width}").tolist()]
     if type_family is Family.LIST:
-        items = iter(_encoded(array.flatten()))
+        items = iter(_canonical_bytes(array.flatten()))
         return [b"%a" % list(islice(items, length)) for length in python_values(array.value_lengths())]
     if type_family is not Family.STRUCT:
         raise Mismatch("values of this type have no stable hash; convert them with jr.apply() first")
-    fields = sorted((field.name, _encoded(array.field(field.name))) for field in array.type)
+    fields = sorted((field.name, _canonical_bytes(array.field(field.name))) for field in array.type)
     # Skip null fields, because a dict gets a null for each field that only other dicts of its batch have.
     return [b"%a" % {name: cells[row] for name, cells in fields if cells[row] is not None} for row in range(len(array))]

@@ -77,21 +77,21 @@ def parse_timestamps(strings: pa.Array, data_type: pa.TimestampType, format: str
 def _parse(strings: pa.Array, format: str | None, *, allows_offsets: bool) -> tuple[ScaledIntegers, int, Mask]:
     """Return ticks since 1970, the nanoseconds in a tick, and the rows that have a local time rather than UTC."""
     valid = validity(strings)
-    present = np.ones(len(strings), np.bool_)
+    is_present = np.ones(len(strings), np.bool_)
     if valid is not None:
-        present = valid
+        is_present = valid
     tokens = None
     if format is None:
         with suppress(pa.ArrowInvalid):
             if all_match(strings, f"{_ISO_DATE}({_ISO_TIME})?"):
-                return exact_of(strings.cast(pa.timestamp("us"))), _MICROSECOND_NS, present
+                return exact_of(strings.cast(pa.timestamp("us"))), _MICROSECOND_NS, is_present
             if allows_offsets and all_match(strings, _ISO_DATE + _ISO_TIME + _ISO_OFFSET):
-                return exact_of(strings.cast(pa.timestamp("us", "UTC"))), _MICROSECOND_NS, np.zeros_like(present)
+                return exact_of(strings.cast(pa.timestamp("us", "UTC"))), _MICROSECOND_NS, np.zeros_like(is_present)
     else:
         tokens = _tokens(format)
         seconds = _fixed_width_seconds(strings, tokens)
         if seconds is not None:
-            return scaled_integers(seconds, 0, valid), SECOND_NS, present
+            return scaled_integers(seconds, 0, valid), SECOND_NS, is_present
     flagged = map_distinct(strings, partial(_flagged_nanoseconds, tokens=tokens, allows_offsets=allows_offsets), object)
     return scaled_integers(flagged >> 1, 0, valid), 1, (flagged & 1).astype(np.bool_)
 
@@ -151,16 +151,16 @@ def _tokens(format: str) -> tuple[str, ...]:
             )
         if directives.count(directive) > 1:
             raise Mismatch(f"the format has {directive} twice; %m is the month, and %M the minute")
-    used = set(directives)
-    if not used & {"%Y", "%y", "%G"}:
+    present = set(directives)
+    if not present & {"%Y", "%y", "%G"}:
         raise Mismatch("the format has no year; add %Y")
-    if ("%I" in used) != ("%p" in used):
+    if ("%I" in present) != ("%p" in present):
         raise Mismatch("the format needs %I and %p together, or else %H")
-    if ("%G" in used) != ("%V" in used):
+    if ("%G" in present) != ("%V" in present):
         raise Mismatch("the format needs %G and %V together for an ISO week")
-    if used & {"%U", "%W", "%V"} and not used & _WEEKDAYS:
+    if present & {"%U", "%W", "%V"} and not present & _WEEKDAYS:
         raise Mismatch("the format has a week but no weekday; add %u, and a day to the text")
-    if "%d" in used and not used & {"%m", "%b", "%B"}:
+    if "%d" in present and not present & {"%m", "%b", "%B"}:
         raise Mismatch("the format has a day but no month; %m is the month, and %M the minute")
     return tokens
 

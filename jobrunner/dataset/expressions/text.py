@@ -19,11 +19,11 @@ _WHITE_SPACE = (
     "\u2028\u2029\u202f\u205f\u3000"
 )
 _POSITION_MAX = 2**31 - 1
-_REFERENCE = re.compile(r"\\\d?|\$\$|\$\{(\w+)\}|\$(\d+|[A-Za-z_]\w*)")
+_GROUP_REFERENCE = re.compile(r"\\\d?|\$\$|\$\{(\w+)\}|\$(\d+|[A-Za-z_]\w*)")
 _GROUP_MAX = 9
 # Quoted text, an escape, a class of characters, the start of a group, or any other character.
 _TOKEN = re.compile(r"\\Q.*?\\E|\\.|\[\^?\]?(?:\[:\^?\w+:\]|\\.|[^\]])*\]|\((?:\?P?<\w+>|\?)?|.", re.DOTALL)
-_NOTHING = r"[^\s\S]"
+_NEVER_MATCHES = r"[^\s\S]"
 
 
 def as_text(array: pa.Array) -> pa.Array:
@@ -69,9 +69,9 @@ def extract(array: pa.Array, *, pattern: str, group_index: int) -> pa.Array:
     if not is_empty.any():
         return extracted
     # Arrow returns "" for an unmatched group too. Detect that case: disabling such a group does not change the match.
-    whole = _captured(strings, f"(?P<whole>{before}(?:{group}){after})")
-    without = _captured(strings, f"(?P<whole>{before}{_NOTHING}{after})")
-    is_absent = is_empty & is_true(pc.equal(whole, without))
+    with_group = _captured(strings, f"(?P<whole>{before}(?:{group}){after})")
+    without_group = _captured(strings, f"(?P<whole>{before}{_NEVER_MATCHES}{after})")
+    is_absent = is_empty & is_true(pc.equal(with_group, without_group))
     return extracted.take(array_of(np.arange(len(extracted)), pa.int64(), ~is_absent))
 
 
@@ -117,10 +117,10 @@ def _change_case(strings: pa.Array, in_ascii: Callable[[pa.Array], pa.Array], ch
     if not len(rows):
         return changed
     try:
-        others = convert_rows(python_values, strings.take(number_column(rows)))
+        non_ascii = convert_rows(python_values, strings.take(number_column(rows)))
     except NoResult as failure:
         raise NoResult(int(rows[failure.row]), str(failure)) from None
-    replacements = text_column(list(map(change, others))).cast(strings.type)
+    replacements = text_column(list(map(change, non_ascii))).cast(strings.type)
     sources = np.arange(len(strings))
     sources[rows] = len(strings) + np.arange(len(rows))
     return pa.concat_arrays([changed, replacements]).take(number_column(sources))
@@ -150,7 +150,7 @@ def replace_all(array: pa.Array, *, pattern: str, value: str, literal: bool) -> 
         pattern = _escaped(pattern)
         replacement = value.replace("\\", "\\\\")
     else:
-        replacement = _REFERENCE.sub(_in_re2_syntax, value)
+        replacement = _GROUP_REFERENCE.sub(_in_re2_syntax, value)
     _check_pattern(pattern, replacement)
     return pc.replace_substring_regex(as_text(array), pattern, replacement)
 

@@ -70,7 +70,7 @@ def _as_dates_or_timestamps(array: pa.Array) -> pa.Array:
     return array
 
 
-def _shifted(ticks: ScaledIntegers, seconds: Numbers, data_type: pa.DataType) -> ScaledIntegers:
+def _add_seconds(ticks: ScaledIntegers, seconds: Numbers, data_type: pa.DataType) -> ScaledIntegers:
     per_second = SECOND_NS // tick_ns(data_type)
     bound = ticks.bound + DAY_S * per_second
     return ScaledIntegers(ticks.units_up_to(bound) + seconds * per_second, 0, bound, ticks.valid)
@@ -85,7 +85,7 @@ def _local_ticks(array: pa.Array) -> ScaledIntegers:
     if family(array.type) is not Family.INSTANT or array.type.tz == "UTC":
         return ticks
     offsets = utc_offsets(_seconds(ticks, array.type), zone_named(array.type.tz))
-    return _shifted(ticks, offsets, array.type)
+    return _add_seconds(ticks, offsets, array.type)
 
 
 def _days(ticks: ScaledIntegers, data_type: pa.DataType) -> Numbers:
@@ -178,10 +178,10 @@ def truncate(array: pa.Array, *, every: str) -> pa.Array:
         offsets = first_offsets(start_seconds, zone)
         # When clocks are set back, each occurrence of the repeated hour has its own periods, except for days or longer.
         if unit not in ("d", "w", *_PERIOD_MONTHS):
-            own_offsets = utc_offsets(_seconds(exact_of(array), data_type), zone)
-            keeps_offset = utc_offsets(start_seconds - own_offsets, zone) == own_offsets
-            offsets = np.where(keeps_offset, own_offsets, offsets)
-        starts = _shifted(starts, -offsets, data_type)
+            input_offsets = utc_offsets(_seconds(exact_of(array), data_type), zone)
+            keeps_offset = utc_offsets(start_seconds - input_offsets, zone) == input_offsets
+            offsets = np.where(keeps_offset, input_offsets, offsets)
+        starts = _add_seconds(starts, -offsets, data_type)
     return as_array(exact_array(starts, data_type))
 
 

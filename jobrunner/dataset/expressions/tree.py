@@ -126,8 +126,8 @@ class Expression(msgspec.Struct, frozen=True, eq=False):
         if checked("is_between", closed, str) not in _BOUNDS:
             raise SpecError(f"is_between: closed= must be 'both', 'left', 'right' or 'none', not {closed!r}")
         above, below = _BOUNDS[closed]
-        lower = _compared(above, self, _column_or_value(lower_bound))
-        upper = _compared(below, self, _column_or_value(upper_bound))
+        lower = _comparison(above, self, _column_or_value(lower_bound))
+        upper = _comparison(below, self, _column_or_value(upper_bound))
         return RangeCheck("&", (lower, upper), {"closed": closed})
 
     def cast(self, type: pa.DataType | builtins.str, *, strict: bool = True) -> Expression:
@@ -206,22 +206,22 @@ class Expression(msgspec.Struct, frozen=True, eq=False):
     # --- operators ---------------------------------------------------------------------------------------------------
 
     def __eq__(self, other: object) -> Expression:  # type: ignore[override]
-        return _compared("==", self, _value(other))
+        return _comparison("==", self, _value(other))
 
     def __ne__(self, other: object) -> Expression:  # type: ignore[override]
-        return _compared("!=", self, _value(other))
+        return _comparison("!=", self, _value(other))
 
     def __lt__(self, other: object) -> Expression:
-        return _compared("<", self, _value(other))
+        return _comparison("<", self, _value(other))
 
     def __le__(self, other: object) -> Expression:
-        return _compared("<=", self, _value(other))
+        return _comparison("<=", self, _value(other))
 
     def __gt__(self, other: object) -> Expression:
-        return _compared(">", self, _value(other))
+        return _comparison(">", self, _value(other))
 
     def __ge__(self, other: object) -> Expression:
-        return _compared(">=", self, _value(other))
+        return _comparison(">=", self, _value(other))
 
     def __add__(self, other: object) -> Expression:
         return Call("+", (self, _value(other)))
@@ -396,21 +396,21 @@ class Call(Expression, frozen=True, eq=False):
         for node in walk(self, leaves=FunctionCall):
             numbers[id(node)] = len(steps)
             if isinstance(node, Call) and (node is self or not isinstance(node, FunctionCall)):
-                name, operands, *others = msgspec.structs.astuple(node)
-                steps.append((type(node), name, [numbers[id(operand)] for operand in operands], others))
+                name, operands, *other_fields = msgspec.structs.astuple(node)
+                steps.append((type(node), name, [numbers[id(operand)] for operand in operands], other_fields))
             else:
                 steps.append(node)
-        return _unpickled, (steps,)
+        return _unpickle_tree, (steps,)
 
 
-def _unpickled(steps: list[Any]) -> Expression:
+def _unpickle_tree(steps: list[Any]) -> Expression:
     nodes: list[Expression] = []
     for step in steps:
         if isinstance(step, Expression):
             nodes.append(step)
         else:
-            node_class, name, numbers, others = step
-            nodes.append(node_class(name, tuple(nodes[number] for number in numbers), *others))
+            node_class, name, numbers, other_fields = step
+            nodes.append(node_class(name, tuple(nodes[number] for number in numbers), *other_fields))
     return nodes[-1]
 
 
@@ -459,7 +459,7 @@ class CaseExpression(Call, frozen=True, eq=False):
     def _pieces(self) -> list[_Piece]:
         methods = ["when", "then"] * (len(self.operands) // 2) + ["otherwise"]
         arguments = map(_shown_column_or_value, self.operands)
-        return _joined(
+        return _join_pieces(
             ".", ([method, "(", argument, ")"] for method, argument in zip(methods, arguments, strict=False))
         )
 
@@ -500,11 +500,11 @@ class _Methods(msgspec.Struct, frozen=True, eq=False):
     if not TYPE_CHECKING:
 
         def __getattr__(self, name):
-            known = ", ".join(method for method in vars(type(self)) if not method.startswith("_"))
+            methods = ", ".join(method for method in vars(type(self)) if not method.startswith("_"))
             fix = _USE_APPLY
             if name in _ZONE_METHODS:
                 fix = 'to change the zone, write col("name").cast("timestamp[us, tz=Europe/Oslo]")'
-            raise AttributeError(f"there is no method {name!r}; the methods are {known}; {fix}", name=name, obj=self)
+            raise AttributeError(f"there is no method {name!r}; the methods are {methods}; {fix}", name=name, obj=self)
 
 
 class TextMethods(_Methods, frozen=True, eq=False):
@@ -600,10 +600,9 @@ class TextMethods(_Methods, frozen=True, eq=False):
         return self._call("str.slice", offset=checked("str.slice", offset, int), length=length)
 
     def replace_all(self, pattern: str, value: str, *, literal: bool = False) -> Expression:
-        """Replace each match of `pattern` (RE2) with `value`, in which `$1` or `${1}` is a group, and `$$` a dollar
-        sign.
+        """Replace each match of `pattern` (RE2) with `value`.
 
-        With `literal`, both arguments are plain text.
+        In `value`, `$1` or `${1}` is a group, and `$$` is a dollar sign. With `literal`, both arguments are plain text.
 
         Examples:
             >>> jr.from_items([{"s": "a1b22"}]).select(x=jr.col("s").str.replace_all("[0-9]+", "<$0>")).collect()
@@ -881,7 +880,7 @@ def _column_or_value(operand: object) -> Expression:
     return _value(operand)
 
 
-def _compared(symbol: str, left: Expression, right: Expression) -> Expression:
+def _comparison(symbol: str, left: Expression, right: Expression) -> Expression:
     comparison = Call(symbol, (left, right))
     if isinstance(right, Literal) and right.value is None:
         raise SpecError(f"{comparison} is never true, as in SQL; write .is_null() or .is_not_null()")
@@ -982,12 +981,12 @@ def rewritten(expression: Expression, change: Callable[[Expression], Expression]
 _Piece = str | Expression | list["_Piece"]  # Text, or a node or list that has yet to be converted to text.
 
 
-def _joined(separator: str, pieces: Iterable[_Piece]) -> list[_Piece]:
+def _join_pieces(separator: str, pieces: Iterable[_Piece]) -> list[_Piece]:
     return [part for piece in pieces for part in (separator, piece)][1:]
 
 
 def _shown_call(name: str, arguments: Iterable[_Piece]) -> list[_Piece]:
-    return [name, "(", _joined(", ", arguments), ")"]
+    return [name, "(", _join_pieces(", ", arguments), ")"]
 
 
 def _is_infix(expression: Expression) -> bool:

@@ -19,7 +19,7 @@ from jobrunner.dataset.expressions.errors import Mismatch
 
 DAY_S = 86_400
 
-_FIXED = re.compile(r"([+-])([01]\d|2[0-3]):?([0-5]\d)")
+_FIXED_OFFSET = re.compile(r"([+-])([01]\d|2[0-3]):?([0-5]\d)")
 _EPOCH = datetime(1970, 1, 1, tzinfo=UTC)
 _SECOND = timedelta(seconds=1)
 _FIRST_S = (datetime(1, 1, 5, tzinfo=UTC) - _EPOCH) // _SECOND  # Stay within the range of Python's datetime.
@@ -30,7 +30,7 @@ def zone_named(name: str) -> tzinfo:
     """Return the zone of an Arrow type. Raises Mismatch."""
     if name == "UTC":
         return UTC
-    if fixed := _FIXED.fullmatch(name):
+    if fixed := _FIXED_OFFSET.fullmatch(name):
         sign, hours, minutes = fixed.groups()
         return timezone(timedelta(hours=int(sign + hours), minutes=int(sign + minutes)))
     try:
@@ -65,8 +65,8 @@ def utc_offsets(seconds: Numbers, zone: tzinfo) -> Numbers:
         return DAY_S  # An impossible offset, which marks a day on which the offset changes.
 
     offsets = _for_each_distinct(seconds // DAY_S, offset_of_day)
-    changes = offsets == DAY_S
-    offsets[changes] = _for_each_distinct(seconds[changes], lambda second: _offset_at(second, zone))
+    on_change_day = offsets == DAY_S
+    offsets[on_change_day] = _for_each_distinct(seconds[on_change_day], lambda second: _offset_at(second, zone))
     return offsets
 
 
@@ -77,9 +77,9 @@ def _offsets_around(local_seconds: Numbers, zone: tzinfo) -> tuple[Numbers, Numb
     after = utc_offsets(local_seconds + DAY_S, zone)
     fits_before = before == after
     fits_after = fits_before.copy()
-    near = np.flatnonzero(before != after)
-    fits_before[near] = utc_offsets(local_seconds[near] - before[near], zone) == before[near]
-    fits_after[near] = utc_offsets(local_seconds[near] - after[near], zone) == after[near]
+    changing = np.flatnonzero(before != after)
+    fits_before[changing] = utc_offsets(local_seconds[changing] - before[changing], zone) == before[changing]
+    fits_after[changing] = utc_offsets(local_seconds[changing] - after[changing], zone) == after[changing]
     return before, after, fits_before, fits_after
 
 

@@ -4,7 +4,7 @@
                                                       ├─ on_tables    nodes whose input has a schema
                                                       └─ on_records   all others
 
-    deferred     the job that holds a plan until its submission knows the output and the new files
+    deferred     postponing compilation until submission, when the output and the new files are known
     destination  reading the sources with the column types of the output table
     schemas      the schema of each node by `type_rules`, with errors for wrong names and types
     hints        the filters that reach each source

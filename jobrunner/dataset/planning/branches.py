@@ -64,7 +64,7 @@ class Branch(msgspec.Struct, frozen=True, eq=False):
     """An open stage. It reads `source`, or the one stage in `parents`, or, if it has `shuffle`, reduces all of them."""
 
     source: Input | None = None
-    read: ReadNode | None = None  # The node of `source`.
+    read: ReadNode | None = None  # The plan node that reads `source`.
     scan: Callable[[Sequence[str]], PrunedSource] | None = None  # `Scan.narrow`, if the source has a schema.
     text_columns: tuple[str, ...] = ()  # The string columns of a columnar source.
     parents: tuple[str, ...] = ()
@@ -79,7 +79,6 @@ class Branch(msgspec.Struct, frozen=True, eq=False):
     knows_splits: bool = False  # True if the branch restores the `task().split` of an earlier stage.
 
     def then(self, operator: Operator, call: CallSite | None = None) -> "Branch":
-        """Return the branch with one more operator."""
         earlier = self.operators
         if operator.takes == "records":
             earlier = _ending_on_records(earlier)
@@ -104,7 +103,7 @@ class Branch(msgspec.Struct, frozen=True, eq=False):
         return branch
 
     def receiving(self, senders: Sequence["Branch"]) -> "Branch":
-        """Make a new branch receive the known fields that the `senders` have sent in `ended`."""
+        """Make a new branch receive the known fields that the `senders` send. See `ended`."""
         if any(sender.tracks_fields for sender in senders):
             return self.then(ReceiveFields()).with_step(FieldStep())
         return self
@@ -147,11 +146,11 @@ class Branch(msgspec.Struct, frozen=True, eq=False):
 
 def _ending_on_records(operators: tuple[Operator, ...]) -> tuple[Operator, ...]:
     """Make the last operators work on records where they can, so that rows are converted to Python only once."""
-    last: list[Operator] = []
+    converted_tail: list[Operator] = []
     while operators and (on_records := operators[-1].on_records) is not None:
-        last.insert(0, on_records)
+        converted_tail.insert(0, on_records)
         operators = operators[:-1]
-    return (*operators, *last)
+    return (*operators, *converted_tail)
 
 
 def _with_copied_rows(operator: Operator) -> Operator:
@@ -271,10 +270,10 @@ class Stages:
         only_loads = branch.shuffle is None and operator_types == [type(load)]
         if only_loads and not branch.broadcasts:
             return branch
-        loading = Branch(parents=(self.close(branch.ended(store)),), operators=(load,))
-        if loading.gives_batches:  # Batches carry no known fields, but the plan may know their columns.
-            return replace(loading, steps=branch.steps, tracks_fields=branch.tracks_fields)
-        return loading.receiving([branch])
+        load_branch = Branch(parents=(self.close(branch.ended(store)),), operators=(load,))
+        if load_branch.gives_batches:  # Batches carry no known fields, but the plan may know their columns.
+            return replace(load_branch, steps=branch.steps, tracks_fields=branch.tracks_fields)
+        return load_branch.receiving([branch])
 
     def with_broadcasts(self, branch: Branch, stages: Sequence[str]) -> tuple[Branch, tuple[int, ...]]:
         """Return a branch that receives these stages, and their positions among its broadcast edges.
@@ -288,10 +287,10 @@ class Stages:
 
     def limit_fan_in(self, branches: Sequence[Branch], *, tasks: int = 0) -> Sequence[Branch]:
         """Merge branches until a single stage can read them all. See `gather` for `tasks`."""
-        step = EDGES_MAX - 1
+        size = EDGES_MAX - 1
         while len(branches) > _BRANCHES_MAX:
             branches = [
-                self.gather(branches[start : start + step], tasks=tasks) for start in range(0, len(branches), step)
+                self.gather(branches[start : start + size], tasks=tasks) for start in range(0, len(branches), size)
             ]
         return branches
 
@@ -316,23 +315,23 @@ class Stages:
     def numbered(
         self,
         branches: Sequence[Branch],
-        make: Callable[[Branch, tuple[int, ...], int], Operator],
+        make_operator: Callable[[Branch, tuple[int, ...], int], Operator],
         call: CallSite | None,
     ) -> list[Branch]:
-        """Continue each branch with a `RowNumbers` operator. `make` receives the branch, its edges and its position."""
+        """Append a `RowNumbers` operator to each branch, from `make_operator(branch, edges, position)`."""
         from jobrunner.dataset.tables.exchange import CountRecords, CountRows
 
-        stored = list(map(self.stored, branches))
-        counts = []
-        for branch in stored:
-            counting: Operator = CountRecords()
+        stored_branches = list(map(self.stored, branches))
+        count_stages = []
+        for branch in stored_branches:
+            count_operator: Operator = CountRecords()
             if branch.gives_batches:
-                counting = CountRows()
-            counts.append(self.close(branch.then(counting, call)))
+                count_operator = CountRows()
+            count_stages.append(self.close(branch.then(count_operator, call)))
         numbered = []
-        for position, branch in enumerate(stored):
-            receiving, edges = self.with_broadcasts(branch, counts)
-            numbered.append(receiving.then(make(branch, edges, position), call))
+        for position, branch in enumerate(stored_branches):
+            receiving, edges = self.with_broadcasts(branch, count_stages)
+            numbered.append(receiving.then(make_operator(branch, edges, position), call))
         return numbered
 
 
@@ -367,9 +366,9 @@ def _operation_name(calls: Sequence[CallSite]) -> str:
 
 def _stage_name(number: int, calls: Sequence[CallSite]) -> str:
     """Return a name such as "2-parse-is_paid". If not everything fits, the user's own functions are preferred."""
-    everything = [call.word for call in calls] or ["copy"]
-    functions = [call.word for call in calls if call.function or call.step] or everything
-    for words in (everything, functions):
+    all_words = [call.word for call in calls] or ["copy"]
+    function_words = [call.word for call in calls if call.function or call.step] or all_words
+    for words in (all_words, function_words):
         name = re.sub(r"[^A-Za-z0-9_-]", "", "-".join([str(number), *dict.fromkeys(words)]))
         if len(name) <= _NAME_CHARS_MAX:
             return name

@@ -57,7 +57,7 @@ def compile_plan(
     """Optimize a plan, and return the stages that write its records. Raises SpecError.
 
     With `is_collected`, the records go to the submitter, and their order must not depend on the number of reducers.
-    `parts` is the number of output files, if the user has chosen one. `counts_rows` is for `min_rows`.
+    `parts` is the number of output files, if the user has chosen one. `counts_rows` adds a counter for `min_rows`.
     """
     compiler = Compiler(msgspec.structs.replace(plan, needs_result=sink != "count"), is_ordered=is_collected)
     stages = compiler.stages
@@ -102,9 +102,9 @@ def _with_row_policy(branches: Branches, plan: ResolvedPlan, format: OutputForma
         return branches
     from jobrunner.dataset.tables.screening import BatchScreen, RecordScreen  # Lazy, because it imports pyarrow.
 
-    fixed = fixed_columns(plan)
-    on_records = RecordScreen(policy, format._merge_rule(), fixed)
-    on_batches = BatchScreen(policy, format._merge_rule(), fixed, tuple(plan.unparsed))
+    fixed_names = fixed_columns(plan)
+    on_records = RecordScreen(policy, format._merge_rule(), fixed_names)
+    on_batches = BatchScreen(policy, format._merge_rule(), fixed_names, tuple(plan.unparsed))
     return [branch.then(on_batches if branch.gives_batches else on_records) for branch in branches]
 
 
@@ -211,19 +211,19 @@ class Compiler:
         Before a limit, the functions share a stage anyway, because a separate stage would process all records.
         """
         resources = node.resources if isinstance(node, nodes.MapNode | nodes.MapGroupsNode) else StepResources()
-        first_resources = resources if isinstance(node, nodes.MapNode) else StepResources()
+        input_resources = resources if isinstance(node, nodes.MapNode) else StepResources()
         # The function of `map_groups` runs after a shuffle, so only its key functions continue the input's stages.
         continues_inputs = not isinstance(node, nodes.MapGroupsNode) or len(node.functions) > 1
         if continues_inputs and not is_before_limit:
             for source in node.inputs:
-                ready = [self.stages.ready_for(branch, first_resources) for branch in self._branches_of(source)]
-                self._set_branches(source, ready)
+                inputs = [self.stages.ready_for(branch, input_resources) for branch in self._branches_of(source)]
+                self._set_branches(source, inputs)
         self._compile(node)
-        marked = [
+        with_resources = [
             msgspec.structs.replace(branch, resources=tuple(dict.fromkeys([*branch.resources, resources])))
             for branch in self._branches_of(node)
         ]
-        self._set_branches(node, marked)
+        self._set_branches(node, with_resources)
 
     def _compile(self, node: Node) -> None:
         if isinstance(node, nodes.ReadNode):
@@ -268,7 +268,7 @@ class Compiler:
             self._branches[node] = [self._records.read(node)]
             return
         narrowed = self.plan.pruned_source(node)
-        notes = _scan_notes(node, narrowed, self.plan.columns(node), all_columns=len(self.plan.schemas[node]))
+        notes = _scan_notes(node, narrowed, self.plan.columns(node), column_count=len(self.plan.schemas[node]))
         scan = partial(self.plan.scans[node].narrow, filters=node.hints)
         branch = Branch(source=narrowed.input, read=node, scan=scan, calls=(node.call,), notes=notes)
         if narrowed.is_cheap_to_repeat:
@@ -292,12 +292,12 @@ def _before_limits(all_nodes: Sequence[Node]) -> set[Node]:
 
 
 def _scan_notes(
-    node: nodes.ReadNode, narrowed: PrunedSource, columns: Sequence[str], *, all_columns: int
+    node: nodes.ReadNode, narrowed: PrunedSource, columns: Sequence[str], *, column_count: int
 ) -> tuple[str, ...]:
     names = list(columns[:_SHOWN_COLUMNS])
     if len(columns) > _SHOWN_COLUMNS:
         names.append("...")
-    notes = [f"columns ({len(columns)} of {all_columns}): {', '.join(names) or 'none'}"]
+    notes = [f"columns ({len(columns)} of {column_count}): {', '.join(names) or 'none'}"]
     if node.hints:
         notes.append(f"filters: {', '.join(map(str, node.hints))}")
     if narrowed.files or narrowed.skipped_files:

@@ -1,7 +1,7 @@
 """The job that writes a dataset. Its plan is compiled once, when the job is submitted.
 
-Only then are the input, the output and the settings known. Which files are new depends on the output, and so do the
-columns, the joins and all stages.
+Only then are the input, the output and the settings known. The output determines which files of an
+incremental source are new, and those files determine the columns, the join strategies and the stages.
 """
 
 import dataclasses
@@ -70,14 +70,14 @@ class DeferredPlan:
             tuple(user_function for node in nodes.topological(self._root) for user_function in node.functions)
         )
         stages = list[Stage]()
-        written = nodes.reads_of(nodes.output_of(self._root))
+        output_reads = nodes.reads_of(nodes.output_of(self._root))
         for node in nodes.reads_of(self._root):
             source = Source(
                 node.source.urls,
                 input_format(node.source.format),
                 function,
                 on_error=node.source.on_error,
-                is_for_checks=node not in written,
+                is_for_checks=node not in output_reads,
             )
             if node.source.incremental:
                 source = replace(source, incremental=IncrementalOptions(node.source.on_changed))
@@ -94,8 +94,8 @@ class DeferredPlan:
 
         def change(node: nodes.ReadNode) -> nodes.ReadNode:
             source = sources[node]
-            given = dataclasses.replace(node.source, urls=source.urls, format=source.format)
-            return replace(node, source=given, incremental=source.incremental, is_for_checks=source.is_for_checks)
+            input = dataclasses.replace(node.source, urls=source.urls, format=source.format)
+            return replace(node, source=input, incremental=source.incremental, is_for_checks=source.is_for_checks)
 
         return nodes.with_reads(self._root, change)
 
@@ -104,16 +104,16 @@ class DeferredPlan:
         refuse_limits(nodes.output_of(root))
         refuse_joins(root)
         conditions = row_conditions(nodes.output_of(root), settings)
-        with_checks = row_conditions(root, settings) if isinstance(root, nodes.CheckedNode) else {}
+        conditions_with_checks = row_conditions(root, settings) if isinstance(root, nodes.CheckedNode) else {}
         reads = iter(nodes.reads_of(root))
 
         def change(source: Source) -> Source:
             node = next(reads)
-            if with_checks and source.incremental and source.incremental.files:
-                read = _narrowed(source, with_checks[node], settings).incremental
-                assert read is not None
-                source = replace(source, incremental=replace(read, read_files=read.files))
-            return source if source.is_for_checks else _narrowed(source, conditions[node], settings)
+            if conditions_with_checks and source.incremental and source.incremental.files:
+                read_options = _with_matching_files(source, conditions_with_checks[node], settings).incremental
+                assert read_options is not None
+                source = replace(source, incremental=replace(read_options, read_files=read_options.files))
+            return source if source.is_for_checks else _with_matching_files(source, conditions[node], settings)
 
         return graph.with_sources(change)
 
@@ -134,24 +134,24 @@ class DeferredPlan:
         return self.compiled.graph
 
 
-def _narrowed(source: Source, condition: Expression, settings: Settings) -> Source:
+def _with_matching_files(source: Source, condition: Expression, settings: Settings) -> Source:
     incremental = source.incremental
     names = set(columns_in(condition))
     if incremental is None:
         return source
     for table in incremental.tables:
-        if table.scan.files and (filtered := names.intersection(table.partition_columns)):
+        if table.scan.files and (filtered_columns := names.intersection(table.partition_columns)):
             logger.warning(
                 "incremental: %s is filtered by its partition column %s; the rejected rows count as loaded too, so no "
                 "later run into this output will read them",
                 table.address,
-                min(filtered),
+                min(filtered_columns),
             )
-    files = _wanted(source.format, incremental.files, condition, settings)
+    files = _matching_files(source.format, incremental.files, condition, settings)
     return replace(source, incremental=replace(incremental, files=files))
 
 
-def _wanted(
+def _matching_files(
     format: object, files: Sequence[InputFile], condition: Expression, settings: Settings
 ) -> Sequence[InputFile]:
     names = set(columns_in(condition))
@@ -168,20 +168,20 @@ def _with_copies_for_checks(root: Node, settings: Settings) -> Node:
     check_files = {}  # For each source, the files that only checks read.
     for read in nodes.reads_of(root):
         if read.incremental is not None and len(read.incremental.read_files) > len(read.incremental.files):
-            recorded = {file.url for file in read.incremental.files}
-            check_files[read] = [file for file in read.incremental.read_files if file.url not in recorded]
+            loaded_urls = {file.url for file in read.incremental.files}
+            check_files[read] = [file for file in read.incremental.read_files if file.url not in loaded_urls]
     if not check_files:
         return root
 
-    def needs_others(node: Node) -> bool:
+    def needs_check_files(node: Node) -> bool:
         conditions = row_conditions(node, settings)
         reads = check_files.keys() & conditions.keys()
-        return any(_wanted(read.source.format, check_files[read], conditions[read], settings) for read in reads)
+        return any(_matching_files(read.source.format, check_files[read], conditions[read], settings) for read in reads)
 
-    written = set(nodes.topological(nodes.output_of(root)))
+    output_nodes = set(nodes.topological(nodes.output_of(root)))
     copies: dict[Node, Node] = {}
     for node in nodes.topological(root):
-        if node in written and not needs_others(node):
+        if node in output_nodes and not needs_check_files(node):
             copies[node] = node
         elif isinstance(node, nodes.ReadNode) and node in check_files:
             assert node.incremental is not None

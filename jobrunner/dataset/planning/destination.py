@@ -78,25 +78,25 @@ def resolve_for_destination(root: Node, url: str, table: OutputFormat, settings:
         types[table.delete_if] = pa.bool_()
     sequence_by = table.sequence_by or ""
     output = output_of(root)  # A check must not change the types that are written.
-    sequences = _sequence_columns(
+    sequence_names = _sequence_columns(
         output, sequence_by, is_text=sequence_by in types and types[sequence_by] == pa.string()
     )
     targets = carried_columns(output, types)
-    named = _named_columns(root, settings)
-    known = set(types)  # The loop adds the names that these columns have before they are renamed.
+    referenced_names = _named_columns(root, settings)
+    table_names = set(types)  # The loop adds the names that these columns have before they are renamed.
     for node in reversed(topological(root)):
         if isinstance(node, ProjectNode):
-            known |= {node.projection.copied_column(name) or name for name in known}
+            table_names |= {node.projection.copied_column(name) or name for name in table_names}
 
     def with_expected(node: ReadNode) -> ReadNode:
         format = node.source.format
         if node.incremental and isinstance(format, ColumnOptions):
-            named[node].update(format.columns)
+            referenced_names[node].update(format.columns)
         expected = ExpectedColumns(
             types={name: data_type for name, data_type in targets.get(node, {}).items() if data_type is not None},
             is_lenient=isinstance(table, Database),
-            sequences=frozenset(sequences.get(node, ())),
-            optional=frozenset(known & named[node]),
+            sequences=frozenset(sequence_names.get(node, ())),
+            optional=frozenset(table_names & referenced_names[node]),
         )
         if type(format) is JsonLines:
             format = _json_with_expected(node, format, expected)
@@ -104,48 +104,49 @@ def resolve_for_destination(root: Node, url: str, table: OutputFormat, settings:
             format = with_hints(format, table_columns=tuple(expected.types))
         return replace(node, source=dataclasses.replace(node.source, format=format), expected=expected)
 
-    typed = with_reads(root, with_expected)
-    parsed = {
+    typed_root = with_reads(root, with_expected)
+    types_to_parse = {
         name: data_type for name, data_type in types.items() if data_type != pa.string() and name != table.delete_if
     }
     typed_plan = None
     if not table._row_policy():  # Parsing in the writer is slower, so use it only to report a row that cannot fit.
-        typed_plan = resolve(typed, settings)
+        typed_plan = resolve(typed_root, settings)
         formats = [node.source.format for node in reads_of(output)]
-        infers = any(type(format) is Csv and format.infer_types is not False for format in formats)
-        parsed = _incompatible_columns(typed_plan, parsed) if infers and isinstance(table, LakehouseFormat) else {}
-    if parsed:
+        infers_types = any(type(format) is Csv and format.infer_types is not False for format in formats)
+        may_mismatch = infers_types and isinstance(table, LakehouseFormat)
+        types_to_parse = _incompatible_columns(typed_plan, types_to_parse) if may_mismatch else {}
+    if types_to_parse:
         with suppress(SpecError):  # An unparsed column may conflict with its type in another source.
-            plan = _with_unparsed_columns(typed, parsed, settings)
-            if plan and _has_same_new_columns(plan, typed, types, settings):
+            plan = _with_unparsed_columns(typed_root, types_to_parse, settings)
+            if plan and _has_same_new_columns(plan, typed_root, types, settings):
                 return plan
-    return typed_plan or resolve(typed, settings)
+    return typed_plan or resolve(typed_root, settings)
 
 
 def checked_columns(root: CheckedNode) -> tuple[str, ...] | None:
     """Return the columns that checks read, including aliases, or None if a check reads whole records."""
-    written = topological(output_of(root))
+    output_nodes = topological(output_of(root))
     names = set[str]()
-    for node in set(topological(root)).difference(written):
+    for node in set(topological(root)).difference(output_nodes):
         if node.reads is None:
             return None
         names.update(named_fields(node))
-    for projection in (node.projection for node in written if isinstance(node, ProjectNode)):
-        added = [*projection.computed, *projection.renamed.values()]
-        names |= {name for name in added if projection.copied_column(name) in names}
+    for projection in (node.projection for node in output_nodes if isinstance(node, ProjectNode)):
+        new_names = [*projection.computed, *projection.renamed.values()]
+        names |= {name for name in new_names if projection.copied_column(name) in names}
     return tuple(sorted(names))
 
 
 def fixed_columns(plan: ResolvedPlan) -> tuple[str, ...] | None:
     """Return the output's columns whose types were not inferred from CSV, or None if no type was inferred."""
-    fixed = set(plan.unparsed)
-    infers = False
+    fixed_names = set(plan.unparsed)
+    infers_types = False
     for node in reads_of(output_of(plan.root)):
         format = node.source.format
         if type(format) is Csv and format.infer_types is not False and node in plan.schemas:
-            fixed.update(format.types)
-            infers = infers or not fixed.issuperset(plan.schemas[node].names)
-    return tuple(sorted(fixed)) if infers else None
+            fixed_names.update(format.types)
+            infers_types = infers_types or not fixed_names.issuperset(plan.schemas[node].names)
+    return tuple(sorted(fixed_names)) if infers_types else None
 
 
 def _incompatible_columns(plan: ResolvedPlan, types: dict[str, pa.DataType]) -> dict[str, pa.DataType]:
@@ -163,14 +164,14 @@ def _incompatible_columns(plan: ResolvedPlan, types: dict[str, pa.DataType]) -> 
     return mismatches
 
 
-def _has_same_new_columns(plan: ResolvedPlan, typed: Node, known: Targets, settings: Settings | None) -> bool:
-    """Return whether the columns to be added have the same types in both plans. Copies of unparsed columns do not."""
-    added = [field for field in plan.schemas.get(plan.root, ()) if field.name not in known]
-    return not added or set(added).issubset(resolve(typed, settings).schemas[typed])
+def _has_same_new_columns(plan: ResolvedPlan, root: Node, existing: Targets, settings: Settings | None) -> bool:
+    """Return whether new columns have the same types in both plans. A copy of an unparsed column would differ."""
+    new_fields = [field for field in plan.schemas.get(plan.root, ()) if field.name not in existing]
+    return not new_fields or set(new_fields).issubset(resolve(root, settings).schemas[root])
 
 
 def _with_unparsed_columns(root: Node, types: Targets, settings: Settings | None) -> ResolvedPlan | None:
-    """Carry CSV columns to the table as text, so that its `on_error` applies to the values that cannot be parsed."""
+    """Leave CSV columns as text until the write, so that the table's `on_error` applies to unparsable values."""
     unparsed_by_source = {node: set[str]() for node in reads_of(root) if type(node.source.format) is Csv}
     carried = carried_columns(root, types)
     unparsed = {}
@@ -196,8 +197,8 @@ def _with_unparsed_columns(root: Node, types: Targets, settings: Settings | None
     schema = plan.schemas.get(plan.root)
     if schema is None:
         return None if unparsed else plan
-    are_text = {field.name for field in schema if field.type == pa.string()}
-    return replace(plan, unparsed={name: data_type for name, data_type in unparsed.items() if name in are_text})
+    text_names = {field.name for field in schema if field.type == pa.string()}
+    return replace(plan, unparsed={name: data_type for name, data_type in unparsed.items() if name in text_names})
 
 
 def _lakehouse_types(url: str, table: LakehouseFormat) -> dict[str, pa.DataType]:
@@ -222,7 +223,7 @@ def _database_types(url: str, database: Database) -> dict[str, pa.DataType]:
 
 
 def _json_with_expected(node: ReadNode, format: JsonLines, expected: ExpectedColumns) -> JsonLines:
-    """Return a format that applies `expected` itself, since JSON may have no scan. Raises SpecError."""
+    """Return a format that applies `expected` itself, since JSON without a schema has no `Scan`. Raises SpecError."""
     files = node.incremental.files if node.incremental else ()
     if files and format.schema is None:
         url = shown_url(parse_urls("input", node.source.urls)[0])
@@ -243,8 +244,8 @@ def _absent_fields(format: JsonLines, files: Sequence[InputFile], names: set[str
     """Return the names that are absent from the first records of sampled files. The result is only for warnings."""
     absent = names.intersection(format.columns or names) - {format._hints.path_column}
     context = ReadContext(skip_record=ignore_record)
-    plain = JsonLines(encoding=format.encoding)
-    readers = (open_range(plain, ByteRange(file, 0, abs(file.bytes), context)) for file in sample_of(files))
+    plain_format = JsonLines(encoding=format.encoding)
+    readers = (open_range(plain_format, ByteRange(file, 0, abs(file.bytes), context)) for file in sample_of(files))
     blocks_per_file = max(1, _SEARCHED_BLOCKS_MAX // len(files))
     blocks = chain.from_iterable(islice(reader, blocks_per_file) for reader in readers)
     with suppress(TaskError):  # The job reports the error when it reads the file.
@@ -267,22 +268,22 @@ def _named_columns(root: Node, settings: Settings | None) -> dict[Node, set[str]
     return named
 
 
-def _named_in_input(node: Node, position: int, later: set[str], settings: Settings | None) -> set[str]:
+def _named_in_input(node: Node, position: int, later_names: set[str], settings: Settings | None) -> set[str]:
     names = set(named_fields(node))
     if isinstance(node, ProjectNode):
         if not node.projection.unnested:
-            names.update(filter(None, (node.projection.copied_column(name) for name in later)))
+            names.update(filter(None, (node.projection.copied_column(name) for name in later_names)))
     elif isinstance(node, JoinNode):
         names = set(node.keys[position].columns or ())
         other = node.inputs[1 - position]
         if node.spec.filters and not position:
-            names |= later
-        elif later and not node.spec.filters:
+            names |= later_names
+        elif later_names and not node.spec.filters:
             with suppress(SpecError, KeyError):  # Without its schema, the other side may have any column.
                 other_names = resolve(other, settings).schemas[other].names
-                names |= later.difference(other_names, (f"{name}{node.spec.suffix}" for name in other_names))
+                names |= later_names.difference(other_names, (f"{name}{node.spec.suffix}" for name in other_names))
     elif is_selection(node) or isinstance(node, UnionNode | ExplodeNode):
-        names |= later
+        names |= later_names
     return names
 
 
@@ -302,19 +303,19 @@ def _sequence_columns(root: Node, name: str, *, is_text: bool) -> dict[Node, set
 def carried_columns(root: Node, types: Targets) -> dict[Node, Targets]:
     """Trace the columns of the output back to each node. No schema is used, so some of the names may not exist."""
     targets: dict[Node, Targets] = {root: dict(types)}
-    read_whole = set[Node]()  # The nodes whose records reach a function.
-    written = set(topological(output_of(root)))
+    whole_record_nodes = set[Node]()  # The nodes whose records reach a function.
+    output_nodes = set(topological(output_of(root)))
     for node in reversed(topological(root)):
-        if node in read_whole:
+        if node in whole_record_nodes:
             targets[node] = {}
-        only_compares = isinstance(node, DistinctNode) and node in written
-        if node in read_whole or (node.reads is None and (node.functions or not only_compares)):
-            read_whole.update(node.inputs)
+        only_compares = isinstance(node, DistinctNode) and node in output_nodes
+        if node in whole_record_nodes or (node.reads is None and (node.functions or not only_compares)):
+            whole_record_nodes.update(node.inputs)
         for position, source in enumerate(node.inputs):
-            known = targets.setdefault(source, {})
+            source_targets = targets.setdefault(source, {})
             for name, target in _input_targets(node, position, targets[node], only_compares=only_compares):
-                if known.setdefault(name, target) != target:
-                    known[name] = None
+                if source_targets.setdefault(name, target) != target:
+                    source_targets[name] = None
     return targets
 
 

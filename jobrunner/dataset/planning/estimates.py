@@ -83,10 +83,10 @@ class Estimates:
         inputs = [self._sizes[source] for source in node.inputs]
         if isinstance(node, nodes.KeyFilterNode):
             return inputs[0]
-        known = [size for size in inputs if size is not None]
+        known_sizes = [size for size in inputs if size is not None]
         size = None
-        if len(known) == len(inputs):
-            size = _derived_size(node, known)
+        if len(known_sizes) == len(inputs):
+            size = _derived_size(node, known_sizes)
         rows = _rows_max(node, size)
         schema = self._plan.schemas[node]
         widths = [_fixed_width(schema.field(name).type) for name in self._plan.columns(node)]

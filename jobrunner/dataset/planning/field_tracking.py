@@ -16,51 +16,51 @@ class FieldTracker:
 
     def __init__(self, plan: ResolvedPlan) -> None:
         self._plan = plan
-        self._wanted = {node: set[str | None]() for node in topological(plan.root)}  # None stands for all fields.
-        for node, later in reversed(self._wanted.items()):
+        self._needed = {node: set[str | None]() for node in topological(plan.root)}  # None stands for all fields.
+        for node, later_fields in reversed(self._needed.items()):
             step = _step_of(node)
             for position, source in enumerate(node.inputs):
-                wanted = self._wanted[source]
+                source_fields = self._needed[source]
                 if isinstance(node, nodes.JoinNode):
-                    wanted.update((node.keys[position].columns or ()) if node.spec.filters else [None])
+                    source_fields.update((node.keys[position].columns or ()) if node.spec.filters else [None])
                 else:
-                    wanted.update(named_fields(node))
+                    source_fields.update(named_fields(node))
                 if step.keeps_others and node not in plan.schemas:
-                    wanted |= later.difference(step.added, step.renamed.values())
-        self._has_limit = any(isinstance(node, nodes.LimitNode) and self._wanted[node] for node in self._wanted)
+                    source_fields |= later_fields.difference(step.added, step.renamed.values())
+        self._has_limit = any(isinstance(node, nodes.LimitNode) and self._needed[node] for node in self._needed)
 
     def before(self, node: Node, position: int, branch: Branch) -> Branch:
         """Extend a branch of a node's input so that it records its field names, if the node may drop records."""
         source = node.inputs[position]
-        wanted = self._wanted[node]
+        needed = self._needed[node]
         if source in self._plan.schemas:
-            if node in self._plan.schemas or None not in self._wanted[source]:
+            if node in self._plan.schemas or None not in self._needed[source]:
                 return branch
             return branch.with_step(FieldStep(added=self._plan.schemas[source].names))
-        if not wanted or position or not self._drops(node) or (is_selection(source) and self._drops(source)):
+        if not needed or position or not self._may_drop(node) or (is_selection(source) and self._may_drop(source)):
             return branch
-        note = NoteFields
+        operator_class = NoteFields
         in_chunks = isinstance(node, nodes.FilterNode) and not node.functions
         if branch.gives_batches:
-            note = NoteBatchFields
+            operator_class = NoteBatchFields
         elif not branch.gives_single_records and (branch.operators or in_chunks or self._has_limit):
-            note = NoteChunkFields
-        names = None if None in wanted else tuple(sorted(map(str, wanted)))
+            operator_class = NoteChunkFields
+        names = None if None in needed else tuple(sorted(map(str, needed)))
         is_certain = not any(map(_is_made_by_function, topological(source)))
         may_peek = not any(operator.functions for operator in branch.operators)
-        noting = note(step=len(branch.steps), wanted=names, is_certain=is_certain, may_peek=may_peek)
-        return branch.then(noting).with_step(FieldStep())
+        note_operator = operator_class(step=len(branch.steps), wanted=names, is_certain=is_certain, may_peek=may_peek)
+        return branch.then(note_operator).with_step(FieldStep())
 
     def after(self, node: Node, branch: Branch) -> Branch:
         """Extend a branch of a node with the `FieldStep` that describes how the node changes the fields."""
         step = _step_of(node)
-        if not self._wanted[node] or node in self._plan.schemas:
+        if not self._needed[node] or node in self._plan.schemas:
             step = FieldStep(keeps_others=False)
         if branch.tracks_fields or (step.added and not step.keeps_others):
             return replace(branch.with_step(step), tracks_fields=step.keeps_others or bool(step.added))
         return branch
 
-    def _drops(self, node: Node) -> bool:
+    def _may_drop(self, node: Node) -> bool:
         if isinstance(node, nodes.JoinNode):  # A shuffle join collects the field names of its sides itself.
             return node.spec.how != "left" and self._plan.strategy(node) != "shuffle"
         if isinstance(node, nodes.SortNode):
@@ -75,10 +75,10 @@ def _is_made_by_function(node: Node) -> bool:
 def _step_of(node: Node) -> FieldStep:
     match node:
         case nodes.ReadNode() if isinstance(node.source.format, JsonLines):
-            known = node.source.format.columns
-            if node.incremental and node.expected and not known:  # The new files of one run may lack expected fields.
-                known = sorted({*node.expected.optional, *node.source.format.types})
-            return FieldStep(keeps_others=False, added=known)
+            known_names = node.source.format.columns
+            if node.incremental and node.expected and not known_names:  # New files may lack expected fields.
+                known_names = sorted({*node.expected.optional, *node.source.format.types})
+            return FieldStep(keeps_others=False, added=known_names)
         case nodes.AggregateNode():
             return FieldStep(keeps_others=False, added=(*node.key.names, *node.reducers))
         case nodes.ProjectNode(projection=projection):

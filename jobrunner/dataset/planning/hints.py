@@ -2,8 +2,8 @@
 
 A hint never replaces its filter, so a source may ignore it. Filters are traced up to three times:
 
-    before a load       to choose its new files
-    before the schemas  so that the footers of partitions that are ruled out stay unread
+    before compilation  to choose the new files of an incremental source
+    before the schemas  to avoid reading the footers of partitions that are ruled out
     in the optimizer    where schemas also let a filter pass a union, or reach the right side of a join
 """
 
@@ -30,16 +30,16 @@ UNKNOWN_COLUMN = Column(f"{nodes.HIDDEN}unknown")  # A placeholder for an unknow
 def trace_filters(root: Node, origin: Callable[[Node, int, str], Expression]) -> Mapping[Node, Expression]:
     """Return for each node the condition that later filters put on its rows.
 
-    `origin` gives a node's column in terms of its input at a position, or UNKNOWN_COLUMN if filters must stop there.
+    `origin(node, position, name)` expresses a column in terms of that input, or is UNKNOWN_COLUMN to stop filters.
     """
     conditions: dict[Node, Expression] = {root: UNKNOWN_COLUMN}
     for node in reversed(nodes.topological(root)):
-        later = conditions[node]
+        pushed = conditions[node]
         if isinstance(node, nodes.FilterNode):
-            later = reduce(operator.and_, [*map(without_functions, conjuncts(node.condition)), later])
+            pushed = reduce(operator.and_, [*map(without_functions, conjuncts(node.condition)), pushed])
         for position, source in enumerate(node.inputs):
-            origins = {name: origin(node, position, name) for name in columns_in(later) if name != UNKNOWN_COLUMN.name}
-            condition = substitute(later, origins)
+            origins = {name: origin(node, position, name) for name in columns_in(pushed) if name != UNKNOWN_COLUMN.name}
+            condition = substitute(pushed, origins)
             if source in conditions:
                 condition = condition | conditions[source]
             if set(columns_in(condition)) == {UNKNOWN_COLUMN.name}:
@@ -57,7 +57,7 @@ def without_functions(expression: Expression) -> Expression:
 def source_hints(root: Node, input_column: Callable[[Node, int, str], str | None]) -> dict[Node, list[Expression]]:
     """Return the hints of each source. No hint passes a user's function, or a node with several consumers.
 
-    `input_column` gives the name of a node's column in its input at a position, or None if filters must stop there.
+    `input_column(node, position, name)` returns a column's name in that input, or None if filters must stop there.
     """
     uses = Counter(source for node in nodes.topological(root) for source in node.inputs)
 
@@ -69,8 +69,8 @@ def source_hints(root: Node, input_column: Callable[[Node, int, str], str | None
     conditions = trace_filters(root, origin)
     hints: dict[Node, list[Expression]] = {}
     for node in nodes.reads_of(root):
-        known = set(columns_in(conditions[node])) - {UNKNOWN_COLUMN.name}
-        hints[node] = [hint for part in conjuncts(conditions[node]) for hint in implied_conditions(part, known)]
+        known_names = set(columns_in(conditions[node])) - {UNKNOWN_COLUMN.name}
+        hints[node] = [hint for part in conjuncts(conditions[node]) for hint in implied_conditions(part, known_names)]
     return hints
 
 

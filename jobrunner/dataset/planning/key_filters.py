@@ -81,7 +81,7 @@ class _FilterPlace(NamedTuple):
 
 
 def with_key_filters(plan: ResolvedPlan) -> ResolvedPlan:
-    """Return a plan with key filters and fixed join strategies, or the same plan. The caller must recompute `used`."""
+    """Add key filters and pin the join strategies. If the plan changes, the caller must recompute its `used`."""
     nodes = topological(plan.root)
     joins = [node for node in nodes if isinstance(node, JoinNode) and plan.joins_tables(node) and not node.functions]
     if not joins:
@@ -144,7 +144,7 @@ class _FilterPlanner:
             return
         columns, fields, types = zip(*pairs, strict=True)
         start = _FilterPlace(join, filtered_side, columns, saves_shuffle=self._plan.strategy(join) == "shuffle")
-        places = list(self._earliest(start))
+        places = list(self._earliest_places(start))
         if any(map(self._may_save_time, places)):
             key_set = KeySetNode(join.call, (join.inputs[1 - filtered_side],), Key("join", fields), types)
             for place in places:
@@ -166,16 +166,16 @@ class _FilterPlanner:
         has_edge = len(self._filters[place.consumer]) < self._spare_edges
         return (place.saves_shuffle or (may_prune and has_edge)) and not self._estimates.is_small(source)
 
-    def _earliest(self, start: _FilterPlace) -> Iterator[_FilterPlace]:
+    def _earliest_places(self, start: _FilterPlace) -> Iterator[_FilterPlace]:
         stack = [start]
         while stack:
             place = stack.pop()
-            earlier = self._before(place)
+            earlier = self._places_before(place)
             stack += earlier
             if not earlier:
                 yield place
 
-    def _before(self, place: _FilterPlace) -> list[_FilterPlace]:
+    def _places_before(self, place: _FilterPlace) -> list[_FilterPlace]:
         """Return the places one node closer to the sources to which a filter can move."""
         node = place.source
         if self._uses[node] > 1 or node.functions or not self._plan.input_schemas(node):
@@ -201,15 +201,15 @@ class _FilterPlanner:
         if not any(self._filters.values()):
             return plan
 
-        def needed(node: Node) -> list[Node]:
+        def dependencies(node: Node) -> list[Node]:
             return [*(key_set for _, key_set in self._filters[node]), *node.inputs]
 
         copies: dict[Node, Node] = {}
-        for node in topological(plan.root, needed):
+        for node in topological(plan.root, dependencies):
             inputs = [copies[source] for source in node.inputs]
             for place, key_set in self._filters[node]:
-                both = (inputs[place.position], copies[key_set])
-                filtered = KeyFilterNode(key_set.call, both, place.columns, place.precedes_groups)
+                filter_inputs = (inputs[place.position], copies[key_set])
+                filtered = KeyFilterNode(key_set.call, filter_inputs, place.columns, place.precedes_groups)
                 plan.schemas[filtered] = plan.schemas[place.source]
                 inputs[place.position] = filtered
             if isinstance(node, ReadNode):  # Keep the node, because its pruned list of files is cached.
@@ -227,8 +227,8 @@ def _with_separate_scan(plan: ResolvedPlan, side: Node) -> Node:
     """Give an unfiltered table a second scan, since rereading its keys is cheaper than storing its rows."""
     source, *steps = topological(side)
     assert isinstance(source, ReadNode)
-    is_whole = all(is_plain(step) and not isinstance(step, FilterNode) for step in steps)
-    if not (is_whole and plan.pruned_source(source).is_cheap_to_repeat):
+    is_unfiltered = all(is_plain(step) and not isinstance(step, FilterNode) for step in steps)
+    if not (is_unfiltered and plan.pruned_source(source).is_cheap_to_repeat):
         return side
     return rewritten(side, lambda node, inputs: plan.copy(node, inputs=inputs))
 
@@ -239,11 +239,11 @@ def _key_pairs(plan: ResolvedPlan, join: JoinNode, filtered_side: int) -> Iterat
 
     schemas = [plan.schemas[source] for source in join.inputs]
     types = key_types(join.spec, *schemas)
-    for column, field, common in zip(
+    for column, field, common_type in zip(
         join.keys[filtered_side].fields, join.keys[1 - filtered_side].fields, types, strict=True
     ):
-        if isinstance(column, str) and common is not None:
-            data_type = arrow_types.value_type(common)
+        if isinstance(column, str) and common_type is not None:
+            data_type = arrow_types.value_type(common_type)
             may_overflow = pa.types.is_temporal(data_type) or pa.types.is_decimal256(data_type)
             if not may_overflow or arrow_types.value_type(schemas[filtered_side].field(column).type) == data_type:
                 yield _KeyPair(column, field, data_type)

@@ -21,23 +21,23 @@ def result_metadata(root: nodes.Node, schemas: _Schemas, scans: Mapping[nodes.No
         inputs = [by_node.get(source, {}) for source in node.inputs]
         if node in scans:
             by_node[node] = scans[node].metadata
-        elif (declared := getattr(node, "schema", None)) is not None:
-            by_node[node] = metadata_of(declared)
+        elif (declared_schema := getattr(node, "schema", None)) is not None:
+            by_node[node] = metadata_of(declared_schema)
         elif node in schemas:
-            by_node[node] = _carried(schemas, node, inputs)
-        elif len(inputs) > 1 and (lost := [name for side in inputs for name in side if side[name]]):
+            by_node[node] = _derived_metadata(schemas, node, inputs)
+        elif len(inputs) > 1 and (lost_names := [name for side in inputs for name in side if side[name]]):
             message = "%s: the columns %s lose their metadata, because the other side has no schema; declare one"
-            logging.getLogger(__name__).warning(message, node.call, lost)
-        elif node.functions and (lost := [name for side in inputs for name in side if has_meaning(side[name])]):
+            logging.getLogger(__name__).warning(message, node.call, lost_names)
+        elif node.functions and (lost_names := [name for side in inputs for name in side if has_meaning(side[name])]):
             message = (
                 "%s: the columns %s lose their classes, shapes or coordinate systems in this function; "
                 "to keep them, pass schema=, such as schema=dataset.schema"
             )
-            logging.getLogger(__name__).warning(message, node.call, lost)
+            logging.getLogger(__name__).warning(message, node.call, lost_names)
     return by_node.get(nodes.output_of(root), {})
 
 
-def _carried(schemas: _Schemas, node: nodes.Node, inputs: list[_Columns]) -> _Columns:
+def _derived_metadata(schemas: _Schemas, node: nodes.Node, inputs: list[_Columns]) -> _Columns:
     labels = ("the left", f"the right side of {node.call}")
 
     def common(name: str) -> ColumnMetadata:
@@ -55,10 +55,10 @@ def _carried(schemas: _Schemas, node: nodes.Node, inputs: list[_Columns]) -> _Co
         case nodes.UnionNode():
             return {name: common(name) for name in names}
         case nodes.JoinNode(spec=spec) if not spec.filters:
-            added = spec.right_names(*(schemas[source] for source in node.inputs))
-            mixed = [name for name in spec.shared if spec.how == "outer" or all(side.get(name) for side in inputs)]
-            right = {new: inputs[1].get(old, {}) for new, old in added.items()}
-            return {**inputs[0], **right, **{name: common(name) for name in mixed}}
+            right_names = spec.right_names(*(schemas[source] for source in node.inputs))
+            merged = [name for name in spec.shared if spec.how == "outer" or all(side.get(name) for side in inputs)]
+            right = {new: inputs[1].get(old, {}) for new, old in right_names.items()}
+            return {**inputs[0], **right, **{name: common(name) for name in merged}}
         case nodes.ProjectNode(projection=projection):
             sources = {name: projection.copied_column(name) for name in names if name not in projection.unnested}
         case nodes.ExplodeNode():

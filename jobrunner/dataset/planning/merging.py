@@ -24,13 +24,13 @@ def merged(stages: Stages, branches: Sequence[Branch], rule: MergeRule, *, place
             converted.append(branch.then(NewBatches(rule)))
         else:
             converted.append(branch.then(NewRecords(rule)))
-    new = stages.close_all(converted, ByMergeKey(rule), call)
-    search = stages.close(_reducing(new).then(Search(rule), replace(call, step="search")))
-    decide = stages.close(_reducing((search, *new)).then(Decide(rule), replace(call, step="decide")))
-    return _reducing((decide,)).then(Rewrite(), replace(call, step="rewrite"))
+    new_row_stages = stages.close_all(converted, ByMergeKey(rule), call)
+    search = stages.close(_reduce_branch(new_row_stages).then(Search(rule), replace(call, step="search")))
+    decide = stages.close(_reduce_branch((search, *new_row_stages)).then(Decide(rule), replace(call, step="decide")))
+    return _reduce_branch((decide,)).then(Rewrite(), replace(call, step="rewrite"))
 
 
-def _reducing(parents: tuple[str, ...]) -> Branch:
+def _reduce_branch(parents: tuple[str, ...]) -> Branch:
     """Return a reduce stage that is never coalesced, because files are assigned to tasks by task number."""
     return Branch(parents=parents, shuffle=ShuffleOptions(may_coalesce=False))
 

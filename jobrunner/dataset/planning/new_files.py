@@ -47,32 +47,34 @@ def refuse_limits(root: Node) -> None:
 
 
 def refuse_joins(root: Node) -> None:
-    """Raise SpecError for a join whose result depends on the runs in which its rows arrive."""
+    """Raise SpecError for a join whose result would depend on how the new rows are divided among runs."""
     urls: dict[Node, set[str]] = {}  # The URLs of the incremental sources that each node depends on.
     only_new = set[Node]()  # The nodes whose rows all derive from new rows.
-    written = set(topological(output_of(root)))
+    output_nodes = set(topological(output_of(root)))
     for node in topological(root):
-        sides = [urls[source] for source in node.inputs]
-        urls[node] = set().union(*sides)
+        input_urls = [urls[source] for source in node.inputs]
+        urls[node] = set().union(*input_urls)
         if isinstance(node, ReadNode) and node.incremental:
             table_ids = [table.table_id for table in node.incremental.tables]
             urls[node].update(table_ids or map(canonical_url, parse_urls("input", node.source.urls)))
-        if isinstance(node, JoinNode) and all(sides) and sides[0] != sides[1]:
+        if isinstance(node, JoinNode) and all(input_urls) and input_urls[0] != input_urls[1]:
             raise SpecError(
                 f"join at {node.call.place}: its two sides have different incremental sources, so rows that arrive "
                 "in different runs would never meet; load the side that arrives earlier into a table first, as in "
                 'orders.write_delta("lake/orders", mode="append"), and join the other with jr.read_delta("lake/orders")'
             )
-        kept = node.inputs  # The inputs whose rows are kept even without a match.
+        preserved_inputs = node.inputs  # The inputs whose rows are kept even without a match.
         if isinstance(node, JoinNode):
-            kept = kept[: {"left": 1, "anti": 1, "outer": 2}.get(node.spec.how, 0)]
-            misses_rows = any(side not in only_new and other for side, other in zip(kept, sides[::-1], strict=False))
-            if misses_rows and node in written:
+            preserved_count = {"left": 1, "anti": 1, "outer": 2}.get(node.spec.how, 0)
+            preserved_inputs = node.inputs[:preserved_count]
+            with_opposite_urls = zip(preserved_inputs, input_urls[::-1], strict=False)
+            misses_rows = any(side not in only_new and opposite_urls for side, opposite_urls in with_opposite_urls)
+            if misses_rows and node in output_nodes:
                 raise SpecError(
                     f"join at {node.call.place}: how={node.spec.how!r} would take the rows that earlier runs have read "
                     'from its incremental side for missing; read that side in full, or use how="inner"'
                 )
-        if urls[node] and only_new.issuperset(kept):
+        if urls[node] and only_new.issuperset(preserved_inputs):
             only_new.add(node)
 
 
@@ -113,8 +115,8 @@ def _joined_column(node: JoinNode, position: int, settings: Settings, name: str)
         return name
     left = node.inputs[0]
     with suppress(SpecError, KeyError):  # Without its schema, the left side may have any column.
-        taken = resolve(left, settings).schemas[left].names
-        if name not in taken:
-            bare = name.removesuffix(spec.suffix)
-            return bare if bare in taken else name
+        left_names = resolve(left, settings).schemas[left].names
+        if name not in left_names:
+            without_suffix = name.removesuffix(spec.suffix)
+            return without_suffix if without_suffix in left_names else name
     return None

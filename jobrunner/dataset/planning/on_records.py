@@ -42,16 +42,16 @@ class RecordPlanner:
         self._plan = plan
         self._stages = stages
         self._fields = FieldTracker(plan)
-        self._methods = Counter[str]()  # The number of calls of each method so far, for `_next_call`.
-        self._rate_limits = 0
+        self._call_counts = Counter[str]()  # The number of calls of each method so far, for `_next_call`.
+        self._rate_limit_count = 0
 
     def compile(self, node: Node, inputs: Sequence[Branches], *, is_ordered: bool) -> Branches:
         """Return the branches of a node. With `is_ordered`, a later operation can observe the order of the result."""
-        noting = [
+        tracked = [
             [self._fields.before(node, position, branch) for branch in branches]
             for position, branches in enumerate(inputs)
         ]
-        return [self._fields.after(node, branch) for branch in self._compile(node, noting, is_ordered=is_ordered)]
+        return [self._fields.after(node, branch) for branch in self._compile(node, tracked, is_ordered=is_ordered)]
 
     def _compile(self, node: Node, inputs: Sequence[Branches], *, is_ordered: bool) -> Branches:
         match node:
@@ -60,34 +60,34 @@ class RecordPlanner:
             case nodes.KeyedNode():
                 checked = [_with_order_check(branch, node) for branch in inputs[0]]
                 if isinstance(node, nodes.SortNode | nodes.DistinctNode):
-                    checked = self._carried(node.inputs[0], checked)
+                    checked = self._with_vector_types(node.inputs[0], checked)
                 return [self._shuffle(node, checked, is_ordered=is_ordered)]
             case nodes.LimitNode():
                 return [first_records(self._stages, inputs[0], node)]
             case nodes.ShuffleNode():
-                return [self._random_order(node, self._carried(node.inputs[0], inputs[0]))]
+                return [self._random_order(node, self._with_vector_types(node.inputs[0], inputs[0]))]
             case nodes.SampleNode():
                 return self.sample(node, inputs[0])
             case nodes.JoinNode():
-                return self._join(node, *map(self._carried, node.inputs, inputs), is_ordered=is_ordered)
+                return self._join(node, *map(self._with_vector_types, node.inputs, inputs), is_ordered=is_ordered)
         return self.narrow(node, inputs[0])
 
     def read(self, node: nodes.ReadNode) -> Branch:
         source = node.source
-        used = self._used(node)
+        used = self._used_fields(node)
         if type(source.format) is JsonLines and used is not None:
             source = dataclasses.replace(source, format=with_hints(source.format, used_fields=tuple(used)))
         return self._fields.after(node, Branch(source=source, read=node, calls=(node.call,)))
 
-    def _used(self, node: Node) -> tuple[str, ...] | None:
+    def _used_fields(self, node: Node) -> tuple[str, ...] | None:
         """Return the fields of a node without a schema that later nodes use, or None for whole records."""
         if node not in self._plan.used or node in self._plan.schemas:
             return None
         return tuple(sorted(self._plan.used[node]))
 
-    def _pruned(self, branch: Branch, node: Node) -> Branch:
+    def _without_unused_fields(self, branch: Branch, node: Node) -> Branch:
         """Drop the unused fields of a node's input, before the node copies or shuffles its records."""
-        used = self._used(node.inputs[0])
+        used = self._used_fields(node.inputs[0])
         if used is None:
             return branch
         return branch.then(KeepFields(used))
@@ -97,11 +97,11 @@ class RecordPlanner:
         operator = self._narrow_operator(node)
         continued = []
         for branch in branches:
-            branch = _reading(branch, nodes.Key(operator.method, nodes.named_fields(node)))
+            branch = _with_read_steps(branch, nodes.Key(operator.method, nodes.named_fields(node)))
             if branch.gives_batches:
                 continued.append(branch.then(_on_batches(operator), node.call))
             elif branch.gives_single_records:
-                continued.append(self._pruned(branch, node).then(operator, node.call))
+                continued.append(self._without_unused_fields(branch, node).then(operator, node.call))
             else:
                 continued.append(branch.then(operator, node.call))
         return continued
@@ -121,8 +121,8 @@ class RecordPlanner:
         assert isinstance(node, nodes.MapNode), node
         limits = node.limits
         if limits.rate:  # Each step of the dataset has its own rate limit.
-            self._rate_limits += 1
-            limits = replace(limits, group=self._rate_limits)
+            self._rate_limit_count += 1
+            limits = replace(limits, group=self._rate_limit_count)
         policy = node.policy
         if policy is not None:
             policy = replace(policy, name=self._next_call(short_name(node.function)))
@@ -136,25 +136,25 @@ class RecordPlanner:
         schema = self._plan.schemas.get(source) or self._plan.retained.get(source)
         if not schema or isinstance(expression, Column):
             return expression
-        narrow = [field for field in schema if field.type == pa.float32()]
-        return substitute(expression, {field.name: Column(field.name).cast(field.type) for field in narrow})
+        float32_fields = [field for field in schema if field.type == pa.float32()]
+        return substitute(expression, {field.name: Column(field.name).cast(field.type) for field in float32_fields})
 
     def _next_call(self, method: str) -> str:
         """Return a name for one call of a method, such as "join #2".
 
         `fail_provisionally` identifies an error by its message, so different calls need different messages.
         """
-        self._methods[method] += 1
-        if self._methods[method] == 1:
+        self._call_counts[method] += 1
+        if self._call_counts[method] == 1:
             return method
         name, comma, side = method.partition(",")
-        return f"{name} #{self._methods[method]}{comma}{side}"
+        return f"{name} #{self._call_counts[method]}{comma}{side}"
 
-    def _numbered(self, holder: _WithKeys, node: Node) -> _WithKeys:
+    def _with_numbered_keys(self, holder: _WithKeys, node: Node) -> _WithKeys:
         """Label the keys of an operator or a JoinSpec with the number of their call, as in "join #2"."""
         for name, key in asdict(holder).items():
             if isinstance(key, nodes.Key):
-                source = node.inputs[name == "right"]
+                source = node.inputs[1] if name == "right" else node.inputs[0]
                 fields = tuple(
                     self._with_float32_casts(field, source) if isinstance(field, Call) else field
                     for field in key.fields
@@ -166,23 +166,23 @@ class RecordPlanner:
         before, shuffle, after = _shuffle_steps(node, is_ordered=is_ordered)
         if is_ordered and Estimates(self._plan).is_small_final_aggregate(node):
             shuffle = replace(shuffle, partition=None, tasks=1)  # A single task needs no sampling to order its keys.
-        before = self._numbered(before, node)
+        before = self._with_numbered_keys(before, node)
         parents = []
         branches = self._stages.limit_fan_in(branches)
         for position, branch in enumerate(branches):
-            branch = _reading(branch, *(key for key in asdict(before).values() if isinstance(key, nodes.Key)))
+            branch = _with_read_steps(branch, *(key for key in asdict(before).values() if isinstance(key, nodes.Key)))
             last = before.for_branch(position)
             if not isinstance(last, grouping.Project):
-                branch = self._pruned(branch, node)
+                branch = self._without_unused_fields(branch, node)
             elif node.reads is not None and (node.expressions or not branch.gives_single_records):
                 assert isinstance(shuffle.combine, grouping.Aggregation)
                 last = grouping.FoldChunks(last.key, last.inputs, shuffle.combine)
                 shuffle = replace(shuffle, combine=replace(shuffle.combine, gets_partials=True))
             parents.append(self._stages.close(branch.ended(last, node.call)))
-        reducing = Branch(parents=tuple(parents), shuffle=shuffle).then(after, node.call)
-        return reducing.receiving(branches) if isinstance(node, nodes.DistinctNode | nodes.SortNode) else reducing
+        result = Branch(parents=tuple(parents), shuffle=shuffle).then(after, node.call)
+        return result.receiving(branches) if isinstance(node, nodes.DistinctNode | nodes.SortNode) else result
 
-    def _carried(self, source: Node, branches: Branches) -> list[Branch]:
+    def _with_vector_types(self, source: Node, branches: Branches) -> list[Branch]:
         """Convert batches that may have float32 vectors to rows, in a way that keeps that type."""
         schema = self._plan.schemas.get(source)
         if schema is not None and not arrow_types.contains_type(pa.struct(schema), arrow_types.is_float32_vector):
@@ -193,15 +193,15 @@ class RecordPlanner:
         from jobrunner.dataset.tables.exchange import ByRandomKey
 
         seed = node.draw_seed()
-        few = self._stages.limit_fan_in(branches)
-        keyed = self._stages.numbered(few, lambda _, edges, at: ByRandomKey(edges, at, seed), node.call)
+        merged = self._stages.limit_fan_in(branches)
+        keyed = self._stages.numbered(merged, lambda _, edges, position: ByRandomKey(edges, position, seed), node.call)
         parents = []
         for branch in keyed:
             if branch.tracks_fields:
                 branch = branch.then(SendFields(branch.steps, has_keys=True))
             parents.append(self._stages.close(branch))
-        reducing = Branch(parents=tuple(parents), shuffle=ShuffleOptions(partition=TotalOrder()))
-        return reducing.then(Ungroup(), node.call).receiving(keyed)
+        reduce_branch = Branch(parents=tuple(parents), shuffle=ShuffleOptions(partition=TotalOrder()))
+        return reduce_branch.then(Ungroup(), node.call).receiving(keyed)
 
     def sample(self, node: nodes.SampleNode, branches: Branches) -> Branches:
         from jobrunner.dataset.tables.exchange import SampleRecords, SampleRows
@@ -213,10 +213,10 @@ class RecordPlanner:
         return self._stages.numbered(self._stages.limit_fan_in(branches), sampling, node.call)
 
     def _join(self, node: nodes.JoinNode, left: Branches, right: Branches, *, is_ordered: bool) -> Branches:
-        spec = self._numbered(node.spec, node)
+        spec = self._with_numbered_keys(node.spec, node)
         if self._plan.strategy(node) != "shuffle":
             return self._broadcast_join(node, spec, left, right)
-        wanted = self._used(node)
+        wanted = self._used_fields(node)
         if wanted is not None:
             wanted += tuple(name.removesuffix(spec.suffix) for name in wanted if spec.suffix)
         lefts = self._close_side(left, JoinSide(spec.left, spec.how, is_left=True, wanted=wanted), node)
@@ -226,12 +226,12 @@ class RecordPlanner:
         else:
             edges = range(len(rights) + len(lefts))
             shuffle = ShuffleOptions(sides=spec.divisible(left=edges[len(rights) :], right=edges[: len(rights)]))
-        joining = Branch(parents=(*rights, *lefts), shuffle=shuffle).with_step(FieldStep())
-        return [joining.then(Join(spec, wanted), node.call)]
+        join_branch = Branch(parents=(*rights, *lefts), shuffle=shuffle).with_step(FieldStep())
+        return [join_branch.then(Join(spec, wanted), node.call)]
 
     def _close_side(self, branches: Branches, side: JoinSide, node: nodes.JoinNode) -> list[str]:
-        reading = [_reading(branch, side.key) for branch in self._stages.limit_fan_in(branches)]
-        return [self._stages.close(branch.then(replace(side, steps=branch.steps), node.call)) for branch in reading]
+        inputs = [_with_read_steps(branch, side.key) for branch in self._stages.limit_fan_in(branches)]
+        return [self._stages.close(branch.then(replace(side, steps=branch.steps), node.call)) for branch in inputs]
 
     def _broadcast_join(self, node: nodes.JoinNode, spec: nodes.JoinSpec, left: Branches, right: Branches) -> Branches:
         stages = self._stages
@@ -244,13 +244,13 @@ class RecordPlanner:
         joined = []
         for branch in left:
             receiving, edges = stages.with_broadcasts(branch, [*right_stages, *summary_stages])
-            receiving = _reading(receiving, spec.left)
+            receiving = _with_read_steps(receiving, spec.left)
             join = BroadcastJoin(spec, len(receiving.steps), edges[: len(right_stages)], edges[len(right_stages) :])
             joined.append(receiving.then(join, node.call).with_step(FieldStep(join=spec.name)))
         return joined
 
 
-def _reading(branch: Branch, *keys: nodes.Key) -> Branch:
+def _with_read_steps(branch: Branch, *keys: nodes.Key) -> Branch:
     for key in keys if branch.tracks_fields else ():
         branch = branch.with_step(FieldStep(method=key.method, reads=key.columns or ()))
     return branch

@@ -75,11 +75,11 @@ def _key_expressions(key: nodes.Key) -> list[Expression]:
     return [nodes.expression_of(field) for field in key.fields if field is not None]
 
 
-def _copies(names: Sequence[str]) -> dict[str, Expression]:
+def _references(names: Sequence[str]) -> dict[str, Expression]:
     return {name: Column(name) for name in names}
 
 
-def _encoded(table: TypedBranches, names: Sequence[str]) -> TypedBranches:
+def _encode_columns(table: TypedBranches, names: Sequence[str]) -> TypedBranches:
     if not names:
         return table
     return table.then(EncodeColumns(tuple(names)), types=table.types | dict.fromkeys(names, pa.binary()))
@@ -93,7 +93,7 @@ class TablePlanner:
         self._stages = stages
         self._estimates = estimates
         self._records = records
-        self._hidden_columns = 0
+        self._hidden_count = 0
 
     def can_compile(self, node: Node) -> bool:
         """Return whether there are operators on tables for a node whose inputs all have a schema."""
@@ -158,9 +158,9 @@ class TablePlanner:
 
     # --- columns -----------------------------------------------------------------------------------------------------
 
-    def _hidden(self) -> str:
-        self._hidden_columns += 1
-        return f"{nodes.HIDDEN}{self._hidden_columns}"
+    def _new_hidden_name(self) -> str:
+        self._hidden_count += 1
+        return f"{nodes.HIDDEN}{self._hidden_count}"
 
     def _name_in(self, outputs: dict[str, Expression], expression: Expression) -> str:
         """Return the name of an expression in `outputs`, first adding it under a hidden name if it is missing."""
@@ -168,7 +168,7 @@ class TablePlanner:
             are_columns = isinstance(output, Column) and isinstance(expression, Column)
             if output is expression or (are_columns and columns_in(output) == columns_in(expression)):
                 return name
-        name = self._hidden()
+        name = self._new_hidden_name()
         outputs[name] = expression
         return name
 
@@ -192,7 +192,7 @@ class TablePlanner:
         return table.then(ProjectColumns(projection), types={name: types[name] for name in outputs})
 
     def _keep(self, table: TypedBranches, names: Sequence[str]) -> TypedBranches:
-        return self._project(table, _copies(names))
+        return self._project(table, _references(names))
 
     def _widened(self, table: TypedBranches, types: Types, call: nodes.CallSite) -> TypedBranches:
         if list(types.items()) == list(table.types.items()):
@@ -206,8 +206,8 @@ class TablePlanner:
                 outputs = projection.outputs(self._plan.schemas[node.inputs[0]])
                 return self._project(table, {name: outputs[name] for name in needed}, node.call)
             case nodes.FilterNode(condition=condition):
-                kept = {*needed, *(key.name for key in table.order)}
-                types = {name: data_type for name, data_type in table.types.items() if name in kept}
+                kept_names = {*needed, *(key.name for key in table.order)}
+                types = {name: data_type for name, data_type in table.types.items() if name in kept_names}
                 return table.then(RowsWhere(condition, tuple(types)), node.call, types=types)
             case nodes.ExplodeNode(name=name):
                 item_type = self._plan.schemas[node].field(name).type
@@ -247,7 +247,7 @@ class TablePlanner:
         branches = []
         sampled = []
         for branch in stages.limit_fan_in(table.branches):
-            key_scan = _rescanned(branch, [key.name for key in keys])
+            key_scan = _rescan_branch(branch, [key.name for key in keys])
             if key_scan is None:
                 branch = stages.stored(branch)
             branches.append(branch)
@@ -269,7 +269,7 @@ class TablePlanner:
 
     def _with_positions(self, table: TypedBranches) -> TypedBranches:
         """Add row positions as the last sort key, so that the exact order can be restored after a shuffle."""
-        name = self._hidden()
+        name = self._new_hidden_name()
         merged = self._stages.limit_fan_in(table.branches)
         branches = [branch.then(AddPositions(name, position)) for position, branch in enumerate(merged)]
         return replace(
@@ -278,21 +278,21 @@ class TablePlanner:
 
     def _with_keys(self, table: TypedBranches, key: nodes.Key) -> tuple[TypedBranches, list[str]]:
         """Return a table that has a column for each field of a key, and the names of those columns."""
-        outputs = _copies(list(table.types))
+        outputs = _references(list(table.types))
         names = [self._name_in(outputs, expression) for expression in _key_expressions(key)]
         return self._project(table, outputs), names
 
-    def _with_encoded(
+    def _with_encoded_key(
         self, table: TypedBranches, key: nodes.Key, descending: bool | None = None
     ) -> tuple[TypedBranches, str]:
-        name = self._hidden()
+        name = self._new_hidden_name()
         return table.then(EncodeKey(name, key, descending), types=table.types | {name: pa.binary()}), name
 
     def _sort(
         self, key: nodes.Key, directions: nodes.Directions, table: TypedBranches, call: nodes.CallSite
     ) -> TypedBranches:
         if key.function is not None:
-            table, name = self._with_encoded(table, key, directions is True)
+            table, name = self._with_encoded_key(table, key, directions is True)
             return table.ordered_by([SortKey(name)], call)
         table, names = self._with_keys(table, key)
         if isinstance(directions, bool):
@@ -301,10 +301,10 @@ class TablePlanner:
         return table.ordered_by(keys, call)
 
     def _random_order(self, node: nodes.ShuffleNode, table: TypedBranches) -> TypedBranches:
-        name = self._hidden()
+        name = self._new_hidden_name()
         seed = node.draw_seed()
         merged = self._stages.limit_fan_in(table.branches)
-        keyed = self._stages.numbered(merged, lambda _, edges, at: AddRandomKey(edges, at, seed, name), node.call)
+        keyed = self._stages.numbered(merged, lambda _, edges, index: AddRandomKey(edges, index, seed, name), node.call)
         return TypedBranches(keyed, table.types | {name: pa.int64()}).ordered_by([SortKey(name)], node.call)
 
     def _limit(self, node: nodes.LimitNode, table: TypedBranches) -> TypedBranches:
@@ -363,16 +363,16 @@ class TablePlanner:
         key = node.key
         table = self.in_order(table)
         if key.function is not None:
-            table, name = self._with_encoded(table, key)
+            table, name = self._with_encoded_key(table, key)
             names = [name]
         elif key.columns is None:
             names = sorted(table.types)
         else:
             table, names = self._with_keys(table, key)
-        nested = {name: self._hidden() for name in names if not is_comparable(table.types[name])}
-        outputs = _copies(list(table.types)) | {copy: Column(name) for name, copy in nested.items()}
-        table = _encoded(self._project(table, outputs), list(nested.values()))
-        names = [nested.get(name, name) for name in names]
+        key_copies = {name: self._new_hidden_name() for name in names if not is_comparable(table.types[name])}
+        outputs = _references(list(table.types)) | {copy: Column(name) for name, copy in key_copies.items()}
+        table = _encode_columns(self._project(table, outputs), list(key_copies.values()))
+        names = [key_copies.get(name, name) for name in names]
         table = self._keep(table, list(dict.fromkeys([*self._plan.columns(node), *names])))
         distinct = self._grouped(table, MergeGroups(GroupingSpec(tuple(names))), node.call, table.types)
         if is_ordered:
@@ -414,10 +414,10 @@ class TablePlanner:
         for branch in table.branches:
             receiving, (edge,) = self._stages.with_broadcasts(branch, loading.parents)
             prunes = all(isinstance(operator, ApplyKeyFilter) for operator in receiving.operators)
-            applying = ApplyKeyFilter(
+            filter_operator = ApplyKeyFilter(
                 node.columns, key_set.types, edge, prunes=prunes, precedes_groups=node.precedes_groups
             )
-            branches.append(replace(receiving, notes=(*receiving.notes, note)).then(applying))
+            branches.append(replace(receiving, notes=(*receiving.notes, note)).then(filter_operator))
         return replace(table, branches=branches)
 
     def _join(
@@ -431,7 +431,7 @@ class TablePlanner:
             right = self.in_order(right)
         added = spec.right_names(*schemas)
         needed = self._plan.columns(node)
-        left_outputs = _copies([name for name in needed if name not in added])
+        left_outputs = _references([name for name in needed if name not in added])
         right_outputs: dict[str, Expression] = {name: Column(added[name]) for name in needed if name in added}
         sides = (
             self._side(node, left, left_outputs, spec.left, common_types),
@@ -442,7 +442,7 @@ class TablePlanner:
         if self._plan.strategy(node) == "broadcast left":
             return self._broadcast_join(node, streamed=sides[1], held=sides[0])
         joined = self._shuffle_join(node, *sides, is_ordered=is_ordered)
-        outputs = _copies(needed)
+        outputs = _references(needed)
         if spec.how == "outer":
             for field, name in zip(spec.left.fields, sides[0].keys, strict=True):
                 if isinstance(field, str) and field in spec.shared and field in outputs:
@@ -464,14 +464,14 @@ class TablePlanner:
             if node.spec.how != "outer" and type_of(expression, table.schema) == data_type:
                 keys.append(self._name_in(outputs, expression))
             else:
-                keys.append(self._hidden())
+                keys.append(self._new_hidden_name())
                 outputs[keys[-1]] = expression
         # Copy the sort columns, because the join may change the type and the nulls of a key column.
-        order = tuple(replace(sort_key, name=self._hidden()) for sort_key in table.order)
+        order = tuple(replace(sort_key, name=self._new_hidden_name()) for sort_key in table.order)
         outputs |= {new.name: Column(old.name) for new, old in zip(order, table.order, strict=True)}
         projected = replace(self._project(replace(table, order=()), outputs), order=order)
         common = dict(zip(keys, common_types, strict=True))
-        projected = _encoded(projected, [name for name, data_type in common.items() if data_type is None])
+        projected = _encode_columns(projected, [name for name, data_type in common.items() if data_type is None])
         types = projected.types | {name: data_type for name, data_type in common.items() if data_type is not None}
         return _Side(self._widened(projected, types, node.call), tuple(keys), tuple(columns))
 
@@ -516,7 +516,7 @@ class TablePlanner:
         joined = TypedBranches([branch.then(ShuffleJoin(matching, len(lefts)), node.call)], left_types | right_types)
         if not is_ordered:
             return joined
-        outputs = _copies(list(joined.types))
+        outputs = _references(list(joined.types))
         keys = left.keys
         if len(keys) > 1 and how not in ("inner", "semi"):  # All keys that contain a null sort as equal.
             has_key = _all_not_null(keys)
@@ -571,7 +571,7 @@ def _columns_scanned(branch: Branch, names: Sequence[str]) -> tuple[list[str], l
     return columns, operators
 
 
-def _rescanned(branch: Branch, names: Sequence[str]) -> Branch | None:
+def _rescan_branch(branch: Branch, names: Sequence[str]) -> Branch | None:
     """Return a branch that rereads the columns `names` from the source, or None if the rows must be stored."""
     scanned = _columns_scanned(branch, names)
     if scanned is None or branch.scan is None:

@@ -34,7 +34,7 @@ def repeat_scans(plan: ResolvedPlan) -> ResolvedPlan:
         return plan
     repeatable = set[Node]()
 
-    def own_copy(source: Node) -> Node:
+    def private_copy(source: Node) -> Node:
         if source not in repeatable:
             return source
         return nodes.rewritten(source, lambda node, inputs: plan.copy(node, inputs=inputs))
@@ -44,7 +44,7 @@ def repeat_scans(plan: ResolvedPlan) -> ResolvedPlan:
         if is_cheap_scan or (nodes.is_plain(node) and inputs[0] in repeatable):
             repeatable.add(node)
             return node
-        return plan.copy(node, inputs=tuple(map(own_copy, inputs)))
+        return plan.copy(node, inputs=tuple(map(private_copy, inputs)))
 
     return replace(plan, root=nodes.rewritten(plan.root, rewrite))
 
@@ -75,11 +75,11 @@ def prune_columns(plan: ResolvedPlan) -> ResolvedPlan:
         if needed is None and node in plan.schemas:
             needed = plan.schemas[node].names
         for source, names in zip(node.inputs, _used_inputs(plan, node, needed), strict=True):
-            known = used.get(source, frozenset())
-            if known is None or names is None:
+            used_so_far = used.get(source, frozenset())
+            if used_so_far is None or names is None:
                 used[source] = None
             else:
-                used[source] = known.union(names)
+                used[source] = used_so_far.union(names)
     return replace(plan, used={node: names for node, names in used.items() if names is not None})
 
 
@@ -99,9 +99,9 @@ def _used_inputs(plan: ResolvedPlan, node: Node, used: _Columns) -> list[_Column
         outputs = node.projection.outputs(schemas[0])
         return [[column for name in outputs.keys() & used for column in columns_in(outputs[name])]]
     if isinstance(node, nodes.JoinNode) and schemas:
-        added = node.spec.right_names(*schemas)
-        left = [name for name in used if name not in added]
-        right = [added[name] for name in used if name in added]
+        right_names = node.spec.right_names(*schemas)
+        left = [name for name in used if name not in right_names]
+        right = [right_names[name] for name in used if name in right_names]
         return [[*left, *(node.spec.left.columns or ())], [*right, *(node.spec.right.columns or ())]]
     return [[*used, *reads]] * len(node.inputs)
 
@@ -143,8 +143,8 @@ def _with_fixed_joins(plan: ResolvedPlan, *, is_ordered: bool) -> ResolvedPlan:
     ordered = nodes.ordered_nodes(plan.root, is_ordered=is_ordered)
 
     def is_small_alone(side: Node, as_records: bool) -> bool:
-        alone = prune_columns(push_down_filters(replace(plan, root=side, needs_result=True)))
-        return Estimates(alone).is_small(alone.root, as_records)
+        side_plan = prune_columns(push_down_filters(replace(plan, root=side, needs_result=True)))
+        return Estimates(side_plan).is_small(side_plan.root, as_records)
 
     def rewrite(node: Node, inputs: tuple[Node, ...]) -> Node:
         if not isinstance(node, nodes.JoinNode):
@@ -162,7 +162,7 @@ def _with_fixed_joins(plan: ResolvedPlan, *, is_ordered: bool) -> ResolvedPlan:
 
 
 def _matched_keys(plan: ResolvedPlan, node: nodes.JoinNode) -> Node:
-    """Return a node with the table's keys that match the records of a semi or anti join. Only keys leave Arrow."""
+    """For a semi or anti join of a table with records, return the table's matching keys. Only keys leave Arrow."""
     table, records = node.inputs
     names = node.spec.left.columns or ()
     keys = nodes.ProjectNode(
@@ -173,8 +173,8 @@ def _matched_keys(plan: ResolvedPlan, node: nodes.JoinNode) -> Node:
     schema = pa.schema(map(plan.schemas[table].field, names))
     plan.schemas.update(dict.fromkeys((keys, distinct), schema))
     # Use plain types, because the order of categories is lost in the conversion to Python.
-    plain = map(arrow_types.value_type, schema.types)
-    plan.schemas[matched] = pa.schema(zip(names, plain, strict=True))
+    plain_types = map(arrow_types.value_type, schema.types)
+    plan.schemas[matched] = pa.schema(zip(names, plain_types, strict=True))
     return matched
 
 

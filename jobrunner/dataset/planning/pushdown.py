@@ -1,8 +1,8 @@
 """The rule that moves filters towards the sources. It applies to nodes with a schema.
 
 A condition moves towards the sources only if that cannot change a result, add a failure or hide one. So it never
-crosses a user's function, and stays in place if it or the preceding expression can fail. In the latter case, the source
-still receives the condition as a hint (see `hints.py`).
+crosses a user's function, and stays in place if it or the preceding expression can fail. A condition that stays because
+of a possible failure still reaches the source as a hint (see `hints.py`).
 """
 
 import operator
@@ -36,8 +36,8 @@ def push_down_filters(plan: ResolvedPlan) -> ResolvedPlan:
     staying: dict[Node, list[_Condition]] = {}  # The conditions that cannot move below each node.
     shared: dict[tuple[Node, int], list[_Condition]] = {}  # The conditions on inputs with several consumers.
     for node in reversed(all_nodes):
-        staying[node], passed = _pass_on(plan, node, arriving[node])
-        for position, (source, conditions) in enumerate(zip(node.inputs, passed, strict=True)):
+        staying[node], per_input = _pass_on(plan, node, arriving[node])
+        for position, (source, conditions) in enumerate(zip(node.inputs, per_input, strict=True)):
             if uses[source] == 1:
                 arriving[source] = conditions
             else:
@@ -93,26 +93,26 @@ def _pass_on(
     """Return the conditions that stay after a node, and those that move to each of its inputs."""
     own_condition = _movable_condition(plan, node)
     if own_condition is not None:
-        own = [_Condition(part, node.call) for part in conjuncts(own_condition)]
-        safe = [part for part in own if not can_fail(part.expression)]
-        if fallible := [part for part in own if can_fail(part.expression)]:
-            return fallible + conditions, [safe]
-        return [], [safe + conditions]
-    passed: list[list[_Condition]] = [[] for _ in node.inputs]
+        own_parts = [_Condition(part, node.call) for part in conjuncts(own_condition)]
+        safe_parts = [part for part in own_parts if not can_fail(part.expression)]
+        if fallible_parts := [part for part in own_parts if can_fail(part.expression)]:
+            return fallible_parts + conditions, [safe_parts]
+        return [], [safe_parts + conditions]
+    per_input: list[list[_Condition]] = [[] for _ in node.inputs]
     if not (conditions and node.inputs) or node.functions or plan.input_schemas(node) is None:
-        return conditions, passed
+        return conditions, per_input
     if any(map(can_fail, node.expressions)):
-        return conditions, passed
+        return conditions, per_input
     exact, implied = column_sources(plan, node)
     staying = []
     for condition in conditions:
-        if not _move(node, condition, exact, passed):
+        if not _move(node, condition, exact, per_input):
             staying.append(condition)
-        for sources, exact_sources, target in zip(implied, exact, passed, strict=True):
+        for sources, exact_sources, target in zip(implied, exact, per_input, strict=True):
             if not reads_only(condition.expression, exact_sources):
                 parts = implied_conditions(condition.expression, sources)
                 target += [_renamed(condition, part, sources) for part in parts]
-    return staying, passed
+    return staying, per_input
 
 
 def _renamed(condition: _Condition, expression: Expression, sources: Sources) -> _Condition:
@@ -120,10 +120,10 @@ def _renamed(condition: _Condition, expression: Expression, sources: Sources) ->
     return replace(condition, expression=substitute(expression, columns))
 
 
-def _move(node: Node, condition: _Condition, exact: Sequence[Sources], passed: list[list[_Condition]]) -> bool:
+def _move(node: Node, condition: _Condition, exact: Sequence[Sources], per_input: list[list[_Condition]]) -> bool:
     """Pass a condition to the inputs that have its columns. Return whether the node's result then satisfies it."""
     have_columns = [reads_only(condition.expression, sources) for sources in exact]
-    for has_columns, sources, target in zip(have_columns, exact, passed, strict=True):
+    for has_columns, sources, target in zip(have_columns, exact, per_input, strict=True):
         if has_columns:
             target.append(_renamed(condition, condition.expression, sources))
     if isinstance(node, nodes.UnionNode):
@@ -143,8 +143,8 @@ def column_sources(plan: ResolvedPlan, node: Node) -> tuple[list[Sources], list[
     if isinstance(node, nodes.UnionNode):
         same: list[Sources] = [{field.name: field.name for field in schema if field in fields} for schema in schemas]
         return same, same
-    present = set(schemas[0].names)
-    exact = {name: source for name in fields.names if (source := carried_column(node, name)) and source in present}
+    input_names = set(schemas[0].names)
+    exact = {name: source for name in fields.names if (source := carried_column(node, name)) and source in input_names}
     return [exact], [exact]
 
 

@@ -103,8 +103,7 @@ def resolve(
 ) -> ResolvedPlan:
     """Read the schemas of the sources and derive the others. Raises SpecError for a wrong name or type.
 
-    A source that cannot be read raises UnreadableSourceError. If that error is `tolerated`, the source has no schema
-    instead.
+    A source that cannot be read raises UnreadableSourceError, or has no schema if that error is `tolerated`.
     """
     plan = ResolvedPlan(root, schemas={}, scans={})
     ordered = ordered_nodes(root, is_ordered=needs_result)
@@ -115,19 +114,19 @@ def resolve(
             return name
         return carried_column(node, name)
 
-    named = _named_columns(root, needs_result=needs_result)
+    referenced_names = _named_columns(root, needs_result=needs_result)
     hints = source_hints(root, input_column)
     for node in reads_of(root):
-        if named[node] is None and not getattr(node.source.format, "columns", ()):
+        if referenced_names[node] is None and not getattr(node.source.format, "columns", ()):
             del hints[node]  # Whole rows are used, so the schema must include the columns of all partitions.
-    listed = [node for node in reads_of(root) if node.incremental is None and is_file_scan(node.source)]
-    listings = {node: begin_listing(node.source, settings) for node in listed}
+    reads_to_list = [node for node in reads_of(root) if node.incremental is None and is_file_scan(node.source)]
+    listings = {node: begin_listing(node.source, settings) for node in reads_to_list}
     try:
         _add_schemas(plan, settings, tolerated, listings, hints)
-        if not _is_partial(plan) or not _needs_unopened_files(plan, named):
+        if not _has_unopened_files(plan) or not _needs_unopened_files(plan, referenced_names):
             return plan
     except SpecError:
-        if not _is_partial(plan):
+        if not _has_unopened_files(plan):
             raise
     # A column may exist only in the partitions that were not opened.
     plan = ResolvedPlan(root, schemas={}, scans={})
@@ -135,19 +134,19 @@ def resolve(
     return plan
 
 
-def _is_partial(plan: ResolvedPlan) -> bool:
+def _has_unopened_files(plan: ResolvedPlan) -> bool:
     return any(scan.unopened_files for scan in plan.scans.values())
 
 
-def _needs_unopened_files(plan: ResolvedPlan, named: Mapping[Node, frozenset[str] | None]) -> bool:
+def _needs_unopened_files(plan: ResolvedPlan, referenced_names: Mapping[Node, frozenset[str] | None]) -> bool:
     """Return whether unopened files could change a column's type, or have a column that a schemaless node uses."""
     for node, scan in plan.scans.items():
-        names = named[node]
-        used = (field.type for field in scan.schema if names is None or field.name in names)
-        if scan.unopened_files and any(arrow_types.contains_type(data_type, _is_null_or_struct) for data_type in used):
+        names = referenced_names[node]
+        types = (field.type for field in scan.schema if names is None or field.name in names)
+        if scan.unopened_files and any(arrow_types.contains_type(data_type, _is_null_or_struct) for data_type in types):
             return True
-    inputs_of_untyped = (source for node in named if node not in plan.schemas for source in node.inputs)
-    return any(named[source] is not None and source in plan.schemas for source in inputs_of_untyped)
+    inputs_of_untyped = (source for node in referenced_names if node not in plan.schemas for source in node.inputs)
+    return any(referenced_names[source] is not None and source in plan.schemas for source in inputs_of_untyped)
 
 
 def _is_null_or_struct(data_type: pa.DataType) -> bool:
@@ -155,18 +154,18 @@ def _is_null_or_struct(data_type: pa.DataType) -> bool:
 
 
 def _named_columns(root: Node, *, needs_result: bool) -> dict[Node, frozenset[str] | None]:
-    """Return the column names that later nodes use of each node, or None for whole rows or several consumers."""
+    """Return the columns of each node that later nodes use, or None if it has several consumers or all are used."""
     named = {root: None if needs_result else frozenset[str]()}
     for node in reversed(topological(root)):
-        later = named[node]
+        later_names = named[node]
         if isinstance(node, AggregateNode) or (isinstance(node, ProjectNode) and not node.projection.keeps_others):
-            later = frozenset()
+            later_names = frozenset()
         has_suffix = isinstance(node, JoinNode) and node.spec.suffix  # Renaming depends on all columns of both sides.
         for source in node.inputs:
-            if later is None or node.reads is None or has_suffix or source in named:
+            if later_names is None or node.reads is None or has_suffix or source in named:
                 named[source] = None
             else:
-                named[source] = later.union(named_fields(node))
+                named[source] = later_names.union(named_fields(node))
     return named
 
 
@@ -195,11 +194,11 @@ def _add_schemas(
                 plan.scans[node] = scan
                 schema = scan.schema
         elif any(source in plan.schemas for source in node.inputs) or getattr(node, "schema", None) is not None:
-            schema = _derived(node, [plan.schemas.get(source) for source in node.inputs])
+            schema = _derived_schema(node, [plan.schemas.get(source) for source in node.inputs])
         if schema is not None:
             _check_names(node, schema)
             plan.schemas[node] = schema
-        elif retained := _retained(plan, node):
+        elif retained := _retained_schema(plan, node):
             plan.retained[node] = retained
 
 
@@ -212,14 +211,14 @@ def _check_names(node: Node, schema: pa.Schema) -> None:
             )
 
 
-def _derived(node: Node, inputs: list[pa.Schema | None]) -> pa.Schema | None:
+def _derived_schema(node: Node, inputs: list[pa.Schema | None]) -> pa.Schema | None:
     from jobrunner.dataset.planning.type_rules import schema_of  # Lazy, because it imports pyarrow.
 
-    with _naming_call(node):
+    with _errors_with_call_site(node):
         return schema_of(node, inputs)
 
 
-def _retained(plan: ResolvedPlan, node: Node) -> pa.Schema | None:
+def _retained_schema(plan: ResolvedPlan, node: Node) -> pa.Schema | None:
     if isinstance(node, ReadNode):
         declared = node.source.format.types if type(node.source.format) is JsonLines else {}
         names = [name for name, type_name in declared.items() if value_texts.named_type(type_name) == pa.float32()]
@@ -233,12 +232,12 @@ def _retained(plan: ResolvedPlan, node: Node) -> pa.Schema | None:
         return None
     from jobrunner.dataset.planning.type_rules import retained_types
 
-    with _naming_call(node):
+    with _errors_with_call_site(node):
         return retained_types(node, [schema or pa.schema([]) for schema in inputs])
 
 
 @contextmanager
-def _naming_call(node: Node) -> Iterator[None]:
+def _errors_with_call_site(node: Node) -> Iterator[None]:
     try:
         yield
     except SpecError as error:

@@ -21,17 +21,17 @@ _EXACT_FLOAT_BITS = 32  # Integers up to this width are exact as float64.
 def schema_of(node: Node, inputs: Sequence[pa.Schema | None]) -> pa.Schema | None:
     """Return the schema of a node, or None if it is unknown. Check the node against the schemas that are known."""
     if isinstance(node, nodes.JoinNode):
-        return _joined(node.spec, *inputs)
+        return _join_schema(node.spec, *inputs)
     schema = inputs[0]
     if isinstance(node, nodes.CheckedNode):
         return schema
     if isinstance(node, nodes.UnionNode):
         if any(source is None for source in inputs):
             return None
-        return _united(inputs)
+        return _union_schema(inputs)
     derived = None
     if schema is not None:
-        derived = _after(node, schema)
+        derived = _unary_schema(node, schema)
     if isinstance(node, nodes.MapNode | nodes.MapGroupsNode) and node.schema is not None:
         for field in node.schema:
             if node.call.method != "map_batches" and arrow_types.contains_type(
@@ -56,17 +56,17 @@ def retained_types(node: Node, inputs: Sequence[pa.Schema]) -> pa.Schema:
         if not node.spec.filters and not node.spec.suffix:  # With a suffix, the right fields' names are unknown.
             fields += [field for field in right if field.name not in node.spec.shared]
     elif node.reads is not None:
-        known = {field.name: field.type for field in inputs[0]}
-        fields = _after(node, pa.schema(dict.fromkeys(nodes.named_fields(node), pa.null()) | known)) or ()
+        types = {field.name: field.type for field in inputs[0]}
+        fields = _unary_schema(node, pa.schema(dict.fromkeys(nodes.named_fields(node), pa.null()) | types)) or ()
         if isinstance(node, nodes.ProjectNode):
             computed = node.projection.computed
             fields = [
-                field for field in fields if field.name not in computed or _has_known_type(computed[field.name], known)
+                field for field in fields if field.name not in computed or _has_known_type(computed[field.name], types)
             ]
         elif isinstance(node, nodes.AggregateNode) and not all(
-            _has_known_type(expression, known) for expression in node.expressions
+            _has_known_type(expression, types) for expression in node.expressions
         ):
-            fields = [field for field in fields if field.name in known and field.name in node.key.names]
+            fields = [field for field in fields if field.name in types and field.name in node.key.names]
     elif nodes.is_selection(node):
         fields = inputs[0]
     return pa.schema({field.name: field.type for field in fields if _is_retained(field)})
@@ -80,12 +80,12 @@ def _is_in_union(field: pa.Field, inputs: Sequence[pa.Schema]) -> bool:
     return arrow_types.is_ordered_categorical(field.type) or all(field in list(schema) for schema in inputs)
 
 
-def _has_known_type(expression: Expression, known: Container[str]) -> bool:
+def _has_known_type(expression: Expression, known_names: Container[str]) -> bool:
     is_cast = isinstance(expression, Call) and expression.name in ("cast", "apply")
-    return is_cast or all(name in known for name in columns_in(expression))
+    return is_cast or all(name in known_names for name in columns_in(expression))
 
 
-def _after(node: Node, schema: pa.Schema) -> pa.Schema | None:
+def _unary_schema(node: Node, schema: pa.Schema) -> pa.Schema | None:
     check_order(ordered_fields(node), schema)
     match node:
         case nodes.ProjectNode(projection=projection):
@@ -98,9 +98,9 @@ def _after(node: Node, schema: pa.Schema) -> pa.Schema | None:
                 raise SpecError(no_condition(condition, type_of(condition, schema)))
             return schema
         case nodes.ExplodeNode(name=name):
-            return _exploded(name, schema)
+            return _explode_schema(name, schema)
         case nodes.AggregateNode():
-            return _aggregated(node, schema)
+            return _aggregate_schema(node, schema)
         case nodes.DistinctNode(key=key):
             _types_of(key, schema)
             return schema
@@ -156,7 +156,7 @@ def _check_comparable(key: nodes.Key, schema: pa.Schema) -> None:
             )
 
 
-def _exploded(name: str, schema: pa.Schema) -> pa.Schema:
+def _explode_schema(name: str, schema: pa.Schema) -> pa.Schema:
     data_type = type_of(name, schema)
     if pa.types.is_null(data_type):
         return schema
@@ -165,15 +165,15 @@ def _exploded(name: str, schema: pa.Schema) -> pa.Schema:
     return schema.set(schema.get_field_index(name), pa.field(name, data_type.value_type))
 
 
-def _united(schemas: Iterable[pa.Schema]) -> pa.Schema:
+def _union_schema(schemas: Iterable[pa.Schema]) -> pa.Schema:
     types: dict[str, pa.DataType] = {}
     for schema in schemas:
         for field in schema:
-            known = types.get(field.name, pa.null())
+            earlier_type = types.get(field.name, pa.null())
             try:
-                types[field.name] = arrow_types.wider_type(known, field.type)
+                types[field.name] = arrow_types.wider_type(earlier_type, field.type)
             except arrow_types.NoCommonType:
-                problem = f"the column {field.name!r} is {known} in one dataset and {field.type} in the other"
+                problem = f"the column {field.name!r} is {earlier_type} in one dataset and {field.type} in the other"
                 raise SpecError(f"{problem}; cast() one of them") from None
     return pa.schema(types)
 
@@ -181,7 +181,7 @@ def _united(schemas: Iterable[pa.Schema]) -> pa.Schema:
 # --- aggregates ------------------------------------------------------------------------------------------------------
 
 
-def _aggregated(node: nodes.AggregateNode, schema: pa.Schema) -> pa.Schema | None:
+def _aggregate_schema(node: nodes.AggregateNode, schema: pa.Schema) -> pa.Schema | None:
     _check_comparable(node.key, schema)
     results = {name: _reduced_type(name, reducer, schema) for name, reducer in node.reducers.items()}
     if node.key.function is not None:
@@ -251,20 +251,20 @@ def _family(data_type: pa.DataType) -> str | None:
 
 def key_types(spec: nodes.JoinSpec, left: pa.Schema, right: pa.Schema) -> list[pa.DataType | None]:
     """Return for each key column a type that holds the values of both sides exactly, or None if there is none."""
-    common: list[pa.DataType | None] = []
+    common_types: list[pa.DataType | None] = []
     for left_field, right_field in zip(spec.left.fields, spec.right.fields, strict=True):
-        both = [type_of(left_field, left), type_of(right_field, right)]
-        if both[0] != both[1]:  # Only the values of categoricals are matched.
-            both = list(map(arrow_types.value_type, both))
+        side_types = [type_of(left_field, left), type_of(right_field, right)]
+        if side_types[0] != side_types[1]:  # Only the values of categoricals are matched.
+            side_types = list(map(arrow_types.value_type, side_types))
         try:
-            data_type = arrow_types.wider_type(*both)
+            data_type = arrow_types.wider_type(*side_types)
         except arrow_types.NoCommonType:
             data_type = None
         is_in_result = spec.how == "outer" and isinstance(left_field, str) and left_field in spec.shared
-        if data_type == pa.float64() and any(map(_is_long_integer, both)) and not is_in_result:
+        if data_type == pa.float64() and any(map(_is_long_integer, side_types)) and not is_in_result:
             data_type = None
-        common.append(data_type)
-    return common
+        common_types.append(data_type)
+    return common_types
 
 
 def _is_long_integer(data_type: pa.DataType) -> bool:
@@ -272,7 +272,7 @@ def _is_long_integer(data_type: pa.DataType) -> bool:
     return bool(pa.types.is_integer(data_type) and data_type.bit_width > _EXACT_FLOAT_BITS)
 
 
-def _joined(spec: nodes.JoinSpec, left: pa.Schema | None, right: pa.Schema | None) -> pa.Schema | None:
+def _join_schema(spec: nodes.JoinSpec, left: pa.Schema | None, right: pa.Schema | None) -> pa.Schema | None:
     if left is not None and right is not None:
         _check_shared_keys(spec, left, right)
     for side, key, schema in (("left", spec.left, left), ("right", spec.right, right)):
@@ -282,7 +282,7 @@ def _joined(spec: nodes.JoinSpec, left: pa.Schema | None, right: pa.Schema | Non
             except SpecError as error:
                 raise SpecError(f"{side} side: {error.message}") from None
     if left is not None and right is not None and spec.left.fields and spec.right.fields:
-        _check_matching(spec, left, right)
+        _check_key_families(spec, left, right)
     if spec.filters:
         return left
     if left is not None and spec.how == "outer":
@@ -299,8 +299,8 @@ def _joined(spec: nodes.JoinSpec, left: pa.Schema | None, right: pa.Schema | Non
             except arrow_types.NoCommonType:
                 problem = f"the key {name!r} is {types[name]} on the left and {right.field(name).type} on the right"
                 raise SpecError(f"{problem}, and an outer join needs one type for both; cast() one side") from None
-    added = {new: right.field(old).type for new, old in spec.right_names(left, right).items()}
-    return pa.schema(types | added)
+    right_types = {new: right.field(old).type for new, old in spec.right_names(left, right).items()}
+    return pa.schema(types | right_types)
 
 
 def _check_nullable(side: str, schema: pa.Schema) -> None:
@@ -318,7 +318,7 @@ def _check_shared_keys(spec: nodes.JoinSpec, left: pa.Schema, right: pa.Schema) 
             raise SpecError(f"right side: there is no column {name!r}, only {names:.500}; name its key with right_on=")
 
 
-def _check_matching(spec: nodes.JoinSpec, left: pa.Schema, right: pa.Schema) -> None:
+def _check_key_families(spec: nodes.JoinSpec, left: pa.Schema, right: pa.Schema) -> None:
     for left_field, right_field in zip(spec.left.fields, spec.right.fields, strict=True):
         left_type = type_of(left_field, left)
         right_type = type_of(right_field, right)

@@ -31,9 +31,9 @@ class ChunkFolder:
         self._key = key
         self._inputs = inputs
         self._results = results
-        self._width = len(self._key.fields)
-        self._held: list[pa.RecordBatch] = []
-        self._held_rows = self._held_bytes = 0
+        self._key_count = len(self._key.fields)
+        self._buffered: list[pa.RecordBatch] = []
+        self._buffered_rows = self._buffered_bytes = 0
         self._is_worthwhile = True
 
     def pairs(self, chunks: Iterator[Chunk]) -> Iterator[Iterable[Pair]]:
@@ -41,20 +41,20 @@ class ChunkFolder:
         inputs = ChunkEvaluator(self._inputs.method, list(map(expression_of, self._inputs.fields)))
         for chunk in chunks:
             columns = [*keys.evaluate(chunk), *inputs.evaluate(chunk)]
-            batch = self._foldable(columns, len(chunk))
-            is_full = self._held_rows >= BATCH_ROWS or self._held_bytes >= piece_bytes()
-            if self._held and (batch is None or is_full or batch.schema != self._held[0].schema):
-                yield self._fold_held()
+            batch = self._foldable_batch(columns, len(chunk))
+            is_full = self._buffered_rows >= BATCH_ROWS or self._buffered_bytes >= piece_bytes()
+            if self._buffered and (batch is None or is_full or batch.schema != self._buffered[0].schema):
+                yield self._fold_buffered()
             if batch is None:
-                yield self._unfolded(columns, len(chunk))
+                yield self._unfolded_pairs(columns, len(chunk))
             else:
-                self._held.append(batch)
-                self._held_rows += len(batch)
-                self._held_bytes += batch.nbytes
-        if self._held:
-            yield self._fold_held()
+                self._buffered.append(batch)
+                self._buffered_rows += len(batch)
+                self._buffered_bytes += batch.nbytes
+        if self._buffered:
+            yield self._fold_buffered()
 
-    def _foldable(self, columns: Sequence[MixedColumn], rows: int) -> pa.RecordBatch | None:
+    def _foldable_batch(self, columns: Sequence[MixedColumn], rows: int) -> pa.RecordBatch | None:
         if not self._is_worthwhile:
             return None
         arrays = [column.simple_array() for column in columns]
@@ -62,34 +62,34 @@ class ChunkFolder:
             return None
         batch = batch_of({str(number): array for number, array in enumerate(arrays)}, rows)
         for result in self._results:
-            if result.field and not _can_fold(result.kind, batch.column(self._width + result.column).type):
+            if result.field and not _can_fold(result.kind, batch.column(self._key_count + result.column).type):
                 return None
         return batch
 
-    def _fold_held(self) -> Iterable[Pair]:
-        batch = concatenated(self._held)
-        self._held = []
-        self._held_rows = self._held_bytes = 0
-        groups = groups_of(batch, batch.schema.names[: self._width])
+    def _fold_buffered(self) -> Iterable[Pair]:
+        batch = concatenated(self._buffered)
+        self._buffered = []
+        self._buffered_rows = self._buffered_bytes = 0
+        groups = groups_of(batch, batch.schema.names[: self._key_count])
         count = len(groups.first_rows)
         if count * _ROWS_PER_GROUP_MIN > len(batch):
             self._is_worthwhile = len(batch) < BATCH_ROWS
-            return self._unfolded(_columns_of(batch), len(batch))
+            return self._unfolded_pairs(_columns_of(batch), len(batch))
         partials = []
         for result in self._results:
-            column = batch.column(self._width + result.column) if result.field else None
+            column = batch.column(self._key_count + result.column) if result.field else None
             partials.append(_partials(result.kind, column, groups))
         keys = self._keys(_columns_of(take(batch, groups.first_rows)), count)
-        return zip(keys, map(Partials, _zipped(partials, count, is_tuple=True)), strict=True)
+        return zip(keys, map(Partials, _zip_columns(partials, count, is_tuple=True)), strict=True)
 
-    def _unfolded(self, columns: Sequence[MixedColumn], rows: int) -> Iterable[Pair]:
-        inputs = [column.values() for column in columns[self._width :]]
-        values = _zipped(inputs or [[None] * rows], rows, is_tuple=self._inputs.is_tuple)
+    def _unfolded_pairs(self, columns: Sequence[MixedColumn], rows: int) -> Iterable[Pair]:
+        inputs = [column.values() for column in columns[self._key_count :]]
+        values = _zip_columns(inputs or [[None] * rows], rows, is_tuple=self._inputs.is_tuple)
         return zip(self._keys(columns, rows), values, strict=True)
 
     def _keys(self, columns: Sequence[MixedColumn], rows: int) -> Iterable[object]:
-        fields = [column.values() for column in columns[: self._width]]
-        keys = _zipped(fields, rows, is_tuple=self._key.is_tuple)
+        fields = [column.values() for column in columns[: self._key_count]]
+        keys = _zip_columns(fields, rows, is_tuple=self._key.is_tuple)
         if all(CANONICAL_TYPES.issuperset(map(type, values)) for values in fields):
             return keys
         return map(canonical, keys)
@@ -99,7 +99,7 @@ def _columns_of(batch: pa.RecordBatch) -> list[MixedColumn]:
     return [MixedColumn(arrays=[array]) for array in batch.columns]
 
 
-def _zipped(columns: Sequence[list[Any]], rows: int, *, is_tuple: bool) -> Iterable[Any]:
+def _zip_columns(columns: Sequence[list[Any]], rows: int, *, is_tuple: bool) -> Iterable[Any]:
     if not columns:
         return repeat((), rows)
     if is_tuple:

@@ -40,7 +40,7 @@ class Chunk(msgspec.Struct):
     """One or more records from the same file, and `computed` fields, which `rows` merges into the records."""
 
     records: list[Any]  # The records are never modified.
-    numbers: Integers  # The argument of `mark` for each record.
+    numbers: Integers  # For each record, the number from which `mark` finds its position in the input.
     mark: Callable[[int], CursorMark]
     computed: dict[str, MixedColumn] = {}
     extracted: dict[str, MixedColumn] = {}  # A cache of the fields that operators have read so far.
@@ -129,7 +129,7 @@ def chunk_of_batch(batch: pa.RecordBatch) -> Chunk:
 
 def chunks_of(records: Iterator[object]) -> Iterator[Chunk]:
     """Yield chunks of copies of the records. The copies share no mutable value with the originals."""
-    current = task()
+    context = task()
     cursor = task_cursor()
     rows = _FIRST_CHUNK_ROWS
     while True:
@@ -138,7 +138,7 @@ def chunks_of(records: Iterator[object]) -> Iterator[Chunk]:
         copies = []
         size = 0
         for record in islice(records, rows):
-            splits.append(current.split)
+            splits.append(context.split)
             marks.append(cursor.mark())
             copies.append(own_copy(record))
             if len(copies) % _SIZE_SAMPLE_INTERVAL == 1:
@@ -148,14 +148,14 @@ def chunks_of(records: Iterator[object]) -> Iterator[Chunk]:
         if not copies:
             return
         rows = min(4 * rows, _CHUNK_ROWS_MAX)
-        split_before = current.split
+        split_before = context.split
         pinned_before = cursor.pinned
         start = 0
-        for split, run in groupby(splits):
-            end = start + len(list(run))
-            current.split = split
+        for split, same_split in groupby(splits):
+            end = start + len(list(same_split))
+            context.split = split
             cursor.pinned = marks[start]
             yield Chunk(copies[start:end], np.arange(start, end), marks.__getitem__)
             start = end
-        current.split = split_before
+        context.split = split_before
         cursor.pinned = pinned_before

@@ -45,15 +45,15 @@ class ProjectFields(Operator, frozen=True):
             elif computed:
                 yield replace(chunk, computed=chunk.computed | computed)
             else:
-                named = {name: chunk.column(name, fields) for name in projection.reads}
-                kept = {
-                    name: column for name, column in (chunk.extracted | chunk.computed).items() if name not in named
+                inputs = {name: chunk.column(name, fields) for name in projection.reads}
+                cache = {
+                    name: column for name, column in (chunk.extracted | chunk.computed).items() if name not in inputs
                 }
                 if projection.unnested:  # Clear the cache, because unnesting may add a field that was missing.
-                    kept = {}
-                kept |= {new: named[old] for old, new in projection.renamed.items()}
+                    cache = {}
+                cache |= {new: inputs[old] for old, new in projection.renamed.items()}
                 rows = list(map(self._reshaped, chunk.replay(Steps())))
-                yield replace(chunk, records=rows, computed={}, extracted=kept)
+                yield replace(chunk, records=rows, computed={}, extracted=cache)
 
     def _reshaped(self, row: Fields) -> Fields:
         """Apply `drop`, `rename` or `unnest`. Raises Fatal."""
@@ -148,14 +148,14 @@ class Explode(Operator, frozen=True):
             if values is None or is_missing(values):
                 continue
             if not (isinstance(values, list | tuple) or getattr(values, "ndim", 0) > 0):
-                raise blame(self._no_list(values), row)
+                raise blame(self._not_a_list_error(values), row)
             others = row | {name: None}
             for value in values:
                 exploded = object_reuse.own_copy(others)  # A later function may modify it.
                 exploded[name] = object_reuse.copy_if_mutable(value)
                 yield exploded
 
-    def _no_list(self, value: object) -> Fatal:
+    def _not_a_list_error(self, value: object) -> Fatal:
         shown = f"{value!r:.200} of type {type(value).__name__}"
         return Fatal(f"{self.method}: the field {self.name!r} must be a list, a tuple, an array or None, not {shown}")
 

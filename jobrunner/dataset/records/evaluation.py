@@ -1,4 +1,4 @@
-"""Expressions on the chunks of rows without a schema. The rows whose fields have the same types form one batch."""
+"""Expressions on the chunks of rows without a schema. Rows whose fields have the same types form one batch."""
 
 from collections.abc import Sequence
 
@@ -28,7 +28,7 @@ class ChunkEvaluator:
         self._names = list(dict.fromkeys(name for expression in expressions for name in columns_in(expression)))
         self._fields = FieldReader(method, self._names)
         self._nested: dict[tuple[str, str], tuple[str, FieldReader]] = {}  # Keyed by (struct name, field name).
-        self._expressions = [rewritten(expression, self._flattened) for expression in expressions]
+        self._expressions = [rewritten(expression, self._flatten_struct_field) for expression in expressions]
         # Expressions are grouped by the columns that they read, because each further column may split the rows again.
         self._positions: dict[tuple[str, ...], list[int]] = {}
         for position, expression in enumerate(self._expressions):
@@ -43,7 +43,7 @@ class ChunkEvaluator:
         # `coalesce` only combines the calls into one tree, so that nested calls are visited once.
         self._branch_columns = set(columns_in(coalesce(None, *conditionals)))
 
-    def _flattened(self, expression: Expression) -> Expression:
+    def _flatten_struct_field(self, expression: Expression) -> Expression:
         """Read each struct field as a separate column, so that the other fields need no Arrow type."""
         if not isinstance(expression, Call):
             return expression
@@ -53,9 +53,9 @@ class ChunkEvaluator:
         parent = operands[0].name
         field = expression.options["field"]
         if (parent, field) not in self._nested:
-            taken = {*self._names, *(name for name, _ in self._nested.values())}
+            taken_names = {*self._names, *(name for name, _ in self._nested.values())}
             name = f"{parent}.{field}"
-            while name in taken:
+            while name in taken_names:
                 name += "_"
             self._nested[parent, field] = name, FieldReader(f"{self._method}, in {parent!r}", [field])
         name, _ = self._nested[parent, field]
@@ -72,7 +72,7 @@ class ChunkEvaluator:
         ]
         for names, positions in self._positions.items():
             inputs = {name: self._converted(columns[name], name, chunk) for name in names}
-            batches = self._results(inputs, chunk, untyped_nulls=self._branch_columns)
+            batches = self._evaluate_by_type(inputs, chunk, untyped_nulls=self._branch_columns)
             for number, position in enumerate(positions):
                 results[position].assign([(rows, arrays[number]) for rows, arrays in batches])
         task().progress()
@@ -86,7 +86,7 @@ class ChunkEvaluator:
             raise chunk.blame(Fatal(f"{self._method}: {error}; {fix}"), error.row) from None
         return column
 
-    def _results(
+    def _evaluate_by_type(
         self, inputs: dict[str, MixedColumn], chunk: Chunk, *, untyped_nulls: set[str]
     ) -> list[tuple[Integers, list[pa.Array]]]:
         """Return the row numbers and results of each batch. In the columns `untyped_nulls`, None has the null type."""
@@ -101,7 +101,7 @@ class ChunkEvaluator:
                 raise chunk.blame(failure, rows[error.row]) from failure.__cause__
             except ExpressionError as error:
                 if not untyped_nulls.issuperset(inputs):  # The conflicting types may occur in different rows.
-                    return self._results(inputs, chunk, untyped_nulls=set(inputs))
+                    return self._evaluate_by_type(inputs, chunk, untyped_nulls=set(inputs))
                 raise chunk.blame(Fatal(f"{self._method}: {error}"), rows[0]) from None
         return results
 

@@ -23,17 +23,17 @@ class NoteFields(Operator, frozen=True):
 
     def run(self, items: Iterator[object]) -> Iterator[object]:
         fields: KnownFields = {}
-        noting = self._noting(items, fields)
+        noting_items = self._note_fields(items, fields)
 
         def noted() -> KnownFields:
             if self.may_peek and not fields:  # Nothing may have been read yet, as with limit(0).
-                next(noting, None)
+                next(noting_items, None)
             return fields
 
         task().noted_fields[self.step] = noted
-        return chain(noting, items)
+        return chain(noting_items, items)
 
-    def _noting(self, items: Iterator[object], fields: KnownFields) -> Iterator[object]:
+    def _note_fields(self, items: Iterator[object], fields: KnownFields) -> Iterator[object]:
         seen = set[object]()
         for item in items:
             names = item if type(item) is dict else self.names_in(item, seen)

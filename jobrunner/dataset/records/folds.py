@@ -31,7 +31,7 @@ if TYPE_CHECKING:
 
 
 _SET_VALUES_MAX = 200_000  # Distinct values of one group that are held in memory.
-_HELD_NUMBERS_MAX = 250_000  # Numbers of one group that a quantile holds in memory.
+_BUFFERED_NUMBERS_MAX = 250_000  # Numbers of one group that a quantile holds in memory.
 
 
 class Partials(list[tuple[object, ...]]):
@@ -164,20 +164,20 @@ class _SpillingNumbers:
 
     def __init__(self, data: bytes) -> None:
         self.count = 0
-        self._held = array("d")
+        self._buffer = array("d")
         self._file: IO[bytes] | None = None
         self.add(data)
 
     def add(self, data: bytes) -> None:
-        self._held.frombytes(data)
-        self.count += len(data) // self._held.itemsize
-        if len(self._held) > _HELD_NUMBERS_MAX:
+        self._buffer.frombytes(data)
+        self.count += len(data) // self._buffer.itemsize
+        if len(self._buffer) > _BUFFERED_NUMBERS_MAX:
             self._spill()
 
     def select(self, ranks: list[int]) -> list[float]:
         """Return the numbers with the given ranks in sorted order, and close the file."""
         if self._file is None:
-            ordered = sorted(self._held)
+            ordered = sorted(self._buffer)
             return [ordered[rank] for rank in ranks]
         with self._spill() as file:
             return list(_select_in_file(file, ranks))
@@ -185,8 +185,8 @@ class _SpillingNumbers:
     def _spill(self) -> IO[bytes]:
         if self._file is None:
             self._file = tempfile.TemporaryFile(dir=task().scratch_directory)  # noqa: SIM115 - see select()
-        self._file.write(self._held)
-        self._held = array("d")
+        self._file.write(self._buffer)
+        self._buffer = array("d")
         return self._file
 
 
@@ -196,7 +196,7 @@ def _select_in_file(file: IO[bytes], ranks: list[int]) -> Iterator[float]:
     from jobrunner.dataset.tables.sorting import sorted_batches
 
     file.seek(0)
-    chunks = map(np.frombuffer, iter(lambda: file.read(8 * _HELD_NUMBERS_MAX), b""))
+    chunks = map(np.frombuffer, iter(lambda: file.read(8 * _BUFFERED_NUMBERS_MAX), b""))
     batches = (arrow.batch_of({"number": arrow.number_column(chunk)}, len(chunk)) for chunk in chunks)
     start = 0
     for batch in sorted_batches(batches, [SortKey("number")]):

@@ -81,30 +81,30 @@ class ByOrder(Keyed, frozen=True):
         yield from self._pairs(KeyTypes(families.update).watch(keyed_records(self.key, items)))
         yield None, sorted(families)
 
-    def _pairs(self, keyed: Iterator[operators.Pair]) -> Iterator[tuple[bytes, object]]:
+    def _pairs(self, pairs: Iterator[operators.Pair]) -> Iterator[tuple[bytes, object]]:
         encode = sort_encoder(self.descending)
         if self.count:
-            return self._smallest((encode(key), record) for key, record in keyed)
-        placed = zip(keyed, operators.run_positions(self.branch, _TIED_RECORDS), strict=False)
-        return ((encode(key) + position, record) for (key, record), position in placed)
+            return self._smallest((encode(key), record) for key, record in pairs)
+        with_positions = zip(pairs, operators.run_positions(self.branch, _TIED_RECORDS), strict=False)
+        return ((encode(key) + position, record) for (key, record), position in with_positions)
 
     def _smallest(self, pairs: Iterator[tuple[bytes, object]]) -> Iterator[tuple[bytes, object]]:
-        kept: list[tuple[bytes, object]] = []
+        candidates: list[tuple[bytes, object]] = []
         bound = b"\xff"
         added_bytes = 0
         for key, record in pairs:
             if key >= bound:
                 continue
-            kept.append((key, object_reuse.copy_if_mutable(record)))
+            candidates.append((key, object_reuse.copy_if_mutable(record)))
             added_bytes += len(key) + object_reuse.item_bytes(record)
-            if len(kept) == 2 * self.count:
-                kept = sorted(kept, key=itemgetter(0))[: self.count]
-                bound, _ = kept[-1]
+            if len(candidates) == 2 * self.count:
+                candidates = sorted(candidates, key=itemgetter(0))[: self.count]
+                bound, _ = candidates[-1]
             if added_bytes > _TOP_BYTES_MAX:  # Pass the records to the shuffle, which can spill them.
-                yield from kept
-                kept = []
+                yield from candidates
+                candidates = []
                 added_bytes = 0
-        yield from sorted(kept, key=itemgetter(0))[: self.count]
+        yield from sorted(candidates, key=itemgetter(0))[: self.count]
 
 
 class InOrder(Keyed, frozen=True):
@@ -301,32 +301,32 @@ class Aggregation(msgspec.Struct, frozen=True):
         return "aggregate"
 
     def __call__(self, key: object, values: Iterable[Any]) -> Iterator[tuple[object, Partials]]:
-        gathered = self._with_partials if self.gets_partials else self._gathered
-        for partials in gathered(key, iter(values)):
+        gather = self._as_partials if self.gets_partials else self._gather_in_chunks
+        for partials in gather(key, iter(values)):
             yield key, partials
 
     def reduce(self, key: object, values: Iterable[Any]) -> list[object]:
         """Return the result of each reducer. The shuffle may or may not have combined any of the values."""
-        gathered = self._with_partials(key, iter(values))
-        total = next(gathered, None) or Partials([()] * len(self.results))
-        for partials in gathered:
+        all_partials = self._as_partials(key, iter(values))
+        total = next(all_partials, None) or Partials([()] * len(self.results))
+        for partials in all_partials:
             self._merge(key, total, partials)
-        finished = []
+        final_values = []
         for result, partial in zip(self.results, total, strict=True):
             if partial:
-                finished.append(result.fold._finish(*partial))
+                final_values.append(result.fold._finish(*partial))
             else:
-                finished.append(empty_result(result.fold))
-        return finished
+                final_values.append(empty_result(result.fold))
+        return final_values
 
-    def _with_partials(self, key: object, values: Iterator[Any]) -> Iterator[Partials]:
+    def _as_partials(self, key: object, values: Iterator[Any]) -> Iterator[Partials]:
         for are_combined, run in groupby(values, Partials.__instancecheck__):
             if are_combined:
                 yield from run
             else:
-                yield from self._gathered(key, run)
+                yield from self._gather_in_chunks(key, run)
 
-    def _gathered(self, key: object, values: Iterator[object]) -> Iterator[Partials]:
+    def _gather_in_chunks(self, key: object, values: Iterator[object]) -> Iterator[Partials]:
         while chunk := list(islice(values, _CHUNK_VALUES)):
             yield self._gather(key, chunk)
 
@@ -382,8 +382,8 @@ class FinishAggregation(operators.Operator, frozen=True):
         names = (*self.key_names, *(result.name for result in self.aggregation.results))
         reduce = self.aggregation.reduce
         if not self.key_names:
-            everything = (value for _, values in items for value in values)
-            yield dict(zip(names, reduce((), everything), strict=True))
+            all_values = (value for _, values in items for value in values)
+            yield dict(zip(names, reduce((), all_values), strict=True))
             return
         for key, values in items:
             if self.is_tuple:

@@ -39,18 +39,18 @@ Kind = tuple[int, str]  # The position in a tuple key (-1 for a scalar key), and
 Match = tuple[object, Fields | None]  # A right record, and the fields that it adds to a row (None if it is not a row).
 Value = TypeVar("Value")
 
-_PLAIN_KEYS = frozenset({NoneType, int, str, bytes})  # For these types, a dict and the shuffle agree on equality.
+_PLAIN_KEY_TYPES = frozenset({NoneType, int, str, bytes})  # For these types, a dict and the shuffle agree on equality.
 _NAIVE = "a datetime without a time zone"
 _AWARE = "a datetime with a time zone"
-_KINDS: dict[type, str] = {
+_FAMILY_NAMES: dict[type, str] = {
     str: "text", bytes: "bytes", Number: "a number", date: "a date", time: "a time of day",
     timedelta: "a duration",
 }  # fmt: skip
-_FOREIGN_FAMILIES = {"datetime64": _NAIVE, "timedelta64": _KINDS[timedelta], "UUID": "a UUID"}  # By class name.
+_FOREIGN_FAMILIES = {"datetime64": _NAIVE, "timedelta64": _FAMILY_NAMES[timedelta], "UUID": "a UUID"}  # By class name.
 _OTHER = "other"
 _CHUNK_BYTES = 64 << 10  # The bytes of pickled records that are loaded at once.
 _RECENT_KEYS_MAX = 1_024
-_HELD_BYTES_MAX = 2 << 20  # Pickled size of the right records of one key that stay in memory.
+_IN_MEMORY_BYTES_MAX = 2 << 20  # Pickled size of the right records of one key that stay in memory.
 
 
 class Summary(msgspec.Struct):
@@ -94,14 +94,14 @@ class Summary(msgspec.Struct):
     def is_empty(self) -> bool:
         return not (self.fields or self.has_other_records)
 
-    def complete(self, expected: Iterable[object] | None) -> None:
-        """Add the fields of dropped records. If the side is empty, assume the fields that the user has `expected`."""
-        assumed = []
+    def complete(self, declared_names: Iterable[object] | None) -> None:
+        """Add the fields of dropped records. If the side is empty, assume the fields that the user has declared."""
+        assumed_names = []
         if self.is_empty:
-            assumed = list(self.known if expected is None else expected)
-        certain = [] if self.has_only_other_records else [name for name in self.known if self.known[name]]
-        self.known = dict.fromkeys(assumed, False) | dict.fromkeys([*self.fields, *certain], True)
-        self.has_other_records |= None in assumed
+            assumed_names = list(self.known if declared_names is None else declared_names)
+        certain_names = [] if self.has_only_other_records else [name for name in self.known if self.known[name]]
+        self.known = dict.fromkeys(assumed_names, False) | dict.fromkeys([*self.fields, *certain_names], True)
+        self.has_other_records |= None in assumed_names
         self.add_fields(name for name in self.known if name is not None)
 
 
@@ -151,7 +151,7 @@ def _family_of(value: object) -> str:
         return _AWARE
     if type(value).__name__ in _FOREIGN_FAMILIES:
         return _FOREIGN_FAMILIES[type(value).__name__]
-    for base, name in _KINDS.items():
+    for base, name in _FAMILY_NAMES.items():
         if isinstance(value, base):
             return name
     return _OTHER
@@ -172,11 +172,11 @@ def _type_errors(spec: JoinSpec, left: set[Kind], right: set[Kind]) -> Iterator[
         message = f"{spec.name}: the key is a tuple {sides}, so nothing would match; a list of fields gives a tuple"
         yield message, right_are_tuples <= left_are_tuples
     for index in sorted({index for index, _ in right}):
-        lefts = {family for position, family in left if position == index}
-        rights = {family for position, family in right if position == index}
-        if not lefts or _OTHER in rights:
+        on_left = {family for position, family in left if position == index}
+        on_right = {family for position, family in right if position == index}
+        if not on_left or _OTHER in on_right:
             continue
-        if _KINDS[str] in rights:  # The fix is for the side that has text.
+        if _FAMILY_NAMES[str] in on_right:  # The fix is for the side that has text.
             fields = spec.right.fields
         else:
             fields = spec.left.fields
@@ -185,13 +185,13 @@ def _type_errors(spec: JoinSpec, left: set[Kind], right: set[Kind]) -> Iterator[
         if fields and index < len(fields):
             field = fields[index]
             name = f"the key {field!r}"
-        problem = f"{name} is {' or '.join(sorted(rights))} on the right but not on the left, so nothing would match"
+        problem = f"{name} is {' or '.join(sorted(on_right))} on the right but not on the left, so nothing would match"
         fix = "convert one side with map()"
         if not isinstance(field, str):
             fix = "convert one side with cast()"
-        elif rights.isdisjoint({_NAIVE, _AWARE}):
+        elif on_right.isdisjoint({_NAIVE, _AWARE}):
             fix += f', or read a CSV column as numbers with types={{"{field}": "int64"}}'
-        yield f"{spec.name}: {problem}; {fix}", bool(lefts & {*rights, _OTHER})
+        yield f"{spec.name}: {problem}; {fix}", bool(on_left & {*on_right, _OTHER})
     # A task of a broadcast join may see only strings or only numbers on the left. Checking both sides together detects
     # the mixture anyway.
     for message in mixed_keys(spec.name, (spec.left, left), (spec.right, right)):
@@ -206,7 +206,7 @@ def mixed_keys(method: str, *sides: tuple[Key, set[Kind]]) -> Iterator[str]:
             if key.fields and key.is_tuple == (index >= 0) and isinstance(key.fields[index], str):
                 fields[index, family] = key.fields[index]
     for index, family in sorted(fields):
-        if family == _KINDS[str] and (index, _KINDS[Number]) in fields:
+        if family == _FAMILY_NAMES[str] and (index, _FAMILY_NAMES[Number]) in fields:
             yield f"{method}: the key {fields[index, family]!r} has both text and numbers; convert it with cast()"
 
 
@@ -219,16 +219,16 @@ class _Merger:
         self._left = left
         self._right = right
         self._copies = copies
-        self._unknown: set[str] = set()  # The sides whose fields are unknown.
-        for name, side, expected in (("left", left, spec.left_fields), ("right", right, spec.right_fields)):
-            side.complete(expected)
-            if side.is_empty and expected is None:
-                self._unknown.add(name)
+        self._unknown_sides: set[str] = set()  # The sides whose fields are unknown.
+        for name, side, declared_names in (("left", left, spec.left_fields), ("right", right, spec.right_fields)):
+            side.complete(declared_names)
+            if side.is_empty and declared_names is None:
+                self._unknown_sides.add(name)
         self._is_right_assumed = not all(right.known.values())
         clashes = [name for name in right.fields if name in left.fields and name not in self._shared]
-        certain = [name for name in clashes if left.known[name] and right.known[name]]
-        if certain and spec.suffix is None:
-            raise Fatal(f"{spec.name}: {describe_clashes(certain)}")
+        certain_clashes = [name for name in clashes if left.known[name] and right.known[name]]
+        if certain_clashes and spec.suffix is None:
+            raise Fatal(f"{spec.name}: {describe_clashes(certain_clashes)}")
         self._renames = {name: f"{name}{spec.suffix}" for name in clashes if spec.suffix}
         taken = [name for name in self._renames.values() if name in left.fields or name in right.fields]
         if taken:
@@ -260,25 +260,25 @@ class _Merger:
         copies_left = copies_right and not (isinstance(matches, list) and len(matches) == 1)
         for right, added in matches:
             if row is None or added is None:
-                own_left = left
+                left_result = left
                 if copies_left:
-                    own_left = copy(left)
+                    left_result = copy(left)
                 if copies_right:
                     right = copy(right)
-                yield own_left, right
+                yield left_result, right
             else:
-                own_row = row
+                left_fields = row
                 if copies_left:
-                    own_row = _with_copied_values(row)
+                    left_fields = _with_copied_values(row)
                 if copies_right:
                     added = _with_copied_values(added)
-                yield self.merged(own_row, added)
+                yield self.merged(left_fields, added)
 
     def only_left(self, left: object) -> object:
         row = as_row(left)
         if row is None or self._right.has_only_other_records:
             return left, None
-        if "right" in self._unknown:
+        if "right" in self._unknown_sides:
             self._warn_of_unknown_fields("right")
         if self._is_right_assumed:  # Assumed fields must neither fail the job nor replace a value.
             return row | self._right_nulls | row
@@ -288,12 +288,12 @@ class _Merger:
         row = as_row(right)
         if row is None or self._left.has_only_other_records:
             return None, right
-        if "left" in self._unknown:
+        if "left" in self._unknown_sides:
             self._warn_of_unknown_fields("left")
         return self._left.fields | self._renamed(row)
 
     def _warn_of_unknown_fields(self, side: str) -> None:
-        self._unknown.remove(side)
+        self._unknown_sides.remove(side)
         problem = f"the {side} side has no records, so its fields are unknown and missing from the result"
         task().warnings.add(f"{self._name}: {problem}; list them in {side}_fields=")
 
@@ -341,13 +341,13 @@ class JoinSide(Operator, frozen=True):
         keeps_unmatched = self.how == "outer" or (is_left and self.how in ("left", "anti"))
         has_only_keys = not is_left and self.how in ("semi", "anti")
         is_null = KeyTypes(summary.kinds.update).is_null
-        known = summary.fields.keys()
-        recent = set[object]()  # Recently sent keys, which are not sent again. This removes most copies of a hot key.
+        seen_fields = summary.fields.keys()
+        recent_keys = set[object]()  # These are not sent again, which removes most copies of a hot key.
         pairs = keyed_records(self.key, items)
         if has_only_keys:
             pairs = ((key, None) for key, _ in pairs)
         for key, record in pairs:
-            if type(record) is not dict or not record.keys() <= known:
+            if type(record) is not dict or not record.keys() <= seen_fields:
                 summary.add_record(record)
             if is_null(key):
                 if not keeps_unmatched:
@@ -359,10 +359,10 @@ class JoinSide(Operator, frozen=True):
                 yield key, record
             elif not has_only_keys:
                 yield key, _Right((record,))
-            elif (lookup_key := _lookup_key(key)) not in recent:
-                if len(recent) == _RECENT_KEYS_MAX:
-                    recent.clear()
-                recent.add(lookup_key)
+            elif (lookup_key := _lookup_key(key)) not in recent_keys:
+                if len(recent_keys) == _RECENT_KEYS_MAX:
+                    recent_keys.clear()
+                recent_keys.add(lookup_key)
                 yield key, _Right((None,))
         summary.known = known_fields(self.steps)
         yield None, (is_left, summary.packed())
@@ -394,10 +394,10 @@ class Join(Operator, frozen=True):
             add_known(left.known, merger.added_known)
             results = self._join(merger, items)
         task().noted_fields[0] = left.known.copy
-        blank = left.fields | right.fields
+        null_row = left.fields | right.fields
         # Restore all field names, so that the error for a misspelled name can list them.
-        if not blank.keys() >= set(self.wanted or ()):
-            results = (blank | row if type(row) is dict else row for row in results)
+        if not null_row.keys() >= set(self.wanted or ()):
+            results = (null_row | row if type(row) is dict else row for row in results)
         yield from results
 
     def _join(self, merger: _Merger, items: Iterator[Group]) -> Iterator[object]:
@@ -421,17 +421,17 @@ class Join(Operator, frozen=True):
                     yield record
 
     def _join_group(self, merger: _Merger, values: Iterable[object], matches: "_RecordSpool") -> Iterator[object]:
-        held = matches.held
+        in_memory = matches.in_memory
         has_left = False
         for record in values:
             if type(record) is _Right:
                 matches.add(merger.match_of(*record))
-            elif held:
+            elif in_memory:
                 has_left = True
                 if matches.has_file:
                     yield from merger.matched(record, matches)
                 else:
-                    yield from merger.matched(record, held)
+                    yield from merger.matched(record, in_memory)
             elif self.spec.how != "inner":
                 yield merger.only_left(record)
         if self.spec.how == "outer" and not has_left:
@@ -448,10 +448,10 @@ def _unmatched(merger: _Merger, records: Iterable[object]) -> Iterator[object]:
 
 
 class _RecordSpool:
-    """A list that spills to disk. The first items are in `held`, and the rest are in a temporary file."""
+    """A list that spills to disk. The first items are in `in_memory`, and the rest are in a temporary file."""
 
     def __init__(self) -> None:
-        self.held: list[Match] = []
+        self.in_memory: list[Match] = []
         self.has_file = False
         self._dump = RowPickler().dump
         self._bytes = 0
@@ -459,13 +459,13 @@ class _RecordSpool:
         self._file: IO[bytes] | None = None
 
     def add(self, item: Match) -> None:
-        if not self.held:  # Most keys have one record, so keep the first without measuring it.
-            self.held.append(item)
+        if not self.in_memory:  # Most keys have one record, so keep the first without measuring it.
+            self.in_memory.append(item)
             return
         data = self._dump(item)
         self._bytes += len(data)
-        if self._bytes <= _HELD_BYTES_MAX:
-            self.held.append(item)
+        if self._bytes <= _IN_MEMORY_BYTES_MAX:
+            self.in_memory.append(item)
             return
         self.has_file = True
         self._unwritten += data
@@ -476,7 +476,7 @@ class _RecordSpool:
         return chain.from_iterable(self._chunks())
 
     def clear(self) -> None:
-        self.held.clear()
+        self.in_memory.clear()
         self._bytes = 0
         if self.has_file:
             self._write().close()
@@ -492,7 +492,7 @@ class _RecordSpool:
         return self._file
 
     def _chunks(self) -> Iterator[list[Match]]:
-        yield self.held
+        yield self.in_memory
         if self.has_file:
             file = self._write()
             file.seek(0)
@@ -561,7 +561,7 @@ class BroadcastJoin(Operator, frozen=True):
         reader = KeyReader(self.spec.left)
         items = reader.prepare(items)
         find = table.rows.get
-        is_confirmed = False
+        has_seen_match = False
         keeps_unmatched = self.spec.how == "left"
         has_no_clash = table.merger.added_names.isdisjoint
         for run in reader.runs(items):
@@ -577,11 +577,11 @@ class BroadcastJoin(Operator, frozen=True):
                 except (TypeError, ValueError):  # The key is unhashable, so `table.join` converts or rejects it.
                     yield from table.join(key, record)
                     continue
-                if matches is not None and is_confirmed and type(record) is dict and has_no_clash(record):
+                if matches is not None and has_seen_match and type(record) is dict and has_no_clash(record):
                     for added in matches:
                         yield record | added
-                elif matches is not None or type(key) not in table.settled_types:
-                    is_confirmed = is_confirmed or matches is not None
+                elif matches is not None or type(key) not in table.checked_types:
+                    has_seen_match = has_seen_match or matches is not None
                     yield from table.join(key, record)
                 elif keeps_unmatched:
                     yield table.merger.only_left(record)
@@ -591,7 +591,7 @@ class _JoinTable:
     """The right side of a broadcast join: its `records` and their `keys`. A key that contains a null is None.
 
     `rows` is a fast path that maps each key to the fields of its right rows. It is empty unless all right records are
-    rows, and no values need copying. If a key of one of the `settled_types` is not in `rows`, it has no match, and its
+    rows, and no values need copying. If a key of one of the `checked_types` is not in `rows`, it has no match, and its
     type has already been checked.
     """
 
@@ -602,7 +602,7 @@ class _JoinTable:
         for packed in _broadcast(join.summary_edges):
             left.add_packed(packed)
         self._left_types = KeyTypes(partial(_check_types, join.spec, right=self._right.kinds))
-        self.settled_types: set[type] = set()
+        self.checked_types: set[type] = set()
         records = list(join.right_records(self._right.known))
         keys = self._keys_of(records)
         if {dict}.issuperset(map(type, records)):
@@ -622,8 +622,8 @@ class _JoinTable:
 
     def join(self, key: object, left: object) -> Iterable[object]:
         """Return the join results for one left record. This is the slow path, which handles all cases."""
-        if type(key) in _PLAIN_KEYS and (self.rows or not self.records):
-            self.settled_types.add(type(key))
+        if type(key) in _PLAIN_KEY_TYPES and (self.rows or not self.records):
+            self.checked_types.add(type(key))
         key = canonical(key)
         if self._left_types.is_null(key):
             key = None
@@ -661,7 +661,7 @@ class _JoinTable:
         is_null = KeyTypes(self._right.kinds.update).is_null
         keys = [key for key, _ in keyed_records(self._join.spec.right, iter(records))]
         examples = dict(zip(map(type, keys), keys, strict=True))
-        if examples.keys() <= _PLAIN_KEYS:
+        if examples.keys() <= _PLAIN_KEY_TYPES:
             for key in examples.values():
                 is_null(key)
             return keys
@@ -684,7 +684,7 @@ def _broadcast(edges: tuple[int, ...]) -> Iterator[Any]:
 
 def _lookup_key(key: object) -> object:
     """Normalize a key so that dicts compare it as the shuffle does, even if it is NaN. Raises UnsupportedKey."""
-    if type(key) in _PLAIN_KEYS or (type(key) is tuple and _PLAIN_KEYS.issuperset(map(type, key))):
+    if type(key) in _PLAIN_KEY_TYPES or (type(key) is tuple and _PLAIN_KEY_TYPES.issuperset(map(type, key))):
         return key
     from jobrunner.engine.functions.keys import normalize_key
 

@@ -13,9 +13,9 @@ from jobrunner.engine.runtime.user_code import Steps
 from jobrunner.support.errors import Fatal
 
 
-def keyed_records(by: Key, records: Iterator[object]) -> Iterator[tuple[Any, object]]:
+def keyed_records(key_spec: Key, records: Iterator[object]) -> Iterator[tuple[Any, object]]:
     """Yield (key, record) for each record. The key is `canonical`."""
-    reader = KeyReader(by)
+    reader = KeyReader(key_spec)
     for run in reader.runs(reader.prepare(records)):
         read = reader.read
         for record in run:
@@ -44,7 +44,7 @@ class KeyReader:
         self.read: Callable[[Any], Any] = _raise_lookup_error
         self._calls: TimedCalls | None = None
         if key.function is not None:
-            function = _prepared(key)
+            function = _prepare_key_function(key)
             self._calls = TimedCalls(function.call, function.label, gives_many=False)
             self.read = function.call
 
@@ -60,10 +60,10 @@ class KeyReader:
     def prepare(self, records: Iterator[object]) -> Iterator[object]:
         """Return the records to pass to `read`. Key expressions are evaluated ahead, on chunks of copied records."""
         if self._key.expressions:
-            return self._evaluated(records)
+            return self._evaluate_expressions(records)
         return records
 
-    def _evaluated(self, records: Iterator[object]) -> Iterator[object]:
+    def _evaluate_expressions(self, records: Iterator[object]) -> Iterator[object]:
         from jobrunner.dataset.records.chunks import chunks_of
         from jobrunner.dataset.records.evaluation import ChunkEvaluator
 
@@ -112,7 +112,7 @@ class KeyReader:
         return values[0]
 
 
-def _prepared(key: Key) -> UserFunction:
+def _prepare_key_function(key: Key) -> UserFunction:
     function = prepare_callable(key.function, "key")
     if function.setup is not None or function.close is not None:
         raise Fatal(f"{key.method}: a key function cannot have setup() or close(); compute the key with map() first")

@@ -33,8 +33,8 @@ from jobrunner.support.errors import Fatal
 
 Part = tuple[Integers, pa.Array]  # The numbers of some rows, ascending, and their values.
 
-_SIMPLE = frozenset({bool, int, float, str, bytes, date})
-_PLAIN = _SIMPLE | {NoneType, time, timedelta, Decimal, datetime, UUID}
+_SIMPLE_TYPES = frozenset({bool, int, float, str, bytes, date})
+_PLAIN_TYPES = _SIMPLE_TYPES | {NoneType, time, timedelta, Decimal, datetime, UUID}
 
 
 class MixedColumn:
@@ -78,7 +78,7 @@ class MixedColumn:
         """Return the values as one Arrow array if the conversion is cheap and lossless, and otherwise None."""
         if not self._arrays:
             value_types = set(map(type, self.values())) - {NoneType}
-            if len(value_types) <= 1 and value_types <= _SIMPLE:
+            if len(value_types) <= 1 and value_types <= _SIMPLE_TYPES:
                 with suppress(ColumnTypeError):
                     array = column_of(self.values())
                     if int not in value_types or array.type == pa.int64():
@@ -154,22 +154,22 @@ class MixedColumn:
 
 def alike_rows(codes: Sequence[Integers | None], count: int) -> list[Integers]:
     """Group `count` rows by their codes in all columns, and return the groups in order of appearance."""
-    mixed = {
+    code_columns = {
         str(number): number_column(column_codes)
         for number, column_codes in enumerate(codes)
         if column_codes is not None
     }
-    if not mixed:
+    if not code_columns:
         return [np.arange(count)]
-    groups = groups_of(batch_of(mixed, count), list(mixed))
+    groups = groups_of(batch_of(code_columns, count), list(code_columns))
     order = stable_order(Codes(groups.ids, len(groups.first_rows)))
     return sorted(np.split(order, np.cumsum(np.bincount(groups.ids))[:-1]), key=itemgetter(0))
 
 
 def _parts_of(values: list[Any], name: str) -> list[Part]:
     """Group the values by type, and convert each group to an Arrow array. Raises ColumnTypeError."""
-    if not _PLAIN.issuperset(map(type, values)):
-        values = [_plain(value, name) for value in values]
+    if not _PLAIN_TYPES.issuperset(map(type, values)):
+        values = [_plain_value(value, name) for value in values]
     signatures = list(map(_type_signature, values))
     numbers = {signature: number for number, signature in enumerate(dict.fromkeys(signatures))}
     codes = np.fromiter(map(numbers.__getitem__, signatures), np.int64, len(signatures))
@@ -180,7 +180,7 @@ def _parts_of(values: list[Any], name: str) -> list[Part]:
     return parts
 
 
-def _plain(value: object, name: str) -> object:
+def _plain_value(value: object, name: str) -> object:
     (row,) = capture_rows([{name: value}])
     if getattr(row[name], "ndim", None) == 0:  # A NumPy scalar.
         return row[name].item()

@@ -47,9 +47,9 @@ class _DatabaseScan(Scan):
 
     def narrow(self, columns: Sequence[str], filters: Sequence[tree.Expression]) -> PrunedSource:
         """Push down columns and filters. A second scan may see other rows, so the result is never cheap to repeat."""
-        wanted = [self._columns[name] for name in columns]
-        divide = partial(self._splits, wanted, filters)
-        format = NarrowedSplits(self._format, bytes(schema_of(wanted).serialize()), divide)
+        selected = [self._columns[name] for name in columns]
+        make_splits = partial(self._splits, selected, filters)
+        format = NarrowedSplits(self._format, bytes(schema_of(selected).serialize()), make_splits)
         return PrunedSource(Input(self._urls, format), context=ReadContext(), measure=lambda: None)
 
     def _splits(
@@ -57,11 +57,11 @@ class _DatabaseScan(Scan):
     ) -> list[InputSplit]:
         relations = input_relations(self._format, self._urls)
         tasks = -(-context.tasks // len(relations))
-        filtered = [self._columns[name] for condition in filters for name in columns_in(condition)]
+        filter_columns = [self._columns[name] for condition in filters for name in columns_in(condition)]
         splits = []
         for relation in relations:
             with open_source(self._format._address, relation) as source:
-                if change := source.changed_column([*columns, *filtered]):
+                if change := source.changed_column([*columns, *filter_columns]):
                     raise SpecError(f"input: {change}; all tables of a source must have the same columns")
                 condition = _Translator(source, self._columns).all_of(filters) or ALWAYS
                 partition_on = self._format.partition_on
@@ -78,16 +78,16 @@ class _Translator:
         self._comparisons_left = _COMPARISONS_MAX
 
     def all_of(self, conditions: Sequence[tree.Expression]) -> str | None:
-        parts = filter(None, map(self._translated, conditions))
+        parts = filter(None, map(self._translate, conditions))
         return " AND ".join(f"({part})" for part in parts) or None
 
     def _any_of(self, conditions: Sequence[tree.Expression]) -> str | None:
-        parts = list(map(self._translated, conditions))
+        parts = list(map(self._translate, conditions))
         if None in parts:
             return None
         return " OR ".join(f"({part})" for part in parts)
 
-    def _translated(self, condition: tree.Expression) -> str | None:
+    def _translate(self, condition: tree.Expression) -> str | None:
         self._comparisons_left -= 1
         if self._comparisons_left < 0:
             return None
@@ -97,19 +97,19 @@ class _Translator:
             case tree.Call(name="|"):
                 return self._any_of(tree.disjuncts(condition))
             case tree.Column(name=name):
-                return self._compared(name, "=", [True])
+                return self._comparison(name, "=", [True])
             case tree.Call(name=test, operands=(tree.Column(name=name),)) if test in _NULL_TESTS:
                 return f"{self._columns[name].sql} {_NULL_TESTS[test]}"
             case tree.Call(name="is_in", operands=(tree.Column(name=name),), options=options):
-                return self._compared(name, "IN", options["other"])
+                return self._comparison(name, "IN", options["other"])
             case tree.Call(name=symbol, operands=(tree.Column(name=name), tree.Literal(value=value))):
-                return self._compared(name, _SYMBOLS.get(symbol), [value])
+                return self._comparison(name, _SYMBOLS.get(symbol), [value])
             case tree.Call(name=symbol, operands=(tree.Literal(value=value), tree.Column(name=name))):
-                return self._compared(name, _MIRRORED.get(symbol), [value])
+                return self._comparison(name, _MIRRORED.get(symbol), [value])
         return None
 
-    def _compared(self, name: str, symbol: str | None, values: Sequence[object]) -> str | None:
-        present = [compared_with(value, self._columns[name].kind) for value in values if value is not None]
-        if symbol is None or not 0 < len(present) <= _LISTED_VALUES_MAX:
+    def _comparison(self, name: str, symbol: str | None, values: Sequence[object]) -> str | None:
+        non_null = [compared_with(value, self._columns[name].kind) for value in values if value is not None]
+        if symbol is None or not 0 < len(non_null) <= _LISTED_VALUES_MAX:
             return None
-        return self._source.comparison(self._columns[name], symbol, present)
+        return self._source.comparison(self._columns[name], symbol, non_null)

@@ -57,7 +57,7 @@ def wanted_files(
             with suppress(value_texts.TextParseError):  # The job reports the error when it reads the file.
                 values = bounds_of(value_texts.parse_texts(strings[name], data_type))
                 pairs = zip(files, map(constant_range, values), strict=True)
-                return [UNKNOWN if name in overridden.get(file, ()) else known for file, known in pairs]
+                return [UNKNOWN if name in overridden.get(file, ()) else bounds for file, bounds in pairs]
         return [UNKNOWN] * len(files)
 
     def possible_files() -> list[InputFile]:
@@ -66,14 +66,14 @@ def wanted_files(
         )
 
     excluded = list(set(files).difference(possible_files()))
-    own_context = replace(context, partitioned=False, skip_record=ignore_record)
+    probe_context = replace(context, partitioned=False, skip_record=ignore_record)
     differing = map_urls(
-        partial(_overridden, format, names, own_context), excluded, urls=[file.url for file in excluded]
+        partial(_overridden_columns, format, names, probe_context), excluded, urls=[file.url for file in excluded]
     )
     overridden.update(zip(excluded, differing, strict=True))
     # A text column must stay text, even if the remaining directory names are all digits.
-    kept_types = tuple((name, "string") for name in sorted(names - declared.keys()) if inferred[name] == pa.string())
-    return [replace(file, partition_types=file.partition_types + kept_types) for file in possible_files()]
+    text_types = tuple((name, "string") for name in sorted(names - declared.keys()) if inferred[name] == pa.string())
+    return [replace(file, partition_types=file.partition_types + text_types) for file in possible_files()]
 
 
 def _declared_types(
@@ -101,7 +101,7 @@ def _accepts(condition: Expression, types: Mapping[str, pa.DataType]) -> bool:
     return True
 
 
-def _overridden(format: FileInputFormat, names: set[str], context: ReadContext, file: InputFile) -> set[str]:
+def _overridden_columns(format: FileInputFormat, names: set[str], context: ReadContext, file: InputFile) -> set[str]:
     """Return the partition columns whose values in a file differ from those in its path, and so override them."""
     differing = set[str]()
     if not file.bytes:

@@ -54,12 +54,12 @@ def open_scan(
         from jobrunner.dataset.scans import files, splits  # Lazy, because they import pyarrow.
 
     urls = parse_urls("input", source.urls)
-    resolved = checked_settings(settings)
-    use_config_dir(resolved.storage.config_dir)
+    run_settings = checked_settings(settings)
+    use_config_dir(run_settings.storage.config_dir)
     expected = expected or ExpectedColumns()
     if source.incremental and isinstance(format, ColumnOptions):
         expected = replace(expected, optional=expected.optional.union(format.types))
-    section = replace(resolved.input, bad_records=source.on_error or resolved.input.bad_records)
+    section = replace(run_settings.input, bad_records=source.on_error or run_settings.input.bad_records)
     context = replace(local_context(section), _expected=expected)
     if isinstance(format, FileInputFormat) and incremental is not None:
         if not any(file.bytes for file in incremental.files):
@@ -67,7 +67,7 @@ def open_scan(
         require_extras([format])
         return files.open_files(urls, format, Listing(tuple(incremental.files)), context, hints=())
     if isinstance(format, FileInputFormat):
-        listed = listed or begin_listing(source, resolved)
+        listed = listed or begin_listing(source, run_settings)
         return files.open_files(urls, format, listed.result(), context, hints)
     if is_table(format):
         from jobrunner.dataset.scans.lakehouse import open_tables
@@ -86,21 +86,21 @@ def begin_listing(source: Input, settings: Settings | Mapping[str, object] | Non
     from jobrunner.client.submission.input_check import check_directories
 
     def list_files() -> Listing:
-        bytes_max = resolved.limits.job_data_bytes_max
+        bytes_max = run_settings.limits.job_data_bytes_max
         pipes = {url: read_pipe_ahead(url, bytes_max=bytes_max) for url in urls if pipe_name(url)}
         try:
             require_extras([format])
             listing = list_sources([urls], stored=pipes)
-            return check_directories(listing, refuses=resolved.input.directory_checks == "fail", warns=False)
+            return check_directories(listing, refuses=run_settings.input.directory_checks == "fail", warns=False)
         except SpecError as error:
             raise UnreadableSourceError(error.message) from error
 
     format = input_format(source.format)
     urls = parse_urls("input", source.urls)
-    resolved = checked_settings(settings)
+    run_settings = checked_settings(settings)
     if any(is_local(url) or is_file_server(url) for url in urls):
         return BackgroundCall(list_files, is_deferred=True)
-    use_config_dir(resolved.storage.config_dir)
+    use_config_dir(run_settings.storage.config_dir)
     preload(urls)
     return BackgroundCall(list_files)
 

@@ -74,16 +74,16 @@ def open_files(
     if stored is None:
         return None
     if isinstance(format, Csv) and context._expected.is_lenient:
-        taken = {field.name: field.type for field in stored if field.type == context._expected.types.get(field.name)}
-        format = replace(format, types=format.types | taken)
+        pinned = {field.name: field.type for field in stored if field.type == context._expected.types.get(field.name)}
+        format = replace(format, types=format.types | pinned)
     return _FileScan(urls, format, listing, context, stored)
 
 
 def has_rows(format: Csv, files: Sequence[InputFile], section: InputSection) -> bool:
     """Return whether any file has a row after its header, even a malformed row."""
-    untyped = replace(format, infer_types=False, types={})
-    strict = replace(local_context(section), skip_record=None)
-    readers = (open_range(untyped, ByteRange(file, 0, abs(file.bytes), strict)) for file in files if file.bytes)
+    as_text = replace(format, infer_types=False, types={})
+    strict_context = replace(local_context(section), skip_record=None)
+    readers = (open_range(as_text, ByteRange(file, 0, abs(file.bytes), strict_context)) for file in files if file.bytes)
     try:
         return any(any(reader) for reader in readers)
     except JobrunnerError:  # The job reports the error when it reads the file.
@@ -168,14 +168,14 @@ class _FileScan(Scan):
     def _partition_values(self, name: str) -> pa.Array:
         """Return the value of a partition column for each file, parsed from its path."""
         strings = text_column([self._format._path_texts(file).get(name) for file in self._files])
-        recorded = []
+        recorded_types = []
         for file in self._files:
             if name in dict(file.partition_types) and (type_name := self._format.partition_columns(file).get(name)):
-                recorded.append((file.url, pa.schema({name: value_texts.named_type(type_name)})))
+                recorded_types.append((file.url, pa.schema({name: value_texts.named_type(type_name)})))
         if name in self._declared:
             data_type = self._declared[name]
-        elif recorded:
-            data_type = united_schema(recorded).field(name).type
+        elif recorded_types:
+            data_type = united_schema(recorded_types).field(name).type
         elif isinstance(self._format, Csv) and self._format.infer_types is False:
             data_type = pa.string()
         else:
@@ -192,13 +192,13 @@ class _FileScan(Scan):
         schema = pa.schema(map(self.schema.field, columns))
         stored = pa.schema([field for field in schema if field.name not in self._partitions])
         chosen = self._choose(filters)
-        reading = self._format.with_columns(stored)
-        assert isinstance(reading, FileInputFormat)
+        reader = self._format.with_columns(stored)
+        assert isinstance(reader, FileInputFormat)
         listing = Listing(
             tuple(replace(selected.file, spans=selected.spans) for selected in chosen), warnings=self._warnings
         )
         path_columns = tuple(name for name in columns if name in self._partitions)
-        format = NarrowedFiles(reading, bytes(schema.serialize()), path_columns, listing, self._work(chosen, columns))
+        format = NarrowedFiles(reader, bytes(schema.serialize()), path_columns, listing, self._work(chosen, columns))
         return PrunedSource(
             Input(tuple(self._urls), format),
             context=self._context,
@@ -272,8 +272,8 @@ class _ParquetScan(_FileScan):
         declared = {name: type_name for name, type_name in format.types.items() if name in names}
         strict = replace(context, _expected=replace(context._expected, optional=frozenset()))
         try:
-            paths = _FileScan(urls, Parquet(types=declared), Listing(tuple(files)), strict, stored=pa.schema([]))
-            chosen = [choice.file for choice in paths._choose(conditions)]
+            path_scan = _FileScan(urls, Parquet(types=declared), Listing(tuple(files)), strict, stored=pa.schema([]))
+            chosen = [choice.file for choice in path_scan._choose(conditions)]
         except SpecError:  # The files may store a column with a partition column's name and another type.
             return False
         self._footers.load(chosen)
@@ -303,16 +303,16 @@ class _ParquetScan(_FileScan):
         names = {name for condition in filters for name in columns_in(condition)}
         if names <= self._partitions.keys():
             return [_SelectedFile(file, range(self._footers.groups[file])) for file in files]
-        known = {name: self._file_ranges(name, value_type(self.schema.field(name).type)) for name in names}
+        file_ranges = {name: self._file_ranges(name, value_type(self.schema.field(name).type)) for name in names}
         chosen = []
         for start in range(0, len(files), _FOOTERS_MAX):
-            chosen += self._choose_groups(files[start : start + _FOOTERS_MAX], filters, known)
+            chosen += self._choose_groups(files[start : start + _FOOTERS_MAX], filters, file_ranges)
         return chosen
 
     def _choose_groups(
-        self, files: Sequence[InputFile], filters: Sequence[Expression], known: dict[str, list[ValueRange]]
+        self, files: Sequence[InputFile], filters: Sequence[Expression], file_ranges: dict[str, list[ValueRange]]
     ) -> list[_SelectedFile]:
-        """Prune row groups. `known` has the ranges of whole files, for columns without usable statistics."""
+        """Prune row groups. `file_ranges` has the ranges of whole files, for columns without usable statistics."""
         footers = list(self._footers.of(files))
 
         def ranges_of(name: str, data_type: pa.DataType) -> list[ValueRange]:
@@ -321,7 +321,7 @@ class _ParquetScan(_FileScan):
                 if self._footers.has_column(file, name) and name not in self._declared:
                     ranges += footer.value_ranges(name, data_type)
                 else:
-                    ranges += [known[name][self._positions[file]]] * len(footer.groups)
+                    ranges += [file_ranges[name][self._positions[file]]] * len(footer.groups)
             return ranges
 
         blocks = sum(len(footer.groups) for footer in footers)

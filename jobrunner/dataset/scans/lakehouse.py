@@ -33,7 +33,7 @@ from jobrunner.dataset.scans.pruning import may_match
 from jobrunner.support.errors import BadInput, SpecError
 from jobrunner.support.spec.plan_values import InputFile
 
-_FOOTERS_MAX = 256  # The most footers that are read, either to skip row groups or to measure a small table.
+_FOOTERS_MAX = 256  # The maximum number of footers to read, either to skip row groups or to measure a small table.
 
 
 def open_tables(urls: Sequence[str], format: InputFormat, context: ReadContext) -> Scan:
@@ -130,8 +130,8 @@ class _TableVersion:
         (footer,) = self.footers([largest])
         if footer is None:
             return ScanWork(share=1.0, groups=len(files))
-        own_groups = len(largest.groups or footer.groups)
-        groups = sum(max(1, own_groups * file.bytes // max(1, largest.bytes)) for file in files)
+        largest_groups = len(largest.groups or footer.groups)
+        groups = sum(max(1, largest_groups * file.bytes // max(1, largest.bytes)) for file in files)
         return ScanWork(
             share=footer.stored_share(self.stored_names(largest, footer, columns)),
             groups=groups,
@@ -161,8 +161,8 @@ class _LakehouseScan(Scan):
     def narrow(self, columns: Sequence[str], filters: Sequence[Expression]) -> PrunedSource:
         schema = pa.schema(map(self.schema.field, columns))
         chosen = {table: table.choose(filters, self.schema) for table in self._tables}
-        latest = [table.snapshot for table in self._tables if self._format._pinned is None]
-        format = NarrowedSplits(self._format, bytes(schema.serialize()), partial(_splits, columns, chosen), latest)
+        unpinned = [table.snapshot for table in self._tables if self._format._pinned is None]
+        format = NarrowedSplits(self._format, bytes(schema.serialize()), partial(_splits, columns, chosen), unpinned)
         files = sum(map(len, chosen.values()))
         return PrunedSource(
             Input(self._urls, format),

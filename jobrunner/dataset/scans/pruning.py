@@ -1,8 +1,8 @@
-"""Which files or row groups may have a row that passes some filters, given the ranges of their columns.
+"""Pruning: finding the files or row groups that may have a row that passes a filter, from their columns' ranges.
 
 A *block* is a file or a row group. For each block, this module computes whether a condition may be true and whether it
-may be false. Without statistics, both are possible. A comparison is evaluated on the bounds by the evaluator that later
-sees the rows, so both convert types in the same way.
+may be false. Without statistics, both are possible. Comparisons with the bounds use the same `Evaluator` as the rows
+do later, so types are converted in the same way.
 """
 
 from collections.abc import Callable, Sequence
@@ -83,7 +83,7 @@ class _RangeEvaluator:
         self._schema = schema
         self._ranges_of = ranges_of
         self._blocks = blocks
-        self._known: dict[str, _Bounds] = {}
+        self._bounds_by_name: dict[str, _Bounds] = {}
         self._unknown = _Outcomes(true=np.ones(blocks, bool), false=np.ones(blocks, bool))
 
     def outcomes(self, condition: Expression, depth: int = 0) -> _Outcomes:
@@ -129,11 +129,11 @@ class _RangeEvaluator:
         if len(varying) != 1 or not self._is_monotonic(varying[0]):
             return self._unknown
         if condition.name in COMPARISONS:
-            outcomes = self._compared(condition, bounds)
+            outcomes = self._test_comparison(condition, bounds)
         elif condition.name == "is_in":
-            outcomes = self._listed(subject, condition.options["other"])
+            outcomes = self._test_is_in(subject, condition.options["other"])
         elif condition.name == "str.starts_with":
-            outcomes = self._prefixed(condition, bounds)
+            outcomes = self._test_starts_with(condition, bounds)
         else:
             return self._unknown
         return _Outcomes(true=outcomes.true & bounds.may_have_values, false=outcomes.false & bounds.may_have_values)
@@ -145,11 +145,11 @@ class _RangeEvaluator:
         zone = getattr(self._bounds(columns_in(expression)[0]).low.type, "tz", None)
         return zone in (None, "UTC") and self._is_monotonic(expression.operands[0])
 
-    def _compared(self, comparison: Call, bounds: _Bounds) -> _Outcomes:
+    def _test_comparison(self, comparison: Call, bounds: _Bounds) -> _Outcomes:
         if comparison.name == "!=":
-            return self._compared(Call("==", comparison.operands), bounds).negated()
-        at_low = self._at(comparison, bounds.low)
-        at_high = self._at(comparison, bounds.high)
+            return self._test_comparison(Call("==", comparison.operands), bounds).negated()
+        at_low = self._evaluate_at(comparison, bounds.low)
+        at_high = self._evaluate_at(comparison, bounds.high)
         may_be_false = ~(at_low.true & at_high.true) | bounds.may_have_nans
         if comparison.name == "==":
             return _Outcomes(true=self._may_equal(*comparison.operands), false=may_be_false)
@@ -163,10 +163,10 @@ class _RangeEvaluator:
         comparison = Call("<=", (smaller, larger))
         bounds = self._bounds(columns_in(comparison)[0])
         if columns_in(smaller):
-            return ~self._at(comparison, bounds.low).false
-        return ~self._at(comparison, bounds.high).false
+            return ~self._evaluate_at(comparison, bounds.low).false
+        return ~self._evaluate_at(comparison, bounds.high).false
 
-    def _listed(self, subject: Expression, listed: Sequence[object]) -> _Outcomes:
+    def _test_is_in(self, subject: Expression, listed: Sequence[object]) -> _Outcomes:
         values = [value for value in listed if value is not None]
         if any(value != value for value in values):  # NaN cannot be compared with bounds.
             return self._unknown
@@ -182,20 +182,20 @@ class _RangeEvaluator:
         may_be_true &= self._may_be_ordered(subject, Literal(ordered[-1]))
         return _Outcomes(true=may_be_true, false=self._unknown.false)
 
-    def _prefixed(self, condition: Call, bounds: _Bounds) -> _Outcomes:
-        """Test `starts_with`. Strings that share a prefix sort consecutively, starting at the prefix itself."""
+    def _test_starts_with(self, condition: Call, bounds: _Bounds) -> _Outcomes:
+        """Strings that share a prefix sort consecutively, starting at the prefix itself."""
         subject = condition.operands[0]
         prefix = Literal(condition.options["prefix"])
-        starts_early_enough = self._may_be_ordered(subject, prefix) | ~self._at(condition, bounds.low).false
+        starts_early_enough = self._may_be_ordered(subject, prefix) | ~self._evaluate_at(condition, bounds.low).false
         return _Outcomes(true=starts_early_enough & self._may_be_ordered(prefix, subject), false=self._unknown.false)
 
     def _bounds(self, name: str) -> _Bounds:
-        if name not in self._known:
+        if name not in self._bounds_by_name:
             data_type = value_type(self._schema.field(name).type)
-            self._known[name] = _Bounds(self._ranges_of(name, data_type), data_type)
-        return self._known[name]
+            self._bounds_by_name[name] = _Bounds(self._ranges_of(name, data_type), data_type)
+        return self._bounds_by_name[name]
 
-    def _at(self, condition: Expression, values: pa.Array) -> _Outcomes:
+    def _evaluate_at(self, condition: Expression, values: pa.Array) -> _Outcomes:
         """Return where a condition on one column is true and false for `values`. Where unknown, it is neither."""
         outcomes = None
         if values.null_count < len(values):

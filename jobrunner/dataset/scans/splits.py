@@ -42,8 +42,8 @@ class _SplitScan(Scan):
 
     def narrow(self, columns: Sequence[str], filters: Sequence[Expression]) -> PrunedSource:
         schema = pa.schema(map(self.schema.field, columns))
-        reading = self._format.with_columns(schema)
-        format = NarrowedSplits(reading, bytes(schema.serialize()), partial(reading.splits, self._urls))
+        narrowed = self._format.with_columns(schema)
+        format = NarrowedSplits(narrowed, bytes(schema.serialize()), partial(narrowed.splits, self._urls))
         return PrunedSource(
             Input(self._urls, format),
             context=replace(self._context, split_bytes=_HEAD_SPLIT_BYTES),

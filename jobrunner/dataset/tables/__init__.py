@@ -4,7 +4,7 @@
     aggregation   aggregate and distinct
     joins         shuffle and broadcast joins
     key_filters   the keys of one side of a join, which filter the other
-    dictionaries  text that stays encoded through filters and grouping
+    dictionaries  dictionary-encoded strings, which stay encoded through filters and grouping
     merging       upserts into Delta and Iceberg tables
     sorting       sort and top-N; partitioning by range; the groups of map_groups
     exchange      partitioning by hash or by position; reading what another stage has stored
@@ -12,7 +12,7 @@
     keys          comparing, numbering and hashing the rows of key columns
     batches       taking, concatenating and spilling batches
 
-Kernels compute only row numbers from the keys. All other columns follow with `take`, so they can have any type.
+Kernels compute only row numbers from the keys. The other columns are gathered with `take`, so they can have any type.
 
 Only `sorting` knows about order. Joins and aggregates give their rows in an arbitrary but deterministic order. If a
 later operation can observe that order, the planner carries hidden columns that define the order, and sorts by them.

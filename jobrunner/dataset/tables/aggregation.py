@@ -62,7 +62,7 @@ from jobrunner.support.errors import Fatal
 Fold = Literal["count", "sum", "min", "max", "first", "list", "top", "moments", "distinct", "quantile"]
 Floats = npt.NDArray[np.float64]
 
-_ROWS_PER_GROUP = 16
+_ROWS_PER_GROUP = 16  # Before the next fold, collect this many input rows for each group of the previous fold.
 _FOLDED_ROWS_MIN = 1 << 15  # Small batches are collected up to this size, because each fold has a fixed cost.
 _GROUP_BYTES = 32  # The memory overhead of folding, per row.
 
@@ -86,7 +86,7 @@ class StateColumn(msgspec.Struct, frozen=True):
         return f"{self.name} values"
 
     def start(self, rows: pa.RecordBatch, groups: Groups) -> pa.Array:
-        """Fold input rows."""
+        """Fold input rows into one partial result for each group."""
         if self.source is None:
             return folding.count(None, groups)
         column = rows.column(self.source)
@@ -222,57 +222,57 @@ class _PartialsBuffer:
     def __init__(self, grouping: GroupingSpec, *, bytes_max: int) -> None:
         self._grouping = grouping
         self._bytes_max = bytes_max
-        self._held: list[pa.RecordBatch] = []
+        self._partials: list[pa.RecordBatch] = []
         self._bytes = 0
-        self._waiting: list[pa.RecordBatch] = []  # Unfolded input rows. More are collected if there are many groups.
-        self._waiting_bytes = 0
+        self._input_batches: list[pa.RecordBatch] = []  # The rows that have not been folded yet.
+        self._input_bytes = 0
         self._rows_until_fold = 0
-        self._unfolded_rows = 0  # The number of further rows to pass on without folding.
+        self._rows_to_bypass = 0  # The number of further rows to pass on without folding.
 
     def add(self, rows: pa.RecordBatch) -> Iterator[pa.RecordBatch]:
         """Add input rows, and yield any partial results that no longer fit in the buffer."""
-        if self._unfolded_rows > 0:
-            self._unfolded_rows -= len(rows)
+        if self._rows_to_bypass > 0:
+            self._rows_to_bypass -= len(rows)
             yield self._grouping.start(rows, are_distinct=True)
             return
-        self._waiting.append(rows)
-        self._waiting_bytes += rows.nbytes + _GROUP_BYTES * len(rows)
+        self._input_batches.append(rows)
+        self._input_bytes += rows.nbytes + _GROUP_BYTES * len(rows)
         self._rows_until_fold -= len(rows)
-        is_full = self._waiting_bytes > self._bytes_max
+        is_full = self._input_bytes > self._bytes_max
         if self._rows_until_fold > 0 and not is_full:
             return
-        count = sum(map(len, self._waiting))
-        self._fold_waiting()
-        if is_full and len(self._held[-1]) > 0.9 * count:  # Keys rarely repeat, so stop folding for a while.
-            self._unfolded_rows = _ROWS_PER_GROUP * count
-            yield from self._held
-            self._held = []
+        count = sum(map(len, self._input_batches))
+        self._fold_input()
+        if is_full and len(self._partials[-1]) > 0.9 * count:  # Keys rarely repeat, so stop folding for a while.
+            self._rows_to_bypass = _ROWS_PER_GROUP * count
+            yield from self._partials
+            self._partials = []
             self._bytes = 0
         elif self._bytes > self._bytes_max:
             (folded,) = self.drain()
-            self._hold(folded)
+            self._add_partials(folded)
             if self._bytes > self._bytes_max // 2:
                 yield from self.drain()
 
-    def _fold_waiting(self) -> None:
-        rows = concatenated(self._waiting)
-        self._waiting = []
-        self._waiting_bytes = 0
-        self._hold(self._grouping.start(rows))
-        self._rows_until_fold = max(_FOLDED_ROWS_MIN, _ROWS_PER_GROUP * len(self._held[-1]))
+    def _fold_input(self) -> None:
+        rows = concatenated(self._input_batches)
+        self._input_batches = []
+        self._input_bytes = 0
+        self._add_partials(self._grouping.start(rows))
+        self._rows_until_fold = max(_FOLDED_ROWS_MIN, _ROWS_PER_GROUP * len(self._partials[-1]))
 
     def drain(self) -> list[pa.RecordBatch]:
-        if self._waiting:
-            self._fold_waiting()
-        held = self._held
-        self._held = []
+        if self._input_batches:
+            self._fold_input()
+        batches = self._partials
+        self._partials = []
         self._bytes = 0
-        if len(held) > 1:
-            return [self._grouping.merge(concatenated(held))]
-        return held
+        if len(batches) > 1:
+            return [self._grouping.merge(concatenated(batches))]
+        return batches
 
-    def _hold(self, partials: pa.RecordBatch) -> None:
-        self._held.append(partials)
+    def _add_partials(self, partials: pa.RecordBatch) -> None:
+        self._partials.append(partials)
         self._bytes += partials.nbytes + _GROUP_BYTES * len(partials)
 
 
@@ -321,7 +321,7 @@ class FoldRows(OnBatches, frozen=True):
 # --- the reduce side -------------------------------------------------------------------------------------------------
 
 
-def _merged(
+def _merge_partials(
     partials: Iterable[pa.RecordBatch], grouping: GroupingSpec, source: StoredBatches, level: int = 0
 ) -> Iterator[pa.RecordBatch]:
     """Fold partial results, and yield each group once. `source` is used only as an upper bound on their size."""
@@ -331,7 +331,7 @@ def _merged(
     elif grouping.keys and level < LEVELS_MAX:
         buckets = bucket_count(source.bytes, bytes_max)
         for bucket in spill_buckets(partials, grouping.keys, buckets=buckets, level=level):
-            yield from _merged(bucket, grouping, bucket, level + 1)
+            yield from _merge_partials(bucket, grouping, bucket, level + 1)
         return
     folded: list[pa.RecordBatch] = []
     for chunk, _ in chunks(partials, bytes_max):
@@ -357,11 +357,11 @@ class MergeGroups(Operator, frozen=True):
         for state in value_states:
             partials = chain(partials, self._from_values(stored, state))
         is_empty = True
-        for groups in _merged(partials, self.grouping, stored):
+        for groups in _merge_partials(partials, self.grouping, stored):
             is_empty = False
-            yield self._finished(groups)
+            yield self._result_rows(groups)
         if is_empty and not self.grouping.keys and self.results:
-            yield self._finished(self._with_other_states(batch_of({}, 1), {}))
+            yield self._result_rows(self._with_other_states(batch_of({}, 1), {}))
 
     def _from_values(self, stored: Edges, state: StateColumn) -> Iterator[pa.RecordBatch]:
         """Yield partial results in which only `state` is not null."""
@@ -371,16 +371,16 @@ class MergeGroups(Operator, frozen=True):
             for group_keys, quantiles in _quantiles(values, keys, state):
                 yield self._with_other_states(group_keys, {state.name: number_column(quantiles)})
             return
-        for distinct in _merged(values, self.grouping.of_values(state), stored):
+        for distinct in _merge_partials(values, self.grouping.of_values(state), stored):
             groups = groups_of(distinct, keys)
             group_keys = take(selected(distinct, keys), groups.first_rows)
             yield self._with_other_states(group_keys, {state.name: folding.count(None, groups)})
 
-    def _with_other_states(self, keys: pa.RecordBatch, known: Columns) -> pa.RecordBatch:
+    def _with_other_states(self, keys: pa.RecordBatch, known_states: Columns) -> pa.RecordBatch:
         schema = pa.schema([(state.name, state.type) for state in self.grouping.states])
-        return with_columns(keys, nulls_of(schema, len(keys)) | known)
+        return with_columns(keys, nulls_of(schema, len(keys)) | known_states)
 
-    def _finished(self, groups: pa.RecordBatch) -> pa.RecordBatch:
+    def _result_rows(self, groups: pa.RecordBatch) -> pa.RecordBatch:
         if not self.results:
             return groups
         keys = selected(groups, self.grouping.keys)
@@ -426,27 +426,27 @@ def _quantiles(
 ) -> Iterator[tuple[pa.RecordBatch, Floats]]:
     """Yield the keys of groups, with their quantiles."""
     in_order = sorted_batches(values, [SortKey(name) for name in (*keys, state.values_name)])
-    unfinished: _LongGroup | None = None
+    open_group: _LongGroup | None = None
     for batch, starts in group_pieces(in_order, keys):
         if not starts:
-            assert unfinished is not None
-            unfinished.add(batch)
+            assert open_group is not None
+            open_group.add(batch)
             continue
-        if unfinished is not None:
-            unfinished.add(batch.slice(0, starts[0]))
-            yield unfinished.result()
+        if open_group is not None:
+            open_group.add(batch.slice(0, starts[0]))
+            yield open_group.result()
         bounds = np.array(starts)
         numbers = numbers_of(batch.column(state.values_name))
         low_rows, high_rows, weights = _neighbors(np.diff(bounds), state.argument)
-        quantiles = _between(numbers[bounds[:-1] + low_rows], numbers[bounds[:-1] + high_rows], weights)
+        quantiles = _interpolate(numbers[bounds[:-1] + low_rows], numbers[bounds[:-1] + high_rows], weights)
         yield take(selected(batch, keys), bounds[:-1]), quantiles
-        unfinished = _LongGroup(batch.slice(starts[-1]), keys, state)
-    if unfinished is not None:
-        yield unfinished.result()
+        open_group = _LongGroup(batch.slice(starts[-1]), keys, state)
+    if open_group is not None:
+        yield open_group.result()
 
 
 class _LongGroup:
-    """The sorted values of a group that may continue in the next batch. They are spilled if it does."""
+    """The sorted values of a group that may continue in later batches. The values from those batches are spilled."""
 
     def __init__(self, start: pa.RecordBatch, keys: Sequence[str], state: StateColumn) -> None:
         self._start = start
@@ -462,7 +462,7 @@ class _LongGroup:
 
     def result(self) -> tuple[pa.RecordBatch, Floats]:
         low_rows, high_rows, weights = _neighbors(np.array([self._rows]), self._state.argument)
-        quantiles = _between(self._value_at(low_rows[0]), self._value_at(high_rows[0]), weights)
+        quantiles = _interpolate(self._value_at(low_rows[0]), self._value_at(high_rows[0]), weights)
         return selected(self._start, self._keys).slice(0, 1), quantiles
 
     def _value_at(self, row: int) -> Floats:
@@ -480,7 +480,7 @@ def _neighbors(sizes: Integers, fraction: float) -> tuple[Integers, Integers, Fl
     return low_rows, np.minimum(low_rows + 1, sizes - 1), positions - low_rows
 
 
-def _between(lows: Floats, highs: Floats, weights: Floats) -> Floats:
+def _interpolate(lows: Floats, highs: Floats, weights: Floats) -> Floats:
     with np.errstate(invalid="ignore", over="ignore"):
         interpolated = lows + (highs - lows) * weights
     return np.where((weights == 0) | (lows == highs), lows, interpolated)

@@ -65,12 +65,12 @@ def where(batch: pa.RecordBatch, mask: Mask) -> pa.RecordBatch:
 def kept_rows(batch: pa.RecordBatch, mask: Mask, names: Iterable[str] | None = None) -> Iterator[pa.RecordBatch]:
     """Yield a batch of the rows that a mask selects, and record their origins. `names` selects columns."""
     rows = np.flatnonzero(mask)
-    kept = batch
+    result = batch
     if names is not None:
-        kept = selected(batch, names)
+        result = selected(batch, names)
     if len(rows) < len(batch):
-        kept = take(kept, rows)
-    return derived(kept, batch, rows)
+        result = take(result, rows)
+    return derived(result, batch, rows)
 
 
 def concatenated(batches: Sequence[pa.RecordBatch]) -> pa.RecordBatch:
@@ -159,26 +159,25 @@ def take_in_pieces(batch: pa.RecordBatch, rows: Integers, bytes_max: int) -> Ite
 
 def chunks(batches: Iterable[pa.RecordBatch], bytes_max: int) -> Iterator[tuple[pa.RecordBatch, bool]]:
     """Regroup rows into batches of up to about `bytes_max`, and yield (batch, is_last) pairs."""
-    held: list[pa.RecordBatch] = []
-    held_bytes = 0
-    for batch, size in _limited(batches, bytes_max):
-        if held and held_bytes + size > bytes_max:
-            yield from read_ahead((_drained(held), False))
-            held_bytes = 0
-        held.append(batch)
-        held_bytes += size
-    if held:
-        yield _drained(held), True
+    buffered: list[pa.RecordBatch] = []
+    buffered_bytes = 0
+    for batch, size in _cut_to_size(batches, bytes_max):
+        if buffered and buffered_bytes + size > bytes_max:
+            yield from read_ahead((_concatenate_and_clear(buffered), False))
+            buffered_bytes = 0
+        buffered.append(batch)
+        buffered_bytes += size
+    if buffered:
+        yield _concatenate_and_clear(buffered), True
 
 
-def _drained(held: list[pa.RecordBatch]) -> pa.RecordBatch:
-    """Concatenate batches and empty their list, so that the rows are in memory only once."""
-    chunk = concatenated(held)
-    held.clear()
+def _concatenate_and_clear(batches: list[pa.RecordBatch]) -> pa.RecordBatch:
+    chunk = concatenated(batches)
+    batches.clear()  # Otherwise the rows would be in memory twice.
     return chunk
 
 
-def _limited(batches: Iterable[pa.RecordBatch], bytes_max: int) -> Iterator[tuple[pa.RecordBatch, int]]:
+def _cut_to_size(batches: Iterable[pa.RecordBatch], bytes_max: int) -> Iterator[tuple[pa.RecordBatch, int]]:
     """Yield batches with their sizes, after cutting those that are too large."""
     for batch in filter(len, batches):
         size = batch.nbytes + len(batch)  # Even rows without columns need memory for their row numbers.
@@ -192,28 +191,28 @@ def _limited(batches: Iterable[pa.RecordBatch], bytes_max: int) -> Iterator[tupl
 
 def full_batches(batches: Iterable[pa.RecordBatch], size: int) -> Iterator[pa.RecordBatch]:
     """Regroup rows into batches of `size` rows. The last batch, or a batch of very large rows, may have fewer."""
-    held: list[pa.RecordBatch] = []
-    held_rows = held_bytes = 0
+    buffered: list[pa.RecordBatch] = []
+    buffered_rows = buffered_bytes = 0
     for batch in batches:
         start = 0
         while start < len(batch):
-            length = min(size - held_rows, len(batch) - start)
+            length = min(size - buffered_rows, len(batch) - start)
             if length == size:
                 yield from sliced(batch, start, length)
             else:
-                held.append(copy_if_table(batch.slice(start, length)))
-                held_rows += length
-                held_bytes += held[-1].nbytes
+                buffered.append(copy_if_table(batch.slice(start, length)))
+                buffered_rows += length
+                buffered_bytes += buffered[-1].nbytes
             start += length
-            if held_rows == size or held_bytes >= 2 * task().buffer_bytes:
-                yield from _joined(held)
-                held = []
-                held_rows = held_bytes = 0
-    if held:
-        yield from _joined(held)
+            if buffered_rows == size or buffered_bytes >= 2 * task().buffer_bytes:
+                yield from _concatenate_if_compatible(buffered)
+                buffered = []
+                buffered_rows = buffered_bytes = 0
+    if buffered:
+        yield from _concatenate_if_compatible(buffered)
 
 
-def _joined(batches: list[pa.RecordBatch]) -> Iterator[pa.RecordBatch]:
+def _concatenate_if_compatible(batches: list[pa.RecordBatch]) -> Iterator[pa.RecordBatch]:
     if all(batch.schema == batches[0].schema for batch in batches):
         joined = [concatenated(batches)]
     else:  # Batches from a function may differ, because a column of only None has the null type.

@@ -1,7 +1,7 @@
 """The operators on record batches that need no shuffle, and the conversion of rows to a declared schema.
 
-Operators with a `method` also run on the batches of `map_batches`, whose columns the plan does not know. As for Python
-rows, a column that a batch lacks is None, and the job fails if no batch has it.
+Some operators also run on the results of `map_batches`, whose schema is unknown. Their `method` field then names the
+call for error messages. As with Python rows, a column that a batch lacks is None, and the job fails if no batch has it.
 """
 
 from collections import deque
@@ -68,8 +68,8 @@ def shown_row(batch: pa.RecordBatch, row: int) -> dict[str, object]:
     return shown
 
 
-def _evaluated(evaluator: Evaluator, batch: pa.RecordBatch) -> list[pa.Array]:
-    """Evaluate expressions, and make a failure show its row."""
+def _evaluate(evaluator: Evaluator, batch: pa.RecordBatch) -> list[pa.Array]:
+    """Evaluate expressions. If one fails, attach the offending row to the error."""
     try:
         return evaluator.evaluate(batch)
     except ExpressionError as error:
@@ -114,7 +114,7 @@ class ProjectColumns(operators.OnBatches, frozen=True):
         elif computed:
             items = operators.slices_of(items, _COMPUTED_VALUES_MAX // len(computed))
         for batch in _with_missing_columns(items, self.projection.reads, self.method):
-            results = dict(zip(computed, _evaluated(evaluator, batch), strict=True))
+            results = dict(zip(computed, _evaluate(evaluator, batch), strict=True))
             if calls_functions:
                 growing.note_results(results.values(), rows=len(batch))
             try:
@@ -125,7 +125,7 @@ class ProjectColumns(operators.OnBatches, frozen=True):
                 if isinstance(expression, Column):
                     results[name] = batch.column(expression.name)
                 elif name not in computed:  # A field that `unnest` has found in this batch.
-                    (results[name],) = _evaluated(Evaluator([expression]), batch)
+                    (results[name],) = _evaluate(Evaluator([expression]), batch)
             yield from derived(batch_of({name: results[name] for name in outputs}, len(batch)), batch)
 
 
@@ -141,7 +141,7 @@ class RowsWhere(operators.OnBatches, frozen=True):
         if self.functions:
             items = GrowingSlices().slices(items)
         for batch in _with_missing_columns(items, columns_in(self.condition), self.method):
-            (results,) = _evaluated(evaluator, batch)
+            (results,) = _evaluate(evaluator, batch)
             if results.null_count == len(results):
                 continue
             if results.type != pa.bool_():
@@ -234,19 +234,19 @@ def _with_results(
     """Yield each batch with its results from `compute`, which produces one result per row and may read ahead."""
     waiting: deque[pa.RecordBatch] = deque()
 
-    def noted() -> Iterator[pa.RecordBatch]:
+    def queued_batches() -> Iterator[pa.RecordBatch]:
         for batch in GrowingSlices().slices(batches):
             waiting.append(batch)
             yield batch
 
-    results = compute(noted())
-    for first in results:
+    results = compute(queued_batches())
+    for first_result in results:
         batch = waiting.popleft()
-        own_results = [first, *islice(results, len(batch) - 1)]
+        batch_results = [first_result, *islice(results, len(batch) - 1)]
         cursor = task_cursor()  # Reset the cursor, so that a later failure is not attributed to the last row.
         cursor.leave()
         cursor.pinned = None
-        yield batch, own_results
+        yield batch, batch_results
 
 
 class _FilterMask(operators.Filter, frozen=True):
@@ -257,8 +257,8 @@ class _FilterMask(operators.Filter, frozen=True):
     def apply(self, call: Callable[..., object], items: Iterator[object]) -> Iterator[object]:
         for record in items:
             try:
-                keeps = call(record)
-                yield keeps is True or (keeps is not False and self.is_true(keeps))
+                result = call(record)
+                yield result is True or (result is not False and self.is_true(result))
             except Exception as error:
                 blame(error, record)
                 raise
@@ -282,8 +282,8 @@ class FilterRows(operators.OnBatches, frozen=True):
         return self.filter
 
     def start(self, items: Iterator[pa.RecordBatch], closings: list[Iterator[object]]) -> Iterator[pa.RecordBatch]:
-        decide = _FilterMask(self.filter.function, self.filter.limits, self.filter.policy)
-        with_masks = _with_results(items, lambda batches: decide.start(_unchanged_rows(batches), closings))
+        mask_operator = _FilterMask(self.filter.function, self.filter.limits, self.filter.policy)
+        with_masks = _with_results(items, lambda batches: mask_operator.start(_unchanged_rows(batches), closings))
         return chain.from_iterable(kept_rows(batch, np.array(mask)) for batch, mask in with_masks)
 
 
@@ -330,7 +330,7 @@ class EncodeColumns(operators.OnBatches, frozen=True):
     names: tuple[str, ...]
 
     def run(self, items: Iterator[pa.RecordBatch]) -> Iterator[pa.RecordBatch]:
-        for batch in (part for whole in items for part in cut(whole, row_bytes(whole) * _ITEM_BYTES)):
+        for batch in chain.from_iterable(cut(item, row_bytes(item) * _ITEM_BYTES) for item in items):
             encoded = {}
             for name in self.names:
                 column = batch.column(name)

@@ -29,7 +29,7 @@ class DecodeText(OnBatches, frozen=True):
 
 
 def with_late_decoding(operators: tuple[Operator, ...], names: tuple[str, ...]) -> tuple[Operator, ...]:
-    """Insert a `DecodeText` after the leading operators, if any, that can process the columns `names` encoded."""
+    """Insert a `DecodeText` after any leading operators that accept the columns `names` in encoded form."""
     end = 0
     for position, operator in enumerate(operators):
         if operator.functions or not _keeps_dictionaries(operator, set(names)):

@@ -20,12 +20,12 @@ from jobrunner.engine.shuffle.kernels.partition import mix, partition_of
 Part = tuple[int, pa.RecordBatch]
 
 LEVELS_MAX = 3  # The maximum recursion depth when a task's input is divided into buckets.
-_SPLIT = f"{HIDDEN}split"
+_SPLIT_COLUMN = f"{HIDDEN}split"
 _BUCKETS_MAX = 64
 _BRANCH_SHIFT = 60  # A position has the branch in its top bits, then the task, and then the row.
 _TASK_SHIFT = 36
 _RANDOM_BLOCK_RECORDS = 4_096
-_STEP = np.uint64(0x9E3779B97F4A7C15)  # The increment of the splitmix64 generator.
+_SPLITMIX_INCREMENT = np.uint64(0x9E3779B97F4A7C15)
 
 
 class Edges:
@@ -75,7 +75,7 @@ class AddSplitColumn(OnBatches, frozen=True):
         for batch in items:
             split = binary_column([pickle.dumps(task().split)])
             splits = pa.DictionaryArray.from_arrays(number_column(np.zeros(len(batch), np.int32)), split)
-            yield with_columns(batch, {_SPLIT: splits})
+            yield with_columns(batch, {_SPLIT_COLUMN: splits})
 
 
 class RemoveSplitColumn(OnBatches, frozen=True):
@@ -83,22 +83,22 @@ class RemoveSplitColumn(OnBatches, frozen=True):
 
     def run(self, items: Iterator[pa.RecordBatch]) -> Iterator[pa.RecordBatch]:
         for batch in items:
-            splits = batch.column(_SPLIT)
+            splits = batch.column(_SPLIT_COLUMN)
             starts = np.flatnonzero(np.diff(numbers_of(splits.indices), prepend=-1)).tolist()
             for start, end in pairwise([*starts, len(batch)]):
                 task().split = pickle.loads(splits[start].as_py())
-                yield batch.drop_columns([_SPLIT])[start:end]
+                yield batch.drop_columns([_SPLIT_COLUMN])[start:end]
         task().split = task().whole_split
 
 
 def divided(batch: pa.RecordBatch, partitions: Codes) -> Iterator[Part]:
-    """Yield the rows of each partition in order."""
+    """Split a batch by partition. Within a partition, the rows keep their order."""
     sizes = np.bincount(partitions.numbers, minlength=partitions.limit)
-    used = np.flatnonzero(sizes).tolist()
-    if len(used) > 1:
+    nonempty_partitions = np.flatnonzero(sizes).tolist()
+    if len(nonempty_partitions) > 1:
         batch = take(batch, stable_order(partitions))
     start = 0
-    for partition in used:
+    for partition in nonempty_partitions:
         yield partition, batch.slice(start, sizes[partition])
         start += sizes[partition]
 
@@ -208,8 +208,8 @@ class EvenRanges(RowNumbers, frozen=True):
 
 
 def _random_words(seed: int, numbers: Integers) -> Words:
-    start = mix(np.array([seed], np.uint64) + _STEP)
-    return mix(start + numbers.view(np.uint64) * _STEP)
+    start = mix(np.array([seed], np.uint64) + _SPLITMIX_INCREMENT)
+    return mix(start + numbers.view(np.uint64) * _SPLITMIX_INCREMENT)
 
 
 class ByRandomKey(RowNumbers, frozen=True):

@@ -50,7 +50,7 @@ def count(column: pa.Array | None, groups: Groups) -> pa.Array:
     return number_column(np.bincount(groups.ids[valid], minlength=len(groups.first_rows)))
 
 
-def _present(values: Integers, valid: Mask | None) -> Integers:
+def _without_nulls(values: Integers, valid: Mask | None) -> Integers:
     if valid is None:
         return values
     return values[valid]
@@ -91,10 +91,10 @@ def total(column: pa.Array, groups: Groups, data_type: pa.DataType) -> pa.Array:
             sums += low.sum()
         else:
             np.add.at(sums, groups.ids, low)
-        return array_of(_widened(sums[:, np.newaxis], width), data_type, has_values)
+        return array_of(_resize_words(sums[:, np.newaxis], width), data_type, has_values)
     # Sums of the widest type get an extra word, to detect overflow.
     is_widest = data_type.bit_width == 256 and words.shape[1] == width
-    sums = _multiword_sums(_widened(words, width + is_widest), groups)
+    sums = _multiword_sums(_resize_words(words, width + is_widest), groups)
     if is_widest and not fit_one_word(sums[:, -2:]):
         raise Fatal(f"aggregate: a sum overflows {data_type}; cast the values to float64")
     return array_of(sums[:, :width], data_type, has_values)
@@ -111,23 +111,23 @@ def _largest_magnitude(numbers: Integers) -> int:
     return max(-int(numbers.min()), int(numbers.max()))
 
 
-def _widened(words: Integers, width: int) -> Integers:
+def _resize_words(words: Integers, width: int) -> Integers:
     """Sign-extend or truncate numbers to `width` words each. The numbers must fit in that width."""
-    kept = min(width, words.shape[1])
+    copied_words = min(width, words.shape[1])
     result = np.empty((len(words), width), np.int64)
-    result[:, :kept] = words[:, :kept]
-    result[:, kept:] = words[:, -1:] >> 63
+    result[:, :copied_words] = words[:, :copied_words]
+    result[:, copied_words:] = words[:, -1:] >> 63
     return result
 
 
 def _multiword_sums(words: Integers, groups: Groups) -> Integers:
     """Sum multiword integers in 32-bit limbs, which leaves room for the carries of 2**31 rows."""
-    digits = words.view(np.uint32)
+    limbs = words.view(np.uint32)
     size = len(groups.first_rows)
-    result = np.empty((size, digits.shape[1]), np.uint32)
+    result = np.empty((size, limbs.shape[1]), np.uint32)
     carries = np.zeros(size, np.int64)
-    for place in range(digits.shape[1]):
-        np.add.at(carries, groups.ids, digits[:, place].astype(np.int64))
+    for place in range(limbs.shape[1]):
+        np.add.at(carries, groups.ids, limbs[:, place].astype(np.int64))
         result[:, place] = carries & 0xFFFFFFFF
         carries >>= 32
     return result.view(np.int64)
@@ -148,12 +148,12 @@ def narrowed(sums: pa.Array, data_type: pa.DataType) -> pa.Array:
     allowed = range(_INT64.min, _INT64.max + 1)
     if pa.types.is_decimal(data_type):
         allowed = range(1 - 10**data_type.precision, 10**data_type.precision)
-    is_long = (words[:, 1:] != words[:, :1] >> 63).any(axis=1)
-    for row in np.flatnonzero(is_long).tolist():
+    exceeds_one_word = (words[:, 1:] != words[:, :1] >> 63).any(axis=1)
+    for row in np.flatnonzero(exceeds_one_word).tolist():
         unscaled = int.from_bytes(words[row].tobytes(), "little", signed=True)
         if unscaled not in allowed:
             raise SumOverflow(row, unscaled)
-    return array_of(_widened(words, data_type.bit_width // 64), data_type, validity(sums))
+    return array_of(_resize_words(words, data_type.bit_width // 64), data_type, validity(sums))
 
 
 def moments(column: pa.Array, groups: Groups) -> pa.Array:
@@ -192,7 +192,7 @@ def mean_durations(sums: pa.Array, counts: Integers, *, unit: str, kind: pa.Data
     return array_of(means, kind, counts > 0)
 
 
-# --- choices ---------------------------------------------------------------------------------------------------------
+# --- selections ------------------------------------------------------------------------------------------------------
 
 
 def _sort_ranks(column: pa.Array, *, is_largest: bool) -> Integers:
@@ -218,7 +218,7 @@ def _contains_nan(column: pa.Array) -> Mask:
 
 def largest(column: pa.Array, groups: Codes, count: int) -> pa.Array:
     """List the largest values of each group in descending order. NaN is listed only if there is no other value."""
-    rows = _present(np.arange(len(column)), validity(decoded(column)))
+    rows = _without_nulls(np.arange(len(column)), validity(decoded(column)))
     has_nan = _contains_nan(column)[rows]
     if has_nan.any():
         has_others = np.bincount(groups.numbers[rows[~has_nan]], minlength=groups.limit) > 0
@@ -253,13 +253,13 @@ def extreme(column: pa.Array, groups: Groups, *, is_largest: bool) -> pa.Array:
     """Return each group's minimum or maximum. The first of equal values wins, and NaN only if all values are NaN."""
     numbers = _sort_ranks(column, is_largest=is_largest)
     valid = validity(decoded(column))
-    rows, ids, numbers = (_present(values, valid) for values in (np.arange(len(column)), groups.ids, numbers))
+    rows, ids, numbers = (_without_nulls(values, valid) for values in (np.arange(len(column)), groups.ids, numbers))
     best = np.full(len(groups.first_rows), _INT64.max)
     np.minimum.at(best, ids, numbers)
     best_rows = np.flatnonzero(numbers == best[ids])
-    chosen = np.full(len(best), len(column))
-    np.minimum.at(chosen, ids[best_rows], rows[best_rows])
-    return column.take(array_of(chosen, pa.int64(), chosen < len(column)))
+    first_best_rows = np.full(len(best), len(column))
+    np.minimum.at(first_best_rows, ids[best_rows], rows[best_rows])
+    return column.take(array_of(first_best_rows, pa.int64(), first_best_rows < len(column)))
 
 
 def only_nans(floats: pa.Array) -> pa.Array:

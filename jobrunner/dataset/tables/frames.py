@@ -40,7 +40,7 @@ def to_frame(table: pa.Table) -> "pd.DataFrame":
         frame = table.to_pandas(integer_object_nulls=True, use_threads=False)
         for position, column in enumerate(table.columns):
             if _has_nested_times(column.type) or contains_type(column.type, is_tensor):
-                frame.isetitem(position, _objects(column))
+                frame.isetitem(position, _object_array(column))
     except (ValueError, OverflowError, pa.ArrowNotImplementedError) as error:
         raise Fatal(f"pandas cannot hold a value: {error}; drop() or cast() its column first") from None
     for position, column in enumerate(table.columns):
@@ -54,12 +54,12 @@ def _to_numpy(column: pa.Array) -> np.ndarray:
     """Convert a column. Integers with nulls become objects, not rounded floats. Fixed-size lists become a matrix."""
     column = decoded(column)
     if isinstance(column, pa.FixedShapeTensorArray):
-        return _objects(column) if column.null_count else np.array(python_values(column))
+        return _object_array(column) if column.null_count else np.array(python_values(column))
     if pa.types.is_fixed_size_list(column.type) and not column.null_count:
         items = _to_numpy(column.flatten())
         return items.reshape(len(column), column.type.list_size, *items.shape[1:])
     if _loses_values(column) or _has_nested_times(column.type):
-        return _objects(column)
+        return _object_array(column)
     array: np.ndarray = column.to_numpy(zero_copy_only=False, writable=True)
     return array
 
@@ -69,7 +69,7 @@ def _has_nested_times(data_type: pa.DataType) -> bool:
     return bool(data_type.num_fields) and contains_type(data_type, lambda inner: hasattr(value_type(inner), "unit"))
 
 
-def _objects(column: pa.Array | pa.ChunkedArray) -> np.ndarray:
+def _object_array(column: pa.Array | pa.ChunkedArray) -> np.ndarray:
     try:
         values = python_values(column)
     except NoPythonValue:

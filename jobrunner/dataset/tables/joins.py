@@ -53,7 +53,7 @@ from jobrunner.engine.functions.context import StoredBatches, task
 from jobrunner.support.system.imports import pc
 
 _MISSING = -1
-_PROBE_STEPS = 3
+_PROBE_STEPS = 3  # After this many steps of linear probing, a lookup falls back to binary search.
 # With this many lookups per value, it hardly matters that Arrow rebuilds its hash table for each batch.
 _PROBES_PER_VALUE = 8
 
@@ -81,11 +81,11 @@ class _ArrayIndex:
     def __init__(self, values: Integers, *, low: int, span: int) -> None:
         is_used = np.zeros(span, np.bool_)
         is_used[values - low] = True
-        used = np.flatnonzero(is_used)
+        used_offsets = np.flatnonzero(is_used)
         self._low = low
         self._table = np.full(span + 1, _MISSING, np.int32)  # The last entry is for values outside the range.
-        self._table[used] = np.arange(len(used))
-        self.size = len(used)
+        self._table[used_offsets] = np.arange(len(used_offsets))
+        self.size = len(used_offsets)
 
     def find(self, values: Integers) -> Integers:
         offsets = (values - self._low).view(np.uint64)  # Values below the range wrap around to large offsets.
@@ -134,38 +134,38 @@ class _ValueIndex:
     """Maps the distinct values of a column from `comparable` to ids in [0, size)."""
 
     def __init__(self, column: pa.Array) -> None:
-        present = column.drop_null()
-        keys = fingerprints([present])
+        non_null = column.drop_null()
+        keys = fingerprints([non_null])
         self._index = _integer_index(keys)
         self.size = self._index.size
         self._values: pa.Array | None = None  # The values by id. None for int64, whose hashes cannot collide.
         if column.type == pa.int64():
             return
-        numbers = self._index.find(keys)
+        ids = self._index.find(keys)
         rows = np.empty(self.size, np.int64)
-        rows[numbers] = np.arange(len(present))
-        self._values = present.take(number_column(rows))
-        if self.size < len(present) and not self._values.take(number_column(numbers)).equals(present):
-            self._values = pc.unique(present)
+        rows[ids] = np.arange(len(non_null))
+        self._values = non_null.take(number_column(rows))
+        if self.size < len(non_null) and not self._values.take(number_column(ids)).equals(non_null):
+            self._values = pc.unique(non_null)
             self.size = len(self._values)
 
     def find(self, column: pa.Array) -> Integers:
         """Return the id of each value, or _MISSING."""
         has_collisions = self.size > self._index.size
         if self._values is None:
-            numbers = self._index.find(stored(column, np.dtype(np.int64)))
+            ids = self._index.find(stored(column, np.dtype(np.int64)))
             is_found = validity(column)
         elif has_collisions or self.size * _PROBES_PER_VALUE <= len(column):
             positions = pc.index_in(column, value_set=self._values, skip_nulls=True)
-            numbers = stored(positions, np.dtype(np.int32)).astype(np.int64)
+            ids = stored(positions, np.dtype(np.int32)).astype(np.int64)
             is_found = validity(positions)
         else:
-            numbers = self._index.find(fingerprints([column]))
-            candidates = self._values.take(array_of(numbers, pa.int64(), numbers != _MISSING))
+            ids = self._index.find(fingerprints([column]))
+            candidates = self._values.take(array_of(ids, pa.int64(), ids != _MISSING))
             is_found = is_true(pc.equal(column, candidates))
         if is_found is not None:
-            numbers[~is_found] = _MISSING
-        return numbers
+            ids[~is_found] = _MISSING
+        return ids
 
 
 class _KeyIndex:
@@ -174,20 +174,20 @@ class _KeyIndex:
     def __init__(self, batch: pa.RecordBatch, keys: Sequence[str]) -> None:
         self._columns = [_ValueIndex(comparable(batch.column(name))) for name in keys]
         self._prefixes: list[_ValueIndex] = []  # For the first two columns, the first three, and so on.
-        self.numbers = self.find(batch, keys)
+        self.row_key_ids = self.find(batch, keys)
         self.size = [*self._columns, *self._prefixes][-1].size
 
     def find(self, batch: pa.RecordBatch, keys: Sequence[str]) -> Integers:
-        numbers = self._columns[0].find(comparable(batch.column(keys[0])))
+        ids = self._columns[0].find(comparable(batch.column(keys[0])))
         for position, (index, name) in enumerate(zip(self._columns[1:], keys[1:], strict=True)):
-            added = index.find(comparable(batch.column(name)))
-            is_found = (numbers != _MISSING) & (added != _MISSING)
-            pairs = number_column((numbers * index.size + added)[is_found])
+            column_ids = index.find(comparable(batch.column(name)))
+            is_found = (ids != _MISSING) & (column_ids != _MISSING)
+            pairs = number_column((ids * index.size + column_ids)[is_found])
             if position == len(self._prefixes):
                 self._prefixes.append(_ValueIndex(pairs))
-            numbers = np.full(len(batch), _MISSING)
-            numbers[is_found] = self._prefixes[position].find(pairs)
-        return numbers
+            ids = np.full(len(batch), _MISSING)
+            ids[is_found] = self._prefixes[position].find(pairs)
+        return ids
 
 
 class _HashTable:
@@ -204,42 +204,42 @@ class _HashTable:
         self._is_key_matched = np.zeros(self._index.size + 1, np.bool_)  # The extra entry is for _MISSING (-1).
         if matching.how in ("semi", "anti"):
             return
-        numbers = self._index.numbers
-        with_key = np.flatnonzero(numbers != _MISSING)
-        self._is_unique = len(with_key) == self._index.size
+        key_ids = self._index.row_key_ids
+        rows_with_key = np.flatnonzero(key_ids != _MISSING)
+        self._is_unique = len(rows_with_key) == self._index.size
         # Both arrays get an extra entry, which serves as a placeholder for unmatched left rows.
-        self._rows = np.zeros(len(with_key) + 1, np.int64)
+        self._rows = np.zeros(len(rows_with_key) + 1, np.int64)
         self._row_bytes = np.append(row_bytes(self._right), 0)
         if self._is_unique:
-            self._rows[numbers[with_key]] = with_key
+            self._rows[key_ids[rows_with_key]] = rows_with_key
             return
-        self._counts = np.bincount(numbers[with_key], minlength=self._index.size + 1)
+        self._counts = np.bincount(key_ids[rows_with_key], minlength=self._index.size + 1)
         self._starts = np.cumsum(self._counts) - self._counts
-        self._rows[:-1] = with_key[stable_order(Codes(numbers[with_key], self._index.size + 1))]
+        self._rows[:-1] = rows_with_key[stable_order(Codes(key_ids[rows_with_key], self._index.size + 1))]
 
     def find(self, left: pa.RecordBatch) -> Integers:
-        numbers = self._index.find(left, self._matching.left_keys)
+        key_ids = self._index.find(left, self._matching.left_keys)
         if self._matching.how == "outer":
-            self._is_key_matched[numbers] = True
+            self._is_key_matched[key_ids] = True
             self._is_key_matched[_MISSING] = False
-        return numbers
+        return key_ids
 
     def join(self, left: pa.RecordBatch) -> Iterator[pa.RecordBatch]:
         """Join left rows with a table that holds all right rows. The result is in the order of the left rows."""
-        numbers = self.find(left)
+        key_ids = self.find(left)
         how = self._matching.how
         if how in ("semi", "anti"):
-            is_kept = (numbers != _MISSING) == (how == "semi")
+            is_kept = (key_ids != _MISSING) == (how == "semi")
             yield from kept_rows(left, is_kept, self._matching.left.names)
         else:
-            yield from self.pairs(left, numbers, keeps_unmatched=self._matching.keeps_unmatched_left)
+            yield from self.pairs(left, key_ids, keeps_unmatched=self._matching.keeps_unmatched_left)
 
-    def pairs(self, left: pa.RecordBatch, numbers: Integers, *, keeps_unmatched: bool) -> Iterator[pa.RecordBatch]:
-        wanted = selected(left, self._matching.left.names)
+    def pairs(self, left: pa.RecordBatch, key_ids: Integers, *, keeps_unmatched: bool) -> Iterator[pa.RecordBatch]:
+        left_part = selected(left, self._matching.left.names)
         left_bytes = None
         if not self._is_unique:
-            left_bytes = row_bytes(wanted)
-        for left_rows, right_rows in self._row_numbers(numbers, keeps_unmatched=keeps_unmatched):
+            left_bytes = row_bytes(left_part)
+        for left_rows, right_rows in self._row_numbers(key_ids, keeps_unmatched=keeps_unmatched):
             sizes = self._row_bytes[right_rows]
             if left_bytes is not None:
                 sizes += left_bytes[left_rows]
@@ -248,9 +248,9 @@ class _HashTable:
                 rows = left_rows[piece]
                 is_matched = None
                 if keeps_unmatched:
-                    is_matched = numbers[rows] != _MISSING
-                added = take(self._right, right_rows[piece], is_matched)
-                yield from derived(with_columns(self._left_rows(wanted, rows), columns_of(added)), left, rows)
+                    is_matched = key_ids[rows] != _MISSING
+                right_part = take(self._right, right_rows[piece], is_matched)
+                yield from derived(with_columns(self._left_rows(left_part, rows), columns_of(right_part)), left, rows)
 
     def _left_rows(self, left: pa.RecordBatch, rows: Integers) -> pa.RecordBatch:
         are_consecutive = self._is_unique and rows[-1] - rows[0] == len(rows) - 1
@@ -258,36 +258,36 @@ class _HashTable:
             return left.slice(rows[0], len(rows))
         return take(left, rows)
 
-    def _row_numbers(self, numbers: Integers, *, keeps_unmatched: bool) -> Iterator[tuple[Integers, Integers]]:
+    def _row_numbers(self, key_ids: Integers, *, keeps_unmatched: bool) -> Iterator[tuple[Integers, Integers]]:
         """Yield the numbers of the left and the right rows that make up the result, a limited number at once."""
         if keeps_unmatched:
-            left_rows = np.arange(len(numbers))
+            left_rows = np.arange(len(key_ids))
         else:
-            left_rows = np.flatnonzero(numbers != _MISSING)
-            numbers = numbers[left_rows]
-        if self._is_unique or not len(numbers):
-            yield left_rows, self._rows[numbers]
+            left_rows = np.flatnonzero(key_ids != _MISSING)
+            key_ids = key_ids[left_rows]
+        if self._is_unique or not len(key_ids):
+            yield left_rows, self._rows[key_ids]
             return
-        starts = self._starts[numbers]
-        counts = np.maximum(self._counts[numbers], 1)
+        starts = self._starts[key_ids]
+        counts = np.maximum(self._counts[key_ids], 1)
         ends = np.cumsum(counts)
         shifts = starts - (ends - counts)  # Adding these to result positions gives positions in `_rows`.
         for first in range(0, ends[-1], BATCH_ROWS):
             positions = np.arange(first, min(first + BATCH_ROWS, ends[-1]))
-            owners = np.searchsorted(ends, positions, side="right")
-            yield left_rows[owners], self._rows[positions + shifts[owners]]
+            left_indexes = np.searchsorted(ends, positions, side="right")
+            yield left_rows[left_indexes], self._rows[positions + shifts[left_indexes]]
 
     def unmatched_right(self) -> Iterator[pa.RecordBatch]:
         """Yield the unmatched right rows of an outer join. Call it after all left rows have been looked up."""
         if self._matching.how != "outer":
             return
-        rows = np.flatnonzero(~self._is_key_matched[self._index.numbers])
+        rows = np.flatnonzero(~self._is_key_matched[self._index.row_key_ids])
         with_keys = with_columns(self._right, dict(zip(self._matching.left_keys, self._keys, strict=True)))
         for right in take_in_pieces(with_keys, rows, piece_bytes()):
             yield batch_of(nulls_of(self._matching.left, len(right)) | columns_of(right), len(right))
 
 
-def _joined(
+def _join_in_memory(
     matching: HashJoin, left: Iterable[pa.RecordBatch], right: pa.RecordBatch | None
 ) -> Iterator[pa.RecordBatch]:
     """Join left batches with a right side that fits in memory. `right` is None if that side is empty."""
@@ -311,41 +311,41 @@ def _left_only(matching: HashJoin, left: pa.RecordBatch, is_matched: Mask) -> It
         yield with_columns(unmatched, nulls_of(matching.right, len(unmatched)))
 
 
-def _joined_in_chunks(matching: HashJoin, left: StoredBatches, right: StoredBatches) -> Iterator[pa.RecordBatch]:
+def _join_in_chunks(matching: HashJoin, left: StoredBatches, right: StoredBatches) -> Iterator[pa.RecordBatch]:
     """Join with a right side that does not fit in memory, chunk by chunk. A bitmap tracks the matched left rows."""
     matched_bits: dict[int, Bytes] = {}  # By left batch.
     for chunk, _ in chunks(right, task().buffer_bytes // 2):
         table = _HashTable(matching, chunk)
         for position, batch in enumerate(left):
-            numbers = table.find(batch)
-            bits = np.packbits(numbers != _MISSING)
+            key_ids = table.find(batch)
+            bits = np.packbits(key_ids != _MISSING)
             if position in matched_bits:
                 bits |= matched_bits[position]
             matched_bits[position] = bits
             if matching.how not in ("semi", "anti"):
-                yield from table.pairs(batch, numbers, keeps_unmatched=False)
+                yield from table.pairs(batch, key_ids, keeps_unmatched=False)
         yield from table.unmatched_right()
     for position, batch in enumerate(left):
         is_matched = np.unpackbits(matched_bits[position], count=len(batch)).view(np.bool_)
         yield from _left_only(matching, batch, is_matched)
 
 
-def _joined_in_passes(matching: HashJoin, left: pa.RecordBatch, right: StoredBatches) -> Iterator[pa.RecordBatch]:
+def _join_in_passes(matching: HashJoin, left: pa.RecordBatch, right: StoredBatches) -> Iterator[pa.RecordBatch]:
     """Join in the order of the left rows, and hold only the right rows that match them. Not for an outer join."""
     index = _KeyIndex(left, matching.left_keys)
     matches = (where(batch, index.find(batch, matching.right_keys) != _MISSING) for batch in right)
-    held = chunks(matches, task().buffer_bytes // 4)
-    chunk, is_all = next(held, (None, True))
-    if len(left) > 1 and not is_all:
-        del index, matches, held, chunk
+    match_chunks = chunks(matches, task().buffer_bytes // 4)
+    chunk, is_last = next(match_chunks, (None, True))
+    if len(left) > 1 and not is_last:
+        del index, matches, match_chunks, chunk
         middle = len(left) // 2
-        yield from _joined_in_passes(matching, left[:middle], right)
-        yield from _joined_in_passes(matching, left[middle:], right)
+        yield from _join_in_passes(matching, left[:middle], right)
+        yield from _join_in_passes(matching, left[middle:], right)
         return
-    yield from _joined(matching, [left], chunk)
+    yield from _join_in_memory(matching, [left], chunk)
     if matching.how not in ("semi", "anti"):
-        for chunk, _ in held:  # Further matches of a single left row.
-            yield from _joined(matching, [left], chunk)
+        for chunk, _ in match_chunks:  # Further matches of a single left row.
+            yield from _join_in_memory(matching, [left], chunk)
 
 
 class BroadcastHashJoin(OnBatches, frozen=True):
@@ -361,14 +361,14 @@ class BroadcastHashJoin(OnBatches, frozen=True):
     def run(self, items: Iterator[pa.RecordBatch]) -> Iterator[pa.RecordBatch]:
         right = broadcast(self.edges)
         if not right.rows:
-            yield from _joined(self.matching, items, None)
+            yield from _join_in_memory(self.matching, items, None)
         elif self.bytes_max is None or right.bytes <= self.bytes_max:
             table = task().cached(self, lambda: _HashTable(self.matching, concatenated(list(right))))
             for left in filter(len, items):
                 yield from table.join(left)
         else:
             for left, _ in chunks(items, task().buffer_bytes // 4):
-                yield from _joined_in_passes(self.matching, left, right)
+                yield from _join_in_passes(self.matching, left, right)
 
 
 class ShuffleJoin(Operator, frozen=True):
@@ -388,10 +388,10 @@ class ShuffleJoin(Operator, frozen=True):
         matching = self.matching
         bytes_max = task().buffer_bytes // 2  # Leave room for the index, which may be larger than the rows.
         if fits_in_memory(right):
-            yield from _joined(matching, left, concatenated(list(right)) if right.rows else None)
+            yield from _join_in_memory(matching, left, concatenated(list(right)) if right.rows else None)
             return
         if level == LEVELS_MAX:
-            yield from _joined_in_chunks(matching, left, right)
+            yield from _join_in_chunks(matching, left, right)
             return
         buckets = bucket_count(right.bytes, bytes_max)
         rights = spill_buckets(right, matching.right_keys, buckets=buckets, level=level)

@@ -33,7 +33,7 @@ _FILTER_BYTES_MAX = 32 << 20
 _SKEW = 4  # A task may send this many times its share of KEYS_MAX.
 _BLOOM_BITS_PER_KEY = 16  # This gives a false positive rate below 1%.
 _BITMAP_BITS_PER_KEY = 256
-_CACHED_BITS = 1 << 23  # A bitmap up to this size fits in the CPU cache, so it is used even if it is sparse.
+_SMALL_BITMAP_BITS = 1 << 23  # A bitmap up to this size fits in the CPU cache, so it is used even if it is sparse.
 _PATTERN_BITS = 12
 _SLICE_ROWS = 1 << 15  # Rows are tested in slices of this size, so that temporary arrays stay in the CPU cache.
 # If a larger share of a batch passes, copying those rows costs more than dropping the rest saves.
@@ -77,19 +77,19 @@ class _BitSet(msgspec.Struct, frozen=True):
         return offsets.view(np.int64) >> 6, np.uint64(1) << (offsets & np.uint64(63))
 
     def add(self, keys: Integers) -> None:
-        places, bits = self._locate(keys)
-        np.bitwise_or.at(self.words, places, bits)
+        word_indexes, bits = self._locate(keys)
+        np.bitwise_or.at(self.words, word_indexes, bits)
 
     def may_have(self, keys: Integers) -> Mask:
         may_match = np.empty(len(keys), np.bool_)
         for start in range(0, len(keys), _SLICE_ROWS):
             rows = slice(start, start + _SLICE_ROWS)
-            places, bits = self._locate(keys[rows])
-            may_match[rows] = self.words.take(places, mode="wrap") & bits == bits
+            word_indexes, bits = self._locate(keys[rows])
+            may_match[rows] = self.words.take(word_indexes, mode="wrap") & bits == bits
         return may_match
 
 
-def _named(name: str, column: pa.Array) -> pa.RecordBatch:
+def _single_column_batch(name: str, column: pa.Array) -> pa.RecordBatch:
     return batch_of({name: column}, len(column))
 
 
@@ -105,7 +105,7 @@ def _has_range(data_type: pa.DataType) -> bool:
     )
 
 
-def _widen(bounds: dict[str, pa.Array], name: str, column: pa.Array) -> None:
+def _extend_bounds(bounds: dict[str, pa.Array], name: str, column: pa.Array) -> None:
     """Extend the [minimum, maximum] pair in `bounds[name]` to cover the values of a column."""
     extremes = pc.min_max(pa.chunked_array([column, bounds.get(name, column[:0])]))
     bounds[name] = pa.concat_arrays([pa.repeat(extremes[end], 1) for end in ("min", "max")])
@@ -120,15 +120,15 @@ class CollectKeys(OnBatches, frozen=True):
         for batch in filter(len, items):
             for field in batch.schema:
                 if _has_range(field.type):
-                    _widen(bounds, field.name, batch.column(field.name))
+                    _extend_bounds(bounds, field.name, batch.column(field.name))
             if keys_left >= 0:
                 keys = fingerprints(batch.columns)
                 is_new = np.append(True, keys[1:] != keys[:-1])
                 keys_left -= int(np.count_nonzero(is_new))
-                yield _named(_FINGERPRINTS, number_column(keys[is_new]))
+                yield _single_column_batch(_FINGERPRINTS, number_column(keys[is_new]))
         if keys_left < 0:
-            yield _named(_TOO_MANY, pa.nulls(1))
-        yield from map(_named, bounds, bounds.values())
+            yield _single_column_batch(_TOO_MANY, pa.nulls(1))
+        yield from map(_single_column_batch, bounds, bounds.values())
 
 
 class BuildKeyFilter(Operator, frozen=True):
@@ -147,26 +147,26 @@ class BuildKeyFilter(Operator, frozen=True):
             if name == _TOO_MANY:
                 is_complete = False
             else:
-                _widen(bounds, name, batch.column(0))
+                _extend_bounds(bounds, name, batch.column(0))
             if name == _FINGERPRINTS:
                 count += len(batch)
         low, high = bounds.pop(_FINGERPRINTS).to_pylist() if count else (0, 0)
-        yield from map(_named, bounds, bounds.values())
+        yield from map(_single_column_batch, bounds, bounds.values())
         bits = _empty_set(count, low=low, high=high)
         if bits is None or not is_complete:
             return
         for keys in _columns_named(_FINGERPRINTS, stored):
             bits.add(numbers_of(keys))
         if bits.start is not None:
-            yield _named(_BITMAP_START, number_column(np.array([bits.start], np.int64)))
-        yield _named(_WORDS, number_column(bits.words.view(np.int64)))
+            yield _single_column_batch(_BITMAP_START, number_column(np.array([bits.start], np.int64)))
+        yield _single_column_batch(_WORDS, number_column(bits.words.view(np.int64)))
 
 
 def _empty_set(count: int, *, low: int, high: int) -> _BitSet | None:
     """Return a set with room for `count` fingerprints between two bounds, or None if it would be too large."""
     bits_max = 8 * min(_FILTER_BYTES_MAX, task().buffer_bytes // 2)
     span = high - low + 1
-    if span < min(bits_max, max(_CACHED_BITS, _BITMAP_BITS_PER_KEY * count)):
+    if span < min(bits_max, max(_SMALL_BITMAP_BITS, _BITMAP_BITS_PER_KEY * count)):
         return _BitSet(np.zeros(span // 64 + 1, np.uint64), start=low)
     words = 1 << (count * _BLOOM_BITS_PER_KEY // 64).bit_length()
     if 64 * words > bits_max:
@@ -216,13 +216,13 @@ class ApplyKeyFilter(OnBatches, frozen=True):
     precedes_groups: bool
 
     def run(self, items: Iterator[pa.RecordBatch]) -> Iterator[pa.RecordBatch]:
-        current = task()
-        key_filter = current.cached(self.edge, lambda: _KeyFilter(broadcast([self.edge]), len(self.columns)))
+        context = task()
+        key_filter = context.cached(self.edge, lambda: _KeyFilter(broadcast([self.edge]), len(self.columns)))
         if self.prunes:
-            if key_filter.is_empty and all(source.bad_records != "keep" for source in current.plan.sources):
+            if key_filter.is_empty and all(source.bad_records != "keep" for source in context.plan.sources):
                 return
             for position, bounds in key_filter.bounds.items():
-                current.scan_hints.key_ranges += (KeyRange(self.columns[position], bounds.type, *bounds_of(bounds)),)
+                context.scan_hints.key_ranges += (KeyRange(self.columns[position], bounds.type, *bounds_of(bounds)),)
         batches_to_bypass = 0
         for batch in filter(len, items):
             if batches_to_bypass:
@@ -231,10 +231,10 @@ class ApplyKeyFilter(OnBatches, frozen=True):
                 continue
             keys = list(map(conform, map(batch.column, self.columns), self.types))
             is_kept = key_filter.may_have(keys, checks_bounds=self.precedes_groups)
-            kept = int(np.count_nonzero(is_kept))
-            if kept > _KEPT_SHARE_MAX * len(batch) and not self.precedes_groups:
+            kept_count = int(np.count_nonzero(is_kept))
+            if kept_count > _KEPT_SHARE_MAX * len(batch) and not self.precedes_groups:
                 batches_to_bypass = _BYPASSED_BATCHES
                 yield batch
             else:
-                current.count(FILTERED, len(batch) - kept)
+                context.count(FILTERED, len(batch) - kept_count)
                 yield from kept_rows(batch, is_kept)

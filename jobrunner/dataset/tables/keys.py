@@ -37,7 +37,7 @@ from jobrunner.support.system.imports import pc
 _CODES_MAX = 1 << 32  # The largest range of codes for one column. Multiplied by the row count, it must fit in 63 bits.
 _INT64_MAX = (1 << 63) - 1
 _HASHED_ROWS = 1 << 14  # Rows are hashed in slices of this size, so that temporary arrays stay in the CPU cache.
-_ROWS_PER_CODE = 16
+_ROWS_PER_CODE = 16  # With at least this many rows per code, `groups_of` treats the groups as few and large.
 _SIGN = np.int64(-1 << 63)
 _NULL_HASH = np.uint64(0x9E3779B97F4A7C15)
 _ODD_FACTOR = np.uint64(0xD6E8FEB86659FD93)
@@ -67,7 +67,7 @@ class Groups(msgspec.Struct, dict=True):
 
 
 def is_comparable(data_type: pa.DataType) -> bool:
-    """Return whether a type can be a key. These kernels compare the values of other types too, but slowly."""
+    """Return whether a type can be a key. This module compares the values of other types too, but slowly."""
     data_type = value_type(data_type)
     if isinstance(data_type, pa.BaseExtensionType):
         return is_comparable(data_type.storage_type)
@@ -118,8 +118,8 @@ def _nested_keys(column: pa.Array) -> list[object]:
         keys = list(zip(*fields, strict=True)) or [()] * len(column)
     elif is_list(column.type) or pa.types.is_map(column.type):
         items, lengths = flattened(column)
-        unread = iter(_nested_keys(items))
-        keys = [tuple(islice(unread, length)) for length in lengths.tolist()]
+        item_keys = iter(_nested_keys(items))
+        keys = [tuple(islice(item_keys, length)) for length in lengths.tolist()]
     else:
         return list(map(as_shuffle_key, python_values(column)))
     return [key if is_valid else None for key, is_valid in zip(keys, python_values(column.is_valid()), strict=True)]
@@ -255,21 +255,21 @@ def row_codes(batch: pa.RecordBatch, keys: Sequence[SortKey], *, is_ordered: boo
     if not keys:
         return Codes(np.zeros(len(batch), np.int64), 1)
     codes = _key_codes(batch.column(keys[0].name), keys[0], is_ordered=is_ordered)
-    return _refined(codes, batch, keys[1:], is_ordered=is_ordered)
+    return _break_ties(codes, batch, keys[1:], is_ordered=is_ordered)
 
 
-def _refined(codes: Codes, batch: pa.RecordBatch, keys: Sequence[SortKey], *, is_ordered: bool) -> Codes:
+def _break_ties(codes: Codes, batch: pa.RecordBatch, keys: Sequence[SortKey], *, is_ordered: bool) -> Codes:
     """Break the ties among codes by further keys."""
     for key in keys:
-        added = _key_codes(batch.column(key.name), key, is_ordered=is_ordered)
-        if codes.limit * added.limit > _INT64_MAX:
+        key_codes = _key_codes(batch.column(key.name), key, is_ordered=is_ordered)
+        if codes.limit * key_codes.limit > _INT64_MAX:
             codes = _compacted(codes)
             if codes.limit == len(batch):  # There are no ties left to break.
                 break
         # Skip a key that breaks no ties, because its wide range of codes would require another sort.
-        if codes.limit <= len(batch) < added.limit and _determines(codes, added):
+        if codes.limit <= len(batch) < key_codes.limit and _determines(codes, key_codes):
             continue
-        codes = Codes(codes.numbers * added.limit + added.numbers, codes.limit * added.limit)
+        codes = Codes(codes.numbers * key_codes.limit + key_codes.numbers, codes.limit * key_codes.limit)
     return codes
 
 
@@ -312,36 +312,36 @@ def sort_order(batch: pa.RecordBatch, keys: Sequence[SortKey]) -> Integers:
     spare_bits = 62 - len(batch).bit_length() - codes.limit.bit_length()
     distances = (numbers - numbers.min()).view(np.uint64)
     distances >>= np.uint64(max(0, int(distances.max()).bit_length() - spare_bits))
-    rough = Codes(codes.numbers << spare_bits | distances.view(np.int64), codes.limit << spare_bits)
-    order = stable_order(rough)
-    repeats = np.diff(rough.numbers[order]) == 0
-    pairs = np.flatnonzero(repeats)
-    if (numbers[order[pairs]] > numbers[order[pairs + 1]]).any():
-        tied = np.append(repeats, False) | np.append(False, repeats)
-        rows = order[tied]
+    coarse_codes = Codes(codes.numbers << spare_bits | distances.view(np.int64), codes.limit << spare_bits)
+    order = stable_order(coarse_codes)
+    ties_with_next = np.diff(coarse_codes.numbers[order]) == 0
+    tie_starts = np.flatnonzero(ties_with_next)
+    if (numbers[order[tie_starts]] > numbers[order[tie_starts + 1]]).any():
+        is_tied = np.append(ties_with_next, False) | np.append(False, ties_with_next)
+        rows = order[is_tied]
         tied_keys = take(selected(batch, [key.name for key in keys]), rows)
-        order[tied] = rows[stable_order(row_codes(tied_keys, keys))]
+        order[is_tied] = rows[stable_order(row_codes(tied_keys, keys))]
     return order
 
 
 def _equality_codes(batch: pa.RecordBatch, names: Sequence[str]) -> Codes:
     """Return unordered codes. If numeric columns distinguish most rows, other columns are compared only for ties."""
     keys = list(map(SortKey, names))
-    cheap = [key for key in keys if pa.types.is_primitive(batch.column(key.name).type)]
-    others = [key for key in keys if key not in cheap]
-    if not (cheap and others):
+    primitive_keys = [key for key in keys if pa.types.is_primitive(batch.column(key.name).type)]
+    other_keys = [key for key in keys if key not in primitive_keys]
+    if not (primitive_keys and other_keys):
         return row_codes(batch, keys, is_ordered=False)
-    codes = row_codes(batch, cheap)
+    codes = row_codes(batch, primitive_keys)
     if codes.limit > len(batch):
         codes = _compacted(codes)
     if codes.limit < 0.75 * len(batch):
-        return _refined(codes, batch, others, is_ordered=False)
-    tied = np.flatnonzero(np.bincount(codes.numbers)[codes.numbers] > 1)
-    if not len(tied):
+        return _break_ties(codes, batch, other_keys, is_ordered=False)
+    tied_rows = np.flatnonzero(np.bincount(codes.numbers)[codes.numbers] > 1)
+    if not len(tied_rows):
         return codes
-    refined = _compacted(row_codes(take(selected(batch, names), tied), keys, is_ordered=False))
-    codes.numbers[tied] = codes.limit + refined.numbers
-    return Codes(codes.numbers, codes.limit + refined.limit)
+    tied_codes = _compacted(row_codes(take(selected(batch, names), tied_rows), keys, is_ordered=False))
+    codes.numbers[tied_rows] = codes.limit + tied_codes.numbers
+    return Codes(codes.numbers, codes.limit + tied_codes.limit)
 
 
 def groups_of(batch: pa.RecordBatch, names: Sequence[str]) -> Groups:
@@ -363,10 +363,10 @@ def groups_of(batch: pa.RecordBatch, names: Sequence[str]) -> Groups:
         is_used = first_rows < rows
         if is_used.all():
             return Groups(codes.numbers, first_rows)
-    used = np.flatnonzero(is_used)
+    used_codes = np.flatnonzero(is_used)
     id_of_code = np.empty(codes.limit, np.int64)
-    id_of_code[used] = np.arange(len(used))
-    return Groups(id_of_code.take(codes.numbers), first_rows.take(used))
+    id_of_code[used_codes] = np.arange(len(used_codes))
+    return Groups(id_of_code.take(codes.numbers), first_rows.take(used_codes))
 
 
 def group_starts(batch: pa.RecordBatch, names: Sequence[str], previous: pa.RecordBatch | None) -> Integers:

@@ -75,9 +75,9 @@ _FILE = f"{HIDDEN}file"  # For an old row: file index * number of tasks + index 
 _ROW = f"{HIDDEN}row"  # An old row's position among the live rows of its file, or _KEPT_ROW.
 _RANGES = f"{HIDDEN}ranges"  # The only column of a batch with encoded KeyRanges.
 _HASHED = f"{HIDDEN}hashed_"
-_KEPT_ROW = -1
+_KEPT_ROW = -1  # Marks an old row that matches a new row, but wins against it and so stays unchanged.
 
-_SENT_INTERVALS = 2 * INTERVALS_MAX  # The most intervals that one task sends to all others together.
+_SENT_INTERVALS = 2 * INTERVALS_MAX  # The limit on the total number of intervals that one task sends.
 _INTERVALS_MIN = 16
 _WRITER_BYTES = 64 << 20  # Up to this many bytes of new rows go to one task, so that a small merge adds few files.
 
@@ -127,7 +127,7 @@ class NewRecords(Operator, frozen=True):
     gives = "batches"
 
     def run(self, items: Iterator[object]) -> Iterator[pa.RecordBatch]:
-        known = _known_columns()
+        table_columns = _known_columns()
         reader = _sequence_reader(self.rule)
         for records in copied_chunks(items):
             with _type_errors_as_fatal():
@@ -139,10 +139,10 @@ class NewRecords(Operator, frozen=True):
                     _note_delete_column(self.rule, is_found=any(self.rule.delete_if in row for row in rows))
                     values = [row.pop(self.rule.delete_if, None) for row in rows]
                     deletes = row_values.column_of(values, None, self.rule.delete_if)
-                if known is None:
+                if table_columns is None:
                     converted = row_values.column_of(rows)
                 else:
-                    converted = known.convert_rows(rows)
+                    converted = table_columns.convert_rows(rows)
             yield _new_rows(converted, deletes, self.rule)
 
 
@@ -150,7 +150,7 @@ class NewBatches(NewRecords, frozen=True):
     takes = "batches"
 
     def run(self, items: Iterator[pa.RecordBatch]) -> Iterator[pa.RecordBatch]:
-        known = _known_columns()
+        table_columns = _known_columns()
         reader = _sequence_reader(self.rule)
         for batch in filter(len, items):
             with _type_errors_as_fatal():
@@ -166,17 +166,17 @@ class NewBatches(NewRecords, frozen=True):
                     _note_delete_column(self.rule, is_found=self.rule.delete_if in columns)
                     deletes = columns.pop(self.rule.delete_if, deletes)
                 converted = struct_of(columns, len(batch))
-                if known is not None:
-                    converted = known.convert(converted)
+                if table_columns is not None:
+                    converted = table_columns.convert(converted)
             yield _new_rows(converted, deletes, self.rule)
 
 
 def _known_columns() -> KnownColumns | None:
     """Return the table's columns as optional, since discarded rows need no values. The writer checks stored rows."""
-    known = planned_output(task().plan.output)._known_columns()
-    if known is None:
+    table_columns = planned_output(task().plan.output)._known_columns()
+    if table_columns is None:
         return None
-    return known.all_optional()
+    return table_columns.all_optional()
 
 
 def _sequence_reader(rule: MergeRule) -> FieldReader:
@@ -222,18 +222,18 @@ class ByMergeKey(Partitioner, frozen=True):
         has_table = planned_output(task().plan.output).target.merged_version is not None
         partitions = task().output_partitions
         intervals_max = min(max(_SENT_INTERVALS // partitions, _INTERVALS_MIN), INTERVALS_MAX)
-        keys = None
+        key_ranges = None
         for batch in items:
             if has_table:
-                ranged = [name for name in self.rule.on if has_intervals(batch.column(name).type)]
-                batch_ranges = {name: _intervals(batch.column(name), intervals_max) for name in ranged}
-                keys = united(keys, batch_ranges, intervals_max=intervals_max)
+                names_with_intervals = [name for name in self.rule.on if has_intervals(batch.column(name).type)]
+                batch_ranges = {name: _intervals(batch.column(name), intervals_max) for name in names_with_intervals}
+                key_ranges = united(key_ranges, batch_ranges, intervals_max=intervals_max)
                 yield from ByHash(self.rule.on).run(iter([batch]))
             else:
-                keys = {}
+                key_ranges = {}
                 yield from _by_value(batch, self.rule.on)
-        if keys is not None:
-            message = _ranges_batch(keys)
+        if key_ranges is not None:
+            message = _ranges_batch(key_ranges)
             yield from ((partition, message) for partition in range(partitions))
 
 
@@ -271,10 +271,10 @@ def _coordinates(values: pa.Array) -> np.ndarray:
         return numbers_of(values.cast(pa.float64(), safe=False))
     strings = values.cast(pa.large_binary())
     pairs = zip(strings[0].as_py(), strings[-1].as_py(), strict=False)
-    shared = len(list(takewhile(lambda pair: pair[0] == pair[1], pairs)))
+    prefix_length = len(list(takewhile(lambda pair: pair[0] == pair[1], pairs)))
     offsets = np.frombuffer(strings.buffers()[1], np.int64, len(strings) + 1, 8 * strings.offset)
     data = np.append(np.frombuffer(strings.buffers()[2] or b"", np.uint8), np.uint8(0))
-    positions = offsets[:-1, np.newaxis] + shared + np.arange(8)
+    positions = offsets[:-1, np.newaxis] + prefix_length + np.arange(8)
     positions[positions >= offsets[1:, np.newaxis]] = -1  # The zero at the end pads short values.
     words: np.ndarray = data[positions].view(">u8").ravel()
     return words.astype(np.float64)
@@ -317,22 +317,22 @@ class Search(Operator, frozen=True):
         if keys is None or not files.scan.files:
             return
         names = files.scan.stored_schema.names
-        narrow = files.scan.select([name for _, name in self.rule.compared_columns() if name in names])
+        key_scan = files.scan.select([name for _, name in self.rule.compared_columns() if name in names])
         tasks = task().stage_tasks
-        for number in files.candidates(keys)[task().partition :: tasks]:
-            for first_row, batch in _read_file(narrow, number):
+        for file_index in files.candidates(keys)[task().partition :: tasks]:
+            for first_row, batch in _read_file(key_scan, file_index):
                 locations = {
-                    _FILE: number_column(np.full(len(batch), number * tasks + task().partition)),
+                    _FILE: number_column(np.full(len(batch), file_index * tasks + task().partition)),
                     _ROW: number_column(np.arange(first_row, first_row + len(batch))),
                 }
                 rows = selected(_comparable_rows(batch, self.rule), [*self.rule.on, _SEQUENCE])
                 yield with_columns(rows, locations)
 
 
-def _read_file(scan: SnapshotScan, number: int) -> Iterator[tuple[int, pa.RecordBatch]]:
+def _read_file(scan: SnapshotScan, file_index: int) -> Iterator[tuple[int, pa.RecordBatch]]:
     """Yield the live rows of one file, each batch with the number of rows before it."""
     first_row = 0
-    for batch in read_scan(SnapshotScan(scan.encoded_schema, [scan.files[number]])):
+    for batch in read_scan(SnapshotScan(scan.encoded_schema, [scan.files[file_index]])):
         task().progress()
         yield first_row, batch
         first_row += len(batch)
@@ -360,7 +360,7 @@ class Decide(Operator, frozen=True):
         partitions = task().output_partitions
         writers = min(partitions, 1 + new.bytes * partitions // _WRITER_BYTES)
         writer = partitions - 1 - task().partition % writers  # Prefer the last tasks, which rewrite fewer files.
-        rows = chain(self._matching(old, new), _batches_with(_DELETES, new))
+        rows = chain(self._matching_old_rows(old, new), _batches_with(_DELETES, new))
         # New rows have a null _FILE, which sorts first, so a new row beats an old one with the same sequence.
         order = [*map(SortKey, self.rule.on), SortKey(_SEQUENCE, descending=True, nulls_last=True), SortKey(_FILE)]
         selector = _WinnerSelector(self.rule)
@@ -371,7 +371,7 @@ class Decide(Operator, frozen=True):
             yield writer, winners
             yield from divided(locations, Codes(numbers_of(locations.column(_FILE)) % partitions, partitions))
 
-    def _matching(self, old: StoredBatches, new: Edges) -> Iterator[pa.RecordBatch]:
+    def _matching_old_rows(self, old: StoredBatches, new: Edges) -> Iterator[pa.RecordBatch]:
         if not old.rows:
             return iter(())
         on = self.rule.on
@@ -382,11 +382,11 @@ class Decide(Operator, frozen=True):
 
 def _check_replaceable(locations: pa.RecordBatch, files: Sequence[ScanFile]) -> None:
     """Fail before any file is written, because deltalake cannot remove a file that has a deletion vector."""
-    changed = numbers_of(locations.column(_FILE))[numbers_of(locations.column(_ROW)) != _KEPT_ROW]
-    for number in np.unique(changed // task().stage_tasks):
-        if files[number].deletion_vector:
+    changed_files = numbers_of(locations.column(_FILE))[numbers_of(locations.column(_ROW)) != _KEPT_ROW]
+    for file_index in np.unique(changed_files // task().stage_tasks):
+        if files[file_index].deletion_vector:
             raise Fatal(
-                f"merge: {shown_url(files[number].url)} has a deletion vector, so deltalake cannot replace it; run "
+                f"merge: {shown_url(files[file_index].url)} has a deletion vector, so deltalake cannot replace it; run "
                 f"REORG TABLE ... APPLY (PURGE) in Spark, or {REWRITE_FIX}"
             )
 
@@ -426,7 +426,7 @@ class _GroupFlags:
     def __init__(self) -> None:
         self._last = False
 
-    def of(self, flags: Mask, *, is_first: Mask) -> Mask:
+    def broadcast(self, flags: Mask, *, is_first: Mask) -> Mask:
         by_group = np.append(self._last, flags[is_first])
         self._last = by_group[-1]
         spread: Mask = by_group[np.cumsum(is_first)]
@@ -448,8 +448,8 @@ class _WinnerSelector:
         is_old = is_true(batch.column(_FILE).is_valid())
         self._ties.check(where(batch, ~is_old))
         is_first = self._keys.are_first(batch)
-        is_replaced = is_old & self._new_wins.of(~is_old, is_first=is_first)
-        is_stored = self._is_stored.of(~is_old & ~is_true(batch.column(_DELETES)), is_first=is_first)
+        is_replaced = is_old & self._new_wins.broadcast(~is_old, is_first=is_first)
+        is_stored = self._is_stored.broadcast(~is_old & ~is_true(batch.column(_DELETES)), is_first=is_first)
         stored_names = [name for name in batch.schema.names if not name.startswith(HIDDEN)]
         winners = where(selected(batch, stored_names), is_first & is_stored)
 
@@ -480,11 +480,11 @@ class _TieCheck:
         if not len(new):
             return
         is_first = self._keys.are_first(new)
-        is_best = self._is_best.of(is_first, is_first=self._ranks.are_first(new))
-        tied = np.flatnonzero(is_best & ~is_first) + len(self._last_row)
-        if len(tied):
+        is_best = self._is_best.broadcast(is_first, is_first=self._ranks.are_first(new))
+        tied_rows = np.flatnonzero(is_best & ~is_first) + len(self._last_row)
+        if len(tied_rows):
             rows = concatenated([*self._last_row, new])
-            self._check_equal(take(rows, tied - 1), take(rows, tied))
+            self._check_equal(take(rows, tied_rows - 1), take(rows, tied_rows))
         self._last_row = [new.slice(len(new) - 1)]
 
     def _check_equal(self, earlier: pa.RecordBatch, later: pa.RecordBatch) -> None:
@@ -544,12 +544,12 @@ class Rewrite(Operator, frozen=True):
         scan = _table_files().scan
         footprint = Footprint(keys=_key_ranges(decided), replaced=[], kept=[])
         for file, rows in _rows_by_file(_batches_with(_FILE, decided)):
-            number = file // task().stage_tasks
+            file_index = file // task().stage_tasks
             if not len(rows):
-                footprint.kept.append(scan.files[number].url)
+                footprint.kept.append(scan.files[file_index].url)
                 continue
-            footprint.replaced.append(scan.files[number].url)
-            for first_row, batch in _read_file(scan, number):
+            footprint.replaced.append(scan.files[file_index].url)
+            for first_row, batch in _read_file(scan, file_index):
                 yield without_rows(batch, rows, first_row)
         if footprint != Footprint():
             task().write_named(FOOTPRINT, {"json": msgspec.json.encode(footprint).decode()})

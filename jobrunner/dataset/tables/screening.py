@@ -1,4 +1,4 @@
-"""The `on_error` of a Delta or Iceberg table: operators that reject the rows which would fail its writer or a merge.
+"""The operators that apply the `on_error` of a Delta or Iceberg table to rows that would fail its writer or a merge.
 
 Rows are converted many at a time, and a range that fails is bisected to isolate the bad rows. A column that the
 table lacks is a schema problem rather than a bad row, so it is left to the writer.
@@ -50,22 +50,22 @@ class RecordScreen(Operator, frozen=True):
         cursor = task_cursor()
         marks: list[CursorMark] = []
 
-        def marked() -> Iterator[object]:
+        def records_with_marks() -> Iterator[object]:
             for record in items:
                 marks.append(cursor.mark())
                 yield record
 
-        for records in copied_chunks(marked()):
-            for part in self._parts(
-                check, partial(check.records, records), len(records), partial(_place, marks, records)
+        for records in copied_chunks(records_with_marks()):
+            for part in self._valid_ranges(
+                check, partial(check.records, records), len(records), partial(_mark_of_record, marks, records)
             ):
                 yield from part
             marks.clear()
 
-    def _parts(
-        self, check: "_RowCheck", checked: Callable[[slice], T], count: int, place: Callable[[int], CursorMark]
+    def _valid_ranges(
+        self, check: "_RowCheck", check_range: Callable[[slice], T], count: int, mark_of: Callable[[int], CursorMark]
     ) -> Iterator[T]:
-        """Yield `checked(rows)` for each range of valid rows, in order, and report the invalid rows."""
+        """Yield `check_range(rows)` for each range of valid rows, in order, and report the invalid rows."""
         bad_records = task().bad_records
         bad_records.calls_of(self.policy).records += count
         stack = [slice(0, count)]
@@ -73,13 +73,13 @@ class RecordScreen(Operator, frozen=True):
             rows = stack.pop()
             task().progress()
             try:
-                part = checked(rows)
+                part = check_range(rows)
             except ColumnTypeError as error:
                 middle = (rows.start + rows.stop) // 2
                 if middle > rows.start:
                     stack += [slice(middle, rows.stop), slice(rows.start, middle)]
                 else:
-                    mark = place(rows.start)
+                    mark = mark_of(rows.start)
                     if self.policy.on_error == "fail":
                         task_cursor().pinned = mark
                         raise Fatal(f"{error}, in the row {mark.record!r:.300}; {BAD_ROW_FIX}") from None
@@ -100,12 +100,12 @@ class BatchScreen(RecordScreen, frozen=True):
     def run(self, items: Iterator[pa.RecordBatch]) -> Iterator[pa.RecordBatch]:
         check = _RowCheck(self.rule, self.fixed)
         for batch in filter(len, items):
-            yield from self._parts(
+            yield from self._valid_ranges(
                 check, partial(check.batch, batch, self.unparsed), len(batch), partial(_mark_of_row, batch)
             )
 
 
-def _place(marks: list[CursorMark], records: list[object], row: int) -> CursorMark:
+def _mark_of_record(marks: list[CursorMark], records: list[object], row: int) -> CursorMark:
     mark = marks[row]
     if mark.record is msgspec.UNSET:  # The cursor pointed at a batch, so the record's position is unknown.
         return CursorMark(record=records[row])
@@ -122,10 +122,10 @@ class _RowCheck:
     def __init__(self, rule: MergeRule | None, fixed: tuple[str, ...] | None) -> None:
         self._rule = rule or MergeRule(on=())
         format = planned_output(task().plan.output)
-        known = format._known_columns()
-        fields = {field.name: field for field in (known.type if known else ())}
+        table_columns = format._known_columns()
+        fields = {field.name: field for field in (table_columns.type if table_columns else ())}
         fields |= {name: pa.field(name, pa.bool_()) for name in [self._rule.delete_if] if name}
-        self._required = [name for name, field in fields.items() if not field.nullable]
+        self._required_names = [name for name, field in fields.items() if not field.nullable]
         columns = KnownColumns(
             pa.schema(fields.values()), is_open=True, shows_rows=False, checked=format.checked_columns
         )
@@ -168,7 +168,7 @@ class _RowCheck:
         for name in self._rule.on:
             if name not in columns or columns[name].null_count:
                 raise field_error(name, "the key is missing or None")
-        for name in self._required:
+        for name in self._required_names:
             is_missing = is_true(columns[name].is_null())
             if self._rule.delete_if is not None:
                 is_missing = is_missing & ~is_true(columns[self._rule.delete_if])

@@ -49,7 +49,7 @@ Floats = npt.NDArray[np.float64]
 
 _SORT_EXPANSION = 6  # Sorting narrow rows takes this many times their memory.
 _MERGED_RUNS_MAX = 32
-_STAGE_KEYS = 16_384  # The size of the sample that every task receives, unless there are many tasks or reducers.
+_STAGE_KEYS = 16_384  # The usual size of a stage's whole sample. It is larger with many tasks or reducers.
 _TASK_KEYS = 1_024
 _GOLDEN_RATIO = np.uint64(0x9E3779B97F4A7C15)  # The fractional part of the golden ratio, times 2**64.
 _SCATTER = 0x6A09E667F3BCC909  # The fractional part of the square root of 2, times 2**64.
@@ -62,7 +62,7 @@ def _names(keys: Sequence[SortKey]) -> list[str]:
 
 
 def sorted_batches(batches: Iterable[pa.RecordBatch], keys: Sequence[SortKey]) -> Iterator[pa.RecordBatch]:
-    """Yield the rows in order. What exceeds the task's buffer is spilled as sorted runs, which are then merged."""
+    """Yield the rows in order. If they exceed the task's buffer, spill them as sorted runs, and merge those."""
     run_piece_bytes = piece_bytes(per_buffer=2 * _MERGED_RUNS_MAX)
     spool = open_spool()
     runs: list[Iterable[pa.RecordBatch]] = []
@@ -77,10 +77,10 @@ def sorted_batches(batches: Iterable[pa.RecordBatch], keys: Sequence[SortKey]) -
         spool = open_spool()
         longer_runs: list[Iterable[pa.RecordBatch]] = []
         for start in range(0, len(runs), _MERGED_RUNS_MAX):
-            merged = _merged(runs[start : start + _MERGED_RUNS_MAX], keys)
+            merged = _merge_runs(runs[start : start + _MERGED_RUNS_MAX], keys)
             longer_runs.append(SpilledBatches(spool, (piece for piece, _ in chunks(merged, run_piece_bytes))))
         runs = longer_runs
-    yield from _merged(runs, keys)
+    yield from _merge_runs(runs, keys)
 
 
 class _BatchCursor:
@@ -112,8 +112,8 @@ class _BatchCursor:
             yield first
 
 
-def _merged(runs: Sequence[Iterable[pa.RecordBatch]], keys: Sequence[SortKey]) -> Iterator[pa.RecordBatch]:
-    """Merge sorted runs. Each round sorts the rows in memory, and gives those that no unread row can precede."""
+def _merge_runs(runs: Sequence[Iterable[pa.RecordBatch]], keys: Sequence[SortKey]) -> Iterator[pa.RecordBatch]:
+    """Merge sorted runs. Each round sorts the rows in memory, and yields those that no unread row can precede."""
     if len(runs) <= 1:
         for run in runs:
             yield from run
@@ -125,17 +125,17 @@ def _merged(runs: Sequence[Iterable[pa.RecordBatch]], keys: Sequence[SortKey]) -
         cursors = [cursor for cursor in cursors if cursor.held]
         if not cursors:
             return
-        held_keys = [selected(batch, _names(keys)) for cursor in cursors for batch in cursor.held]
-        order = sort_order(concatenated(held_keys), keys)
+        buffered_keys = [selected(batch, _names(keys)) for cursor in cursors for batch in cursor.held]
+        order = sort_order(concatenated(buffered_keys), keys)
         ends = np.cumsum([sum(map(len, cursor.held)) for cursor in cursors])
         rank_of_row = np.empty_like(order)
         rank_of_row[order] = np.arange(len(order))
         last_rows = ends[[cursor.has_more for cursor in cursors]] - 1
-        ready = int(rank_of_row[last_rows].min(initial=len(order) - 1)) + 1
-        ready_before_row = np.concatenate([[0], np.cumsum(rank_of_row < ready)])
+        ready_count = int(rank_of_row[last_rows].min(initial=len(order) - 1)) + 1
+        ready_before_row = np.concatenate([[0], np.cumsum(rank_of_row < ready_count)])
         counts = np.diff(ready_before_row[ends], prepend=0).tolist()
         parts = [part for cursor, rows in zip(cursors, counts, strict=True) for part in cursor.pop(rows)]
-        yield take(concatenated(parts), ready_before_row[order[:ready]])
+        yield take(concatenated(parts), ready_before_row[order[:ready_count]])
 
 
 class Sort(OnBatches, frozen=True):
@@ -182,35 +182,35 @@ class SampleKeys(Partitioner, frozen=True):
     branch: int = 0
 
     def run(self, items: Iterator[pa.RecordBatch]) -> Iterator[Part]:
-        current = task()
-        wanted = task_keys(
-            tasks=current.stage_tasks, reducers=current.reducers_max, stage_keys=_STAGE_KEYS, usual_keys=_TASK_KEYS
+        context = task()
+        sample_size = task_keys(
+            tasks=context.stage_tasks, reducers=context.reducers_max, stage_keys=_STAGE_KEYS, usual_keys=_TASK_KEYS
         )
         sample: list[pa.RecordBatch] = []
         numbers: list[Integers] = []  # The numbers of the sampled rows within the task.
         stride = 1
-        seen = 0
+        rows_seen = 0
         for batch in items:
-            while (seen + len(batch)) // stride > 2 * wanted:
+            while (rows_seen + len(batch)) // stride > 2 * sample_size:
                 stride *= 2
                 if sample:
-                    earlier = np.concatenate(numbers)
-                    kept = _sampled(earlier, stride)
-                    sample = [take(concatenated(sample), kept)]
-                    numbers = [earlier[kept]]
-            rows = _sampled(np.arange(seen, seen + len(batch)), stride)
+                    sampled_numbers = np.concatenate(numbers)
+                    kept_indexes = _sample_indexes(sampled_numbers, stride)
+                    sample = [take(concatenated(sample), kept_indexes)]
+                    numbers = [sampled_numbers[kept_indexes]]
+            rows = _sample_indexes(np.arange(rows_seen, rows_seen + len(batch)), stride)
             if len(rows):
-                sample.append(_shortened(take(selected(batch, _names(self.keys)), rows)))
-                numbers.append(rows + seen)
-            seen += len(batch)
+                sample.append(_truncate_keys(take(selected(batch, _names(self.keys)), rows)))
+                numbers.append(rows + rows_seen)
+            rows_seen += len(batch)
         if sample:
             keys = concatenated(sample)
             weights = np.full(len(keys), stride)
-            positions = _positions(self.branch, np.concatenate(numbers) / seen)
+            positions = _positions(self.branch, np.concatenate(numbers) / rows_seen)
             yield 0, with_columns(keys, {_WEIGHT: number_column(weights), _POSITION: number_column(positions)})
 
 
-def _sampled(numbers: Integers, stride: int) -> Integers:
+def _sample_indexes(numbers: Integers, stride: int) -> Integers:
     """Sample one in `stride` row numbers, and return their indexes. A larger stride selects a subset of them.
 
     Multiples of the golden ratio are evenly spread but have no period, so periodic keys do not bias the sample. Each
@@ -233,17 +233,17 @@ class ThinSample(Operator, frozen=True):
         samples = Edges(list(items))
         rows = sum(int(numbers_of(batch.column(_WEIGHT)).sum()) for batch in samples)
         stride = max(1, rows // max(_STAGE_KEYS, CUT_KEYS * task().reducers_max))
-        seen = 0
+        rows_seen = 0
         for batch in filter(len, sorted_batches(samples, self.keys)):
-            ends = seen + np.cumsum(numbers_of(batch.column(_WEIGHT)))
-            strides = np.diff(ends // stride, prepend=seen // stride)
-            seen = int(ends[-1])
-            chosen = np.flatnonzero(strides)
-            if len(chosen):
-                yield 0, with_columns(take(batch, chosen), {_WEIGHT: number_column(strides[chosen] * stride)})
+            ends = rows_seen + np.cumsum(numbers_of(batch.column(_WEIGHT)))
+            strides = np.diff(ends // stride, prepend=rows_seen // stride)
+            rows_seen = int(ends[-1])
+            chosen_rows = np.flatnonzero(strides)
+            if len(chosen_rows):
+                yield 0, with_columns(take(batch, chosen_rows), {_WEIGHT: number_column(strides[chosen_rows] * stride)})
 
 
-def _shortened(keys: pa.RecordBatch) -> pa.RecordBatch:
+def _truncate_keys(keys: pa.RecordBatch) -> pa.RecordBatch:
     """Truncate long keys, since a prefix is an equally valid cut point."""
     columns = {}
     for name, column in columns_of(keys).items():
@@ -281,29 +281,29 @@ class ByRange(Partitioner, frozen=True):
 class _Cuts:
     """The cut points between partitions. One instance assigns partitions to all batches of a task, in order."""
 
-    def __init__(self, by: ByRange, sample: pa.RecordBatch, partitions: int) -> None:
-        self._by = by
-        order = sort_order(sample, (*by.keys, SortKey(_POSITION)))
+    def __init__(self, operator: ByRange, sample: pa.RecordBatch, partitions: int) -> None:
+        self._operator = operator
+        order = sort_order(sample, (*operator.keys, SortKey(_POSITION)))
         weights = numbers_of(sample.column(_WEIGHT))
         rows_so_far = np.cumsum(weights[order])
-        shares = np.arange(1, partitions) * (rows_so_far[-1] / partitions)
-        chosen = order[np.searchsorted(rows_so_far, shares, side="right")]
-        self._keys = take(selected(sample, _names(by.keys)), chosen)
-        codes = row_codes(self._keys, by.keys).numbers
+        cut_ranks = np.arange(1, partitions) * (rows_so_far[-1] / partitions)
+        cut_rows = order[np.searchsorted(rows_so_far, cut_ranks, side="right")]
+        self._keys = take(selected(sample, _names(operator.keys)), cut_rows)
+        codes = row_codes(self._keys, operator.keys).numbers
         is_repeated = np.searchsorted(codes, codes, side="right") - np.searchsorted(codes, codes) > 1
-        self._breaks_ties = by.breaks_ties and bool(is_repeated.any())
+        self._breaks_ties = operator.breaks_ties and bool(is_repeated.any())
         self._seen_rows = 0
         if self._breaks_ties:
             positions = numbers_of(sample.column(_POSITION))
-            start, end = _positions(by.branch, np.array([0.0, 1.0]))
+            start, end = _positions(operator.branch, np.array([0.0, 1.0]))
             self._expected_rows = max(1, int(weights[(start <= positions) & (positions < end)].sum()))
             # A cut whose key is not repeated comes before all rows with that key.
-            self._positions = np.where(is_repeated, positions[chosen], -1.0)
+            self._positions = np.where(is_repeated, positions[cut_rows], -1.0)
 
     def partitions_of(self, batch: pa.RecordBatch) -> Integers:
         """Return the partition of each row."""
-        cuts_and_keys = concatenated([self._keys, selected(batch, _names(self._by.keys))])
-        codes = row_codes(cuts_and_keys, self._by.keys).numbers
+        cuts_and_keys = concatenated([self._keys, selected(batch, _names(self._operator.keys))])
+        codes = row_codes(cuts_and_keys, self._operator.keys).numbers
         cut_codes = codes[: len(self._keys)]
         key_codes = codes[len(self._keys) :]
         ends = np.searchsorted(cut_codes, key_codes, side="right")
@@ -311,7 +311,7 @@ class _Cuts:
             return ends
         numbers = np.arange(self._seen_rows, self._seen_rows + len(batch))
         self._seen_rows += len(batch)
-        positions = _positions(self._by.branch, np.minimum(numbers / self._expected_rows, 1.0))
+        positions = _positions(self._operator.branch, np.minimum(numbers / self._expected_rows, 1.0))
         starts = np.searchsorted(cut_codes, key_codes, side="left")
         # Pack (index of the key's first cut, position rank) into one integer, so that one search handles all keys.
         ascending = np.sort(self._positions)

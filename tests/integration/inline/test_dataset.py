@@ -382,7 +382,7 @@ def test_broadcast_join_before_aggregate_drops_only_unused_fields(repeats: int) 
 
 def test_right_records_of_one_key_move_to_disk(monkeypatch: pytest.MonkeyPatch) -> None:
     """tests/faults/crash/test_datasets.py has skewed joins under a memory limit."""
-    monkeypatch.setattr(joins, "_HELD_BYTES_MAX", 1_000)
+    monkeypatch.setattr(joins, "_IN_MEMORY_BYTES_MAX", 1_000)
     right = jr.from_items([{"k": k, "r": r} for k in (1, 2) for r in range(150)])
     rows = collect(jr.from_items([{"k": 1, "l": 0}, {"k": 1, "l": 1}]).join(right, "k", how="outer"))
     assert [(row["l"], row["r"]) for row in rows] == [(left, r) for left in (0, 1, None) for r in range(150)]

@@ -159,7 +159,7 @@ def test_durations_have_a_sum_and_a_mean() -> None:
 
 @pytest.mark.parametrize("held", [3, 1_000])
 def test_quantile_interpolates_in_memory_and_on_disk(held: int, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(folds, "_HELD_NUMBERS_MAX", held)
+    monkeypatch.setattr(folds, "_BUFFERED_NUMBERS_MAX", held)
     ordered = [-math.inf, -1e300, -2.5, -2.5, 0, 5e-324, Decimal("1.5"), 2**70, math.inf]
     values = random.Random(0).sample([*ordered, None, math.nan], 11)
     quantiles = {str(q): jr.Quantile("x", q) for q in (0, 0.125, 0.3, 0.4375, 0.625, 0.8125, 1)}
