@@ -28,7 +28,7 @@ _call_numbers = itertools.count()
 
 
 class _Layer:
-    """The options of one call of `configure`. They apply to the whole program unless used in a `with` statement."""
+    """The options of one `configure` call. They apply to the whole program, unless the call starts a `with` block."""
 
     def __init__(self, options: Mapping[str, object]) -> None:
         self.options = options
@@ -36,7 +36,7 @@ class _Layer:
         self.thread = threading.get_ident()
         self.scope_known = threading.Event()
         self.is_block = False
-        self.is_final = False  # No `with` statement can enter it any more.
+        self.is_final = False  # True once the context manager is gone, so that `is_block` cannot change.
 
 
 _program_layers: set[_Layer] = set()
@@ -100,7 +100,7 @@ def configure(**options: Unpack[DefaultOptions]) -> AbstractContextManager[None]
     for later, earlier in itertools.permutations(_program_layers.copy(), 2):
         is_in_force = later.is_final and not later.is_block and later.number > earlier.number
         if is_in_force and _affected_names(later.options) >= _affected_names(earlier.options):
-            _program_layers.discard(earlier)  # It can never have an effect again.
+            _program_layers.discard(earlier)  # The later call overrides all of its options for good.
     layer = _Layer(options)
     _program_layers.add(layer)
     return _ConfigureBlock(layer)
@@ -118,17 +118,17 @@ def configured_options() -> DefaultOptions:
     defaults: dict[str, object] = {}
     for layer in sorted(visible, key=lambda layer: layer.number):
         defaults = _override(defaults, layer.options)
-    changed = {name: value for name, value in defaults.items() if value is not None}
-    for place in EXCLUDED_OPTIONS:
-        if changed.get(place) is False:
-            del changed[place]
-    return cast(DefaultOptions, changed)
+    options = {name: value for name, value in defaults.items() if value is not None}
+    for location in EXCLUDED_OPTIONS:
+        if options.get(location) is False:
+            del options[location]
+    return cast(DefaultOptions, options)
 
 
-def with_defaults(group: type[Group], given: Mapping[str, object]) -> Group:
+def with_defaults(group: type[Group], options: Mapping[str, object]) -> Group:
     """Return the options of a call, with defaults from `configure`. Raises TypeError for an unknown name."""
-    check_names(group, given)
-    return select_options(group, _override(configured_options(), given))
+    check_names(group, options)
+    return select_options(group, _override(configured_options(), options))
 
 
 def _excluded_names(options: Mapping[str, object]) -> set[str]:
@@ -142,12 +142,12 @@ def _affected_names(options: Mapping[str, object]) -> set[str]:
     return names
 
 
-def _override(defaults: Mapping[str, object], given: Mapping[str, object]) -> dict[str, object]:
-    excluded = _excluded_names(given)
+def _override(defaults: Mapping[str, object], overrides: Mapping[str, object]) -> dict[str, object]:
+    excluded = _excluded_names(overrides)
     options = {name: value for name, value in defaults.items() if name not in excluded}
-    options.update(given)
+    options.update(overrides)
     default_settings = defaults.get("settings")
-    given_settings = given.get("settings")
+    given_settings = overrides.get("settings")
     if isinstance(default_settings, Mapping) and isinstance(given_settings, Mapping):
         options["settings"] = {**default_settings, **given_settings}
     return options

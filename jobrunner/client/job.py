@@ -76,15 +76,15 @@ class Step:
 
     def __post_init__(self) -> None:
         if not callable(self.map):
-            raise _invalid("map", self.map, "a function of one record")
+            raise _argument_error("map", self.map, "a function of one record")
         if is_batch(self.map) and is_stage_function(self.map):
             raise SpecError("a map function cannot have both @batch and @whole_split")
         for key, reducer in (("reduce", self.reduce), ("combine", self.combine)):
             if reducer is not None and not callable(reducer) and not is_built_in_reducer(reducer):
-                raise _invalid(key, reducer, "a function of key and values, a built-in reducer, or None")
+                raise _argument_error(key, reducer, "a function of key and values, a built-in reducer, or None")
         if self.partition is not None and not callable(self.partition) and not isinstance(self.partition, TotalOrder):
             allowed = "a function of key and number of reducers, TotalOrder(), or None"
-            raise _invalid("partition", self.partition, allowed)
+            raise _argument_error("partition", self.partition, allowed)
         for key in ("reduce", "combine", "partition"):
             if is_async(getattr(self, key)):
                 raise SpecError(f"{key}= cannot be an async function; only map= can, so add a Step that maps the pairs")
@@ -138,11 +138,11 @@ class Input:
 
     def __post_init__(self) -> None:
         if self.on_error not in (None, *get_args(BadRecordPolicy)):
-            raise _invalid("on_error", self.on_error, "'fail', 'skip' or 'keep'")
+            raise _argument_error("on_error", self.on_error, "'fail', 'skip' or 'keep'")
         if not isinstance(self.incremental, bool):
-            raise _invalid("incremental", self.incremental, "True or False")
+            raise _argument_error("incremental", self.incremental, "True or False")
         if self.on_changed not in get_args(OnChanged):
-            raise _invalid("on_changed", self.on_changed, "'fail' or 'skip'")
+            raise _argument_error("on_changed", self.on_changed, "'fail' or 'skip'")
         if self.on_changed != "fail" and not self.incremental:
             raise SpecError("on_changed= needs incremental=True")
 
@@ -255,26 +255,28 @@ class Job(JobDefinition):
 
     @public_call
     def __post_init__(self) -> None:
-        given = {name: getattr(self, name) for name in declared(TaskOptions) if getattr(self, name) is not UNSET}
-        resources = read_resource_request(given.pop("cpus", None), given.pop("memory", None), given.pop("gpus", None))
+        options = {name: getattr(self, name) for name in declared(TaskOptions) if getattr(self, name) is not UNSET}
+        resources = read_resource_request(
+            options.pop("cpus", None), options.pop("memory", None), options.pop("gpus", None)
+        )
         main_format = output_format(self.output_format)
-        self._check_arguments(given)
+        self._check_arguments(options)
         # The graph is built once, so a later change to one of these lists would have no effect.
         object.__setattr__(self, "inputs", tuple(self.inputs))
         object.__setattr__(self, "steps", tuple(self.steps))
-        built = self._build_stages(main_format)
-        _check_dataset_options(built, main_format)
+        base_graph = self._build_stages(main_format)
+        _check_dataset_options(base_graph, main_format)
         # The options are added here for all front ends, so that `dataclasses.replace` can change them on any job.
         graph = msgspec.structs.replace(
-            built,
-            outputs={**built.outputs, MAIN_OUTPUT: main_format},
-            named_outputs=self._named_outputs(taken=built.outputs),
+            base_graph,
+            outputs={**base_graph.outputs, MAIN_OUTPUT: main_format},
+            named_outputs=self._named_outputs(taken=base_graph.outputs),
             name=self.name,
             on_error=self.on_error,
             retries=self.retries,
             timeout_s=float(self.timeout or 0),
             resources=resources,
-            **given,
+            **options,
         )
         object.__setattr__(self, "_graph", graph)
 
@@ -305,14 +307,13 @@ class Job(JobDefinition):
         return changed_job(self, output_format=format)
 
     def _with_defaults(self) -> "Job":
-        """Return the job with the options of `configure` in place of the arguments that were not given."""
         configured = select_options(TaskOptions, configured_options())
         changes = {name: value for name, value in configured.items() if getattr(self, name) is UNSET}
         return changed_job(self, **changes)
 
     # --- the stages --------------------------------------------------------------------------------------------------
 
-    def _only_step(self) -> Step:
+    def _single_step(self) -> Step:
         function = self.map
         if function is None and self.inputs and all(job_input.map is not None for job_input in self.inputs):
             function = self.inputs[0].map
@@ -326,15 +327,15 @@ class Job(JobDefinition):
             sort_values=self.sort_values,
         )
 
-    def _sources(self, first: Step) -> tuple[Source, ...]:
+    def _sources(self, first_step: Step) -> tuple[Source, ...]:
         """Return the `inputs` with their formats and map functions resolved, or one source without URLs."""
         if not self.inputs:
-            return (_source((), self.input_format, first.map),)
+            return (_source((), self.input_format, first_step.map),)
         sources = []
         for job_input in self.inputs:
-            step = first
+            step = first_step
             if job_input.map is not None:
-                step = replace(first, map=job_input.map)  # Validates this function against the rest of the step.
+                step = replace(first_step, map=job_input.map)  # Validates this function against the rest of the step.
             source = _source(job_input.urls, job_input.format, step.map)
             if job_input.incremental:
                 source = msgspec.structs.replace(source, incremental=IncrementalOptions(job_input.on_changed))
@@ -343,24 +344,24 @@ class Job(JobDefinition):
 
     def _build_stages(self, main_format: OutputFormat) -> JobGraph:
         """Return a graph with a map stage for each step, followed by a reduce stage if the step has a reduce."""
-        steps = self.steps or [self._only_step()]
+        steps = self.steps or [self._single_step()]
         sources = self._sources(steps[0])
         # The first step has a map function for each source.
         maps = [[source.map for source in sources], *([step.map] for step in steps[1:])]
-        all_maps = [function for step_maps in maps for function in step_maps]
+        all_maps = [function for functions in maps for function in functions]
         self._check_maps(all_maps)
         self._check_steps(steps, maps, main_format)
         has_async = any(map(is_async, all_maps))
         builder = GraphBuilder()
         parents: tuple[str, ...] = ()
-        for number, (step, own_maps) in enumerate(zip(steps, maps, strict=True), 1):
+        for number, (step, step_maps) in enumerate(zip(steps, maps, strict=True), 1):
             prefix = f"{number}-" if len(steps) > 1 else ""
-            limits = self._limits_of(step, number, own_maps, has_async=has_async)
-            if all(function is own_maps[0] for function in own_maps):
-                functions = StageFunctions(own_maps[0], limits=limits)
+            limits = self._limits_of(step, number, step_maps, has_async=has_async)
+            if all(function is step_maps[0] for function in step_maps):
+                functions = StageFunctions(step_maps[0], limits=limits)
             else:
-                functions = StageFunctions(step.map, maps=tuple(own_maps), limits=limits)
-            label = label_of(*own_maps, step.combine)
+                functions = StageFunctions(step.map, maps=tuple(step_maps), limits=limits)
+            label = label_of(*step_maps, step.combine)
             last = builder.add(Stage(f"{prefix}map", functions, sources=sources, parents=parents, label=label))
             if step.reduce is not None:
                 last = builder.reduce(
@@ -404,7 +405,7 @@ class Job(JobDefinition):
     def _named_outputs(self, taken: Mapping[str, OutputFormat]) -> dict[str, OutputFormat]:
         """Return the `outputs` with their formats resolved. Raises SpecError."""
         if not isinstance(self.outputs, Mapping):
-            raise _invalid("outputs", self.outputs, 'a dict of names and formats, such as {"rejects": "jsonl"}')
+            raise _argument_error("outputs", self.outputs, 'a dict of names and formats, such as {"rejects": "jsonl"}')
         formats = {name: output_format(format) for name, format in self.outputs.items()}
         for name, format in formats.items():
             if not isinstance(name, str) or not OUTPUT_NAME.fullmatch(name) or name in (*taken, BAD_RECORDS_NAME):
@@ -421,9 +422,9 @@ class Job(JobDefinition):
 
     # --- validation --------------------------------------------------------------------------------------------------
 
-    def _check_arguments(self, given: Mapping[str, Any]) -> None:
+    def _check_arguments(self, options: Mapping[str, Any]) -> None:
         if not all(isinstance(job_input, Input) for job_input in self.inputs):
-            raise _invalid("inputs", self.inputs, "a list of Input(...)")
+            raise _argument_error("inputs", self.inputs, "a list of Input(...)")
         is_graph = isinstance(self, GraphJob)
         if (self.inputs or is_graph) and self.input_format != "text":
             raise SpecError("input_format= cannot be combined with inputs=; give the format in each Input(..., format)")
@@ -431,11 +432,11 @@ class Job(JobDefinition):
         if (self.steps or is_graph) and has_functions:
             raise SpecError("steps= cannot be combined with map=, reduce=, combine=, partition= or sort_values=")
         if not all(isinstance(step, Step) for step in self.steps):
-            raise _invalid("steps", self.steps, "a list of Step(...)")
+            raise _argument_error("steps", self.steps, "a list of Step(...)")
         for key in ("files", "archives", "depends_on"):
-            paths = given.get(key, ())
+            paths = options.get(key, ())
             if isinstance(paths, str | bytes | PathLike) or not all(isinstance(path, str | PathLike) for path in paths):
-                raise _invalid(key, paths, "a list of paths")
+                raise _argument_error(key, paths, "a list of paths")
 
     def _check_maps(self, maps: Sequence[object]) -> None:
         check_call_limits(self.concurrency, self.rate_limit, maps)
@@ -444,15 +445,15 @@ class Job(JobDefinition):
             refuse_policy(policy, "with a map function that takes many records at once")
 
     def _check_steps(self, steps: Sequence[Step], maps: Sequence[Sequence[object]], main_format: OutputFormat) -> None:
-        for step, own_maps in zip(steps, maps, strict=True):
-            check_call_limits(step.concurrency, step.rate_limit, own_maps)
+        for step, step_maps in zip(steps, maps, strict=True):
+            check_call_limits(step.concurrency, step.rate_limit, step_maps)
             if step.rate_limit is not None and self.rate_limit is not None:
                 raise SpecError("rate_limit= is given for both the job and a step; remove one of them")
-        last = steps[-1].reduce
+        last_reduce = steps[-1].reduce
         reason = main_format._rows_required()
-        if reason and isinstance(last, BuiltinReducer | Each):
+        if reason and isinstance(last_reduce, BuiltinReducer | Each):
             fix = "a reduce function that yields rows, or a further step whose map turns each pair into a row"
-            raise SpecError(f"reduce={last} gives (key, value) pairs, but {reason}; use {fix}")
+            raise SpecError(f"reduce={last_reduce} gives (key, value) pairs, but {reason}; use {fix}")
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -502,7 +503,7 @@ def changed_job(job: Job, **changes: Any) -> Job:
 
 
 def _check_dataset_options(graph: JobGraph, format: OutputFormat) -> None:
-    if graph.recipe:  # Only a dataset has a recipe.
+    if graph.recipe:  # The job is a dataset, since only a dataset has a recipe.
         return
     refuse_policy(format._row_policy(), "in the output_format of a Job; use a dataset's write_delta or write_iceberg")
     if format._merge_rule() is None:
@@ -517,5 +518,5 @@ def _source(urls: Urls, format: InputFormat | str, function: Callable[..., Any])
     return Source(urls, input_format(format), function)
 
 
-def _invalid(key: str, value: object, expected: str) -> SpecError:
+def _argument_error(key: str, value: object, expected: str) -> SpecError:
     return SpecError(f"{key}= must be {expected}, not {value!r}")

@@ -90,8 +90,8 @@ class LocalJob:
 
         Raises Fatal where the masters would fail the job, and SpecError if a task leaves state behind.
         """
-        with held_directory() as home:
-            attempts = LocalAttempts(JobCode(plan, "", shipped_functions(self._job)), home)
+        with held_directory() as directory:
+            attempts = LocalAttempts(JobCode(plan, "", shipped_functions(self._job)), directory)
             if plan.is_small_query:  # Isolation would also undo what the user's other threads do meanwhile.
                 register_classes(())  # The classes of an earlier job would change how rows are pickled.
                 with new_slot():
@@ -108,7 +108,7 @@ class LocalJob:
 
             with new_slot():
                 self._run_stages(run_isolated, attempts.tasks_of, plan)
-            self.attempt = None  # It is unknown which task has changed a large object.
+            self.attempt = None  # If the next check fails, no single task can be blamed.
             self._isolation.check_large_objects()
 
     def _run_stages(
@@ -259,13 +259,13 @@ def _publish(committer: OutputCommitter, local: LocalJob, plan: JobPlan, retry: 
         Winner(plan.output_partition(result.attempt), result.attempt.attempt, result.token, result.files)
         for result in local.sealed.values()
     ]
-    decided = Winners(winners, local.tally.sorted_counters())
+    all_winners = Winners(winners, local.tally.sorted_counters())
     try:
-        return retry.run(lambda: committer.publish(decided), step="publish", url=plan.output.url)
+        return retry.run(lambda: committer.publish(all_winners), step="publish", url=plan.output.url)
     except CommitRefused as error:
         outcome, report = retract_job(committer, plan)
         if outcome == CommitOutcome.PUBLISHED:
-            return report or report_of(record_of(plan, decided))
+            return report or report_of(record_of(plan, all_winners))
         return JobError("commit_refused", str(error))
 
 

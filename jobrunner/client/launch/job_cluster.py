@@ -36,7 +36,7 @@ if TYPE_CHECKING:
 
 logger = logging.getLogger(__name__)
 
-_NOTIFICATIONS_S = 10.0
+_NOTIFY_TIMEOUT_S = 10.0
 _POLL_S = 0.05
 _TOO_LATE = "too late"
 
@@ -73,13 +73,13 @@ def _check_fits(built: "BuiltJob", settings: Settings, *, workers: int, slots: i
     from jobrunner.master.state.resources import describe_workers, fits_any
     from jobrunner.worker.resources import worker_capacity
 
-    shapes = []
+    worker_sizes = []
     for number in range(workers):
         capacity, _ = worker_capacity(settings, slots=slots, number=number, workers=workers)
-        shapes.append((slots, capacity))
+        worker_sizes.append((slots, capacity))
     for resources in requests:
-        if not fits_any(resources, shapes):
-            raise SpecError(f"each task requests {resources}, but {describe_workers(shapes)}")
+        if not fits_any(resources, worker_sizes):
+            raise SpecError(f"each task requests {resources}, but {describe_workers(worker_sizes)}")
 
 
 def run_built(cluster: "EmbeddedCluster", built: "BuiltJob", on_status: OnStatus | None = None) -> Outcome:
@@ -172,8 +172,8 @@ def follow_to_clean_up(handle: JobHandle, on_status: OnStatus | None, waits: Cal
             _wait_for_clean_up(handle)
         raise
     except KeyboardInterrupt as interrupt:
-        killed = handle.kill("interrupted")
-        final_status = _wait_for_clean_up(handle) if waits(killed) else killed
+        kill_status = handle.kill("interrupted")
+        final_status = _wait_for_clean_up(handle) if waits(kill_status) else kill_status
         if final_status is None or final_status.state is not JobState.COMMITTED:
             raise
         reason = str(interrupt) or "interrupted"
@@ -189,12 +189,12 @@ def _wait_for_notifications(handle: JobHandle) -> None:
     while pending := handle.status().undelivered:
         waited_s = time.monotonic() - started
         names = " and ".join(pending)
-        if waited_s > _NOTIFICATIONS_S:
+        if waited_s > _NOTIFY_TIMEOUT_S:
             logger.warning("job %s: could not notify %s", handle.id, names)
             return
         if waited_s > 1 and not has_warned:
             has_warned = True
-            logger.warning("job %s: finished; waiting up to %g s to notify %s", handle.id, _NOTIFICATIONS_S, names)
+            logger.warning("job %s: finished; waiting up to %g s to notify %s", handle.id, _NOTIFY_TIMEOUT_S, names)
         time.sleep(_POLL_S)
 
 

@@ -11,7 +11,7 @@ from jobrunner.protocol.status import JobStatus, StageStatus
 from jobrunner.support.encoding.terminal import escape_controls
 from jobrunner.support.system.clock import parse_rfc3339
 
-_LINE_S = 1.0  # Minimum interval between lines when only the counts change.
+_LINE_INTERVAL_S = 1.0  # Minimum interval between lines when only the counts change.
 _STAGES_MAX = 4  # With more stages than this, the progress line shows only the active ones.
 
 
@@ -90,7 +90,7 @@ class PlainDisplay:
         done = [stage.done == stage.tasks for stage in status.stages]
         state = (status.state, waiting, done, failures)
         now = self._now()
-        if line == self._line or (state == self._state and now < self._shown_at + _LINE_S):
+        if line == self._line or (state == self._state and now < self._shown_at + _LINE_INTERVAL_S):
             return
         if self._state is None:
             print(f"job {status.id} ({status.name}) -> {status.output}", file=self._stream)

@@ -67,18 +67,18 @@ def download_source(client: Client, token: str, attempt: AttemptId, scratch: Pat
         owner = client.job(attempt.job).status().user
         if owner != client.grant.user:
             raise Denied(f"this job belongs to {owner}: replaying it needs that user's token or the cluster token")
-    failed = client.job(attempt.job).attempts(failed_only=True)
-    if not failed:
+    failures = client.job(attempt.job).attempts(failed_only=True)
+    if not failures:
         raise SpecError(f"{attempt}: no attempt of this job has failed. Only the code of failed attempts is kept")
     stores = client._kept_work("", "").stores
     certificates = client_certificates(client.settings.cluster)
-    for worker in dict.fromkeys(info.worker for info in failed):
+    for worker in dict.fromkeys(info.worker for info in failures):
         with suppress(OSError):
             _download(WorkerFiles(token, client.settings), worker, attempt.job, scratch)
             return ReplaySource(scratch / "plan", scratch / "code", stores, certificates)
     raise SpecError(
         f"{attempt}: code not available: only the workers where the job failed keep it, and none is reachable "
-        f"({len(failed)} failed attempts)"
+        f"({len(failures)} failed attempts)"
     )
 
 

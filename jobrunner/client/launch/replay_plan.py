@@ -35,8 +35,8 @@ def plan_replay(
     if history is not None:
         plan, _ = with_reusable(plan, history)
     assert plan.resume is not None
-    upstream = {name: tasks for name, tasks in plan.resume.reusable.items() if history and name != attempt.stage}
-    return replace(plan, resume=replace(plan.resume, bytes_max=0, checkpoint="", reusable=upstream)), code
+    reusable = {name: tasks for name, tasks in plan.resume.reusable.items() if history and name != attempt.stage}
+    return replace(plan, resume=replace(plan.resume, bytes_max=0, checkpoint="", reusable=reusable)), code
 
 
 def _history(plan: JobPlan, stores: Iterable[WorkStore]) -> History | None:
@@ -54,20 +54,20 @@ def _history(plan: JobPlan, stores: Iterable[WorkStore]) -> History | None:
 
 
 def _with_code(plan: JobPlan, code: bytes, job: JobGraph, history: History | None) -> tuple[JobPlan, bytes]:
-    for aspect, given, expected in (
+    for aspect, actual, expected in (
         ("stages", [stage.name for stage in job.stages], [stage.name for stage in plan.stages if not stage.is_side]),
         ("named outputs", list(job.named_outputs), list(plan.named_outputs)),
         ("input formats", _format_names(job.sources), _format_names(plan.sources)),
     ):
-        if given != expected:
+        if actual != expected:
             submitted = f"the submitted job has {', '.join(expected) or 'none'}"
-            raise SpecError(f"the job in --code has the {aspect} {', '.join(given) or 'none'}, but {submitted}")
+            raise SpecError(f"the job in --code has the {aspect} {', '.join(actual) or 'none'}, but {submitted}")
     # The shipped files stay as they were submitted, since they may have come from the command line.
     job = replace(job, files=(), archives=(), requirements=())
-    before = open_code(code)
+    submitted_code = open_code(code)
     snapshot = snapshot_of(job)
     bundle = open_code(pack_job(job, snapshot=snapshot, in_place=True))
-    code = pack_code(replace(bundle, files=before.files, requirements=before.requirements, versions={}))
+    code = pack_code(replace(bundle, files=submitted_code.files, requirements=submitted_code.requirements, versions={}))
     if plan.resume is not None:
         resume = replace(plan.resume, run=new_id())
         plan = JobCodeFingerprints(job, snapshot, code).added_to(plan, resume, history)

@@ -59,7 +59,7 @@ if TYPE_CHECKING:
     from jobrunner.engine.planner.request import JobRequest
     from jobrunner.support.spec.plan_values import PlannedInput
 
-_ADDRESSES = re.compile(r"[^/]+:\d+")
+_ADDRESS_LIST = re.compile(r"[^/]+:\d+")
 _S3_MODULES = ("jobrunner.data.storage.s3", "jobrunner.commit.object_store.committer")
 
 atexit.register(skip_last_collection)  # Garbage collection at exit would take a fifth of a small query's time.
@@ -102,22 +102,22 @@ def run_job(launch: Launch, progress: Progress) -> Outcome:
         return Outcome(idle.status(), output_format=idle.request.graph.output_format)
 
 
-def run_from_python(job: "JobDefinition", given: RunOptions) -> "JobResult":
+def run_from_python(job: "JobDefinition", run_options: RunOptions) -> "JobResult":
     """Run a job with options that already include the defaults of `configure`."""
     urls = [source.urls for source in job._graph.sources]
-    with expecting_run(given, urls=urls):
-        return _result(run_job(_python_launch(job, given), _python_progress))
+    with expecting_run(run_options, urls=urls):
+        return _result(run_job(_python_launch(job, run_options), _python_progress))
 
 
 def run_query(
-    job: "JobDefinition", given: RunOptions, is_small: "Callable[[Sequence[PlannedInput]], bool]"
+    job: "JobDefinition", run_options: RunOptions, is_small: "Callable[[Sequence[PlannedInput]], bool]"
 ) -> "JobResult":
     """Run a job that has no user functions: in this process if its input `is_small`, else on an embedded cluster."""
     with fast_imports():
         from jobrunner.client.launch.inline import run_planned
     from jobrunner.client.submission.preparation import prepare
 
-    launch = _python_launch(job, given)
+    launch = _python_launch(job, run_options)
     options = resolve_options(LaunchOptions, launch.options)
     settings = launch.load_settings()
     request = msgspec.structs.replace(launch.load_job(), is_small=is_small)
@@ -132,16 +132,16 @@ def run_query(
 
 @contextmanager
 def expecting_run(
-    given: Mapping[str, object], preload: Sequence[str] = (), *, urls: Sequence[object] = ()
+    options: Mapping[str, object], preload: Sequence[str] = (), *, urls: Sequence[object] = ()
 ) -> Iterator[None]:
     """Start the fork server for a `Job.run` with these options in the background, while the block prepares the job.
 
     `urls` are the job's other inputs and outputs, as the user gave them. They are only a hint for what to import early.
     """
-    if any("s3://" in str(url) for url in (given.get("input"), given.get("output"), *urls)):
+    if any("s3://" in str(url) for url in (options.get("input"), options.get("output"), *urls)):
         preload = [*preload, *_S3_MODULES]
     with ExitStack() as stack:
-        if not any(given.get(name) for name in EXCLUDED_OPTIONS):
+        if not any(options.get(name) for name in EXCLUDED_OPTIONS):
             with fast_imports():
                 from jobrunner.cluster.idle_cluster import keeper
                 from jobrunner.cluster.prefork import InheritedState, head_start
@@ -155,32 +155,32 @@ def expecting_run(
         yield
 
 
-def open_cluster(given: LaunchOptions) -> "AbstractContextManager[Client]":
+def open_cluster(options: LaunchOptions) -> "AbstractContextManager[Client]":
     """Return the client for the option `cluster`. A client that the user has passed stays open. Raises SpecError."""
     from jobrunner.client.remote.client import Client
 
-    cluster = resolve_options(LaunchOptions, select_options(LaunchOptions, given))["cluster"]
+    cluster = resolve_options(LaunchOptions, select_options(LaunchOptions, options))["cluster"]
     if not isinstance(cluster, str | os.PathLike):
-        if given.get("settings") is not None:
+        if options.get("settings") is not None:
             raise SpecError("settings= cannot be combined with a Client; pass them as Client(settings=...)")
         return nullcontext(cast(Client, cluster))
-    if isinstance(cluster, str) and _ADDRESSES.fullmatch(cluster):
-        return Client(cluster, settings=given.get("settings"))
-    return Client.from_dir(cluster, settings=given.get("settings"))
+    if isinstance(cluster, str) and _ADDRESS_LIST.fullmatch(cluster):
+        return Client(cluster, settings=options.get("settings"))
+    return Client.from_dir(cluster, settings=options.get("settings"))
 
 
-def _python_launch(job: "JobDefinition", given: RunOptions) -> Launch:
+def _python_launch(job: "JobDefinition", options: RunOptions) -> Launch:
     with fast_imports():
         from jobrunner.client.submission.preparation import make_request
 
     connect = None
-    if given.get("cluster") is not None:
-        connect = partial(open_cluster, given)
+    if options.get("cluster") is not None:
+        connect = partial(open_cluster, options)
     return Launch(
-        options=select_options(LaunchOptions, given),
-        load_settings=partial(checked_settings, given.get("settings")),
+        options=select_options(LaunchOptions, options),
+        load_settings=partial(checked_settings, options.get("settings")),
         connect=connect,
-        load_job=lambda: make_request(job, **select_options(SubmitOptions, given)),
+        load_job=lambda: make_request(job, **select_options(SubmitOptions, options)),
         forks_tasks=partial(_needs_own_hash_seed, job._graph),
         keeps_cluster=True,
     )

@@ -68,8 +68,8 @@ if TYPE_CHECKING:
 
 
 _BACKUP_BYTES_MAX = 1 << 32
-_BACKUP_S = 600.0
-_PAUSE_S = 0.2
+_BACKUP_TIMEOUT_S = 600.0
+_RETRY_DELAY_S = 0.2
 
 
 @public_methods
@@ -250,8 +250,8 @@ class Client:
         ]
         jobs = self.jobs(user=user, states=[JobState.COMMITTED])
         # Ignore runs that had nothing to do, and runs that were limited to the first records of each source.
-        ran = (job for job in jobs if job.stages and not limit_note_of(job))
-        committed = (job for job in ran if job.output == output)
+        full_runs = (job for job in jobs if job.stages and not limit_note_of(job))
+        committed = (job for job in full_runs if job.output == output)
         return KeptWork(stores, max((parse_rfc3339(job.submitted_at) for job in committed), default=-1))
 
     def cluster_history(self) -> ClusterHistory:
@@ -314,11 +314,11 @@ class Client:
         while True:
             self.cluster()  # Locate the leader, since only it serves backups.
             try:
-                return self._connection.fetch("/backup", bytes_max=_BACKUP_BYTES_MAX, timeout_s=_BACKUP_S)
+                return self._connection.fetch("/backup", bytes_max=_BACKUP_BYTES_MAX, timeout_s=_BACKUP_TIMEOUT_S)
             except Unavailable:
                 if time.monotonic() >= deadline:
                     raise
-                time.sleep(_PAUSE_S)  # A new leader may be elected soon.
+                time.sleep(_RETRY_DELAY_S)  # A new leader may be elected soon.
 
     def slots(self) -> int:
         """Return the total number of slots on workers that accept new attempts."""

@@ -34,9 +34,9 @@ Reply = TypeVar("Reply", bound=msgspec.Struct)
 Page = TypeVar("Page", bound="AttemptList | ClusterHistory | JobHistory | JobList | LockList")
 T = TypeVar("T")
 
-_CLOSE_S = 2.0
+_CLOSE_TIMEOUT_S = 2.0
 _WARN_AFTER_S = 5.0  # Log a warning if no master has responded after this long.
-_SIGNAL_S = 0.2  # Polling interval, since a signal delivered just before a wait does not interrupt it.
+_SIGNAL_POLL_S = 0.2  # Polling interval, since a signal delivered just before a wait does not interrupt it.
 
 
 class ClusterConnection:
@@ -50,7 +50,7 @@ class ClusterConnection:
         self._lock = threading.Lock()
         self._loop: asyncio.AbstractEventLoop | None = None
         self._thread: threading.Thread | None = None
-        self._calls: MasterClient | None = None
+        self._client: MasterClient | None = None
         self._has_responded = False
         self._closed = False
 
@@ -93,11 +93,11 @@ class ClusterConnection:
             self._thread = None
         if loop is None or thread is None:
             return
-        ending = BackgroundTask(self._end())
-        ending.start(loop)
-        ending.wait(_CLOSE_S)  # Any remaining connections are closed at process exit.
+        shutdown = BackgroundTask(self._shut_down())
+        shutdown.start(loop)
+        shutdown.wait(_CLOSE_TIMEOUT_S)  # Any remaining connections are closed at process exit.
         loop.call_soon_threadsafe(loop.stop)
-        thread.join(_CLOSE_S)
+        thread.join(_CLOSE_TIMEOUT_S)
 
     def run(self, coroutine: Coroutine[Any, Any, T]) -> T:
         """Run a coroutine in the loop's thread and return its result. An interrupt (Ctrl-C) cancels the coroutine.
@@ -109,7 +109,7 @@ class ClusterConnection:
             with self._lock:
                 task.start(self._running_loop(coroutine))
             while not task.is_done:
-                task.wait(_SIGNAL_S)
+                task.wait(_SIGNAL_POLL_S)
         except BaseException:
             task.cancel()
             raise
@@ -123,7 +123,7 @@ class ClusterConnection:
         return task
 
     def _running_loop(self, coroutine: Coroutine[Any, Any, Any]) -> asyncio.AbstractEventLoop:
-        """Return the loop, starting it if needed. The caller holds the lock.
+        """Return the loop, starting it if needed. The caller must hold `_lock`.
 
         After `close`, close `coroutine` and raise Unavailable instead.
         """
@@ -149,7 +149,7 @@ class ClusterConnection:
         self, message: msgspec.Struct, reply: type[Reply], *, long_poll_ms: int = 0, deadline_s: float | None = None
     ) -> Reply:
         """Send a request as `call` does, from the loop's thread. `deadline_s` replaces its time limit."""
-        calls = self._connected()
+        client = self._connected()
         if deadline_s is None:
             deadline_s = self._limits.connect_timeout_ms / 1000
         warning_timer = None
@@ -159,7 +159,7 @@ class ClusterConnection:
                 _WARN_AFTER_S + long_poll_ms / 1000, logger.warning, *warning
             )
         try:
-            response = await calls.call(
+            response = await client.call(
                 message,
                 deadline_s=deadline_s + long_poll_ms / 1000,
                 timeout_s=(self._limits.call_timeout_ms + long_poll_ms) / 1000,
@@ -176,13 +176,13 @@ class ClusterConnection:
 
     def _connected(self) -> "MasterClient":
         """Return the client of the masters. Only the loop's thread may call this."""
-        if self._calls is None:
-            self._calls = self._connect()
-        return self._calls
+        if self._client is None:
+            self._client = self._connect()
+        return self._client
 
-    async def _end(self) -> None:
-        if self._calls is not None:
-            await self._calls.close()
+    async def _shut_down(self) -> None:
+        if self._client is not None:
+            await self._client.close()
         others = [task for task in asyncio.all_tasks() if task is not asyncio.current_task()]
         for task in others:
             task.cancel()
@@ -280,9 +280,9 @@ def default_token() -> str:
 
     Raises SpecError if there is no readable token.
     """
-    named = os.environ.get(TOKEN_FILE)
-    if named:
-        return read_token(Path(named))
+    token_file = os.environ.get(TOKEN_FILE)
+    if token_file:
+        return read_token(Path(token_file))
     if not (HOME / "token").is_file():
         raise SpecError(f"no token: give token=..., or set {TOKEN_FILE} (there is no {HOME / 'token'})")
     return read_token(HOME / "token")

@@ -180,13 +180,14 @@ class JobHandle:
         request = WaitJob(self.id, _NO_VERSION, _WAIT_MS)
         poll = partial(self._connection.request, request, JobStatus, long_poll_ms=_WAIT_MS)
         long_poll = self._connection.spawn(poll())
-        seen: object = None
+        last_version: object = None
         try:
             while True:
                 is_answered = long_poll.is_done
                 status = long_poll.result() if is_answered else self.status()
-                if (version := (status.version, status.waiting_for, [advice.kind for advice in status.advice])) != seen:
-                    seen = version
+                version = (status.version, status.waiting_for, [advice.kind for advice in status.advice])
+                if version != last_version:
+                    last_version = version
                     _delete_unseen_sentinel(status)
                     yield status
                 if status.state in ENDED:
@@ -314,7 +315,7 @@ def result_for_python(status: JobStatus, cluster: str, *, is_resumable: bool = T
     try:
         result = result_of(status)
     except (TaskError, JobKilled) as error:
-        _explain(error, status, cluster, is_resumable=is_resumable)
+        _annotate_error(error, status, cluster, is_resumable=is_resumable)
         raise
     if reason := describe_idle_run(status.report):
         logger.warning("%s", reason)
@@ -392,38 +393,38 @@ class WorkerTraceback(Exception):
         return f"\n{self.args[0]}"
 
 
-def _explain(error: JobrunnerError, status: JobStatus, cluster: str, *, is_resumable: bool) -> None:
+def _annotate_error(error: JobrunnerError, status: JobStatus, cluster: str, *, is_resumable: bool) -> None:
     """Annotate `error` with the failing record, how to replay and resume, and the remote traceback."""
-    reason = status.error
-    if reason is None:
+    failure = status.error
+    if failure is None:
         return
-    if reason.input is not None:
-        error.add_note(f"it read {_record_at(reason.input)}{reason.input}")
+    if failure.input is not None:
+        error.add_note(f"it read {_record_at(failure.input)}{failure.input}")
     add_failure_notes(error, status, cluster)
     if is_resumable:
         add_resume_note(error)
-    if reason.traceback:
-        error.__cause__ = WorkerTraceback(reason.traceback)
+    if failure.traceback:
+        error.__cause__ = WorkerTraceback(failure.traceback)
         # IPython calls this hook instead of printing jobrunner's internal frames.
         notes = getattr(error, "__notes__", ())
-        lines = [reason.traceback.rstrip(), "", f"{type(error).__name__}: {error}", *notes]
+        lines = [failure.traceback.rstrip(), "", f"{type(error).__name__}: {error}", *notes]
         error.__dict__["_render_traceback_"] = partial(list, lines)
 
 
 def add_failure_notes(error: JobrunnerError, status: JobStatus, cluster: str) -> None:
     """Add notes to `error`: the failing record, the stage's label if there is no traceback, and the replay command."""
-    reason = status.error
-    if reason is None:
+    failure = status.error
+    if failure is None:
         return
-    if reason.record:
-        error.add_note(f"the record was {escape_controls(reason.record)}")
-    if reason.message.startswith("bdb.BdbQuit"):
+    if failure.record:
+        error.add_note(f"the record was {escape_controls(failure.record)}")
+    if failure.message.startswith("bdb.BdbQuit"):
         error.add_note("a worker has no terminal: for breakpoint(), run the job with --inline, or inline=True")
     for stage in status.stages:  # Commit tasks run no user code and have no stage here, so they get no notes.
-        if stage.label and f"/{stage.name}/" in (reason.task or "") and not reason.traceback:
+        if stage.label and f"/{stage.name}/" in (failure.task or "") and not failure.traceback:
             error.add_note(f"stage {stage.name} runs {stage.label}")
-        if f"/{stage.name}/" in (reason.attempt or ""):
-            error.add_note(f"to replay it locally: jobrunner replay {reason.attempt} {cluster}".strip())
+        if f"/{stage.name}/" in (failure.attempt or ""):
+            error.add_note(f"to replay it locally: jobrunner replay {failure.attempt} {cluster}".strip())
 
 
 def _record_at(position: RecordPosition) -> str:
@@ -463,7 +464,7 @@ def output_lines(status: JobStatus) -> Iterator[str]:
 
 
 def _delete_unseen_sentinel(status: JobStatus) -> None:
-    """Delete the output sentinel of a job that failed before setup, since no worker can access it to do so."""
+    """If a job has failed because no worker can access its output, delete the sentinel that the submitter wrote."""
     is_denied = any(worker.path and status.output.startswith(worker.path) for worker in status.excluded)
     if not is_denied or status.error is None or status.error.kind != NO_ACCESS_ERROR:
         return

@@ -25,7 +25,7 @@ from jobrunner.support.public_calls import public_methods
 
 __all__ = ["AsyncKv", "Compare", "Delete", "Get", "KeyChange", "KeyValue", "Kv", "Put"]
 
-_POLL_MS = 5_000
+_WAIT_MS = 5_000
 
 
 def _conditions(key: str, if_modified: int | None) -> list[Compare]:
@@ -82,7 +82,7 @@ class _KvRequests:
         return page.revision + 1
 
     async def changes(self, prefix: str, revision: int) -> KeyChanges:
-        return await self.connection.request(WatchKeys(prefix, revision, _POLL_MS), KeyChanges, long_poll_ms=_POLL_MS)
+        return await self.connection.request(WatchKeys(prefix, revision, _WAIT_MS), KeyChanges, long_poll_ms=_WAIT_MS)
 
 
 @public_methods

@@ -30,22 +30,22 @@ class Lease:
         self.keepalive_s = ttl_s / KEEPALIVES_PER_TTL
         self._safe_ttl_s = ttl_s * (1 - MARGIN)
         self._grace_s = grace_s
-        self._until = sent_at + self._safe_ttl_s
+        self._held_until = sent_at + self._safe_ttl_s
         self._ended = False
 
     def state(self, now: float) -> LeaseState:
-        if not self._ended and now >= self._until + self._grace_s:
+        if not self._ended and now >= self._held_until + self._grace_s:
             self._ended = True
         if self._ended:
             return LeaseState.LOST
-        if now < self._until:
+        if now < self._held_until:
             return LeaseState.HELD
         return LeaseState.IN_DOUBT
 
     def confirmed(self, *, sent_at: float, now: float) -> None:
         """Record the acknowledgement of a keepalive first sent at `sent_at`. A lost lease stays lost."""
         if self.state(now) is not LeaseState.LOST:
-            self._until = max(self._until, sent_at + self._safe_ttl_s)
+            self._held_until = max(self._held_until, sent_at + self._safe_ttl_s)
 
     def ended(self) -> None:
         """Record that the masters have ended the session."""

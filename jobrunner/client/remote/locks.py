@@ -46,9 +46,9 @@ logger = logging.getLogger(__name__)
 
 OnDoubt = Callable[["Lock"], None]
 
-_POLL_MS = 5_000
+_LONG_POLL_MS = 5_000
 _POLL_S = 0.02
-_LEAVE_S = 2.0  # After this timeout, leaving the wait queue continues in the background.
+_WITHDRAW_TIMEOUT_S = 2.0  # After this timeout, leaving the wait queue continues in the background.
 
 
 class LockHandle:
@@ -130,10 +130,10 @@ class LockHandle:
         await self._wait_until_confirmed()
 
     async def _await_grant(self, session: LockSession, ticket: int, deadline: float | None) -> AnyOutcome:
-        left_ms = _POLL_MS
+        left_ms = _LONG_POLL_MS
         if deadline is not None:
             until_deadline_ms = int((deadline - lease_now()) * 1000) + 1
-            left_ms = max(1, min(_POLL_MS, until_deadline_ms))
+            left_ms = max(1, min(_LONG_POLL_MS, until_deadline_ms))
         message = AwaitGrant(session.client, self.name, ticket, left_ms)
         try:
             response = await self._sessions.connection.request(message, OperationResponse, long_poll_ms=left_ms)
@@ -154,7 +154,7 @@ class LockHandle:
             return
         release = Release(self.name, ticket)
         try:
-            await session.execute(release, deadline_s=_LEAVE_S)
+            await session.execute(release, deadline_s=_WITHDRAW_TIMEOUT_S)
         except LockLost:
             pass
         except (Unavailable, Refused):
@@ -344,7 +344,7 @@ class _Interrupter:
     def __init__(self, handle: LockHandle) -> None:
         self._handle = handle
         self._may_interrupt = False  # True while the body runs, until the first interrupt.
-        self._handler_before: Callable[[int, FrameType | None], object] | int | None = None
+        self._previous_handler: Callable[[int, FrameType | None], object] | int | None = None
 
     def check_thread(self) -> None:
         """Raise SpecError outside the main thread, since Python runs signal handlers only there."""
@@ -352,7 +352,7 @@ class _Interrupter:
             raise SpecError("interrupt=True works only in the main thread")
 
     def begin(self) -> None:
-        self._handler_before = signal.signal(self._SIGNAL, self._on_signal)
+        self._previous_handler = signal.signal(self._SIGNAL, self._on_signal)
         self._may_interrupt = True
         if self._handle.state is not LeaseState.HELD:
             self.interrupt()
@@ -366,12 +366,12 @@ class _Interrupter:
         if self._may_interrupt and self._handle.state is not LeaseState.HELD:
             self._may_interrupt = False
             self._handle.check()
-        if callable(self._handler_before):
-            self._handler_before(number, frame)
+        if callable(self._previous_handler):
+            self._previous_handler(number, frame)
 
     def end(self) -> None:
         self._may_interrupt = False
-        signal.signal(self._SIGNAL, self._handler_before)
+        signal.signal(self._SIGNAL, self._previous_handler)
 
 
 class AsyncLock(_LockBase):

@@ -35,9 +35,9 @@ from jobrunner.support.ids import ClientId, Token
 from jobrunner.support.system import portability
 
 _POLL_S = 0.02
-_CLOSE_S = 2.0
+_CLOSE_WAIT_S = 2.0
 _OPEN_TRIES = 3
-_NOTHING = Transact([], [], [])
+_EMPTY_TRANSACTION = Transact([], [], [])
 
 OnChange = Callable[[], None]
 
@@ -95,7 +95,6 @@ class LockSession:
         self._locks.pop(token, None)
 
     def is_revoked(self, token: Token) -> bool:
-        """Return True if an operator has force-released this lock."""
         return token in self._revoked
 
     # --- requests ----------------------------------------------------------------------------------------------------
@@ -142,7 +141,7 @@ class LockSession:
         for earlier in sorted(self._unacknowledged - self._open_requests):
             if earlier > min(self._open_requests):
                 with contextlib.suppress(Refused):
-                    await self._send(earlier, _NOTHING, deadline_s)
+                    await self._send(earlier, _EMPTY_TRANSACTION, deadline_s)
             self._unacknowledged.discard(earlier)
 
     def execute_in_background(self, operation: AnyOperation) -> None:
@@ -181,7 +180,7 @@ class LockSession:
         self._stop()
         if not was_lost:
             with contextlib.suppress(Unavailable, Refused):
-                await self._connection.request(CloseClient(self.client), Ack, deadline_s=min(_CLOSE_S, self.ttl_s))
+                await self._connection.request(CloseClient(self.client), Ack, deadline_s=min(_CLOSE_WAIT_S, self.ttl_s))
 
     # --- background tasks --------------------------------------------------------------------------------------------
 
@@ -215,15 +214,15 @@ class LockSession:
 
     async def _watch(self) -> None:
         """Notify the locks of lease state changes."""
-        before = LeaseState.HELD
-        while before is not LeaseState.LOST:
-            if before is LeaseState.IN_DOUBT:
+        last_state = LeaseState.HELD
+        while last_state is not LeaseState.LOST:
+            if last_state is LeaseState.IN_DOUBT:
                 await asyncio.sleep(_POLL_S)
             else:
                 await asyncio.sleep(min(0.1, self._lease.ttl_s / 20))
             state = self.state
-            if state is not before:
-                before = state
+            if state is not last_state:
+                last_state = state
                 self._notify_locks()
 
 

@@ -131,9 +131,9 @@ def send(cluster: Destination, built: "BuiltJob") -> JobHandle:
 
 def _upload_large(cluster: Destination, built: "BuiltJob") -> None:
     """Store the blobs that bypass the log on a commit quorum of the masters."""
-    for large in built.submit.large_blobs:
-        with _open_large(built, large.hash) as file:
-            cluster._connection.upload_blob(BlobId(built.submit.job, large.hash), file, large.bytes)
+    for blob in built.submit.large_blobs:
+        with _open_large(built, blob.hash) as file:
+            cluster._connection.upload_blob(BlobId(built.submit.job, blob.hash), file, blob.bytes)
 
 
 def _open_large(built: "BuiltJob", name: Hash) -> BinaryIO:
@@ -144,10 +144,10 @@ def _open_large(built: "BuiltJob", name: Hash) -> BinaryIO:
 
 def _upload_missing(cluster: Destination, built: "BuiltJob", message: SubmitWithBlobs) -> bool:
     """Upload the blobs that are neither on the masters nor in `message`. Return True if there were any."""
-    others = [name for name in dict.fromkeys(built.submit.blobs) if name not in message.blobs]
-    if not others:
+    candidates = [name for name in dict.fromkeys(built.submit.blobs) if name not in message.blobs]
+    if not candidates:
         return False
-    missing = cluster._connection.call(HaveBlobs(others), MissingBlobs).missing
+    missing = cluster._connection.call(HaveBlobs(candidates), MissingBlobs).missing
     for name in missing:
         data = built.blobs[name]
         for offset in range(0, len(data), _CHUNK_BYTES):

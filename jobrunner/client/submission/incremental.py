@@ -1,9 +1,9 @@
 """Selection of the files that incremental sources read: the files not yet loaded into the output table.
 
-    list the sources ─► drop the files in the table's record ─► drop those that filters rule out ─► NewFiles
+    list the sources ─► drop the files that the table has loaded ─► drop those that filters rule out ─► NewFiles
 
-Each source is listed here and nowhere else, so the job reads exactly the files that it records. The publisher checks
-the record again (`commit/lakehouse/loaded_files.py`).
+Each source is listed here and nowhere else, so the job reads exactly the files that it records. The *record* is the
+table's list of loaded files, which the publisher checks again (see `commit/lakehouse/loaded_files.py`).
 """
 
 import logging
@@ -49,8 +49,8 @@ from jobrunner.support.spelling import option
 
 logger = logging.getLogger(__name__)
 
-_MODES = ("append", "merge", "overwrite")
-_NAMED_MAX = 4
+_SUPPORTED_MODES = ("append", "merge", "overwrite")
+_SHOWN_FILES_MAX = 4
 _RELOAD = 'to load them again, run this job once with mode="overwrite"'
 _WILDCARD = re.compile(r"[*?\[]")
 
@@ -93,7 +93,7 @@ def _check_request(request: JobRequest) -> None:
             "loaded; "
             'for a database, read all rows and write them with mode="merge"'
         )
-    if format.mode not in _MODES:
+    if format.mode not in _SUPPORTED_MODES:
         raise SpecError(
             f"{option('incremental', True)} needs the mode append or merge, or overwrite to start again, not "
             f"{format.mode}"
@@ -157,21 +157,21 @@ def with_new_files(request: JobRequest, settings: Settings) -> JobRequest:
     graph = graph.with_sources(with_files)
     if graph.logical_plan is not None:
         graph = graph.logical_plan.with_wanted_files(graph, settings)
-    recorded = [source for source in graph.sources if source.incremental and not source.is_for_checks]
-    if not recorded:  # Files that are read only for data checks are not recorded as loaded.
+    loaded_sources = [source for source in graph.sources if source.incremental and not source.is_for_checks]
+    if not loaded_sources:  # Files that are read only for data checks are not recorded as loaded.
         return replace(request, graph=graph)
-    new = [file for source in recorded if source.incremental for file in source.incremental.files]
-    increments = [table for source in recorded if source.incremental for table in source.incremental.tables]
-    new_files = replace(encode_files(new, base=loaded.segment, links=links), tables=positions_to_record(increments))
+    files = [file for source in loaded_sources if source.incremental for file in source.incremental.files]
+    increments = [table for source in loaded_sources if source.incremental for table in source.incremental.tables]
+    new_files = replace(encode_files(files, base=loaded.segment, links=links), tables=positions_to_record(increments))
     # An overwrite must reset the record even if the source was replaced by an empty table.
-    if not new and not any(table.scan.files or format.mode == "overwrite" for table in increments):
+    if not files and not any(table.scan.files or format.mode == "overwrite" for table in increments):
         if snapshot is not None and loaded.segment is not None:
             _warn_if_empty(address, snapshot)
             if new_files.tables:
                 job = TableJob(open_directory(snapshot.location), address, request.job, settings.output)
                 _record_versions(job, new_files)
         raise _nothing_new(request, snapshot)
-    if snapshot is None and format.row_schema() is None and not any(map(_has_data, recorded)):
+    if snapshot is None and format.row_schema() is None and not any(map(_has_data, loaded_sources)):
         raise _nothing_new(request, snapshot)  # Creating a table needs rows, so leave these files for a later run.
     return replace(request, graph=graph, new_files=new_files)
 
@@ -214,33 +214,33 @@ def _list_together(selections: Iterable[_ListingArguments], settings: Settings) 
     Otherwise one source would record the file, and another would never read it.
     """
     listings = {selection: selection.list_files(settings) for selection in dict.fromkeys(selections)}
-    stale = {earlier for earlier, later in combinations(listings, 2) if earlier.may_overlap(later)}
-    if not stale:
+    to_relist = {earlier for earlier, later in combinations(listings, 2) if earlier.may_overlap(later)}
+    if not to_relist:
         return listings
-    seen = {file.url for listing in listings.values() for file in listing.files}
-    for selection in stale:
+    seen_urls = {file.url for listing in listings.values() for file in listing.files}
+    for selection in to_relist:
         relisted = selection.list_files(settings, warns=False)
-        listings[selection] = replace(relisted, files=tuple(file for file in relisted.files if file.url in seen))
+        listings[selection] = replace(relisted, files=tuple(file for file in relisted.files if file.url in seen_urls))
     return listings
 
 
 def _compare(listing: Listing, loaded: LoadedFiles, links: Mapping[str, set[str]]) -> _Difference:
     """Return the new and the changed files. Raises SpecError for a missing path, unless files were loaded from it."""
-    unloaded = {file_key(file.url): file for file in listing.files}
+    new_by_key = {file_key(file.url): file for file in listing.files}
     missing = {file_key(url): problem for url, problem in listing.missing.items()}
     changed = {}
     for block in loaded:
         for key, version in block.items():
-            file = unloaded.pop(key, None)
+            file = new_by_key.pop(key, None)
             if file is not None and (change := version.change_in(file)):
                 changed[file.url] = change
         if missing:
-            known = _with_parents(path for key, version in block.items() for path in (key, *version.links))
-            missing = {url: missing[url] for url in missing if known.isdisjoint([url, *links.get(url, ())])}
+            loaded_paths = _with_parents(path for key, version in block.items() for path in (key, *version.links))
+            missing = {url: missing[url] for url in missing if loaded_paths.isdisjoint([url, *links.get(url, ())])}
     refuse_inputs(sorted(missing.values()))
-    urls = {file.url for file in unloaded.values()}  # Links may lead to one file, which is then listed several times.
+    urls = {file.url for file in new_by_key.values()}  # Links may lead to one file, which is then listed several times.
     if urls:
-        urls -= _moved(unloaded.values(), loaded, links)
+        urls -= _moved(new_by_key.values(), loaded, links)
     return _Difference([file for file in listing.files if file.url in urls], changed)
 
 
@@ -260,7 +260,7 @@ def _moved(files: Iterable[InputFile], loaded: LoadedFiles, links: Mapping[str, 
                 copied.add(file.url)
     if replaced := sorted(copied - moved):
         reason = "have taken the paths of loaded files, but count as new because their sizes or times differ"
-        logger.warning("input: these files %s: %s", reason, first_few(replaced, _NAMED_MAX))
+        logger.warning("input: these files %s: %s", reason, first_few(replaced, _SHOWN_FILES_MAX))
     return moved
 
 
@@ -297,4 +297,4 @@ def _describe(changed: dict[str, str], address: TableAddress) -> str:
     text = f"{shown_url(first)} has changed since it was loaded into {address} ({changed[first]})"
     if not others:
         return text
-    return f"{text}; also changed: {first_few(list(map(shown_url, others)), _NAMED_MAX)}"
+    return f"{text}; also changed: {first_few(list(map(shown_url, others)), _SHOWN_FILES_MAX)}"

@@ -146,7 +146,7 @@ def _errors_of(format: InputFormat) -> Iterator[None]:
 
 _WARNINGS_MAX = 5
 _CHECKSUM_BYTES_MAX = 64 << 20  # Per output. `jobrunner verify` has no limit.
-_OVERRIDE = "to read the files as they are, use --set input.directory_checks=warn"
+_OVERRIDE_HINT = "to read the files as they are, use --set input.directory_checks=warn"
 
 # Each named group matches the marker entry of one type of directory.
 _MARKER = re.compile(
@@ -154,10 +154,10 @@ _MARKER = re.compile(
     r"|(?P<acid>(delete_)?delta_\d{7,}_\d{7,}(_\w+)?|_orc_acid_version)|(?P<iceberg>metadata)|(?P<paimon>snapshot)"
     r"|(?P<temporary>_temporary|__magic.*)|(?P<staging>\.(spark|hive)-staging.*)|(?P<started>_started_\d+)"
     r"|(?P<ducklake>ducklake-[0-9a-f]{8}(-[0-9a-f]{4}){3}-[0-9a-f]{12}(-delete)?\.(parquet|puffin))"
-    rf"|(?P<success>{SUCCESS})|(?P<ours>{ROOT})"
+    rf"|(?P<success>{SUCCESS})|(?P<jobrunner>{ROOT})"
 )
 _MARKER_PREFIXES = ("_", ".", "delta_", "delete_delta_", "metadata", "snapshot", "ducklake-")
-_TABLES = {
+_TABLE_KINDS = {
     "delta": "a Delta table",
     "ducklake": "part of a DuckLake table",
     "hudi": "a Hudi table",
@@ -197,14 +197,14 @@ def check_directories(listing: Listing, *, refuses: bool, warns: bool = True) ->
     treated as a glob.
     """
     checker = _Checker(listing)
-    directories = _with_tables(checker.expanded(listing.directories))
+    directories = _with_partition_parents(checker.expanded(listing.directories))
     results = list(map_urls(checker.check, directories, urls=[directory.url for directory in directories]))
     findings = [finding for directory_findings, _ in results for finding in directory_findings]
     problems = list(dict.fromkeys(finding.text for finding in findings if finding.is_certain))
     if refuses and problems:
-        refuse_inputs([f"{problems[0]} ({_OVERRIDE})", *problems[1:]])
+        refuse_inputs([f"{problems[0]} ({_OVERRIDE_HINT})", *problems[1:]])
     warnings = [*listing.warnings, *(finding.text for finding in findings)]
-    if unread := _unread(listing):
+    if unread := _skipped_paths(listing):
         examples = ", ".join(map(shown_url, unread[:_WARNINGS_MAX]))
         fix = "to read them, add their paths to the input, or a pattern such as **/_*.csv"
         warnings.append(f"skips names that start with _, such as {examples}; {fix}")
@@ -214,18 +214,18 @@ def check_directories(listing: Listing, *, refuses: bool, warns: bool = True) ->
     if not (hidden_parts or checker.skipped or checker.partition_types):
         return replace(listing, warnings=warnings)
     files = {(file.source, file.url, file.link): file for file in (*listing.files, *hidden_parts)}
-    read = []
+    input_files = []
     for file in files.values():
         skipped = tuple(checker.skipped.get(file.source, ()))
         if file.url.startswith(skipped):
             continue
         if file.url in checker.partition_types:
             file = replace(file, partition_types=checker.partition_types[file.url])
-        read.append(file)
-    return Listing(tuple(sorted(read, key=lambda file: file.source)), warnings=warnings)
+        input_files.append(file)
+    return Listing(tuple(sorted(input_files, key=lambda file: file.source)), warnings=warnings)
 
 
-def _unread(listing: Listing) -> list[str]:
+def _skipped_paths(listing: Listing) -> list[str]:
     """Return the skipped files and directories that no other path or pattern of the input reads in full."""
     if not listing.skipped:
         return []
@@ -241,8 +241,7 @@ def _log_warnings(warnings: Sequence[str]) -> None:
         logger.warning("input: %d more warnings about directories", len(warnings) - _WARNINGS_MAX)
 
 
-def _with_tables(directories: Sequence[InputDirectory]) -> list[InputDirectory]:
-    """Add the parent directories of partitions."""
+def _with_partition_parents(directories: Sequence[InputDirectory]) -> list[InputDirectory]:
     result = list(directories)
     seen = {(directory.url, bool(directory.named)) for directory in directories if directory.has_input}
     for directory in result:  # Also visits what this loop appends.
@@ -258,8 +257,10 @@ class _Checker:
     """Checker for the directories of one listing. Thread-safe."""
 
     def __init__(self, listing: Listing) -> None:
-        self._known = {directory.url: directory.seen for directory in listing.directories if directory.seen is not None}
-        self._known |= {
+        self._names_by_url = {
+            directory.url: directory.seen for directory in listing.directories if directory.seen is not None
+        }
+        self._names_by_url |= {
             directory.url: directory.names for directory in listing.directories if directory.names is not None
         }
         self._files = cache(lambda: {file.url: file for file in listing.files})
@@ -268,14 +269,14 @@ class _Checker:
         self.partition_types: dict[str, tuple[tuple[str, str], ...]] = {}  # By the URL of a part.
 
     def _names(self, url: str) -> Sequence[str]:
-        if url not in self._known:
-            self._known[url] = list_names(url)
-        return self._known[url]
+        if url not in self._names_by_url:
+            self._names_by_url[url] = list_names(url)
+        return self._names_by_url[url]
 
     def _relevant_names(self, directory: InputDirectory) -> Sequence[str]:
         """Return at least the markers of a directory, and the entries that its pattern may select."""
         prefix = re.split(r"[*?\[]", directory.pattern)[0]
-        if directory.url in self._known or is_local(directory.url) or (directory.pattern and not prefix):
+        if directory.url in self._names_by_url or is_local(directory.url) or (directory.pattern and not prefix):
             return self._names(directory.url)
         return list_names(directory.url, prefixes=list(filter(None, [prefix, *_MARKER_PREFIXES])))
 
@@ -304,31 +305,31 @@ class _Checker:
             markers = {str(match.lastgroup): match[0] for match in map(_MARKER.fullmatch, names) if match}
             findings = list[_Finding]()
             if directory.has_input:
-                findings += self._tables(directory, markers)
+                findings += self._check_tables(directory, markers)
             if markers.keys() & {"delta", "iceberg"} and findings:
-                markers.pop("ours", None)  # A _jobrunner directory in a table does not indicate an unfinished output.
-            findings += _unfinished(directory, names, markers)
+                markers.pop("jobrunner", None)  # In a table, it is no sign of an unfinished output.
+            findings += _check_unfinished(directory, names, markers)
             if "success" in markers and (directory.pattern or directory.named):
-                findings += self._output(directory, names, hidden_parts)
+                findings += self._check_manifest(directory, names, hidden_parts)
             elif directory.has_input and any("=" in name for name in names):
                 self._find_partition_types(directory.url, is_root="success" in markers)
         if directory.named:  # The user has chosen these files one by one.
             findings = [replace(finding, is_certain=False) for finding in findings]
         return findings, hidden_parts
 
-    def _tables(self, directory: InputDirectory, markers: dict[str, str]) -> Iterator[_Finding]:
-        logs = [(kind, directory.url, name) for kind, name in markers.items() if kind in _TABLES]
+    def _check_tables(self, directory: InputDirectory, markers: dict[str, str]) -> Iterator[_Finding]:
+        logs = [(kind, directory.url, name) for kind, name in markers.items() if kind in _TABLE_KINDS]
         parent, _, name = directory.url.rpartition("/")
         if name == "data" and not parent.endswith("/"):
             logs.append(("iceberg", parent, "metadata"))
         for kind, table, log in logs:
             if kind not in _LOG_FILES or any(map(_LOG_FILES[kind].fullmatch, self._names(f"{table}/{log}"))):
                 yield _Finding(
-                    f"{shown_url(table)} is {_TABLES[kind]} (it has {log}), whose files may also hold deleted, "
+                    f"{shown_url(table)} is {_TABLE_KINDS[kind]} (it has {log}), whose files may also hold deleted, "
                     f"replaced or uncommitted rows: {_TABLE_FIXES.get(kind, _EXPORT)}"
                 )
 
-    def _output(
+    def _check_manifest(
         self, directory: InputDirectory, names: Sequence[str], hidden_parts: list[InputFile]
     ) -> Iterator[_Finding]:
         """Compare a jobrunner output with its manifest. Append the parts under hidden paths to `hidden_parts`."""
@@ -347,10 +348,10 @@ class _Checker:
         listed = {part.name.partition("/")[0] for part in manifest.all_parts}
         if len(manifest.outputs) > 1:  # Each output is then a subdirectory.
             listed.update(manifest.outputs)
-        wanted = set(directory.named or fnmatch.filter(visible | listed, directory.pattern))
+        selected = set(directory.named or fnmatch.filter(visible | listed, directory.pattern))
         if directory.pattern == "*":
-            wanted -= self._skip_named_outputs(directory, manifest)
-        parts = [part for part in manifest.all_parts if part.name.partition("/")[0] in wanted]
+            selected -= self._skip_named_outputs(directory, manifest)
+        parts = [part for part in manifest.all_parts if part.name.partition("/")[0] in selected]
         files = self._part_files(url, parts)
         for part in parts:
             if not part.path or part.name not in files:
@@ -360,12 +361,12 @@ class _Checker:
                 link = f"{url}/{part.name}"
             hidden_parts.append(replace(files[part.name], source=directory.source, link=link))
         mismatches = [*_compare_parts(url, parts, files)]
-        mismatches += (f"{name} is not listed" for name in sorted(wanted - listed) if self._is_read(f"{url}/{name}"))
+        mismatches += (f"{name} is not listed" for name in sorted(selected - listed) if self._is_read(f"{url}/{name}"))
         if any("/" in part.name for part in parts):
-            below = (file.removeprefix(f"{url}/") for file in self._files() if file.startswith(f"{url}/"))
-            nested = wanted & listed
+            relative = (file.removeprefix(f"{url}/") for file in self._files() if file.startswith(f"{url}/"))
+            nested = selected & listed
             mismatches += (
-                f"{name} is not listed" for name in below if name.partition("/")[0] in nested and name not in files
+                f"{name} is not listed" for name in relative if name.partition("/")[0] in nested and name not in files
             )
         if mismatches:
             yield _Finding(
@@ -377,10 +378,10 @@ class _Checker:
         """Exclude the outputs other than the main one, unless the input also names them, and return their names."""
         url = directory.url
         visits = self._visits()
-        times = 1
+        own_visits = 1
         if directory.names is not None:
-            times = max(1, visits[directory.source, url])
-        names = {name for name in manifest.outputs[1:] if visits[directory.source, f"{url}/{name}"] <= times}
+            own_visits = max(1, visits[directory.source, url])
+        names = {name for name in manifest.outputs[1:] if visits[directory.source, f"{url}/{name}"] <= own_visits}
         if names:
             self.skipped.setdefault(directory.source, []).extend(f"{url}/{name}/" for name in names)
         return names
@@ -428,7 +429,7 @@ def _stat_if_present(url: str) -> InputFile | None:
         return None
 
 
-def _unfinished(directory: InputDirectory, names: Sequence[str], markers: dict[str, str]) -> Iterator[_Finding]:
+def _check_unfinished(directory: InputDirectory, names: Sequence[str], markers: dict[str, str]) -> Iterator[_Finding]:
     """Yield evidence that a writer is still active in a directory, or crashed there."""
 
     def finding(sign: str, *, is_certain: bool, fix: str = "run it again") -> _Finding:
@@ -451,7 +452,7 @@ def _unfinished(directory: InputDirectory, names: Sequence[str], markers: dict[s
         started = [name for name in names if name.startswith("_started_") and name not in ended]
         if started:
             yield finding(f"{min(started)} and no _committed file for it", is_certain=True)
-    if "ours" in markers and "success" not in markers and not all(map(is_hidden, names)):
+    if "jobrunner" in markers and "success" not in markers and not all(map(is_hidden, names)):
         yield finding(f"{ROOT} and no {SUCCESS}", is_certain=True, fix="finish it with `jobrunner recover`")
     if directory.pattern:
         copies = [name for name in names if name.endswith("._COPYING_")]

@@ -32,12 +32,12 @@ from jobrunner.support.spec.plan_values import FileRange, InputPlan, PlannedInpu
 SAMPLES = 128  # The minimum. With more reducers, there is one sample for each reducer.
 SAMPLE_BYTES = 16_384
 SAMPLE_ROWS_MAX = 2_000  # Records per sample, unless there are few samples for many reducers.
-_KEYS_MAX = 200_000  # With many reducers, the limit grows to `_PART_KEYS` for each reducer.
-_PART_KEYS = 2 * PART_KEYS
+_KEYS_MAX = 200_000  # With many reducers, the limit grows to `_KEYS_PER_PART` for each reducer.
+_KEYS_PER_PART = 2 * PART_KEYS
 _KEY_BYTES_MAX = 256 << 20  # The total size of the sampled keys. Larger samples are downsampled evenly.
 _KEY_OVERHEAD_BYTES = 48
 # An unsplittable file is costly to open, so its sample serves this many partitions.
-_PARTS_PER_FILE = SAMPLE_ROWS_MAX // _PART_KEYS
+_PARTS_PER_FILE = SAMPLE_ROWS_MAX // _KEYS_PER_PART
 
 
 def sample_cuts(
@@ -58,7 +58,7 @@ def sample_cuts(
     whole_files = whole_files or getattr(plan.format, "has_large_blocks", True)
     sizes = [abs(file_bytes(file)) for file in files]  # UNSIZED is -1.
     ranges = plan_samples(sizes, whole_files=whole_files, reducers=reducers)
-    rows_max = max(SAMPLE_ROWS_MAX, _PART_KEYS * reducers // max(1, len(ranges)))
+    rows_max = max(SAMPLE_ROWS_MAX, _KEYS_PER_PART * reducers // max(1, len(ranges)))
     try:
         with tempfile.TemporaryDirectory(prefix="jobrunner-sample-") as scratch:
             task = Task(AttemptId(job, StageName("map"), 0, 0), params, scratch)
@@ -67,7 +67,7 @@ def sample_cuts(
                 bad = BadRecords(plan, quiet=True)  # The tasks report bad records.
                 sample = _SampledInput(plan, files, ranges, rows_max, task, bad)
                 mapped = MapRunner(sample, prepare_map(functions), task, name="sample")
-                keys = _thinned(_mapped_keys(mapped), reducers)
+                keys = _downsample(_mapped_keys(mapped), reducers)
     except Exception as caught:
         error = original_error(caught)
         if isinstance(error, JobrunnerError):
@@ -77,9 +77,9 @@ def sample_cuts(
     return cut_points(keys, reducers)
 
 
-def _thinned(keys: Iterator[bytes], reducers: int) -> list[bytes]:
+def _downsample(keys: Iterator[bytes], reducers: int) -> list[bytes]:
     """Return evenly spaced keys that fit in memory. `keys` comes from a map function, and may be infinite."""
-    keys_max = max(_KEYS_MAX, _PART_KEYS * reducers)
+    keys_max = max(_KEYS_MAX, _KEYS_PER_PART * reducers)
     read_max = _KEYS_MAX * max(1, math.ceil(reducers / SAMPLES))
     sample: list[bytes] = []
     sample_bytes = 0
@@ -162,18 +162,18 @@ class _FirstRecords(RecordReader):
         return self._source.positions(count)
 
     def __iter__(self) -> Iterator[Any]:
-        return _first(self._source, self._count)
+        return _take_records(self._source, self._count)
 
     def batches(self) -> Iterator[Any]:
-        return _first(self._source.batches(), self._count)
+        return _take_records(self._source.batches(), self._count)
 
 
-def _first(parts: Iterable[Any], count: int) -> Iterator[Any]:
-    left = count
+def _take_records(parts: Iterable[Any], count: int) -> Iterator[Any]:
+    remaining = count
     for part in parts:
-        yield part[:left]
-        left -= len(part)
-        if left <= 0:
+        yield part[:remaining]
+        remaining -= len(part)
+        if remaining <= 0:
             break
 
 

@@ -21,7 +21,7 @@ from jobrunner.support.settings.structs import Settings
 
 logger = logging.getLogger(__name__)
 
-_NAMED_MAX = 5
+_SHOWN_LEFTOVERS_MAX = 5
 
 
 @exclusive()
@@ -59,8 +59,8 @@ def clean_up_leftovers(
             forget_job(path)
         leftovers = [leftover for leftover in location.leftovers() if leftover.job != job]
         active = {leftover.job for leftover in leftovers if leftover.job and is_active(leftover.job)}
-        others = [leftover.job for leftover in leftovers if leftover.job and leftover.job not in active]
-        deleted = [other for other in others if _delete_if_over(location, other)]
+        inactive = [leftover.job for leftover in leftovers if leftover.job and leftover.job not in active]
+        deleted = [other for other in inactive if _delete_if_over(location, other)]
         if deleted:  # Their unfinished uploads are gone too.
             leftovers = [leftover for leftover in location.leftovers() if leftover.job != job]
     except (JobrunnerError, OSError) as error:
@@ -70,10 +70,10 @@ def clean_up_leftovers(
     only_probes = all(PROBE in upload.target for leftover in leftovers for upload in leftover.uploads)
     if active or only_probes:  # Unfinished uploads have no job id, and may belong to a running job.
         leftovers = [leftover for leftover in leftovers if leftover.job and leftover.job not in active]
-    for leftover in leftovers[:_NAMED_MAX]:
+    for leftover in leftovers[:_SHOWN_LEFTOVERS_MAX]:
         logger.warning("output %s: %s", shown, _describe(leftover, shlex.quote(shown)))
-    if len(leftovers) > _NAMED_MAX:
-        logger.warning("output %s: `jobrunner gc` lists %d more", shown, len(leftovers) - _NAMED_MAX)
+    if len(leftovers) > _SHOWN_LEFTOVERS_MAX:
+        logger.warning("output %s: `jobrunner gc` lists %d more", shown, len(leftovers) - _SHOWN_LEFTOVERS_MAX)
 
 
 def _delete_if_over(location: OutputLocation, job: JobId) -> bool:

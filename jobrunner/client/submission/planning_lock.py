@@ -1,7 +1,7 @@
 """Mutual exclusion between threads that inspect or run a job's functions in the submitter.
 
 The current task, the registered classes, the random number generators and the working directory belong to the process.
-An inline run or an input sample changes them, and also the globals that another submission would pickle.
+An inline run or an input sample changes this state, and may change globals that another submission would pickle.
 """
 
 import logging
@@ -12,7 +12,7 @@ from contextlib import contextmanager
 
 logger = logging.getLogger(__name__)
 
-_QUIET_S = 10.0
+_WARN_AFTER_S = 10.0
 # Keyed by pid, because a forked child could inherit a lock that none of its threads will release.
 _locks: "dict[int, threading.RLock]" = {}
 
@@ -21,7 +21,7 @@ _locks: "dict[int, threading.RLock]" = {}
 def exclusive() -> Iterator[None]:
     """Hold the process-wide planning lock. It is reentrant, and can be used as a decorator."""
     lock = _locks.setdefault(os.getpid(), threading.RLock())
-    if not lock.acquire(timeout=_QUIET_S):
+    if not lock.acquire(timeout=_WARN_AFTER_S):
         logger.warning("waiting for another thread of this process, which is planning a job or running one inline")
         lock.acquire()
     try:

@@ -3,8 +3,8 @@
     make_request   job, options ─► JobRequest
     prepare        JobRequest ─► OutputTarget ─► InputDivision ─► ShippedCode ─► JobPlan ─► BuiltJob
 
-Neither needs a running cluster, so both run while an embedded cluster starts. `client/remote/upload.py` then sends the
-result.
+Neither function needs a running cluster, so both run while an embedded cluster starts. `client/remote/upload.py` then
+sends the result.
 
 Most imports are lazy: commands that submit no job do not need them, and in `jobrunner run` they overlap with master
 startup.
@@ -74,11 +74,11 @@ if TYPE_CHECKING:
 logger = logging.getLogger(__name__)
 
 _REDUCERS_MAX = 1_000_000
-_NAME = re.compile(r"[^\x00-\x1f\x7f]{1,200}")
+_JOB_NAME = re.compile(r"[^\x00-\x1f\x7f]{1,200}")
 _machine_bytes = cache(machine_bytes)  # Reading the cgroup limits takes 10% of the time to submit a small job.
 
 
-def make_request(job: JobDefinition, *, command: str | None = None, **given: Unpack[SubmitOptions]) -> JobRequest:
+def make_request(job: JobDefinition, *, command: str | None = None, **arguments: Unpack[SubmitOptions]) -> JobRequest:
     """Validate the options of a run against the job, and give the run its id. Raises SpecError.
 
     `command` is the submitting command that `status` displays. It defaults to this program, without its arguments.
@@ -86,9 +86,9 @@ def make_request(job: JobDefinition, *, command: str | None = None, **given: Unp
     refuse_during_import()
     if not isinstance(job, JobDefinition):
         raise SpecError(f"the job must be a Job, such as Job(map=...), not {job!r}")
-    options = resolve_options(SubmitOptions, given)
+    options = resolve_options(SubmitOptions, arguments)
     refuse_read_outside(options["params"] or ())
-    if "mode" in given:
+    if "mode" in arguments:
         job = _with_mode(job, options["mode"])
     graph = _with_incremental(_with_given_input(job._graph, options), options)
     graph = msgspec.structs.replace(graph, max_error_rate=options["max_error_rate"])
@@ -184,8 +184,8 @@ def prepare(
     submit = msgspec.structs.replace(built.submit, traffic=traffic.of_planning())
     built = msgspec.structs.replace(built, submit=submit)
     refuse_read_outside(request.params)  # Planning has called the methods of custom formats.
-    _warn_about(request, plan)
-    return built if one_host else _located(built, settings)
+    _log_plan_warnings(request, plan)
+    return built if one_host else _with_split_locations(built, settings)
 
 
 def _slot_bytes(settings: Settings, slots: int) -> int:
@@ -223,20 +223,20 @@ def _with_mode(job: JobDefinition, mode: str) -> JobDefinition:
 def _with_given_input(graph: JobGraph, options: SubmitOptions) -> JobGraph:
     """Return the graph that reads the option `input` or `items`, if one is given. Raises SpecError."""
     urls = cast(tuple[str, ...], options["input"])
-    own_source = graph.sources[0]
+    job_source = graph.sources[0]
     if options["items"] is not None:
         if urls or not graph.has_uniform_inputs:
             other = "input=" if urls else "the job's own inputs"
             raise SpecError(f"items= cannot be combined with {other}; use Job(inputs=[Input.from_items(...), ...])")
-        return graph.with_source(Source(ITEMS_URL, Items(options["items"]), own_source.map))
+        return graph.with_source(Source(ITEMS_URL, Items(options["items"]), job_source.map))
     if not urls:
         return graph
     if not graph.has_uniform_inputs:
         reason = "because the job's own inputs have several formats or map functions"
         raise SpecError(f"the input {urls[0]} cannot be used, {reason}")
-    if isinstance(own_source.format, Items):
+    if isinstance(job_source.format, Items):
         raise SpecError(f"the input {urls[0]} cannot be used, because the job reads its own items")
-    return graph.with_source(msgspec.structs.replace(own_source, urls=urls))
+    return graph.with_source(msgspec.structs.replace(job_source, urls=urls))
 
 
 def _with_incremental(graph: JobGraph, options: SubmitOptions) -> JobGraph:
@@ -294,12 +294,12 @@ def _dataset_name(graph: JobGraph, output: str) -> str:
     return re.sub(r"[^\w.:=-]", "_", name)[:200]
 
 
-def _job_name(graph: JobGraph, given: str) -> str:
-    """Return the job's own name, falling back to `given` and then to its map function's name. Raises SpecError."""
+def _job_name(graph: JobGraph, default: str) -> str:
+    """Return the job's own name, falling back to `default` and then to its map function's name. Raises SpecError."""
     function = graph.first_map
     function_name = getattr(function, "__name__", None) or type(function).__name__
-    name = graph.name or given or str(function_name).strip("<>")
-    if not isinstance(name, str) or not _NAME.fullmatch(name):
+    name = graph.name or default or str(function_name).strip("<>")
+    if not isinstance(name, str) or not _JOB_NAME.fullmatch(name):
         allowed = "text of 1 to 200 characters without control characters"
         raise SpecError(f"a job's name must be {allowed}, not {shown_value(name)}")
     check_utf8("name", [name])
@@ -324,16 +324,16 @@ def choose_output(request: JobRequest, settings: Settings) -> "tuple[type[Output
         committer = choose_committer(request.output, settings.output.commit)
     by_source = zip(graph.sources, _file_urls(request), strict=True)
     files = tuple(url for source, urls in by_source if not source.is_for_checks for url in urls)
-    others = list[tuple[str, InputFormat]]()
+    non_file_inputs = list[tuple[str, InputFormat]]()
     for urls, format in request.sources():
         if not isinstance(format, FileInputFormat):
-            others += [(url, format) for url in urls]
+            non_file_inputs += [(url, format) for url in urls]
     output_request = OutputRequest(
         url=request.output,
         mode=request.file_mode,
         inputs=files,
         format=graph.output_format,
-        sources=tuple(others),
+        sources=tuple(non_file_inputs),
         is_trial=bool(request.limit),
         needs_lock=bool(settings.output.external_lock),
         schema=graph.schemas.get(MAIN_OUTPUT, ""),
@@ -377,12 +377,12 @@ def _check_partitioning(graph: JobGraph, url: str) -> None:
     try:
         with open_input(f"{url}/{SUCCESS}") as file:
             manifest = decode_manifest(file.read(), where=url)
-        old = partitions_of((part.output, part.name) for part in manifest.files)
+        old_partitions = partitions_of((part.output, part.name) for part in manifest.files)
     except (*ABSENT, JobrunnerError):  # There is no output, or it has no manifest.
         return
     formats = {**graph.outputs, **graph.named_outputs}
     columns = {name: list(format.partitioning()) for name, format in formats.items()}
-    dropped = [name for (output, key), name in old.items() if list(path_columns(key)) != columns.get(output)]
+    dropped = [name for (output, key), name in old_partitions.items() if list(path_columns(key)) != columns.get(output)]
     if dropped:
         raise SpecError(f"output: {describe_dropped(shown_url(url), dropped)}")
 
@@ -475,21 +475,21 @@ def _list_input(
     from jobrunner.engine.planner.build import logged_bytes_max
 
     sources = request.graph.sources
-    by_name = {index for index, source in enumerate(sources) if source.format._shows_file_names}
+    name_sources = {index for index, source in enumerate(sources) if source.format._shows_file_names}
     file_urls = _file_urls(request)
-    chosen = {index: source.incremental.files for index, source in enumerate(sources) if source.incremental}
+    prelisted = {index: source.incremental.files for index, source in enumerate(sources) if source.incremental}
     warnings = list[str]()
     for index, source in enumerate(sources):
         if scanned := source.format._scan_listing:
-            chosen[index] = scanned.files
+            prelisted[index] = scanned.files
             warnings += scanned.warnings
     pipes = [url for url in chain.from_iterable(file_urls) if pipe_name(url)]
-    for index in chosen:
+    for index in prelisted:
         file_urls[index] = ()
     if pipes:  # Fail for a missing file before consuming a pipe.
         list_sources([[url for url in urls if url not in pipes] for urls in file_urls])
     stored = {url: store_pipe(url, spools) for url in pipes}
-    listing = list_sources(file_urls, of_records=by_name, stored=stored)
+    listing = list_sources(file_urls, of_records=name_sources, stored=stored)
     listing = msgspec.structs.replace(listing, warnings=warnings)
     listed = check_directories(listing, refuses=settings.input.directory_checks == "fail").files
     files = list[PlannedInput]()
@@ -497,7 +497,7 @@ def _list_input(
     for index, (urls, format) in enumerate(request.sources()):
         if isinstance(format, FileInputFormat):
             files += [file for file in listed if file.source == index]
-            files += [msgspec.structs.replace(file, source=index) for file in chosen.get(index, ())]
+            files += [msgspec.structs.replace(file, source=index) for file in prelisted.get(index, ())]
         else:
             context = read_context(settings.input, splitting.wanted_tasks(index))
             scan_tasks = partial(splitting.scan_tasks, calls_python=splitting.workloads[index].calls_python)
@@ -551,7 +551,7 @@ def _shown_sources(request: JobRequest) -> tuple[str, ...]:
 # --- the result -------------------------------------------------------------------------------------------------------
 
 
-def _warn_about(request: JobRequest, plan: "JobPlan") -> None:
+def _log_plan_warnings(request: JobRequest, plan: "JobPlan") -> None:
     mappers = request.options["mappers"]
     if mappers and 2 * len(plan.splits) <= mappers:
         logger.warning("mappers: %d requested, but the input can only be divided into %d", mappers, len(plan.splits))
@@ -559,8 +559,7 @@ def _warn_about(request: JobRequest, plan: "JobPlan") -> None:
         logger.warning("output %s: %s", shown_url(plan.output.url), "; ".join(plan.output.not_promised))
 
 
-def _located(built: "BuiltJob", settings: Settings) -> "BuiltJob":
-    """Return the job annotated with the hosts that store its splits."""
+def _with_split_locations(built: "BuiltJob", settings: Settings) -> "BuiltJob":
     from jobrunner.data.storage.locations import locate_files
     from jobrunner.engine.planner.locations import with_locations
 

@@ -3,7 +3,7 @@
     finish a decided commit with the key ─► clean up leftovers ─► is the key committed? ─► no: plan the job
                                                                                         └► yes: IdleRun
 
-This only saves work. Safety comes from the committers, which refuse to publish a key a second time.
+This check only saves work. Safety comes from the committers, which refuse to publish a key a second time.
 """
 
 import logging

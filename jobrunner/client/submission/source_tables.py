@@ -28,7 +28,7 @@ def find_increments(
                 raise SpecError(
                     f"incremental: {address} is also the output, so each run would read the last one's rows"
                 )
-            end = TablePosition(snapshot.version, snapshot.digest(), _names(url, address, snapshot))
+            end = TablePosition(snapshot.version, snapshot.digest(), _table_names(url, address, snapshot))
             start = loaded.get(snapshot.table_id)
             try:
                 if start is None:
@@ -71,7 +71,8 @@ def positions_to_record(increments: Iterable[TableIncrement]) -> dict[str, tuple
     }
 
 
-def _names(url: str, address: TableAddress, snapshot: TableSnapshot) -> tuple[str, ...]:
+def _table_names(url: str, address: TableAddress, snapshot: TableSnapshot) -> tuple[str, ...]:
+    """Return the names by which a later run notices that another table has replaced this one."""
     if address.kind == "iceberg":  # Some catalogs give each table a new location.
         catalog = [address.catalog.get(key, "") for key in ("name", "uri", "warehouse")]
         return snapshot.location, " ".join([*catalog, address.name])

@@ -44,15 +44,15 @@ def trial_division(request: JobRequest, division: InputDivision) -> InputDivisio
     for source, plan, splits in zip(request.graph.sources, plans, division.splits, strict=True):
         batches = traits_of(source.map).takes == "batches"
         split_count = 1
-        left = request.limit
+        remaining = request.limit
         for split in splits[:-1]:
-            count = _count(plan, division.files, split, left, batches=batches)
-            if count >= left:
+            count = _count(plan, division.files, split, remaining, batches=batches)
+            if count >= remaining:
                 break
             split_count += 1
-            left -= count
+            remaining -= count
         first_splits.append(splits[:split_count])
-        last_records.append(left)
+        last_records.append(remaining)
     return replace(division, splits=first_splits, last_records=last_records)
 
 

@@ -59,7 +59,7 @@ def test_submitter_samples_enough_of_sorted_input(tmp_path: Path) -> None:
 def test_long_keys_are_thinned_to_fit_in_memory(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(input_sampler, "_KEY_BYTES_MAX", 100_000)
     keys = [encode_key(f"{number:04}" + "x" * 2_000) for number in range(1_000)]
-    sample = input_sampler._thinned(iter(keys), REDUCERS)
+    sample = input_sampler._downsample(iter(keys), REDUCERS)
     assert sample == [key[:1_024] for key in keys[::16]]
 
 
