@@ -19,13 +19,13 @@ from jobrunner.support.system.hash_seed import has_hash_seed, restart_with_hash_
 
 # These commands need the tasks' hash seed: they fork task processes, or import a job whose globals may use `hash()`.
 _NEED_HASH_SEED = frozenset({"run", "submit", "replay", "streaming", "mrjob", "worker"})
-_PROGRAMS = ("jobrunner", os.path.join("jobrunner", "__main__.py"))  # Only these are safe to re-execute.
-_NOT_EMBEDDED = ("--cluster", "--dir", "--inline", "--ray", "--help", "-h")
+_ENTRY_POINTS = ("jobrunner", os.path.join("jobrunner", "__main__.py"))  # Only these are safe to re-execute.
+_NON_EMBEDDED_FLAGS = ("--cluster", "--dir", "--inline", "--ray", "--help", "-h")
 
 
 def main() -> None:
     """Run the CLI and exit. This is the entry point of the `jobrunner` script."""
-    is_program = sys.argv[0].endswith(_PROGRAMS)
+    is_program = sys.argv[0].endswith(_ENTRY_POINTS)
     if is_program and _NEED_HASH_SEED.intersection(sys.argv[1:2]):
         restart_with_hash_seed()
     from contextlib import ExitStack
@@ -52,4 +52,4 @@ def _looks_like_embedded_run(arguments: list[str]) -> bool:
     """Guess from the raw arguments whether the command starts its own cluster. A wrong guess costs only time."""
     if arguments[:1] != ["run"] or os.environ.get("JOBRUNNER_CLUSTER"):
         return False
-    return not any(argument.startswith(_NOT_EMBEDDED) for argument in arguments)
+    return not any(argument.startswith(_NON_EMBEDDED_FLAGS) for argument in arguments)

@@ -98,28 +98,28 @@ def _print_notes(error: BaseException) -> None:
         print(f"jobrunner: {note}", file=sys.stderr)
 
 
-def _version(requested: bool) -> None:
+def _print_version(requested: bool) -> None:
     if requested:
         print(f"jobrunner {jobrunner.__version__}")
         raise typer.Exit
 
 
-def _failpoints(requested: bool) -> None:
+def _print_failpoints(requested: bool) -> None:
     if requested:
         for name, description in NAMES.items():
             print(f"{name:<26} {description}")
         raise typer.Exit
 
 
-def _options(
+def _global_options(
     version: Annotated[
-        bool, typer.Option("--version", callback=_version, is_eager=True, help="Print the version.")
+        bool, typer.Option("--version", callback=_print_version, is_eager=True, help="Print the version.")
     ] = False,
     failpoints: Annotated[
         bool,
         typer.Option(
             "--failpoints",
-            callback=_failpoints,
+            callback=_print_failpoints,
             is_eager=True,
             help="List the failpoints for JOBRUNNER_FAILPOINTS=NAME=kill|pause|error (for testing).",
         ),
@@ -187,7 +187,7 @@ def make_app(only: str = "") -> typer.Typer:
         rich_markup_mode=None,
         context_settings={"help_option_names": ["-h", "--help"]},
     )
-    app.callback()(_options)
+    app.callback()(_global_options)
     for name, path in _COMMANDS.items():
         if only in _COMMANDS and name != only:
             continue

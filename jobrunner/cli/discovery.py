@@ -28,8 +28,8 @@ class ClusterOptions(msgspec.Struct, frozen=True):
 
     def arguments(self) -> str:
         """Format these options for a suggested command in a message."""
-        given = {"--cluster": self.cluster, "--dir": self.directory, "--token-file": self.token_file}
-        return "".join(f" {name} {shlex.quote(str(value))}" for name, value in given.items() if value is not None)
+        values = {"--cluster": self.cluster, "--dir": self.directory, "--token-file": self.token_file}
+        return "".join(f" {name} {shlex.quote(str(value))}" for name, value in values.items() if value is not None)
 
 
 class ClusterAddress(msgspec.Struct, frozen=True):
@@ -56,12 +56,12 @@ def locate(where: ClusterOptions, environ: Mapping[str, str] = os.environ, home:
     from jobrunner.client.remote.client import parse_addresses
 
     directory = where.directory
-    given = where.cluster
-    if not given and directory is None:
-        given = environ.get("JOBRUNNER_CLUSTER")
+    address_text = where.cluster
+    if not address_text and directory is None:
+        address_text = environ.get("JOBRUNNER_CLUSTER")
     addresses: tuple[str, ...] = ()
-    if given:
-        addresses = parse_addresses(given)
+    if address_text:
+        addresses = parse_addresses(address_text)
     token_file = where.token_file
     if token_file is None and environ.get(TOKEN_FILE):
         token_file = Path(environ[TOKEN_FILE])

@@ -179,11 +179,11 @@ def takes_job(group: Any, **optional: str) -> Callable[[Command], Command]:
 
     def make(*, target: str, inputs: list[str] | None, **values: Any) -> JobArguments:
         values["input"] = [*(inputs or ()), *(values["input"] or ())]
-        given = {name: value for name, value in values.items() if value not in (None, [])}
+        present = {name: value for name, value in values.items() if value not in (None, [])}
         return JobArguments(
             target,
-            options={name: _option_value(name, options[name], given[name]) for name in options if name in given},
-            overrides={field.name: given[field.name] for field in overrides if field.name in given},
+            options={name: _option_value(name, options[name], present[name]) for name in options if name in present},
+            overrides={field.name: present[field.name] for field in overrides if field.name in present},
         )
 
     before = [*_parameters(_job_positionals), *parameters, *overrides]
@@ -240,13 +240,13 @@ def _add_options(
 ) -> Command:
     """Add parameters before and after the command's own. The command gets `make(**their values)` as `name`."""
 
-    def with_options(**given: Any) -> None:
-        value = make(**{parameter.name: given.pop(parameter.name) for parameter in (*before, *after)})
-        command(**{name: value}, **given)
+    def with_options(**values: Any) -> None:
+        value = make(**{parameter.name: values.pop(parameter.name) for parameter in (*before, *after)})
+        command(**{name: value}, **values)
 
     # Typer reads the options from the signature.
-    own = [parameter for parameter in _parameters(command) if parameter.name != name]
-    parameters = [parameter.replace(kind=inspect.Parameter.KEYWORD_ONLY) for parameter in (*before, *own, *after)]
+    existing = [parameter for parameter in _parameters(command) if parameter.name != name]
+    parameters = [parameter.replace(kind=inspect.Parameter.KEYWORD_ONLY) for parameter in (*before, *existing, *after)]
     with_options.__signature__ = inspect.Signature(parameters)  # type: ignore[attr-defined]
     with_options.__annotations__ = {parameter.name: parameter.annotation for parameter in parameters}
     with_options.__name__ = command.__name__

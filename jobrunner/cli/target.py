@@ -36,7 +36,7 @@ def load_target(text: str) -> JobTarget:
 
     Raises SpecError. If the user's code raised, the traceback is in the error's `traceback` field.
     """
-    source, name = _split(text)
+    source, name = _split_target(text)
     # This process does no linear algebra, so keep OpenBLAS from starting idle threads when the job imports NumPy.
     os.environ.setdefault("OPENBLAS_NUM_THREADS", "1")
     if source.endswith(".py") or os.sep in source or Path(source).is_file():
@@ -52,7 +52,7 @@ def load_target(text: str) -> JobTarget:
     return JobTarget(_find_job(module, name, source), label)
 
 
-def _split(text: str) -> tuple[str, str]:
+def _split_target(text: str) -> tuple[str, str]:
     source, colon, name = text.rpartition(":")
     if not colon:
         return text, DEFAULT_NAME

@@ -61,9 +61,9 @@ def up(
     from jobrunner.cluster.local import cluster_up, ignored_options
 
     home = directory or HOME
-    existing = home / "cluster.toml"
-    if config is None and existing.is_file():
-        config = existing
+    existing_config = home / "cluster.toml"
+    if config is None and existing_config.is_file():
+        config = existing_config
     sets = list(sets or ())
     if masters is not None:
         sets.append(f"cluster.masters={masters}")

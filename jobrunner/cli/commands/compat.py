@@ -23,7 +23,7 @@ if TYPE_CHECKING:
 # The options of `run` that these commands omit, because Hadoop and mrjob have equivalents or they would have no effect.
 # `resume` would be unsafe, because no fingerprint shows whether an external program has changed.
 # `limit` could not limit a `mapper_raw`, which reads its file itself.
-_OMITTED = (
+_OMITTED_OPTIONS = (
     "target", "inputs", "input", "params", "files", "archives", "input_format", "output_format", "concurrency",
     "rate_limit", "resume", "ignore_code_changes", "depends_on", "limit",
 )  # fmt: skip
@@ -38,7 +38,7 @@ def _refuse_resume(is_given: bool) -> None:
 _RefusedResume = Annotated[bool, typer.Option("--resume", hidden=True, callback=_refuse_resume)]
 
 
-@takes_options_of(run, without=(*_OMITTED, "output", "reducers"))
+@takes_options_of(run, without=(*_OMITTED_OPTIONS, "output", "reducers"))
 def streaming(
     options: dict[str, Any],
     words: Annotated[list[str] | None, typer.Argument(metavar="HADOOP_OPTIONS", show_default=False)] = None,
@@ -74,7 +74,7 @@ def streaming(
     _run(build, "streaming", options | {"output": line.output})
 
 
-@takes_options_of(run, without=_OMITTED)
+@takes_options_of(run, without=_OMITTED_OPTIONS)
 def mrjob(
     options: dict[str, Any],
     script: Annotated[

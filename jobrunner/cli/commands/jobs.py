@@ -69,13 +69,13 @@ def jobs(
     elif since is not None:
         begin = _parse_since(since)
     with open_client(where) as client:
-        listed = client.jobs(
+        statuses = client.jobs(
             user=user, name=name, states=_parse_states(states or []), since=begin, until=end, stale=stale
         )
     if as_json:
-        print(to_json(JobList(listed)))
+        print(to_json(JobList(statuses)))
     else:
-        print(jobs_text(listed, long=long, now_ms=wall_ms()))
+        print(jobs_text(statuses, long=long, now_ms=wall_ms()))
 
 
 def _parse_states(names: list[str]) -> list[JobState]:

@@ -25,7 +25,7 @@ if TYPE_CHECKING:
 
 TOKEN_VARIABLE = "JOBRUNNER_LOCK_TOKEN"
 _POLL_S = 0.02
-_FORWARDED = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP, signal.SIGUSR1, signal.SIGUSR2)
+_FORWARDED_SIGNALS = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP, signal.SIGUSR1, signal.SIGUSR2)
 
 NameArg = Annotated[
     str, typer.Argument(metavar="NAME", help="Lock name, such as warehouse/orders.", show_default=False)
@@ -70,12 +70,12 @@ def lock(
       jobrunner lock warehouse/orders --wait 60 -- ./load_orders.sh
     """
     with open_client(where) as client:
-        held = client.lock(name, ttl=ttl, wait=wait, shared=shared, delay=delay)
-        held.acquire()
+        held_lock = client.lock(name, ttl=ttl, wait=wait, shared=shared, delay=delay)
+        held_lock.acquire()
         try:
-            status = run_while_locked(held, command)
+            status = run_while_locked(held_lock, command)
         finally:
-            was_held_throughout = held.release()
+            was_held_throughout = held_lock.release()
         if status is None:
             raise LockLost(f"lock {name} was lost, and the command killed", name=name)
         if not was_held_throughout and status == 0:  # The command may have finished without the lock.
@@ -83,12 +83,12 @@ def lock(
     raise typer.Exit(status)
 
 
-def run_while_locked(held: "Lock", command: Sequence[str]) -> int | None:
+def run_while_locked(held_lock: "Lock", command: Sequence[str]) -> int | None:
     """Run `command` and return its exit status, or None if it was killed on losing the lock. Raises SpecError."""
     try:
         process = subprocess.Popen(
             command,
-            env={**os.environ, TOKEN_VARIABLE: str(held.token)},
+            env={**os.environ, TOKEN_VARIABLE: str(held_lock.token)},
             process_group=0,
             preexec_fn=parent_death_hook(),  # noqa: PLW1509 - it takes no lock and imports nothing.
         )
@@ -99,11 +99,11 @@ def run_while_locked(held: "Lock", command: Sequence[str]) -> int | None:
         with suppress(ProcessLookupError, PermissionError):
             os.killpg(process.pid, number)
 
-    with signal_handler(forward, *_FORWARDED), _in_foreground(process.pid):
+    with signal_handler(forward, *_FORWARDED_SIGNALS), _in_foreground(process.pid):
         try:
-            while held.state is LeaseState.HELD:
-                if dead := reap_child(process.pid):
-                    _, status = dead
+            while held_lock.state is LeaseState.HELD:
+                if exited := reap_child(process.pid):
+                    _, status = exited
                     process.returncode = status
                     if status >= 0:
                         return status

@@ -23,8 +23,8 @@ if TYPE_CHECKING:
     from jobrunner.client.remote.client import Client
     from jobrunner.client.remote.worker_files import WorkerFiles
 
-_FOLLOW_S = 0.5
-_NAMED_MAX = 10  # Maximum number of attempts listed per traceback.
+_FOLLOW_POLL_S = 0.5
+_SHOWN_ATTEMPTS_MAX = 10  # Maximum number of attempts listed per traceback.
 
 
 @takes_cluster
@@ -66,7 +66,7 @@ def logs(
             _print_all(_attempts(client, subject, failed=failed), files, printer)
             if ended:
                 break
-            time.sleep(_FOLLOW_S)
+            time.sleep(_FOLLOW_POLL_S)
     if printer.has_attempts:
         return
     if failed:
@@ -96,7 +96,7 @@ class LogPrinter(msgspec.Struct):
             return
         first = self.tracebacks.setdefault(info.traceback, info.attempt)
         names = [str(other.attempt) for other in same_traceback if (other.attempt, "traceback") not in self.offsets]
-        shown = first_few(names, _NAMED_MAX)
+        shown = first_few(names, _SHOWN_ATTEMPTS_MAX)
         self.offsets |= {(other.attempt, "traceback"): 0 for other in same_traceback}
         if first != info.attempt:
             self._print_heading(f"{shown} traceback ({info.state}): the same as that of {first}")
@@ -120,7 +120,7 @@ def _print_all(infos: Sequence[AttemptInfo], files: "WorkerFiles", printer: LogP
         same_traceback.setdefault(info.traceback, []).append(info)
     for info in infos:
         printer.has_attempts = True
-        wrote = False
+        has_log = False
         for stream in STREAMS:
             if stream == "traceback" and info.traceback:
                 continue
@@ -128,8 +128,8 @@ def _print_all(infos: Sequence[AttemptInfo], files: "WorkerFiles", printer: LogP
             for data in files.read_log(info, stream, offset):
                 printer.write(info, stream, data)
             if (info.attempt, stream) in printer.offsets:
-                wrote = True
-        if not wrote and info.state != "running":
+                has_log = True
+        if not has_log and info.state != "running":
             kept_by_masters = {"tail": info.tail}
             if not info.traceback:
                 kept_by_masters["traceback"] = info.message

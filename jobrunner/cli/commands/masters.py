@@ -43,7 +43,7 @@ def list_masters(where: ClusterOptions, stale: StaleOpt = False, as_json: JsonOp
     Example:
       jobrunner masters list
     """
-    _show(where, as_json=as_json, stale=stale)
+    _print_masters(where, as_json=as_json, stale=stale)
 
 
 @masters.command("transfer")
@@ -169,16 +169,16 @@ def restore(
             raise SpecError(f"--workers must be at least 0, not {workers}")
         sets.append(f"cluster.workers={workers}")  # Otherwise `cluster up` would add workers up to the old count.
     settings = restored_settings(saved, masters=masters, config=config, sets=sets)
-    count = 0 if parsed else settings.cluster.workers  # Remote workers are started on their own machines.
+    local_workers = 0 if parsed else settings.cluster.workers  # Remote workers are started on their own machines.
     cluster = restore_cluster(
-        saved, str(file), directory.absolute(), settings, workers=count, now_ms=wall_ms(), addresses=parsed
+        saved, str(file), directory.absolute(), settings, workers=local_workers, now_ms=wall_ms(), addresses=parsed
     )
     _print_unfinished_jobs(saved, file)
     if parsed:
-        start = f"copy {directory} to its machines, and start all its daemons there"
+        next_step = f"copy {directory} to its machines, and start all its daemons there"
     else:
-        start = f"start it: jobrunner cluster up --dir {directory}"
-    print(f"created a new cluster from the state of {rfc3339(saved.about.made_ms)}; {start}", file=sys.stderr)
+        next_step = f"start it: jobrunner cluster up --dir {directory}"
+    print(f"created a new cluster from the state of {rfc3339(saved.about.made_ms)}; {next_step}", file=sys.stderr)
     if as_json:
         print(to_json({"cluster_id": cluster.cluster_id, "dir": str(directory), "masters": cluster.addresses}))
     else:
@@ -224,10 +224,10 @@ def recover(
     if not yes:
         raise SpecError("nothing was changed; pass --yes to create the new masters")
     if recovery.is_started_by_operator:
-        start = f"copy {home} to all its machines, in place of the directories there, and start the daemons there"
+        next_step = f"copy {home} to all its machines, in place of the directories there, and start the daemons there"
     else:
-        start = f"start it: jobrunner cluster up --dir {home}"
-    print(f"done; {start}", file=sys.stderr)
+        next_step = f"start it: jobrunner cluster up --dir {home}"
+    print(f"done; {next_step}", file=sys.stderr)
 
 
 def _read(file: Path) -> bytes:
@@ -351,7 +351,7 @@ def add(
         replace_master(home, replace, timeout_s=timeout_s, log=_log)
     else:
         add_master(home, master_id, timeout_s=timeout_s, log=_log)
-    _show(ClusterOptions(directory=directory or HOME, connect_timeout_s=connect_timeout), as_json=as_json)
+    _print_masters(ClusterOptions(directory=directory or HOME, connect_timeout_s=connect_timeout), as_json=as_json)
 
 
 @masters.command("remove")
@@ -376,7 +376,7 @@ def remove(
     from jobrunner.cluster.members import remove_master
 
     remove_master(directory or HOME, id_or_member, timeout_s=_timeout_s(directory, connect_timeout), log=_log)
-    _show(ClusterOptions(directory=directory or HOME, connect_timeout_s=connect_timeout), as_json=as_json)
+    _print_masters(ClusterOptions(directory=directory or HOME, connect_timeout_s=connect_timeout), as_json=as_json)
 
 
 def _log(line: str) -> None:
@@ -392,7 +392,7 @@ def _timeout_s(directory: DirOpt, connect_timeout: ConnectTimeoutOpt) -> float:
     return settings_of(where, config=home / "cluster.toml", sets=()).limits.connect_timeout_ms / 1000
 
 
-def _show(where: ClusterOptions, *, as_json: bool, stale: bool = False) -> None:
+def _print_masters(where: ClusterOptions, *, as_json: bool, stale: bool = False) -> None:
     with open_client(where) as client:
         info = client.cluster(stale=stale)
     print(to_json({"masters": info.masters}) if as_json else masters_text(info))

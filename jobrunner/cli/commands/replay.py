@@ -90,13 +90,13 @@ def _find_path(where: ClusterOptions, id_text: str) -> JobId | TaskId | AttemptI
     job, slash, rest = id_text.partition("/")
     if is_job_prefix(job):
         directory = locate(where).directory
-        known = []
+        local_jobs = []
         if directory is not None:
-            known = [JobId(path.name) for path in directory.glob(f"jobs/{job.lower()}*")]
-        if not known:
+            local_jobs = [JobId(path.name) for path in directory.glob(f"jobs/{job.lower()}*")]
+        if not local_jobs:
             with open_client(where) as client:
                 return find_path(client, id_text)
-        job = only_job(job, known[:10], len(known))
+        job = only_job(job, local_jobs[:10], len(local_jobs))
     try:
         return parse_path(job + slash + rest)
     except ValueError as error:
@@ -120,12 +120,12 @@ def _run(attempt: AttemptId, prepared: "Replay", *, final: bool, debug: bool) ->
     from jobrunner.engine.runtime.replay import plan_of
     from jobrunner.engine.runtime.user_code import describe_failure, original_error
 
-    decoded, stage = plan_of(prepared.plan_file, attempt)
+    plan, stage = plan_of(prepared.plan_file, attempt)
     if final and not stage.final:
         raise SpecError(f"--output: {attempt} writes no part of the output, only input of later tasks")
     try:
         with unescaped_output():
-            return prepared.run(attempt, decoded, stage)
+            return prepared.run(attempt, plan, stage)
     except KeyboardInterrupt:
         raise
     except BaseException as error:  # SystemExit also fails an attempt.
@@ -139,10 +139,10 @@ def _run(attempt: AttemptId, prepared: "Replay", *, final: bool, debug: bool) ->
             print(trace, file=sys.stderr)
             _debug(original)
             trace = ""
-        failed = ReplayError(f"{attempt} also failed locally: {failure.message}", traceback=trace)
+        replay_error = ReplayError(f"{attempt} also failed locally: {failure.message}", traceback=trace)
         if failure.position is not None:
-            failed.add_note(f"it read {failure.position}")
-        raise failed from None
+            replay_error.add_note(f"it read {failure.position}")
+        raise replay_error from None
 
 
 def _debug(error: BaseException) -> None:

@@ -87,7 +87,7 @@ def run(
         connect = partial(open_client, where, config=config, sets=sets or [])
     prints = "output" not in arguments.options
     if prints:
-        _check_prints(as_json=as_json, is_remote=bool(connect or options.get("ray")))
+        _check_can_print(as_json=as_json, is_remote=bool(connect or options.get("ray")))
     progress: Progress = _shown_progress
     if options.get("inline"):
         progress = partial(_inline_output, is_piped=as_json or (prints and not sys.stdout.isatty()))
@@ -97,7 +97,7 @@ def run(
             options=options,
             load_settings=partial(settings_of, where, config=config, sets=sets or []),
             connect=connect,
-            load_job=partial(_load, arguments, output=output, prints=prints),
+            load_job=partial(_load_request, arguments, output=output, prints=prints),
             forks_tasks=has_hash_seed,
             handles_signals=True,
         )
@@ -127,7 +127,7 @@ def submit(
     from jobrunner.client.remote import upload as submission
 
     with open_client(where, config=config, sets=sets or []) as client:
-        request = _load(arguments, output=arguments.options["output"])
+        request = _load_request(arguments, output=arguments.options["output"])
         print(submission.submit(client, request).id)
 
 
@@ -161,8 +161,7 @@ def wait(
 # --- loading the job --------------------------------------------------------------------------------------------------
 
 
-def _check_prints(*, as_json: bool, is_remote: bool) -> None:
-    """Raise SpecError if the result cannot be printed."""
+def _check_can_print(*, as_json: bool, is_remote: bool) -> None:
     if as_json or is_remote:
         when = "with --json" if as_json else "on a running cluster or on Ray"
         raise SpecError(f"--output is required {when}, because the result cannot be printed")
@@ -177,8 +176,8 @@ def _output_of(arguments: JobArguments) -> AbstractContextManager[object]:
     return temporary_output()
 
 
-def _load(arguments: JobArguments, *, output: object, prints: bool = False) -> "JobRequest":
-    """Import the job and validate its options. If it `prints` its result, `output` is temporary."""
+def _load_request(arguments: JobArguments, *, output: object, prints: bool = False) -> "JobRequest":
+    """Import the job and validate its options. With `prints`, the result goes to stdout, and `output` is temporary."""
     with gc_paused():
         import jobrunner.client.remote.client  # noqa: F401 - this loads most of the modules that a run needs
         from jobrunner.cli.target import load_target
@@ -216,28 +215,28 @@ def _with_overrides(job: "Job", overrides: dict[str, Any]) -> "Job":
 def _shown_progress(started: RunStart) -> Iterator[OnStatus]:
     """Show the job's progress. For an embedded cluster, also show its web UI and what the job's functions print."""
     with make_display() as display:
-        advised = set[str]()
-        printed = None
+        shown_advice = set[str]()
+        user_output = None
         if started.cluster is not None:
-            printed = UserOutput(started.cluster.directory, display.write)
+            user_output = UserOutput(started.cluster.directory, display.write)
             display.write(started.cluster.web_ui_line())
 
         def show(status: JobStatus) -> None:
             for advice in status.advice:
-                if advice.kind == "idle_slots" and advice.kind not in advised:  # The user may want to restart now.
-                    advised.add(advice.kind)
+                if advice.kind == "idle_slots" and advice.kind not in shown_advice:  # The user may want to restart now.
+                    shown_advice.add(advice.kind)
                     display.write(f"jobrunner: {advice}")
             if started.request.is_printed:
                 status = msgspec.structs.replace(status, output="stdout")
             display.show(status)
-            if printed is not None:
-                printed.poll()
+            if user_output is not None:
+                user_output.poll()
 
         try:
             yield show
         finally:
-            if printed is not None:
-                printed.poll(last=True)
+            if user_output is not None:
+                user_output.poll(last=True)
 
 
 @contextmanager

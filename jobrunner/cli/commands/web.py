@@ -92,7 +92,7 @@ def ui(
     addresses = sorted(located.addresses, key=lambda address: address not in leaders)  # The leader first.
 
     def show(address: str, ticket: str) -> None:
-        _show(f"http://{address}/{query}#t={ticket}", address, opens=opens)
+        _show_url(f"http://{address}/{query}#t={ticket}", address, opens=opens)
 
     is_local = all(is_loopback(split_address(address)[0]) for address in addresses)
     is_direct = client_certificates(settings.cluster) is None and is_local
@@ -157,7 +157,7 @@ def _has_browser() -> bool:
     return sys.platform == "darwin" or any(os.environ.get(name) for name in ("DISPLAY", "WAYLAND_DISPLAY", "BROWSER"))
 
 
-def _show(url: str, address: str, *, opens: bool) -> None:
+def _show_url(url: str, address: str, *, opens: bool) -> None:
     """Print the web UI's URL, and with `opens` show it in a browser. `address` is host:port."""
     print(url, flush=True)
     if opens:

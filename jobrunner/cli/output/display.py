@@ -24,7 +24,7 @@ if TYPE_CHECKING:
     from rich.progress import TaskID
 
 _POLL_S = 0.5  # Log polling interval.
-_BYTES_MAX = 1 << 20  # Output from the job's functions is truncated after this.
+_SHOWN_BYTES_MAX = 1 << 20  # Output from the job's functions is truncated after this.
 _READ_BYTES = 1 << 16
 
 
@@ -105,8 +105,8 @@ class UserOutput:
         self._show = show
         self._now = now
         self._polled_at = 0.0
-        self._read: dict[str, int] = {}  # Bytes already shown, by log path.
-        self._bytes_left = _BYTES_MAX
+        self._shown_bytes: dict[str, int] = {}  # By log path.
+        self._bytes_left = _SHOWN_BYTES_MAX
 
     def poll(self, *, last: bool = False) -> None:
         """Show new lines. If `last` is true, include an unterminated final line."""
@@ -119,7 +119,7 @@ class UserOutput:
 
     def _poll_file(self, path: str, *, last: bool) -> None:
         with open(path, "rb") as file:
-            file.seek(self._read.get(path, 0))
+            file.seek(self._shown_bytes.get(path, 0))
             while self._bytes_left > 0 and (data := file.read(_READ_BYTES)):
                 if last or len(data) == _READ_BYTES:
                     lines = data
@@ -127,7 +127,7 @@ class UserOutput:
                     lines = data[: data.rfind(b"\n") + 1]
                 if not lines:
                     return
-                self._read[path] = self._read.get(path, 0) + len(lines)
+                self._shown_bytes[path] = self._shown_bytes.get(path, 0) + len(lines)
                 self._bytes_left -= len(lines)
                 self._show(lines.decode(errors="replace").removesuffix("\n"))
                 if self._bytes_left <= 0:

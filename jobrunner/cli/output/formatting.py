@@ -46,12 +46,12 @@ def ray_object(ray: "RayStatus") -> dict[str, object]:
         "namespace": ray.namespace,
         "reachable": ray.reachable,
         "quorum_survives_node_loss": ray.quorum_survives_node_loss,
-        "draining_nodes": {node: _seconds(left_s) for node, left_s in ray.draining.items()},
+        "draining_nodes": {node: _rounded_seconds(left_s) for node, left_s in ray.draining.items()},
         "actors": [_actor_object(actor) for actor in ray.actors],
     }
 
 
-def _seconds(left_s: float) -> float | None:
+def _rounded_seconds(left_s: float) -> float | None:
     """Round the time left, or return None if Ray reported no deadline."""
     if math.isinf(left_s):
         return None
@@ -112,7 +112,7 @@ def cluster_object(info: ClusterInfo, ray: "RayStatus | None" = None) -> object:
 
 
 _RECORD_CHARS_MAX = 100
-_PHASE_SHOWN_S = 0.05  # A shorter phase would show as 0.0.
+_PHASE_MIN_S = 0.05  # A shorter phase would show as 0.0.
 
 
 def end_line(status: JobStatus) -> str:
@@ -185,7 +185,6 @@ def _report_text(report: RunReport) -> str:
 
 
 def _origin_lines(status: JobStatus) -> Iterator[str]:
-    """Describe the command and parameters that started a job."""
     if status.job_id is not None:
         yield f"job_id     {escape_controls(status.job_id)}"
     if status.command:
@@ -204,8 +203,8 @@ def _io_lines(status: JobStatus) -> Iterator[str]:
         yield f"wrote      {records}, {written.bytes} bytes in {counted(written.files, 'file')}"
     if traffic := status.traffic:
         requests = f"{counted(traffic.requests, 'request')} ({traffic.retries} retried)"
-        moved = f"{traffic.read_bytes} bytes read, {traffic.written_bytes} written"
-        yield f"store      {requests}, {moved}, {traffic.wait_ms / 1000:.1f} s of waiting"
+        transferred = f"{traffic.read_bytes} bytes read, {traffic.written_bytes} written"
+        yield f"store      {requests}, {transferred}, {traffic.wait_ms / 1000:.1f} s of waiting"
     if status.left_s is not None:
         low, high = (format_age(round(seconds * 1000)) for seconds in status.left_s)
         yield f"left       {low} to {high}"
@@ -233,9 +232,9 @@ def _resource_lines(status: JobStatus) -> Iterator[str]:
 
 def _stage_lines(stage: StageStatus, *, shows_edges: bool) -> Iterator[str]:
     head = f"{stage.name:<10} {stage_text(stage, named=False)}"
-    ends = [f"{name} {count}" for name, count in stage.attempts.items() if count]
-    if ends:
-        head += f"; attempts: {', '.join(ends)}"
+    attempt_counts = [f"{name} {count}" for name, count in stage.attempts.items() if count]
+    if attempt_counts:
+        head += f"; attempts: {', '.join(attempt_counts)}"
     yield head
     indent = " " * 11
     if stage.label:
@@ -253,7 +252,7 @@ def _stage_lines(stage: StageStatus, *, shows_edges: bool) -> Iterator[str]:
 def _tally_lines(status: JobStatus) -> Iterator[str]:
     """Describe a job's time by phase, its counters and its bad input."""
     for kind, phases in status.phases.items():
-        spent = [f"{name} {phase.seconds:.1f}" for name, phase in phases.items() if phase.seconds >= _PHASE_SHOWN_S]
+        spent = [f"{name} {phase.seconds:.1f}" for name, phase in phases.items() if phase.seconds >= _PHASE_MIN_S]
         if spent:
             yield f"seconds    {kind}: {', '.join(spent)} (winning attempts)"
     for name, value in status.counters.items():
@@ -400,7 +399,6 @@ def masters_text(info: ClusterInfo) -> str:
 
 
 def _table_lines(rows: Sequence[Sequence[str]]) -> list[str]:
-    """Format rows as aligned columns."""
     widths = [max(len(cell) for cell in column) for column in zip(*rows, strict=True)]
     return ["  ".join(cell.ljust(width) for cell, width in zip(row, widths, strict=True)).rstrip() for row in rows]
 
@@ -481,7 +479,7 @@ def history_text(history: JobHistory) -> str:
     width = max(len(_event_text(event)) for event in history.events)
     for event in history.events:
         seconds = _seconds_between(first.at, event.at)
-        details = ", ".join(text for text in (_where(event), event.cause) if text)
+        details = ", ".join(text for text in (_worker_text(event), event.cause) if text)
         lines.append(f"{seconds:>10.3f} s  {_event_text(event).ljust(width)}  {details}".rstrip())
     if history.dropped:
         lines.append(f"({history.dropped} intermediate events of the job were dropped)")
@@ -493,18 +491,18 @@ def _event_text(event: JobHistoryEntry) -> str:
     if event.task is None:
         return event.what
     if event.attempt is None:
-        return f"{event.task} {_readable(event.what)}"
-    return f"{event.task}/{event.attempt} {_readable(event.what)}"
+        return f"{event.task} {_with_spaces(event.what)}"
+    return f"{event.task}/{event.attempt} {_with_spaces(event.what)}"
 
 
-def _readable(event: str) -> str:
+def _with_spaces(event: str) -> str:
     """Replace underscores with spaces if `event` is an `EndCause`."""
     if event in {cause.value for cause in EndCause}:
         return event.replace("_", " ")
     return event
 
 
-def _where(event: JobHistoryEntry) -> str | None:
+def _worker_text(event: JobHistoryEntry) -> str | None:
     if event.worker and event.task:
         return f"on {event.worker}"
     return event.worker
