@@ -9,15 +9,15 @@ import msgspec
 from jobrunner.support.error_text import nearest
 from jobrunner.support.errors import SpecError
 
-_SINGLE = (
+_SINGLE_VALUED = (
     "output", "mapper", "reducer", "combiner", "partitioner", "numReduceTasks", "inputformat", "outputformat", "io",
     "fs", "dfs", "inputreader",
 )  # fmt: skip
-_REPEATED = ("D", "jobconf", "conf", "additionalconfspec", "cmdenv", "files", "archives")
-_LISTS = ("input", "file", "cacheFile", "cacheArchive")  # These take any number of values.
+_REPEATABLE = ("D", "jobconf", "conf", "additionalconfspec", "cmdenv", "files", "archives")
+_MULTI_VALUED = ("input", "file", "cacheFile", "cacheArchive")  # These take any number of values.
 IGNORED = ("libjars", "jt", "mapdebug", "reducedebug", "tokenCacheFile")
 IGNORED_FLAGS = ("lazyOutput", "background", "verbose", "debug")
-_OPTIONS = (*_SINGLE, *_REPEATED, *_LISTS, *IGNORED, *IGNORED_FLAGS)
+_OPTIONS = (*_SINGLE_VALUED, *_REPEATABLE, *_MULTI_VALUED, *IGNORED, *IGNORED_FLAGS)
 _BRACES = re.compile(r"\{([^{}]*)\}")
 
 
@@ -30,11 +30,11 @@ class CommandLine(msgspec.Struct, frozen=True):
     def parse(cls, words: Sequence[str]) -> "CommandLine":
         """Parse the arguments of `mapred streaming`, in any order. Raises SpecError."""
         values: dict[str, list[str]] = {}
-        rest = list(reversed(words))
-        while rest:
-            word = rest.pop()
+        unparsed = list(reversed(words))
+        while unparsed:
+            word = unparsed.pop()
             if word.startswith("-D") and word != "-D":
-                rest.append(word[2:])
+                unparsed.append(word[2:])
                 word = "-D"
             name = word.lstrip("-")
             if name == word or name not in _OPTIONS:
@@ -44,16 +44,16 @@ class CommandLine(msgspec.Struct, frozen=True):
                 raise SpecError(f"{word!r} is not an option of Hadoop Streaming or of jobrunner{hint}")
             if name == "jobconf":
                 name = "D"
-            known = values.setdefault(name, [])
+            option_values = values.setdefault(name, [])
             if name in IGNORED_FLAGS:
                 continue
-            if not rest or _is_option(rest[-1]):
+            if not unparsed or _is_option(unparsed[-1]):
                 raise SpecError(f"{word} needs a value")
-            known.append(rest.pop())
-            if name in _SINGLE and len(set(known)) > 1:
-                raise SpecError(f"{word} takes one value, but got both {known[0]!r} and {known[-1]!r}")
-            while name in _LISTS and rest and not rest[-1].startswith("-"):
-                known.append(rest.pop())
+            option_values.append(unparsed.pop())
+            if name in _SINGLE_VALUED and len(set(option_values)) > 1:
+                raise SpecError(f"{word} takes one value, but got both {option_values[0]!r} and {option_values[-1]!r}")
+            while name in _MULTI_VALUED and unparsed and not unparsed[-1].startswith("-"):
+                option_values.append(unparsed.pop())
         if "input" not in values:
             raise SpecError("-input is required: give at least one file, glob, directory or URL")
         return cls(values)

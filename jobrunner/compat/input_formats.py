@@ -39,11 +39,11 @@ if TYPE_CHECKING:
 _LF = ord("\n")
 _CR = ord("\r")
 _SCAN_BYTES = 1 << 20
-_SLOP = 0.1  # A remainder of up to this share of the split size does not get a split of its own.
+_SPLIT_SLOP = 0.1  # A remainder of up to this share of the split size does not get a split of its own.
 
 
 def _equal_starts(file: InputFile, split_bytes: int, split_bytes_min: int) -> Sequence[int]:
-    count = min(math.ceil(file.bytes / split_bytes - _SLOP), file.bytes // split_bytes_min)
+    count = min(math.ceil(file.bytes / split_bytes - _SPLIT_SLOP), file.bytes // split_bytes_min)
     return [file.bytes * number // count for number in range(count)] or [0]
 
 
@@ -107,13 +107,13 @@ class _TextReader(BatchReader):
 
     def batches(self) -> Iterator[pa.RecordBatch]:
         if self._format.delimiter:
-            return map(_batch_of, self._delimited())
-        return map(_batch_of, self._terminated())
+            return map(_batch_of, self._delimited_blocks())
+        return map(_batch_of, self._line_blocks())
 
     def position(self, line: int) -> Any:
         return None
 
-    def _terminated(self) -> Iterator[bytes]:
+    def _line_blocks(self) -> Iterator[bytes]:
         format = self._format
         for data in self._read_range():
             if not data.endswith(b"\n"):
@@ -135,7 +135,7 @@ class _TextReader(BatchReader):
                 starts = np.append(0, np.flatnonzero(is_end) + 1)
                 yield self._with_keys(self._offsets(self._offset + starts), unterminated(split_lines(block)))
 
-    def _delimited(self) -> Iterator[bytes]:
+    def _delimited_blocks(self) -> Iterator[bytes]:
         delimiter = self._format.delimiter
         pending = b""
         start = 0

@@ -69,14 +69,14 @@ _AGGREGATORS: dict[str, Callable[[Iterator[bytes]], bytes]] = {
     "UniqValueCount": lambda values: b"%d" % len(set(values)),
     "ValueHistogram": _histogram,
 }
-_BY_LOWER_CASE = {name.lower().encode(): function for name, function in _AGGREGATORS.items()}
+_AGGREGATORS_BY_LOWER_CASE = {name.lower().encode(): function for name, function in _AGGREGATORS.items()}
 
 
 def aggregate(blocks: Iterator[bytes], workspace: Workspace) -> Iterator[bytes]:
     """Reduce the values of each key `Type:id` with the aggregator `Type`, like `-reducer aggregate`. Raises Fatal."""
     for key, values in groups_of(runs_of(blocks, INTERNAL_FIELDS, values=True)):
         kind, colon, name = key.partition(b":")
-        aggregator = _BY_LOWER_CASE.get(kind.lower())
+        aggregator = _AGGREGATORS_BY_LOWER_CASE.get(kind.lower())
         if not colon or aggregator is None:
             form = f"TYPE:NAME, where TYPE is one of {', '.join(_AGGREGATORS)}"
             raise Fatal(f"reducer aggregate: the key {key!r:.200} must have the form {form}")

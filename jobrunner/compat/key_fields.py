@@ -25,8 +25,8 @@ if TYPE_CHECKING:
 
 logger = logging.getLogger(__name__)
 
-_POSITIVE = r"(0*[1-9]\d{0,8})"
-_KEY = re.compile(rf"{_POSITIVE}(?:\.{_POSITIVE})?([nr]*)(?:,(\d{{1,9}})(?:\.(\d{{1,9}}))?([nr]*))?", re.ASCII)
+_POSITION = r"(0*[1-9]\d{0,8})"
+_KEY_OPTION = re.compile(rf"{_POSITION}(?:\.{_POSITION})?([nr]*)(?:,(\d{{1,9}})(?:\.(\d{{1,9}}))?([nr]*))?", re.ASCII)
 _NUMBER = r"^[ \t]*(?P<sign>-?)0*(?P<whole>[0-9]*)(?:\.(?P<fraction>[0-9]*[1-9]))?"
 
 
@@ -70,7 +70,7 @@ def parse_key_parts(name: str, options: str) -> tuple[KeyPart, ...]:
             flags += word[1:]
         elif not word.startswith("-k"):
             logger.warning("%s: %s is ignored, as in Hadoop, which knows only -k, -n, -r and -nr", name, word)
-        elif match := _KEY.fullmatch(word[2:] or next(words, "")):
+        elif match := _KEY_OPTION.fullmatch(word[2:] or next(words, "")):
             field, byte, start_flags, last_field, last_byte, end_flags = match.groups("")
             parts.append(
                 KeyPart(

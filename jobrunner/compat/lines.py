@@ -60,18 +60,18 @@ def resized(blocks: Iterable[bytes], size: int) -> Iterator[bytes]:
         start = 0
         while pending_bytes + len(block) - start >= size:
             end = block.index(b"\n", start + size - pending_bytes - 1) + 1
-            whole = b"".join([*pending, block[start:end]])
+            full_block = b"".join([*pending, block[start:end]])
             pending = []
             pending_bytes = 0
             start = end
-            yield whole
+            yield full_block
         if start < len(block):
             pending.append(block[start:])
             pending_bytes += len(block) - start
     if pending:
-        whole = b"".join(pending)
+        full_block = b"".join(pending)
         pending = []
-        yield whole
+        yield full_block
 
 
 def with_newlines(block: bytes) -> bytes:
@@ -103,7 +103,6 @@ def contents(column: pa.Array) -> tuple[Bytes, Integers]:
 
 
 def block_of(column: pa.Array) -> bytes:
-    """Concatenate the rows of a column."""
     data, _ = contents(column)
     return data.tobytes()
 
@@ -143,10 +142,10 @@ def joined(*parts: pa.Array | bytes) -> pa.Array:
 
 def find_separator(data: Bytes, separator: bytes, starts: Integers, ends: Integers, count: int) -> Integers:
     """Return the offset of the `count`th separator in each span of `data`, or its end if it has fewer."""
-    room = max(0, len(data) - len(separator) + 1)
-    matches = data[:room] == separator[0]
+    candidates = max(0, len(data) - len(separator) + 1)
+    matches = data[:candidates] == separator[0]
     for shift, byte in enumerate(separator[1:], 1):
-        matches &= data[shift : shift + room] == byte
+        matches &= data[shift : shift + candidates] == byte
     occurrences = np.append(np.flatnonzero(matches), len(data))
     for _ in range(count):
         positions = occurrences[np.minimum(occurrences.searchsorted(starts), len(occurrences) - 1)]
@@ -185,18 +184,18 @@ def runs_of(
     """Yield runs of adjacent lines with equal keys, as the key and the unterminated lines, or only their `values`."""
     for block in resized(blocks, BLOCK_BYTES):
         lines = split_lines(block)
-        firsts = _changes(lines)  # Sorted lines often repeat, so parse only the first of each series of equal lines.
-        distinct = lines.take(arrow.number_column(firsts))
+        series_starts = _changes(lines)  # Sorted lines often repeat, so parse each series of equal lines once.
+        distinct = lines.take(arrow.number_column(series_starts))
         keys, rest = fields.split(distinct)
         if values:
             distinct = joined(rest, b"\n")
-        repeats = np.diff(firsts, append=len(lines))
+        repeats = np.diff(series_starts, append=len(lines))
         items = np.array(_to_list(distinct), object).repeat(repeats).tolist()
         is_start = np.zeros(len(lines), bool)
-        is_start[firsts[_changes(keys)]] = True
+        is_start[series_starts[_changes(keys)]] = True
         is_start[::_RUN_LINES] = True
         starts = np.flatnonzero(is_start)
-        series = firsts.searchsorted(starts, "right") - 1  # For each run, the series of its first line.
+        series = series_starts.searchsorted(starts, "right") - 1  # For each run, the series of its first line.
         run_keys = _to_list(joined(keys.take(arrow.number_column(series)), b"\n"))
         bounds = [*starts.tolist(), len(lines)]
         yield from zip(run_keys, map(items.__getitem__, map(slice, bounds, bounds[1:])), strict=True)

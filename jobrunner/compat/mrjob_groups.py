@@ -33,7 +33,7 @@ _VALUE_BYTES = 12
 
 
 class Grouper:
-    """A grouper of a mapper's (str, int) pairs. It stops at any other pair, or once the job has `printed` output."""
+    """Groups a mapper's (str, int) pairs. It stops at any other pair, or once `printed` (the job's stdout) has data."""
 
     def __init__(self, pairs: Iterator[tuple[Any, Any]], bytes_max: int, printed: Sized) -> None:
         self.rest = pairs

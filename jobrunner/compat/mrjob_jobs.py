@@ -35,7 +35,7 @@ logger = logging.getLogger(__name__)
 # mrjob warns about this even if there is no mrjob.conf at all.
 logging.getLogger("mrjob.conf").addFilter(lambda record: not record.getMessage().startswith("No configs specified"))
 
-_USED = frozenset({"cmdenv", "jobconf", "label", "py_files", "upload_archives", "upload_dirs", "upload_files"})
+_USED_OPTS = frozenset({"cmdenv", "jobconf", "label", "py_files", "upload_archives", "upload_dirs", "upload_files"})
 _REFUSED = {
     "setup": "use --requirements for packages, cmdenv for variables, and DIRS or py_files for modules",
     "hadoop_extra_args": "use jobconf for properties",
@@ -157,10 +157,10 @@ class _StepTranslator:
         self._job = job
         self._runner = runner
         defaults = runner._default_opts()
-        given = [name for name, value in runner._opts.items() if value and value != defaults.get(name)]
-        for name in _REFUSED.keys() & given:
+        changed = [name for name, value in runner._opts.items() if value and value != defaults.get(name)]
+        for name in _REFUSED.keys() & changed:
             raise SpecError(f"the mrjob option {name} is not supported, and could change the result; {_REFUSED[name]}")
-        self.ignored = [f"the mrjob option {name}" for name in sorted(given) if name not in _USED]
+        self.ignored = [f"the mrjob option {name}" for name in sorted(changed) if name not in _USED_OPTS]
         self._imports = self._add_files(files)
         self._partitioner = self._choose("PARTITIONER", job.partitioner(), steps.PARTITIONERS)
         self._output_format = self._choose("HADOOP_OUTPUT_FORMAT", job.hadoop_output_format(), steps.OUTPUT_FORMATS)
@@ -186,7 +186,7 @@ class _StepTranslator:
             files.add("DIRS, ARCHIVES", path, name, is_archive=True)
         for path in self._runner._opts["py_files"]:
             files.add("py_files", path)
-        taken = files.top_names
+        shipped_names = files.top_names
         code = compile(script.source, script.path, "exec", dont_inherit=True)
         for module in find_modules([], nested_code(code), []).local:
             name = module.name.replace(".", "/")
@@ -194,7 +194,7 @@ class _StepTranslator:
                 name += ".py"
             else:
                 name += "/__init__.py"
-            if module.file and name.partition("/")[0] not in taken:
+            if module.file and name.partition("/")[0] not in shipped_names:
                 files.add("SCRIPT", module.file, name)
         return tuple(map(os.path.basename, self._runner._opts["py_files"]))
 

@@ -37,8 +37,8 @@ Item = TypeVar("Item")
 
 _NO_KEY = object()
 _DECODED_BYTES = 1 << 16  # Lines are decoded in blocks that fit in the CPU cache.
-_PAIRS_MAX = 1 << 14  # Per block of output.
-_KEYED = (protocols._KeyCachingProtocol.read, protocols.TextProtocol.read, protocols.BytesProtocol.read)
+_PAIRS_MAX = 1 << 14  # The maximum number of pairs in one block of output.
+_KEYED_READS = (protocols._KeyCachingProtocol.read, protocols.TextProtocol.read, protocols.BytesProtocol.read)
 _DECOMPRESSORS: dict[str, Callable[[BinaryIO], io.BufferedIOBase]] = {".gz": gzip.open, ".bz2": bz2.open}
 
 
@@ -47,14 +47,14 @@ class _ScriptExit(BaseException):
 
 
 @contextlib.contextmanager
-def _replaced(owner: object, **attributes: object) -> Iterator[None]:
-    before = {name: getattr(owner, name) for name in attributes}
+def _patched(owner: object, **attributes: object) -> Iterator[None]:
+    originals = {name: getattr(owner, name) for name in attributes}
     try:
         for name, value in attributes.items():
             setattr(owner, name, value)
         yield
     finally:
-        for name, value in before.items():
+        for name, value in originals.items():
             setattr(owner, name, value)
 
 
@@ -75,15 +75,15 @@ class Script(msgspec.Struct, frozen=True):
         module.__file__ = file
         lines = decode_source(self.source).splitlines(keepends=True)
         linecache.cache[self.path] = (len(self.source), None, lines, self.path)
-        before = sys.modules.get(module.__name__)
+        previous_module = sys.modules.get(module.__name__)
         sys.modules[module.__name__] = module  # For pickle and inspect.
         try:
-            with _replaced(sys, argv=[file, *arguments], path=[os.path.dirname(file), *sys.path]):
+            with _patched(sys, argv=[file, *arguments], path=[os.path.dirname(file), *sys.path]):
                 yield self._execute(module)
         finally:
             del sys.modules[module.__name__]
-            if before is not None:
-                sys.modules[module.__name__] = before
+            if previous_module is not None:
+                sys.modules[module.__name__] = previous_module
 
     def _execute(self, module: ModuleType) -> MRJob:
         name = os.path.basename(self.path)
@@ -95,7 +95,7 @@ class Script(msgspec.Struct, frozen=True):
             raise SpecError(f"SCRIPT: {name} calls make_runner() itself; name the job: {name}:{type(job).__name__}")
 
         try:
-            with _replaced(MRJob, execute=execute, make_runner=make_runner):
+            with _patched(MRJob, execute=execute, make_runner=make_runner):
                 exec(compile(self.source, self.path, "exec", dont_inherit=True), vars(module))
         except _ScriptExit as started:
             if not self.job_class:
@@ -172,14 +172,14 @@ class StepFunction(msgspec.Struct, frozen=True):
         if self.is_raw:
             arguments += [self._local_file(workspace.input_file, workspace), workspace.input_file]
         if "mrjob" in workspace.loaded:
-            with _replaced(sys, argv=[sys.argv[0], *arguments]):
+            with _patched(sys, argv=[sys.argv[0], *arguments]):
                 return workspace.loaded["mrjob"]()
         workspace.callback(os.environ.update, dict(os.environ))  # Callbacks run in reverse order.
         workspace.callback(os.environ.clear)
         os.environ.update(workspace.environment)
         workspace.enter_context(contextlib.chdir(workspace.directory))
         paths = [os.path.join(workspace.directory, name) for name in self.imports]
-        workspace.enter_context(_replaced(sys, path=[*paths, *sys.path]))
+        workspace.enter_context(_patched(sys, path=[*paths, *sys.path]))
         file = os.path.join(workspace.directory, os.path.basename(self.script.path))
         job = workspace.enter_context(self.script.started(file, arguments))
         workspace.loaded["mrjob"] = type(job)
@@ -229,12 +229,12 @@ class _FunctionRun:
         self._calls_mapper = self._role == "mapper" and is_inherited and not function.is_raw
         read_function = getattr(read, "__func__", None)
         self._reads_text = read_function is protocols.TextValueProtocol.read
-        self.groups_by_first_field = self._role != "mapper" and is_inherited and read_function in _KEYED
+        self.groups_by_first_field = self._role != "mapper" and is_inherited and read_function in _KEYED_READS
         self.keeps_plain_pairs = _is_pure(write) and isinstance(write.__self__, protocols._KeyCachingProtocol)
 
     def redirected(self) -> contextlib.AbstractContextManager[None]:
         """Capture what the job prints. Use it only while the job's code runs, because filters are interleaved."""
-        return _replaced(sys, stdout=self._text_stdout, stderr=self._text_stderr)
+        return _patched(sys, stdout=self._text_stdout, stderr=self._text_stderr)
 
     def watch(self, items: Iterable[Item]) -> Iterator[Item]:
         return with_progress(items, self._task.progress)

@@ -27,8 +27,8 @@ from jobrunner.support.system import portability
 _READ_BYTES = 1 << 20
 _BYTES_PER_S = 300e6  # `_ProgramRun._pace` sleeps as long as a pipe takes to fill at this speed.
 _POLL_S = 0.1
-_CHILDREN_S = 5.0  # How long children may outlive a program. A shell does not wait for `>(command)`.
-_DRAIN_ROUNDS = 4  # Enough to empty the pipes of a program that has exited.
+_CHILD_GRACE_S = 5.0  # How long children may outlive a program. A shell does not wait for `>(command)`.
+_DRAIN_CHECKS = 4  # Enough to empty the pipes of a program that has exited.
 _WORD = re.compile(r"""'([^']*)'?|"([^"]*)"?|([^ '"]+)""")
 
 
@@ -73,9 +73,9 @@ class _ProgramRun:
         self._stderr = workspace.reporter()
         self._timeout_s = workspace.task.plan.attempt.timeout_ms / 1000
         self._process = self._start()
-        self._is_gone = False  # The whole process group has ended, so its id may be reused.
+        self._group_has_ended = False  # Once true, the id of the process group may be reused.
         self._exited_at = 0.0  # When the exit was noticed.
-        self._rounds = 0  # The number of calls to `_check` since the exit.
+        self._checks_since_exit = 0
         self._selector = selectors.DefaultSelector()
         pipes = cast("list[IO[bytes]]", [self._process.stdin, self._process.stdout, self._process.stderr])
         for pipe in pipes:
@@ -84,7 +84,7 @@ class _ProgramRun:
         self._selector.register(self._stdin, selectors.EVENT_WRITE)
         self._selector.register(self._stdout, selectors.EVENT_READ)
         self._selector.register(stderr, selectors.EVENT_READ)
-        self._capacity = min(portability.enlarge_pipe(pipe.fileno()) for pipe in pipes)
+        self._pipe_bytes = min(portability.enlarge_pipe(pipe.fileno()) for pipe in pipes)
 
     def _start(self) -> "subprocess.Popen[bytes]":
         workspace = self._workspace
@@ -143,22 +143,22 @@ class _ProgramRun:
                 idle_s = 0.0
             else:
                 idle_s += time.monotonic() - started
-            moved = 0
+            moved_bytes = 0
             for pipe in ready:
                 if pipe is self._stdin:
                     sent = self._send(unsent)
-                    moved += sent
+                    moved_bytes += sent
                     unsent = unsent[sent:]
                     continue
                 data = os.read(pipe.fileno(), _READ_BYTES)
                 if not data:
                     self._close(pipe)
                 elif pipe is self._stdout:
-                    moved += len(data)
+                    moved_bytes += len(data)
                     yield data
                 else:
                     self._stderr.write(data)
-            self._pace(moved)
+            self._pace(moved_bytes)
             # Reset the attempt's timeout. `_check` detects hangs instead, and can report the program's stderr.
             self._workspace.task.progress()
             self._check(idle_s)
@@ -177,10 +177,10 @@ class _ProgramRun:
             self._process.wait(_POLL_S)
         return []
 
-    def _pace(self, moved: int) -> None:
+    def _pace(self, moved_bytes: int) -> None:
         """Let data accumulate. Waking up for each small write of a program would cost more than handling the data."""
-        if 0 < moved < self._capacity // 2:
-            time.sleep(self._capacity / _BYTES_PER_S)
+        if 0 < moved_bytes < self._pipe_bytes // 2:
+            time.sleep(self._pipe_bytes / _BYTES_PER_S)
 
     def _send(self, unsent: memoryview) -> int:
         try:
@@ -196,9 +196,9 @@ class _ProgramRun:
         pipe.close()
 
     def _has_ended(self) -> bool:
-        if not self._is_gone and self._process.poll() is not None:
-            self._is_gone = not portability.group_alive(self._process.pid)
-        return self._is_gone
+        if not self._group_has_ended and self._process.poll() is not None:
+            self._group_has_ended = not portability.group_alive(self._process.pid)
+        return self._group_has_ended
 
     def _check(self, idle_s: float) -> None:
         """Raise ProgramFailed if the program hangs, or if its children outlive it for too long."""
@@ -208,9 +208,9 @@ class _ProgramRun:
                 raise self._failure(f"hangs: it has not read or written for {self._timeout_s:g} s ({setting})")
             return
         self._exited_at = self._exited_at or time.monotonic()
-        self._rounds += 1
-        is_late = time.monotonic() - self._exited_at > min(_CHILDREN_S, self._timeout_s)
-        if is_late and self._rounds > _DRAIN_ROUNDS and (self._selector.get_map() or not self._has_ended()):
+        self._checks_since_exit += 1
+        is_late = time.monotonic() - self._exited_at > min(_CHILD_GRACE_S, self._timeout_s)
+        if is_late and self._checks_since_exit > _DRAIN_CHECKS and (self._selector.get_map() or not self._has_ended()):
             self._check_status()
             raise self._failure("has exited but left child processes running, so its output may be incomplete")
 
@@ -226,7 +226,7 @@ class _ProgramRun:
 
     def stop(self) -> None:
         """Kill whatever is still running, and close the pipes."""
-        if not self._is_gone:
+        if not self._group_has_ended:
             with contextlib.suppress(ProcessLookupError, PermissionError):
                 os.killpg(self._process.pid, signal.SIGKILL)
         self._selector.close()

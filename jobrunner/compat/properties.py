@@ -5,7 +5,7 @@ Every property reaches the programs' environment. What else happens depends on t
     a front end reads it                 it takes effect
     unsupported, may change the result   the job is refused
     any other Hadoop property            a warning names it
-    defined by the user                  nothing else
+    defined by the user                  nothing else happens
 """
 
 import logging
@@ -72,7 +72,7 @@ _AFFECTS_RESULT = re.compile(
     r"|mapred(uce)?\.((input|output|partition|cache|job\.cache|linerecordreader)\..*|.*\.(class|env|env\..*)"
     r"|.*\bskip\b.*|.*failures\.(max)?percent|.*\.new-api)"
 )
-_HADOOP = re.compile(r"(mapred|mapreduce|stream|dfs|fs|io|ipc|yarn|hadoop|map\.output|num\.key)\..*")
+_HADOOP_PROPERTY = re.compile(r"(mapred|mapreduce|stream|dfs|fs|io|ipc|yarn|hadoop|map\.output|num\.key)\..*")
 _REFERENCE = re.compile(r"\$\{([^}$ ]+)\}")
 _NESTING_MAX = 20  # The maximum depth of ${...} references, as in Hadoop.
 _RUNTIME_VALUE = re.compile(r"(env|user|java|os)\..*")  # Hadoop takes these from the task's environment and JVM.
@@ -88,24 +88,24 @@ class Properties:
     """The properties of one step. It records which ones were read. The getters raise SpecError for invalid values."""
 
     def __init__(self, pairs: Iterable[tuple[str, str]]) -> None:
-        given = {_NEW_NAMES.get(name, name): value for name, value in pairs}
+        raw_values = {_NEW_NAMES.get(name, name): value for name, value in pairs}
 
         def expand(name: str, outer: tuple[str, ...] = ()) -> str:
             def replace(match: re.Match[str]) -> str:
                 inner = _NEW_NAMES.get(match[1], match[1])
-                is_known = inner in given and inner not in (name, *outer) and len(outer) < _NESTING_MAX
+                is_known = inner in raw_values and inner not in (name, *outer) and len(outer) < _NESTING_MAX
                 if is_known:
                     return expand(inner, (name, *outer))
                 return match[0]
 
-            return _REFERENCE.sub(replace, given[name])
+            return _REFERENCE.sub(replace, raw_values[name])
 
         # Hadoop drops a property with an empty value when it sends the job to its tasks.
-        self.values = {name: expand(name) for name, value in given.items() if value}
-        self._read = {"stream.stderr.reporter.prefix"}
+        self.values = {name: expand(name) for name, value in raw_values.items() if value}
+        self._read_names = {"stream.stderr.reporter.prefix"}
 
     def text(self, name: str, default: str = "") -> str:
-        self._read.add(name)
+        self._read_names.add(name)
         return self.values.get(name, default)
 
     def separator(self, name: str) -> bytes:
@@ -137,21 +137,21 @@ class Properties:
     def check_references(self) -> None:
         """Raise SpecError if a user-defined property refers to a value that only Hadoop has."""
         for name, value in self.values.items():
-            if _HADOOP.fullmatch(name):
+            if _HADOOP_PROPERTY.fullmatch(name):
                 continue
             for inner in _REFERENCE.findall(value):
-                if _RUNTIME_VALUE.fullmatch(inner) or _HADOOP.fullmatch(inner):
+                if _RUNTIME_VALUE.fullmatch(inner) or _HADOOP_PROPERTY.fullmatch(inner):
                     raise SpecError(
                         f"{name} refers to ${{{inner}}}, but may only refer to properties that the job sets"
                     )
 
     def check_unread(self) -> list[str]:
         """Return the unread Hadoop properties. Raises SpecError if ignoring any of them could change the result."""
-        unread = [name for name in self.values if name not in self._read]
+        unread = [name for name in self.values if name not in self._read_names]
         refused = [name for name in unread if _AFFECTS_RESULT.fullmatch(name) and not _HARMLESS.fullmatch(name)]
         if refused:
             raise SpecError(f"remove {', '.join(refused)}: it is not supported, and could change the result")
-        return [name for name in unread if _HADOOP.fullmatch(name)]
+        return [name for name in unread if _HADOOP_PROPERTY.fullmatch(name)]
 
 
 def warn_ignored(names: Iterable[str]) -> None:

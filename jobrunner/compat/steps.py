@@ -60,8 +60,8 @@ def input_format(kind: str, properties: Properties, *, separator: bytes | None, 
     if kind.startswith("Sequence"):
         return SequenceLines(separator=separator, as_text="AsText" in kind, split_bytes_min=bytes_min)
     if kind == "KeyValueTextInputFormat":
-        given = properties.separator("mapreduce.input.keyvaluelinerecordreader.key.value.separator")
-        first = given.decode("utf-8", "surrogateescape")[0]
+        key_separator = properties.separator("mapreduce.input.keyvaluelinerecordreader.key.value.separator")
+        first = key_separator.decode("utf-8", "surrogateescape")[0]
         options["key_separator"] = bytes([ord(first) & 0xFF])  # Hadoop casts its first character to a byte.
     elif kind == "NLineInputFormat":
         options["lines_per_task"] = properties.integer("mapreduce.input.lineinputformat.linespermap", 1)
@@ -142,14 +142,14 @@ class HadoopStep(msgspec.Struct, frozen=True, kw_only=True):
         count = self.properties.integer(f"stream.num.{side}.output.key.fields", 1)
         return FieldSplit(self.properties.separator(f"stream.{side}.output.field.separator"), count)
 
-    def _combined_fields(self, mapped: FieldSplit) -> FieldSplit:
+    def _combined_fields(self, map_rule: FieldSplit) -> FieldSplit:
         """Return the rule for the combiner's lines. Hadoop uses the reducer's rule, which can cut off key fields."""
         if self.keeps_lines:
-            return mapped
-        reduced = self._fields("reduce", StepPhase())
-        if mapped.separator == reduced.separator and mapped.count > reduced.count:
-            return mapped
-        return reduced
+            return map_rule
+        reduce_rule = self._fields("reduce", StepPhase())
+        if map_rule.separator == reduce_rule.separator and map_rule.count > reduce_rule.count:
+            return map_rule
+        return reduce_rule
 
     def _reducer_separator(self, reducer: StepPhase) -> bytes | None:
         if not reducer.is_text:
@@ -211,10 +211,10 @@ class SideFiles(contextlib.ExitStack):
         if not os.path.exists(path):
             raise SpecError(f"{option} names the file {url!r}, which does not exist")
         path = os.path.abspath(path)
-        known = self.files
+        paths_by_name = self.files
         if is_archive and os.path.isfile(path):  # A directory ships as it is.
-            known = self.archives
-        if not os.path.samefile(known.setdefault(name, path), path):
+            paths_by_name = self.archives
+        if not os.path.samefile(paths_by_name.setdefault(name, path), path):
             raise SpecError(f"{option} ships two files named {name!r}; rename one of them with PATH#NAME")
 
     @property
@@ -274,8 +274,8 @@ def _require_text(properties: Properties) -> None:
 def _compression_settings(properties: Properties) -> dict[str, object]:
     if not properties.flag(_COMPRESS, False):
         return {}
-    given = properties.text(f"{_COMPRESS}.codec", "DefaultCodec")
-    codec = choose_class(f"{_COMPRESS}.codec", given, tuple(_OUTPUT_CODECS))
+    codec_class = properties.text(f"{_COMPRESS}.codec", "DefaultCodec")
+    codec = choose_class(f"{_COMPRESS}.codec", codec_class, tuple(_OUTPUT_CODECS))
     return {"output.compression": _OUTPUT_CODECS[codec]}
 
 

@@ -81,7 +81,7 @@ class ShuffleSink(msgspec.Struct, frozen=True):
         return self.partitioner.shuffle_keys(keys.dictionary), joined(blocks, cells(repeats.astype(">u4")))
 
 
-def _expanded(values: pa.Array) -> Iterator[bytes]:
+def _expand_values(values: pa.Array) -> Iterator[bytes]:
     """Yield the lines in a column of shuffle values, in blocks of limited size."""
     data, offsets = contents(values)
     blocks = spans(data, offsets[:-1], offsets[1:] - 4)
@@ -111,7 +111,7 @@ class CombinerFilter(msgspec.Struct, frozen=True):
         for chunk in _chunks(blocks, workspace):
             keys, values = self.shuffle.group(chunk)
             values = values.take(arrow.number_column(sort_order(keys)))
-            yield from _filtered(_expanded(values), self.filters, workspace)
+            yield from _apply_filters(_expand_values(values), self.filters, workspace)
 
 
 class OutputSink(msgspec.Struct, frozen=True):
@@ -149,7 +149,7 @@ def next_step(blocks: Iterator[bytes], workspace: Workspace) -> Iterator[pa.Reco
         yield _pairs(column_of(b"", [0, 0]), column_of(block, [0, len(block)]))
 
 
-def _filtered(blocks: Iterator[bytes], filters: tuple[Filter, ...], workspace: Workspace) -> Iterator[bytes]:
+def _apply_filters(blocks: Iterator[bytes], filters: tuple[Filter, ...], workspace: Workspace) -> Iterator[bytes]:
     for step in filters:
         blocks = step(blocks, workspace)
     return blocks
@@ -168,7 +168,7 @@ class Pipeline(msgspec.Struct, frozen=True):
         columns = (batch.columns[-1] for batch in batches if len(batch))  # An empty block would end a program's input.
         blocks: Iterator[bytes]
         if self.is_reduce:
-            blocks = chain.from_iterable(map(_expanded, columns))
+            blocks = chain.from_iterable(map(_expand_values, columns))
             first = next(blocks, None)
             if first is None:  # Hadoop discards what a reducer prints without input.
                 return
@@ -176,5 +176,5 @@ class Pipeline(msgspec.Struct, frozen=True):
         else:
             blocks = map(block_of, columns)
         with Workspace(self.task_setup) as workspace:
-            yield from self.sink(_filtered(blocks, self.filters, workspace), workspace)
+            yield from self.sink(_apply_filters(blocks, self.filters, workspace), workspace)
             workspace.refuse_extra_output()

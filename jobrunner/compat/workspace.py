@@ -98,15 +98,15 @@ class Workspace(contextlib.ExitStack):
         is_map = task.stage != reduces
         # Each Hadoop job has one map stage.
         map_stages = [stage for stage in plan.stages if stage.kind is TaskKind.MAP]
-        current = plan.stage(task.stage)
-        maps = current if is_map else plan.stage(current.edges[0].source)
+        stage_plan = plan.stage(task.stage)
+        map_stage = stage_plan if is_map else plan.stage(stage_plan.edges[0].source)
         # Programs parse these ids, so they have Hadoop's form.
-        job = f"{zlib.crc32(task.job.encode())}_{map_stages.index(maps) + 1:04d}"
+        job = f"{zlib.crc32(task.job.encode())}_{map_stages.index(map_stage) + 1:04d}"
         name = f"{job}_{'m' if is_map else 'r'}_{task.partition:06d}"
         properties = {
             "mapreduce.job.id": f"job_{job}",
             "mapreduce.job.name": plan.name,
-            "mapreduce.job.maps": str(maps.tasks),
+            "mapreduce.job.maps": str(map_stage.tasks),
             "mapreduce.job.reduces": str(plan.stage(reduces).tasks if reduces else 0),
             "mapreduce.job.local.dir": self.temporary,
             "mapreduce.task.id": f"task_{name}",
@@ -137,7 +137,7 @@ class Reporter(io.RawIOBase):
         self._task = task
         self._prefix = prefix
         self._log = log
-        self._partial = b""
+        self._partial_line = b""
         self._tail = ""
         self._status = ""
 
@@ -148,19 +148,19 @@ class Reporter(io.RawIOBase):
         """Stay open, even if a wrapper of this stream is discarded."""
 
     def write(self, data: Any) -> int:
-        *lines, self._partial = (self._partial + bytes(data)).split(b"\n")
+        *lines, self._partial_line = (self._partial_line + bytes(data)).split(b"\n")
         for line in lines:
             self._handle(line.decode("utf-8", "backslashreplace"))
-        if len(self._partial) > _LINE_BYTES_MAX:
+        if len(self._partial_line) > _LINE_BYTES_MAX:
             self.finish()
         self._task.progress()
         return len(data)
 
     def finish(self) -> None:
         """Handle an unterminated last line."""
-        if self._partial:
-            line = self._partial
-            self._partial = b""
+        if self._partial_line:
+            line = self._partial_line
+            self._partial_line = b""
             self._handle(line.decode("utf-8", "backslashreplace"))
 
     def summary(self) -> str:
