@@ -27,7 +27,7 @@ if TYPE_CHECKING:
 
 __all__ = ["LocalCluster", "check_input_format", "check_output_format", "check_row_format", "run_inline"]
 
-_HOME = {
+_MODULE_OF = {
     "LocalCluster": "local",
     "check_input_format": "format_contract",
     "check_output_format": "format_contract",
@@ -38,6 +38,6 @@ _HOME = {
 
 def __getattr__(name: str) -> Any:
     """Import lazily, so that tests using only `run_inline` do not load the cluster code."""
-    if name not in _HOME:
+    if name not in _MODULE_OF:
         raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
-    return getattr(importlib.import_module(f"{__name__}.{_HOME[name]}"), name)
+    return getattr(importlib.import_module(f"{__name__}.{_MODULE_OF[name]}"), name)

@@ -137,12 +137,12 @@ def check_output_format(
     with tempfile.TemporaryDirectory(prefix="jobrunner-contract-") as directory:
         part = _TrialPart(format, reader, Path(directory, f"part-00000{format.extension}"))
         _require_same(part.round_trip(0, lambda writer: None), [], "a part without pairs has records")
-        reused = part.round_trip(len(pairs), lambda writer: writer.write_pairs(_reusing(pairs)))
-        columns = part.round_trip(len(pairs), lambda writer: _write_columns(writer, pairs))
-        plain = part.round_trip(len(pairs), lambda writer: writer.write_pairs(pairs))
-        _require_same(plain, records, "the part does not have the expected records")
-        _require_same(reused, records, "the writer keeps values that the job modifies later")
-        _require_same(columns, records, "write_columns() writes other records than write()")
+        from_reused_values = part.round_trip(len(pairs), lambda writer: writer.write_pairs(_with_reused_values(pairs)))
+        from_columns = part.round_trip(len(pairs), lambda writer: _write_columns(writer, pairs))
+        from_pairs = part.round_trip(len(pairs), lambda writer: writer.write_pairs(pairs))
+        _require_same(from_pairs, records, "the part does not have the expected records")
+        _require_same(from_reused_values, records, "the writer keeps values that the job modifies later")
+        _require_same(from_columns, records, "write_columns() writes other records than write()")
         part.check_as_input(detects_truncation=detects_truncation)
 
 
@@ -174,10 +174,10 @@ def check_row_format(
     assert isinstance(format, OutputFormat)
     _require(bool(rows) and not format.partitioning(), "the format cannot be tested without rows, or with partitions")
     _require(format._writes_rows(), f"{type(format).__name__} does not implement open_rows()")
-    blank = dict.fromkeys(field_names(rows))
+    null_row = dict.fromkeys(field_names(rows))
     records: Sequence[object]
     if expected is None:
-        records = [blank | row for row in rows]
+        records = [null_row | row for row in rows]
     else:
         records = list(expected)
     buffer = RowBuffer(format)
@@ -186,9 +186,9 @@ def check_row_format(
     with tempfile.TemporaryDirectory(prefix="jobrunner-contract-") as directory:
         part = _TrialPart(format, reader, Path(directory, f"part-00000{format.extension}"))
         _require_same(part.round_trip_rows(buffer, []), [], "a part without rows has records")
-        single = part.round_trip_rows(buffer, [batch.slice(number, 1) for number in range(len(batch))])
+        row_by_row = part.round_trip_rows(buffer, [batch.slice(number, 1) for number in range(len(batch))])
         _require_same(part.round_trip_rows(buffer, [batch]), records, "the part does not have the expected records")
-        _require_same(single, records, "several batches give other records than one")
+        _require_same(row_by_row, records, "several batches give other records than one")
         part.check_as_input(detects_truncation=detects_truncation)
 
 
@@ -245,12 +245,12 @@ class _TrialPart:
         )
         if self._columns is None:
             return list(deepcopy(self._format)._read_back(part))
-        blank = dict.fromkeys(self._columns)
+        null_row = dict.fromkeys(self._columns)
         rows = deepcopy(self._format)._read_rows(replace(part, columns=self._columns))
-        return [blank | row if type(row) is dict else row for row in rows]
+        return [null_row | row if type(row) is dict else row for row in rows]
 
 
-def _reusing(pairs: list[tuple[object, object]]) -> Iterator[tuple[object, object]]:
+def _with_reused_values(pairs: list[tuple[object, object]]) -> Iterator[tuple[object, object]]:
     """Yield the pairs, and clear each list or dict value once the writer asks for the next pair."""
     for key, value in deepcopy(pairs):
         yield key, value

@@ -113,10 +113,10 @@ def run_inline(
 
 def _run(request: JobRequest) -> tuple[LocalJob, "_WrittenRecords"]:
     snapshot = snapshot_of(request.graph)
-    with held_directory() as home:
+    with held_directory() as root:
         # Planning advances the random generators. Restore them, since real workers would start from the earlier state.
         with random_state_kept(), generators_borrowed(snapshot.generators.values()):
-            built = plan_in_process(request, _SETTINGS, slots=1, target=OutputTarget(canonical_url(f"{home}/output")))
+            built = plan_in_process(request, _SETTINGS, slots=1, target=OutputTarget(canonical_url(f"{root}/output")))
         committer = committer_for(built.plan)
         committer.write_sentinel()
         committer.set_up()
@@ -178,8 +178,8 @@ class _WrittenRecords(OutputObserver):
         records = [record for _, part in sorted(self._parts.get(output, {}).items()) for record in part]
         if not _are_rows(records):
             return records
-        blank = dict.fromkeys(field_names(records))
-        return [blank | row for row in records]
+        null_row = dict.fromkeys(field_names(records))
+        return [null_row | row for row in records]
 
 
 def _are_rows(records: list[Any]) -> bool:

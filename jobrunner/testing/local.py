@@ -56,8 +56,8 @@ class LocalCluster:
         directory: str | os.PathLike[str] | None = None,
         env: Mapping[str, str] | None = None,
     ) -> None:
-        given = dump_toml(checked_settings(settings))
-        self._settings = load_settings_text(given, "settings", [f"cluster.masters={masters}"], environ={})
+        settings_text = dump_toml(checked_settings(settings))
+        self._settings = load_settings_text(settings_text, "settings", [f"cluster.masters={masters}"], environ={})
         self._workers = workers
         self._slots = slots
         self._is_temporary = directory is None
@@ -91,7 +91,7 @@ class LocalCluster:
         """Stop all processes, and delete the files unless `directory` was given."""
         self._close_client()
         for daemon in (*self.masters, *self.workers):
-            self._send(daemon, signal.SIGCONT)
+            self._signal_daemon(daemon, signal.SIGCONT)
         cluster_down(self.directory)
         if self._is_temporary:
             remove_tree(str(self.directory))
@@ -135,16 +135,16 @@ class LocalCluster:
 
     def kill_worker(self, number: int = 0) -> int:
         """Kill the worker at index `number` of `workers`, and its running tasks, with SIGKILL. Return its pid."""
-        return self._send(self.workers[number], signal.SIGKILL)
+        return self._signal_daemon(self.workers[number], signal.SIGKILL)
 
     def kill_master(self, master_id: int) -> int:
         """Kill the master with the id `master_id` with SIGKILL. Return its pid."""
-        return self._send(self.cluster.master(master_id), signal.SIGKILL)
+        return self._signal_daemon(self.cluster.master(master_id), signal.SIGKILL)
 
     def kill_leader(self) -> int:
         """Kill the leader with SIGKILL. Return its master id."""
         leader = self.leader()
-        self._send(leader, signal.SIGKILL)
+        self._signal_daemon(leader, signal.SIGKILL)
         return leader.id
 
     def pause(self, daemon: Daemon) -> list[int]:
@@ -182,7 +182,7 @@ class LocalCluster:
             for error in wait_accepting(cluster):
                 raise error
 
-    def _send(self, daemon: Daemon, number: signal.Signals) -> int:
+    def _signal_daemon(self, daemon: Daemon, number: signal.Signals) -> int:
         if daemon.alive:
             _kill(daemon.pid, number)
         if number == signal.SIGKILL:  # Wait for the exit, so that `start_missing` sees the process as dead.
@@ -220,12 +220,12 @@ def _kill(pid: int, number: signal.Signals) -> None:
 @contextmanager
 def _environment(variables: Mapping[str, str]) -> Iterator[None]:
     """Set environment variables for the daemons that are started inside the block."""
-    before = {name: os.environ.get(name) for name in variables}
+    originals = {name: os.environ.get(name) for name in variables}
     os.environ.update(variables)
     try:
         yield
     finally:
-        for name, value in before.items():
+        for name, value in originals.items():
             if value is None:
                 os.environ.pop(name, None)
             else:
