@@ -95,13 +95,13 @@ def check_new_group(section: ClusterSection, masters: int) -> None:
 
 def check_same_rules(section: ClusterSection, recorded: GroupRules, record: Path) -> None:
     """Raise SpecError if the settings conflict with the group's rules, which were read from the file `record`."""
-    for key, configured, fixed in (
+    for key, configured, original in (
         ("consensus", section.consensus, recorded.protocol),
         ("commit_quorum", section.commit_quorum, recorded.commit_quorum),
     ):
-        if configured != fixed:
+        if configured != original:
             raise SpecError(
-                f"cluster.{key} must be {fixed}, not {configured}, as recorded in {record} when the cluster was "
+                f"cluster.{key} must be {original}, not {configured}, as recorded in {record} when the cluster was "
                 "created; to change it, restore a backup into a new cluster (jobrunner masters restore)"
             )
     preferred_leaders(section)

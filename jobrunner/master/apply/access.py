@@ -32,7 +32,7 @@ from jobrunner.support.error_text import first_few
 from jobrunner.support.ids import AttemptId, SessionId, StageName
 
 OUTPUT = 1 << OUTPUT_PATH
-_NAMED_MAX = 5  # Maximum number of workers listed in a message.
+_WORKERS_NAMED_MAX = 5  # Maximum number of workers listed in a message.
 _REMOUNT_MS = 15_000  # Grace period for a previously accessible path to be remounted.
 _TEXT_CHARS_MAX = 400
 _HOST_CHARS_MAX = 100
@@ -83,7 +83,7 @@ def paths_to_check(job: JobRecord, kind: TaskKind, session: SessionId, *, is_fir
     return paths
 
 
-def _confirmed(job: JobRecord) -> int:
+def _confirmed_paths(job: JobRecord) -> int:
     """Return the bitmask of paths that at least one worker has accessed successfully."""
     if any(stage.ends.get(EndCause.DONE) for stage in job.split_stages):
         return checked_paths(job, TaskKind.MAP)
@@ -98,7 +98,7 @@ def requirement(job: JobRecord, stage: StageRecord, partition: int) -> Requireme
     spec = stage.spec
     if spec.kind in COMMIT_KINDS and spec.kind != TaskKind.SETUP:
         return Requirement(OUTPUT)
-    unconfirmed = checked_paths(job, TaskKind.MAP) & ~_confirmed(job)
+    unconfirmed = checked_paths(job, TaskKind.MAP) & ~_confirmed_paths(job)
     if spec.kind == TaskKind.SETUP:
         return Requirement(OUTPUT | unconfirmed)
     paths = unconfirmed
@@ -140,15 +140,15 @@ def others_may_differ(job: JobRecord, stage: StageRecord, partition: int) -> boo
 
 def open_requirements(job: JobRecord) -> Iterator[tuple[StageRecord, Requirement]]:
     """Yield the requirements of the job's remaining tasks."""
-    due = commit_task_due(job.phase)
-    if due is not None:
-        stage = job.commit_stages[StageName(due.value)]
+    due_kind = commit_task_due(job.phase)
+    if due_kind is not None:
+        stage = job.commit_stages[StageName(due_kind.value)]
         yield stage, requirement(job, stage, 0)
     if job.phase not in (JobPhase.QUEUED, JobPhase.RUNNING):
         return
-    moving = _stages_to_move(job)
+    stages_to_move = _stages_to_move(job)
     for name, stage in job.stages.items():
-        must_move = name in moving
+        must_move = name in stages_to_move
         bounds = [0]
         while bounds[-1] < stage.spec.tasks and (must_move or not stage.complete):
             bounds.append(same_requirement_until(job, stage, bounds[-1]))
@@ -265,11 +265,11 @@ def choose_unreachable(state: MasterState, job: JobRecord) -> None:
     # A reader that cannot reach many workers is probably at fault itself.
     sources_max = min(SOURCES_MAX, max(1, len(state.sessions.live) // 3))
     readers = list(exclusions.cut_off.values())
-    credible = (reader for reader in readers if len(reader.sources) <= sources_max)
-    reports = Counter(source.id for reader in credible for source in reader.sources)
+    credible_readers = (reader for reader in readers if len(reader.sources) <= sources_max)
+    reports = Counter(source.id for reader in credible_readers for source in reader.sources)
     reported_by_several = [source for source, count in reports.items() if count > 1]
-    for_one_reader = ([source.id for source in reader.sources] for reader in readers[:SOURCES_MAX])
-    for choice in (reported_by_several, [], *for_one_reader):
+    sources_of_each_reader = ([source.id for source in reader.sources] for reader in readers[:SOURCES_MAX])
+    for choice in (reported_by_several, [], *sources_of_each_reader):
         exclusions.unreachable = choice
         if unmet_requirement(state, job) is None:
             return
@@ -325,7 +325,7 @@ def stranded_timeout_ms(state: MasterState, job: JobRecord, needed: Requirement)
             return 0
     if _may_recover(state, job, needed):
         return rules.access_timeout_ms
-    denial_kinds = {denial.kind for _, denial in _denials_of(job, needed) if _confirmed(job) >> denial.path & 1}
+    denial_kinds = {denial.kind for _, denial in _denials_of(job, needed) if _confirmed_paths(job) >> denial.path & 1}
     if DenialKind.TEMPORARY in denial_kinds:
         return rules.access_timeout_ms
     if denial_kinds - {DenialKind.CHANGED}:
@@ -336,10 +336,11 @@ def stranded_timeout_ms(state: MasterState, job: JobRecord, needed: Requirement)
 def _may_recover(state: MasterState, job: JobRecord, needed: Requirement) -> bool:
     """Return whether a possibly eligible worker is lost, is draining, or restarted before its mount was ready."""
     exclusions = job.exclusions
-    missing = (worker for worker, denial in _denials_of(job, needed) if denial.kind != DenialKind.CHANGED)
-    unmounted = {worker.session.directory for worker in missing}
+    denied_workers = (worker for worker, denial in _denials_of(job, needed) if denial.kind != DenialKind.CHANGED)
+    unmounted_directories = {worker.session.directory for worker in denied_workers}
     had_access = (directory for directory, paths in exclusions.absent.items() if not paths & needed.paths)
-    is_away = any(directory in unmounted or directory not in state.sessions.by_directory for directory in had_access)
+    live_directories = state.sessions.by_directory
+    is_away = any(directory in unmounted_directories or directory not in live_directories for directory in had_access)
     return is_away or bool(_draining_for(state, job, needed))
 
 
@@ -404,9 +405,9 @@ def _stranded_error(state: MasterState, job: JobRecord, needed: Requirement, pro
     last_worker, _ = denials[-1]
     attempt = last_worker.attempt
     paths = {denial.path for _, denial in denials}
-    differs = all(denial.kind in (DenialKind.CHANGED, DenialKind.MISSING) for _, denial in denials)
-    is_one_confirmed_path = len(paths) == 1 and _confirmed(job) >> min(paths) & 1
-    if differs and is_one_confirmed_path and not _may_recover(state, job, needed):
+    is_changed_or_missing = all(denial.kind in (DenialKind.CHANGED, DenialKind.MISSING) for _, denial in denials)
+    is_one_confirmed_path = len(paths) == 1 and _confirmed_paths(job) >> min(paths) & 1
+    if is_changed_or_missing and is_one_confirmed_path and not _may_recover(state, job, needed):
         message = f"{problem}; inputs must not change while the job runs"
         return JobError(EndCause.INPUT_CHANGED, message, str(attempt.task), str(attempt))
     advice = "use storage that the workers share with the submitter"
@@ -424,7 +425,7 @@ def describe_ineligible(state: MasterState, job: JobRecord, needed: Requirement)
     rows += [_denied_row(job, worker, denial) for worker, denial in _denials_of(job, needed)]
     if needed.fetches or needed.serves:
         rows += _network_rows(job)
-    return first_few(rows, _NAMED_MAX, "; ")
+    return first_few(rows, _WORKERS_NAMED_MAX, "; ")
 
 
 def describe_requirement(job: JobRecord, needed: Requirement) -> str:
@@ -471,7 +472,7 @@ def _network_rows(job: JobRecord) -> Iterator[ExcludedWorker]:
         yield unreachable_row(job, id)
     for id, reader in exclusions.cut_off.items():
         if not exclusions.allows(id, Requirement(0, fetches=True)):
-            yield _row(reader.session, None, f"cannot fetch map output from {_names(reader.sources)}")
+            yield _row(reader.session, None, f"cannot fetch map output from {_describe_workers(reader.sources)}")
 
 
 def unreachable_row(job: JobRecord, source: SessionId) -> ExcludedWorker:
@@ -479,9 +480,9 @@ def unreachable_row(job: JobRecord, source: SessionId) -> ExcludedWorker:
     readers = job.exclusions.cut_off.values()
     links = [(reader.session, peer) for reader in readers for peer in reader.sources if peer.id == source]
     _, session = links[0]
-    return _row(session, None, f"is unreachable from {_names([reader for reader, _ in links])}")
+    return _row(session, None, f"is unreachable from {_describe_workers([reader for reader, _ in links])}")
 
 
-def _names(sessions: Collection[WorkerSession]) -> str:
+def _describe_workers(sessions: Collection[WorkerSession]) -> str:
     names = [f"worker {session.name} on {session.host.hostname} ({session.address})" for session in sessions]
-    return first_few(names, _NAMED_MAX)
+    return first_few(names, _WORKERS_NAMED_MAX)

@@ -37,33 +37,33 @@ def record_external_lock(state: MasterState, command: RecordExternalLock) -> Non
             if lock.state != ExternalLockState.WAITING:
                 _change(state, id, lock, ExternalLockState.WAITING, "whose session has ended")
     for response in command.responses:
-        wanted = external_locks.locks.get(response.job)
-        if wanted is None or wanted.lock_service != command.lock_service:
+        job_lock = external_locks.locks.get(response.job)
+        if job_lock is None or job_lock.lock_service != command.lock_service:
             continue
         if response.state is None:
-            if wanted.is_over:
+            if job_lock.is_over:
                 external_locks.remove(response.job)
             continue
-        _change(state, response.job, wanted, response.state, response.detail)
+        _change(state, response.job, job_lock, response.state, response.detail)
         job = state.active.get(response.job)
         if response.is_final and job is not None and job.phase == JobPhase.QUEUED:
             state.fail_job(job, JobError("external_lock", f"output.external_lock, {response.detail}"))
 
 
 def _change(state: MasterState, id: JobId, lock: ExternalLock, lock_state: ExternalLockState, detail: str) -> None:
-    after = lock.after(lock_state, detail, state.at_ms)
-    if after == lock:
+    updated = lock.after(lock_state, detail, state.at_ms)
+    if updated == lock:
         return
-    state.external_locks.put(id, after)
+    state.external_locks.put(id, updated)
     job = state.active.get(id)
     if job is None:
         return
-    if after.state != lock.state:
-        event = "lost" if after.state == ExternalLockState.WAITING else after.state
+    if updated.state != lock.state:
+        event = "lost" if updated.state == ExternalLockState.WAITING else updated.state
         job.add_event(state.at_ms, f"lock {event}", cause=detail)
-    job.lacks_lock = after.state != ExternalLockState.HELD
+    job.lacks_lock = updated.state != ExternalLockState.HELD
     job.version += 1
-    if after.state == ExternalLockState.WAITING:
+    if updated.state == ExternalLockState.WAITING:
         stop_publication(state, job, "the lock of the output was lost")
 
 

@@ -14,12 +14,12 @@ If the job has a checkpoint, they read lost output from there, and it is recompu
 lost too.
 
 A task may itself crash its worker, so each unannounced worker loss counts against the tasks that were running there.
-After two losses a task runs in isolation, and at `losses_max` it fails the job.
+After two losses a task runs in isolation, and after `losses_max` losses it fails the job.
 
-A loss does not count against a task if it is part of a mass loss: within MASS_LOSS_MS, there were two independent
-losses of workers that were not running that task. A loss is independent unless the worker was running a suspect task,
-which is a task that has been interrupted `losses_max` times. Without this exception, several tasks that crash their
-workers would look like a mass loss.
+A loss is excused (it does not count against the task) if it is part of a mass loss: within MASS_LOSS_MS, there were two
+independent losses of workers that were not running that task. A loss is independent unless the worker was running a
+suspect task, which is a task that has been interrupted `losses_max` times. Without this exception, several tasks that
+crash their workers would look like a mass loss.
 """
 
 from collections.abc import Collection, Container, Iterable, Iterator, Sequence
@@ -38,7 +38,7 @@ from jobrunner.protocol.worker import BlockOffer, EarlierAttempt, LossKind, MapR
 from jobrunner.support.error_text import first_few
 from jobrunner.support.ids import AttemptId, SessionId, Token
 
-_NAMED_MAX = 10  # Maximum number of workers listed in a message.
+_WORKERS_NAMED_MAX = 10  # Maximum number of workers listed in a message.
 # Once a task has had this many attempts, no worker loss is excused. Otherwise it could be retried forever: it may
 # itself cause the SIGTERM of an announced loss (as under earlyoom), and in a cluster that constantly loses workers,
 # every loss looks like part of a mass loss.
@@ -197,13 +197,13 @@ def excuse_mass_loss(state: MasterState, interrupted: Collection[AssignedAttempt
     if is_independent:
         state.event_log.add_independent_loss(state.at_ms)
     since_ms = state.at_ms - MASS_LOSS_MS
-    independent = sum(at_ms >= since_ms for at_ms in state.event_log.independent_losses_ms)
-    if independent < _INDEPENDENT_LOSSES_MIN:
+    independent_count = sum(at_ms >= since_ms for at_ms in state.event_log.independent_losses_ms)
+    if independent_count < _INDEPENDENT_LOSSES_MIN:
         return
     for job in state.active.values():
         # This many losses excuse any task, because no task ran on more than `losses_max` of the lost workers.
-        sufficient = job.submit.rules.losses_max + _INDEPENDENT_LOSSES_MIN
-        if is_independent and independent <= sufficient:
+        sufficient_count = job.submit.rules.losses_max + _INDEPENDENT_LOSSES_MIN
+        if is_independent and independent_count <= sufficient_count:
             tasks = [(name, partition) for name, stage_losses in job.losses.items() for partition in stage_losses]
         else:  # Earlier tasks are already excused, and a full scan for each lost worker would take too long.
             job_attempts = (running.attempt for running in interrupted if running.attempt.job == job.submit.job)
@@ -212,14 +212,14 @@ def excuse_mass_loss(state: MasterState, interrupted: Collection[AssignedAttempt
             stage = job.stage(name)
             assert stage is not None
             if stage.last_attempt[partition] < EXCUSED_ATTEMPTS_MAX:
-                _excuse(job.losses[name][partition], independent=independent, since_ms=since_ms)
+                _excuse(job.losses[name][partition], independent_count=independent_count, since_ms=since_ms)
 
 
-def _excuse(losses: list[WorkerLoss], *, independent: int, since_ms: int) -> None:
+def _excuse(losses: list[WorkerLoss], *, independent_count: int, since_ms: int) -> None:
     """Excuse a task's recent losses, if enough of the recent independent losses did not involve the task."""
     recent = [position for position, loss in enumerate(losses) if loss.at_ms >= since_ms]
     involving_task = sum(losses[position].is_independent for position in recent)
-    if independent - involving_task >= _INDEPENDENT_LOSSES_MIN:
+    if independent_count - involving_task >= _INDEPENDENT_LOSSES_MIN:
         for position in recent:
             losses[position] = replace(losses[position], is_excused=True)
 
@@ -227,7 +227,7 @@ def _excuse(losses: list[WorkerLoss], *, independent: int, since_ms: int) -> Non
 def _fail_culprit(state: MasterState, attempt: AttemptId) -> None:
     job, stage = state.records_of(attempt)
     losses = job.losses_of(stage, attempt.partition)
-    workers = ", ".join(list(dict.fromkeys(loss.worker for loss in losses))[:_NAMED_MAX])
+    workers = ", ".join(list(dict.fromkeys(loss.worker for loss in losses))[:_WORKERS_NAMED_MAX])
     message = (
         f"task {attempt.stage}/{attempt.partition} was running each time a worker was lost ({len(losses)} times: "
         f"{workers}), the last time alone; it may use up its host's memory: lower worker.memory_bytes so that only the "
@@ -249,7 +249,7 @@ def lose_output(state: MasterState, reader: AttemptId, lost: list[AttemptId], ki
     job = state.jobs.get(reader.job)
     if job is None or job.phase != JobPhase.RUNNING:
         return
-    unusable_workers: list[SessionId] = []  # Workers that the reader cannot use.
+    unusable_workers: list[SessionId] = []
     for attempt in lost:
         stage = _stage_if_output_is_current(job, attempt)
         if stage is None:

@@ -98,12 +98,12 @@ def _discard_tasks(state: MasterState, job: JobRecord) -> None:
     job.exclusions = blank.exclusions
     job.losses = blank.losses
     job.version += 1
-    others = [
+    other_jobs_tokens = [
         (session, [token for token, running in attempts.items() if running.attempt.job != id])
         for session, attempts in state.assigned.by_session.items()
     ]
     state.assigned = AssignmentIndex()
-    index_attempts(state, others)
+    index_attempts(state, other_jobs_tokens)
 
 
 # --- state machine ---------------------------------------------------------------------------------------------------
@@ -259,11 +259,11 @@ def _submit(state: MasterState, command: commands.Submit) -> Result:
 
 def _reserve_output(state: MasterState, submit: SubmitJob) -> None:
     """Reserve the output path and its lock for the job, or raise OutputBusy."""
-    nested = state.locks.find_overlapping(submit.output)
-    if nested is not None:
-        path, other = nested
-        text = f"job {other} is writing {path}, which overlaps {submit.output}"
-        raise OutputBusy(text, url=path, job=other)
+    overlapping = state.locks.find_overlapping(submit.output)
+    if overlapping is not None:
+        path, other_job = overlapping
+        text = f"job {other_job} is writing {path}, which overlaps {submit.output}"
+        raise OutputBusy(text, url=path, job=other_job)
     holder = state.locks.reserve_path(submit.output, submit.job)
     if holder != submit.job:
         raise OutputBusy(f"job {holder} is writing {submit.output}", url=submit.output, job=holder)

@@ -49,9 +49,9 @@ from jobrunner.support.spec.notes import add_traffic
 #
 #     seal a table ─► widen_schema ─► ... ─► all sealed ─► reopen_narrow_tables ─► rerun those tasks ─► commit
 #
-# An attempt starts with the schema of the tables sealed so far. A table is therefore rewritten only if it had no rows,
-# only None, fewer fields or narrower numeric types, and was sealed before a wider one. Schemas only widen, so the
-# process terminates. Nothing is published until it does.
+# An attempt starts with the schema of the tables sealed so far. A table is "narrow" if it had no rows, only None, fewer
+# fields or narrower numeric types, and was sealed before a wider one. Only narrow tables are rewritten. Schemas only
+# widen, so the rewriting ends. Nothing is published before that.
 
 
 def widen_schema(job: JobRecord, stage: StageRecord, item: OutputResult) -> str:
@@ -266,15 +266,16 @@ def _seal(state: MasterState, job: JobRecord, stage: StageRecord, reporter: Sess
     )
     state.locks.seal(item.attempt.job, item.attempt.stage, partition, sealed)
     running = _finish(state, job, stage, item)
-    before = job.written.bytes
+    bytes_before = job.written.bytes
     job.add_written(item.files)
-    _record_run_statistics(state, job, stage, running, item, read=item.read_bytes, written=job.written.bytes - before)
-    _count(state, job, stage, reporter, item, is_rerun=job.is_counted)
+    written_bytes = job.written.bytes - bytes_before
+    _record_run_statistics(state, job, stage, running, item, read=item.read_bytes, written=written_bytes)
+    _add_to_tally(state, job, stage, reporter, item, is_rerun=job.is_counted)
     _check_tally(state, job, stage, item)
     return Verdict.WON
 
 
-def _count(
+def _add_to_tally(
     state: MasterState,
     job: JobRecord,
     stage: StageRecord,
@@ -283,10 +284,9 @@ def _count(
     *,
     is_rerun: bool,
 ) -> None:
-    """Add a task to the job's tally."""
     has_grown = job.tally.add(item, is_rerun=is_rerun)
-    if has_grown and (text := counters_error(job.tally)):
-        state.fail_job(job, JobError("counters", text, str(item.attempt.task)))
+    if has_grown and (error_text := counters_error(job.tally)):
+        state.fail_job(job, JobError("counters", error_text, str(item.attempt.task)))
     if stage.spec.locations and not is_rerun:
         count_locality(state, job, stage, item.attempt.partition, worker)
 
@@ -295,22 +295,22 @@ def _check_tally(
     state: MasterState, job: JobRecord, stage: StageRecord, item: MapResult | BlockOffer | OutputResult
 ) -> None:
     """Fail the job for too many bad records, or for a provisional error that no task has dismissed."""
-    if text := job.tally.bad_records_error(job.submit.bad_records_max):
-        state.fail_job(job, JobError("bad_records", text, str(item.attempt.task)))
+    if error_text := job.tally.bad_records_error(job.submit.bad_records_max):
+        state.fail_job(job, JobError("bad_records", error_text, str(item.attempt.task)))
     if not stage.complete:
         return
     parents = {str(name): [edge.source for edge in other.spec.edges] for name, other in job.stages.items()}
     complete = {str(name) for name, other in job.stages.items() if other.complete}
     if job.all_sealed():  # Treat all stages as complete, even those with lost output that is no longer needed.
         complete = set(parents)
-    if text := job.tally.failed_calls_error(parents, complete, job.submit.max_error_rate):
-        state.fail_job(job, JobError("bad_records", text))
-    elif found := job.tally.confirmed_error(parents, complete):
-        name, message = found
+    if error_text := job.tally.failed_calls_error(parents, complete, job.submit.max_error_rate):
+        state.fail_job(job, JobError("bad_records", error_text))
+    elif confirmed_error := job.tally.confirmed_error(parents, complete):
+        name, message = confirmed_error
         task = TaskId(job.submit.job, StageName(name), 0)
         state.fail_job(job, JobError(EndCause.FATAL, message, str(task)))
-    elif job.all_sealed() and (text := job.tally.min_rows_error(job.submit.min_rows)):
-        state.fail_job(job, JobError(EndCause.FATAL, text))
+    elif job.all_sealed() and (error_text := job.tally.min_rows_error(job.submit.min_rows)):
+        state.fail_job(job, JobError(EndCause.FATAL, error_text))
 
 
 def _input_is_current(job: JobRecord, stage: StageRecord, item: OutputResult | MapResult | BlockOffer) -> bool:
@@ -385,7 +385,7 @@ def _record_output(
         partition, attempt=item.attempt.attempt, token=item.token, owner=owner, digest=item.digest, bytes=item.bytes
     )
     job.workers_used[owner] = None
-    _count(state, job, stage, owner, item, is_rerun=is_counted)
+    _add_to_tally(state, job, stage, owner, item, is_rerun=is_counted)
     if not is_counted and item.weights is not None and _is_partitioned(job, stage):
         stage.sizes = stage.sizes or PartitionSizes()
         stage.sizes.add(item.weights, file_bytes=item.bytes, file_rows=item.rows)

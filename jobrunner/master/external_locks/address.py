@@ -11,14 +11,14 @@ import msgspec
 from jobrunner.support.errors import SpecError
 from jobrunner.support.extras import install_command
 
-_PORTS = {"zookeeper": 2181, "etcd": 2379, "consul": 8500}
+_DEFAULT_PORTS = {"zookeeper": 2181, "etcd": 2379, "consul": 8500}
 _LIBRARIES = {"zookeeper": "kazoo", "etcd": "etcd3gw", "consul": "consul"}
 _OPTIONS = ("auth", "ca", "cert", "key")  # Each is the path of a file on the masters' hosts.
 _RECIPES = ("kazoo", "curator")
 _URL_FORMS = "zookeeper://HOST:PORT/PATH, etcd://... or consul://..."
 _URL = re.compile(r"(?P<kind>[a-z]+)://(?P<hosts>[^/?#]+)(?P<path>/[^?#]*)?(\?(?P<options>[^#]*))?")
 _HOST = re.compile(r"(?P<name>\[[0-9a-fA-F:.]+\]|[\w.-]+)(:(?P<port>\d{1,5}))?")
-_CONTROL = re.compile(r"[\x00-\x1f\x7f-\x9f\ud800-\uf8ff\ufff0-\uffff]")  # ZooKeeper rejects these in names.
+_CONTROL_CHAR = re.compile(r"[\x00-\x1f\x7f-\x9f\ud800-\uf8ff\ufff0-\uffff]")  # ZooKeeper rejects these in names.
 
 
 class ExternalLockAddress(msgspec.Struct, frozen=True):
@@ -49,7 +49,7 @@ def parse_external_lock(url: str) -> ExternalLockAddress:
             "output.external_lock must not contain a user or password; "
             "put them in a file on the masters' hosts, and add ?auth=FILE"
         )
-    if match is None or match["kind"] not in _PORTS:
+    if match is None or match["kind"] not in _DEFAULT_PORTS:
         raise SpecError(f"output.external_lock must be {_URL_FORMS}, not {url.partition('?')[0]!r}")
     kind = match["kind"]
     hosts = []
@@ -57,9 +57,10 @@ def parse_external_lock(url: str) -> ExternalLockAddress:
         host = _HOST.fullmatch(text)
         if host is None or not 0 < int(host["port"] or 1) < 65_536:
             raise SpecError(f"output.external_lock must list HOST or HOST:PORT, separated by commas, not {text!r}")
-        hosts.append((host["name"].strip("[]"), int(host["port"] or _PORTS[kind])))
+        hosts.append((host["name"].strip("[]"), int(host["port"] or _DEFAULT_PORTS[kind])))
     path = (match["path"] or "").rstrip("/")
-    if "//" in path or _CONTROL.search(path) or {".", ".."} & {*path.split("/")}:
+    has_dot_segment = any(segment in (".", "..") for segment in path.split("/"))
+    if "//" in path or _CONTROL_CHAR.search(path) or has_dot_segment:
         raise SpecError(f"the path in output.external_lock must consist of names with one / between them, not {path!r}")
     return ExternalLockAddress(
         kind=kind,
@@ -94,7 +95,7 @@ def _options(kind: str, text: str) -> dict[str, str]:
 def check_external_lock(url: str, output: str) -> None:
     """Check that this process is able to request the external lock for `output`. Raises SpecError."""
     address = parse_external_lock(url)
-    if _CONTROL.search(output):
+    if _CONTROL_CHAR.search(output):
         raise SpecError(f"output.external_lock cannot lock the output {output!r}, whose name has control characters")
     if find_spec(_LIBRARIES[address.kind]) is None:
         raise SpecError(

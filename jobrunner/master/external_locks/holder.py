@@ -29,7 +29,7 @@ from jobrunner.support.ids import JobId
 logger = logging.getLogger(__name__)
 
 _POLL_S = 1.0
-_CHARS_MAX = 200  # Limit on text from the lock service, such as a holder's name.
+_HOLDER_CHARS_MAX = 200  # Limit on the lock service's description of a lock's holder.
 
 
 def open_session(address: ExternalLockAddress, id: str) -> ExternalSession:
@@ -104,7 +104,7 @@ class LockHolder:
             if self._session.id != id:
                 return ExternalLockReport(self._session.id)  # A session must be in the log before it holds a lock.
             self._session.renew()
-            report = self._take_all(self._session, locks)
+            report = self._acquire_all(self._session, locks)
             self._problem = ""
             self._responded_at = time.monotonic()
             return report
@@ -113,9 +113,9 @@ class LockHolder:
             return ExternalLockReport("")
         except Exception as error:  # Each library has its own exceptions. A later poll may succeed.
             self._leave()
-            return self._failed(error, id, locks)
+            return self._report_failure(error, id, locks)
 
-    def _failed(self, error: Exception, id: str, locks: Mapping[JobId, ExternalLock]) -> ExternalLockReport:
+    def _report_failure(self, error: Exception, id: str, locks: Mapping[JobId, ExternalLock]) -> ExternalLockReport:
         is_final = isinstance(error, ExternalLockError) and error.is_final
         has_session = id and time.monotonic() - self._responded_at < TTL_S
         if not has_session and all(lock.is_over for lock in locks.values()):
@@ -140,7 +140,7 @@ class LockHolder:
             return f"which cannot be reached: {reason.strerror or reason}"
         return f"which returned an invalid response: {type(error).__name__}"
 
-    def _take_all(self, session: ExternalSession, locks: Mapping[JobId, ExternalLock]) -> ExternalLockReport:
+    def _acquire_all(self, session: ExternalSession, locks: Mapping[JobId, ExternalLock]) -> ExternalLockReport:
         responses = []
         job_by_lock: dict[str, JobId] = {}
         for job, lock in sorted(locks.items(), key=lambda item: not item[1].is_over):  # Releases first.
@@ -156,7 +156,7 @@ class LockHolder:
                 job_by_lock[name] = job
                 holder = session.take(name, job)
                 if holder is not None:
-                    holder = " ".join(holder.split())[:_CHARS_MAX] or "another client"
+                    holder = " ".join(holder.split())[:_HOLDER_CHARS_MAX] or "another client"
                     responses.append(ExternalLockResponse(job, ExternalLockState.WAITING, f"held by {holder}"))
                 else:
                     responses.append(ExternalLockResponse(job, ExternalLockState.HELD))

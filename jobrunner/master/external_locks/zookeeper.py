@@ -19,7 +19,7 @@ from jobrunner.master.external_locks.address import ExternalLockAddress
 from jobrunner.master.external_locks.session import CALL_S, TTL_S, ExternalLockError, ExternalSessionEnded, read_secret
 from jobrunner.support.ids import JobId
 
-_NODES = {"kazoo": "{}__lock__", "curator": "_c_{}-lock-"}
+_NODE_TEMPLATES = {"kazoo": "{}__lock__", "curator": "_c_{}-lock-"}
 _QUEUE_NODE = re.compile(r"(?:__r?lock__|lock-)(-?\d{10})$")
 
 logger = logging.getLogger(__name__)
@@ -56,7 +56,7 @@ class ZooKeeperSession:
             auth_data = [("digest", secret)]
         hosts = ",".join(f"[{host}]:{port}" if ":" in host else f"{host}:{port}" for host, port in address.hosts)
         options = address.options
-        self._node = _NODES[options.get("recipe", "kazoo")]
+        self._node = _NODE_TEMPLATES[options.get("recipe", "kazoo")]
         self._handler = _DisconnectingHandler()
         self._client = KazooClient(
             hosts,

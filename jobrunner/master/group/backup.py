@@ -55,22 +55,22 @@ def encode_backup(backup: Backup) -> bytes:
 
 def decode_backup(data: bytes, source: str) -> Backup:
     """Decode a backup file. Raises CorruptData if it is damaged, or LogTooNew if a newer version wrote it."""
-    start = _HEAD.size + _DIGEST_BYTES
-    if len(data) < start or not data.startswith(_MAGIC):
+    body_start = _HEAD.size + _DIGEST_BYTES
+    if len(data) < body_start or not data.startswith(_MAGIC):
         raise CorruptData(f"{source} is not a backup of the masters' state", path=source)
     _, version, meta_length, length = _HEAD.unpack_from(data)
     if version > VERSION:
         raise LogTooNew(f"{source}: backup version {version}; this program knows {VERSION}", path=source)
-    body = memoryview(data)[start:]
+    body = memoryview(data)[body_start:]
     digest = hashlib.sha256(data[: _HEAD.size])
     digest.update(body)
-    if len(body) != meta_length + length or digest.digest() != data[_HEAD.size : start]:
+    if len(body) != meta_length + length or digest.digest() != data[_HEAD.size : body_start]:
         raise CorruptData(f"{source}: the backup is damaged or truncated", path=source)
     try:
-        about = msgspec.msgpack.decode(body[:meta_length], type=BackupInfo)
+        info = msgspec.msgpack.decode(body[:meta_length], type=BackupInfo)
     except msgspec.MsgspecError as error:
         raise LogTooNew(f"{source}: the backup has a newer format ({error})", path=source) from None
-    return Backup(about, bytes(body[meta_length:]))
+    return Backup(info, bytes(body[meta_length:]))
 
 
 def state_of(backup: Backup, source: str) -> MasterState:
@@ -87,10 +87,10 @@ def reset_for_new_group(state: MasterState, now_ms: int) -> None:
 
     Raises Refused if the system clock is implausible.
     """
-    floor = now_ms // 1000 * TOKENS_PER_SECOND
-    if not 0 < floor < TOKEN_MAX - TOKENS_PER_SECOND:
+    token_floor = now_ms // 1000 * TOKENS_PER_SECOND
+    if not 0 < token_floor < TOKEN_MAX - TOKENS_PER_SECOND:
         raise Refused(f"the system clock is implausible: it reads {now_ms} ms since 1970")
-    state.locks.last_token = max(state.locks.last_token, floor)
+    state.locks.last_token = max(state.locks.last_token, token_floor)
     state.at_ms = now_ms  # The timestamp of the resulting events in job histories.
     for session in list(state.sessions.live.values()):
         state.sessions.end(session.id)

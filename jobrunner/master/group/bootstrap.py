@@ -107,10 +107,10 @@ class PeerStatusHandler:
         member = MemberId(name)
         term, index = self._driver.acknowledged_by(member)
         # A joining master has no log yet.
-        new = ""
+        new_id = ""
         if self._driver.status().last_index == 0:
-            new = self._config.member
-        status = PeerStatus(new=new, heard=self._record.heard.get(member, ""), term=term, index=index)
+            new_id = self._config.member
+        status = PeerStatus(new=new_id, heard=self._record.heard.get(member, ""), term=term, index=index)
         return msgspec.json.encode(status)
 
 
@@ -143,8 +143,8 @@ async def wait_admission(config: MasterConfig, host: str, port: int) -> Admissio
         )
 
     async def read_status(member: str) -> bytes:
-        heard = record.heard.get(MemberId(member), "")
-        return msgspec.json.encode(PeerStatus(new=record.directory, heard=heard))
+        heard_id = record.heard.get(MemberId(member), "")
+        return msgspec.json.encode(PeerStatus(new=record.directory, heard=heard_id))
 
     server = RpcServer(
         cluster_id=config.cluster_id,
@@ -161,18 +161,18 @@ async def wait_admission(config: MasterConfig, host: str, port: int) -> Admissio
     http = ClusterSession(config.cluster_token, certificates_of(config.settings.cluster))
     try:
         timeout_s = config.settings.probe_timeout_s
-        began = reminded = time.monotonic()
+        began_at = reminded_at = time.monotonic()
         while not stop.is_set():
             peers |= await fetch_peer_statuses(http, config.member, others, timeout_s=timeout_s)
-            wait_for_all = time.monotonic() - began < _WAIT_FOR_ALL_PROBES * timeout_s
+            wait_for_all = time.monotonic() - began_at < _WAIT_FOR_ALL_PROBES * timeout_s
             admission = admit_new(record.directory, peers.values(), others=len(others), wait_for_all=wait_for_all)
             if admission is Admission.BOOTSTRAP:
                 heard = {member: response.new for member, response in peers.items()}
                 BootstrapRecord(record.directory, heard).write(config.directory)
             if admission is not Admission.WAIT:
                 return admission
-            if time.monotonic() - reminded >= _REMIND_S:
-                reminded = time.monotonic()
+            if time.monotonic() - reminded_at >= _REMIND_S:
+                reminded_at = time.monotonic()
                 logger.warning("%s", wait_message())
             await asyncio.sleep(_POLL_S)
         return Admission.WAIT

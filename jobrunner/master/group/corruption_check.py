@@ -171,7 +171,10 @@ def _rows(stage: StageRecord, winners: Mapping[int, object], first: int, last: i
     columns = [bytes(memoryview(getattr(stage, name))[first:last]) for name in _COLUMNS]
     by_partition = [getattr(stage, name) for name in _BY_PARTITION]
     partitions = range(first, last)
-    entries = [[(p, table[p]) for p in partitions if p in table] if table else [] for table in (*by_partition, winners)]
+    entries = [
+        [(partition, table[partition]) for partition in partitions if partition in table] if table else []
+        for table in (*by_partition, winners)
+    ]
     if last < len(stage.state):
         reopened = stage.reopened[first:last]
     else:
@@ -179,8 +182,8 @@ def _rows(stage: StageRecord, winners: Mapping[int, object], first: int, last: i
     return columns, entries, reopened
 
 
-KEPT_MAX = 16  # Hashes retained per master, so that a slow leader can still fetch them.
-RETRIES_MAX = 64  # Maximum backoff between repeated checks of an idle cluster, as a multiple of `check_s`.
+HASHES_KEPT_MAX = 16  # Hashes retained per master, so that a slow leader can still fetch them.
+BACKOFF_FACTOR_MAX = 64  # Maximum backoff between repeated checks of an idle cluster, as a multiple of `check_s`.
 
 
 class StateHash(msgspec.Struct, frozen=True):
@@ -198,21 +201,21 @@ class HashComparison(msgspec.Struct, frozen=True):
     undecided: bool = False
 
 
-def compare_hashes(voters: int, responses: Mapping[MemberId, StateHash], own: StateHash) -> HashComparison:
-    """Compare the hashes of all masters, including the leader's `own`.
+def compare_hashes(voters: int, responses: Mapping[MemberId, StateHash], leader_hash: StateHash) -> HashComparison:
+    """Compare the hashes of all masters, including the leader.
 
     Hashes from another program version or for another entry are ignored.
     """
     comparable = {
         member: response.hash
         for member, response in responses.items()
-        if (response.index, response.version) == (own.index, own.version)
+        if (response.index, response.version) == (leader_hash.index, leader_hash.version)
     }
     counts = Counter(comparable.values())
     if len(counts) < 2:
         return HashComparison()
-    hash, agreeing = counts.most_common(1)[0]
-    if agreeing <= voters // 2:
+    hash, agreeing_count = counts.most_common(1)[0]
+    if agreeing_count <= voters // 2:
         return HashComparison(undecided=True)
     return HashComparison(tuple(member for member, other_hash in comparable.items() if other_hash != hash))
 
@@ -231,7 +234,7 @@ class CorruptionCheck:
         self._due = 0.0
         self._inconclusive = False  # In this round, a master did not respond or there was no majority.
         self._recheck_at = 0.0
-        self._backoff = Backoff(first_s=check_s, max_s=RETRIES_MAX * check_s)
+        self._backoff = Backoff(first_s=check_s, max_s=BACKOFF_FACTOR_MAX * check_s)
         self._idle_rounds = 0
         self.newest: StateHash | None = None
 
@@ -256,7 +259,7 @@ class CorruptionCheck:
         data, self._next = encode_part(state, start, command.rows)
         self.newest = StateHash(index, self._version, hashlib.sha1(data, usedforsecurity=False).hexdigest())
         self._hashes[index] = self.newest
-        while len(self._hashes) > KEPT_MAX:
+        while len(self._hashes) > HASHES_KEPT_MAX:
             del self._hashes[next(iter(self._hashes))]
 
     def restored(self) -> None:
@@ -287,7 +290,6 @@ class CorruptionCheck:
         return HashState(self._next.source, self._next.row, PART_ROWS)
 
     def _try_start_round(self, now: float) -> bool:
-        """Decide whether to start another round."""
         if self._changed:
             self._idle_rounds = 0
         elif not self._inconclusive or now < self._recheck_at:

@@ -83,37 +83,39 @@ class CorruptionMonitor:
     async def _run_part(self, command: HashState) -> None:
         try:
             await self._propose(command)
-            own = self._check.newest
-            if own is not None:
-                await self._compare(own)
+            own_hash = self._check.newest
+            if own_hash is not None:
+                await self._compare(own_hash)
         except JobrunnerError as error:
             self._check.mark_inconclusive()
             logger.info("comparing the masters' states: %s", error)
         finally:
             self._running = None
 
-    async def _compare(self, own: StateHash) -> None:
+    async def _compare(self, own_hash: StateHash) -> None:
         members = list(self._members())
-        replies = await asyncio.gather(*(self._fetch_hash(member, own) for member in members))
+        replies = await asyncio.gather(*(self._fetch_hash(member, own_hash) for member in members))
         hashes = {member.id: reply for member, reply in zip(members, replies, strict=True) if reply is not None}
-        comparison = compare_hashes(len(members), hashes, own)
+        comparison = compare_hashes(len(members), hashes, own_hash)
         if comparison.undecided and not self._undecided:
-            logger.error("the masters' states differ after entry %d, and no majority agrees: %s", own.index, hashes)
+            logger.error(
+                "the masters' states differ after entry %d, and no majority agrees: %s", own_hash.index, hashes
+            )
         self._undecided = comparison.undecided
         if comparison.undecided or len(hashes) < len(members):
             self._check.mark_inconclusive()
         for member in comparison.differing:
             reason = f"its hash is {hashes[member].hash[:12]}, a majority of masters has another"
-            logger.critical("master %s must stop: %s (entry %d)", member, reason, own.index)
-            await self._propose(StopMaster(member, own.index, reason))
+            logger.critical("master %s must stop: %s (entry %d)", member, reason, own_hash.index)
+            await self._propose(StopMaster(member, own_hash.index, reason))
 
-    async def _fetch_hash(self, member: Member, own: StateHash) -> StateHash | None:
+    async def _fetch_hash(self, member: Member, own_hash: StateHash) -> StateHash | None:
         if member.id == self._member:
-            return own
+            return own_hash
         for pause_s in _BACKOFF_S:
             await asyncio.sleep(pause_s)
             try:
-                body = await self._fetch(member.address, f"/state-hash/{own.index}", _RESPONSE_BYTES_MAX)
+                body = await self._fetch(member.address, f"/state-hash/{own_hash.index}", _RESPONSE_BYTES_MAX)
                 return msgspec.json.decode(body, type=StateHash)
             except (JobrunnerError, msgspec.MsgspecError) as error:
                 logger.debug("%s: %s", member.address, error)

@@ -43,8 +43,8 @@ def group_changes(before: MasterList, after: MasterList) -> list[RecordEvent]:
     """Return events for the masters that joined, were promoted or were removed."""
     previous = {master.member: master for master in before.masters}
     current = {master.member: master for master in after.masters}
-    new = [master for id, master in current.items() if previous.get(id) != master]
-    added = [(master, "votes" if master.votes else "joined as a learner") for master in new]
+    changed = [master for id, master in current.items() if previous.get(id) != master]
+    added = [(master, "votes" if master.votes else "joined as a learner") for master in changed]
     removed = [(master, "removed") for id, master in previous.items() if id not in current]
     return [RecordEvent(f"master {master.id} ({master.address})", event) for master, event in added + removed]
 
@@ -80,7 +80,7 @@ class GroupMembership:
 
     def start(self, *, fresh: bool) -> None:
         """Start the background task. With `fresh`, this master has an empty directory and joins the group."""
-        self._watching = asyncio.get_running_loop().create_task(self._join() if fresh else self._watch())
+        self._watching = asyncio.get_running_loop().create_task(self._join() if fresh else self._watch_for_removal())
 
     async def stop(self) -> None:
         tasks = [task for task in (self._replacing, self._watching) if task is not None]
@@ -169,11 +169,12 @@ class GroupMembership:
         responsive = self._responsive(status, within_ms=settings.raft.election_ms)
         if leaving not in responsive or not self._is_voter(leaving):
             return
-        staying = [voter.id for voter in status.members.voters if voter.id != leaving]
-        infos = await asyncio.gather(*(self._info_of(voter) for voter in staying if voter in responsive))
-        copying = [str(info.id) for info in infos if info.missing_blobs]
-        if copying and len(infos) - len(copying) < quorums_of(len(staying), settings.cluster.commit_quorum).commit:
-            raise Unavailable(f"the data of active jobs has yet to be copied to master {' and '.join(copying)}")
+        remaining_voters = [voter.id for voter in status.members.voters if voter.id != leaving]
+        infos = await asyncio.gather(*(self._info_of(voter) for voter in remaining_voters if voter in responsive))
+        copying_ids = [str(info.id) for info in infos if info.missing_blobs]
+        copies_needed = quorums_of(len(remaining_voters), settings.cluster.commit_quorum).commit
+        if copying_ids and len(infos) - len(copying_ids) < copies_needed:
+            raise Unavailable(f"the data of active jobs has yet to be copied to master {' and '.join(copying_ids)}")
 
     def _is_voter(self, member: MemberId) -> bool:
         return any(voter.id == member for voter in self._driver.status().members.voters)
@@ -196,32 +197,33 @@ class GroupMembership:
         section = self._config.settings.raft
         commit_quorum = self._config.settings.cluster.commit_quorum
         loop = asyncio.get_running_loop()
-        responsive = 0
-        needed = 0
+        responsive_count = 0
+        needed_count = 0
         voters: set[MemberId] = set()
-        since = loop.time()
-        while loop.time() - since < section.election_ms / 1000:
+        began_at = loop.time()
+        while loop.time() - began_at < section.election_ms / 1000:
             await asyncio.sleep(section.heartbeat_ms / 1000)
             status = self._driver.status()
-            waited_ms = (loop.time() - since) * 1000
+            waited_ms = (loop.time() - began_at) * 1000
             voters = change({voter.id for voter in status.members.voters})
             late_ms = 2 * section.heartbeat_ms  # Allows for in-flight messages and the driver's coarse clock.
-            responsive = len(voters & self._responsive(status, within_ms=waited_ms - late_ms))
+            responsive_count = len(voters & self._responsive(status, within_ms=waited_ms - late_ms))
             may_be_up = member in self._responsive(status, within_ms=section.election_ms)
-            needed = voters_needed_for_change(
+            needed_count = voters_needed_for_change(
                 len(status.members.voters),
                 len(voters),
                 commit_quorum,
                 removes_responsive=may_be_up and member not in voters,
             )
-            if responsive >= needed:
+            if responsive_count >= needed_count:
                 return
         self._leading()
         raise QuorumAtRisk(
-            f"of the {len(voters)} voters after this change, {responsive} can be reached, but {needed} are needed",
+            f"of the {len(voters)} voters after this change, {responsive_count} can be reached, "
+            f"but {needed_count} are needed",
             member=member,
             voters=len(voters),
-            responsive=responsive,
+            responsive=responsive_count,
         )
 
     async def check_election_quorum(self) -> None:
@@ -293,29 +295,31 @@ class GroupMembership:
     async def _join(self) -> None:
         """Join the group as a learner, then request promotion unless another voter has this master id."""
         config = self._config
-        others = self._others()
+        peers = self._connect_to_peers()
         try:
             while True:
                 try:
-                    await others.call(AddMaster(config.master_id, config.member, config.address))
-                    group = await others.call(GetMasters())
+                    await peers.call(AddMaster(config.master_id, config.member, config.address))
+                    group = await peers.call(GetMasters())
                     assert isinstance(group, MasterList), group
-                    lost = [master for master in group.masters if master.id == config.master_id and master.votes]
-                    if not lost:
-                        await others.call(PromoteMaster(config.member))
+                    same_id_voters = [
+                        master for master in group.masters if master.id == config.master_id and master.votes
+                    ]
+                    if not same_id_voters:
+                        await peers.call(PromoteMaster(config.member))
                         return
-                    if lost[0].member != config.member:
-                        when = when_replaced(lost[0], config)
-                        logger.warning("will replace member %s %s", lost[0].member, when)
+                    if same_id_voters[0].member != config.member:
+                        when = when_replaced(same_id_voters[0], config)
+                        logger.warning("will replace member %s %s", same_id_voters[0].member, when)
                     return
                 except Unavailable as error:
                     logger.warning("has not joined yet: %s", error)
         except JobrunnerError as error:
             self._on_fatal(error)
         finally:
-            await others.close()
+            await peers.close()
 
-    async def _watch(self) -> None:
+    async def _watch_for_removal(self) -> None:
         """Detect whether this master was removed while it was down, in which case no peer would notify it."""
         while True:
             await asyncio.sleep(_ISOLATED_S)
@@ -340,17 +344,17 @@ class GroupMembership:
     async def _fetch_group(self) -> MasterList | None:
         if not self._addresses():
             return None
-        others = self._others()
+        peers = self._connect_to_peers()
         try:
-            group = await others.call(GetMasters(), deadline_s=self._config.settings.probe_timeout_s)
+            group = await peers.call(GetMasters(), deadline_s=self._config.settings.probe_timeout_s)
         except JobrunnerError:
             return None
         finally:
-            await others.close()
+            await peers.close()
         assert isinstance(group, MasterList), group
         return group
 
-    def _others(self) -> MasterClient:
+    def _connect_to_peers(self) -> MasterClient:
         config = self._config
         return connect_masters(
             self._addresses(),
@@ -381,8 +385,8 @@ def replaceable(driver: Driver, section: RaftSection, *, led_s: float) -> tuple[
                     timeout_s = min(after_s, unresponsive_s)
                 else:
                     timeout_s = after_s
-                responded = followers[new.id].responded_ms
-                is_responsive = responded is not None and responded / 1000 < timeout_s
+                responded_ms = followers[new.id].responded_ms
+                is_responsive = responded_ms is not None and responded_ms / 1000 < timeout_s
                 if silent_s >= timeout_s and is_responsive and followers[new.id].caught_up:
                     return old, new
     return None

@@ -138,10 +138,10 @@ class Roster:
                 return MemberId(master.member)
         raise Refused(f"master {master_id} is not a voter")
 
-    async def infos(self, own: MasterInfo) -> list[MasterInfo]:
+    async def infos(self, own_info: MasterInfo) -> list[MasterInfo]:
         """Return the status of all members, sorted by id. Unresponsive ones are "down", with their last known pid."""
         members = [member for member in self.peers if member not in self._leaving]
-        infos = await asyncio.gather(*(self.info_of(member, own) for member in members))
+        infos = await asyncio.gather(*(self.info_of(member, own_info) for member in members))
         return sorted(infos, key=lambda info: (info.id, info.member))
 
     async def close(self) -> None:
@@ -149,10 +149,10 @@ class Roster:
             probe.cancel()
         await asyncio.gather(*self._probes.values(), return_exceptions=True)
 
-    async def info_of(self, member: MemberId, own: MasterInfo) -> MasterInfo:
+    async def info_of(self, member: MemberId, own_info: MasterInfo) -> MasterInfo:
         """Query a master. The probe continues if the caller stops waiting, so a slow master's recovery is noticed."""
         if member == self._config.member:
-            return own
+            return own_info
         probe = self._probes.get(member)
         if probe is None:
             probe = self._probes[member] = asyncio.create_task(self._probe(member, self.peers[member]))

@@ -47,7 +47,7 @@ PREFETCH_MS = 200.0  # Amount of work to prefetch. It must last until reports ar
 ORPHAN_BLOB_S = 600.0  # An unreferenced blob is dropped if no client has queried it for this long.
 _BLOBS_S = 1.0  # Interval between scans for orphaned blobs.
 _HAND_OVER_S = 0.25  # Interval between scans for map output on draining workers.
-LOST_KEPT_MAX = 100  # Maximum number of lost workers in `cluster status`.
+LOST_WORKERS_KEPT_MAX = 100  # Maximum number of lost workers in `cluster status`.
 FORGET_MAX = 1_000  # Jobs per command. Lowering jobs_kept_max can leave tens of thousands to drop.
 GAP_S = 0.5  # A longer gap between ticks means this process was paused or starved. Leases are extended by the gap.
 
@@ -89,9 +89,9 @@ class Controller:
 
         cache         content                                   invalidated by          updated by
         workers       attempts on each live worker              a heartbeat             on_heartbeat
-        _crowded      workers with attempts queued for a slot   a heartbeat             on_heartbeat
+        _with_queue   workers with attempts queued for a slot   a heartbeat             on_heartbeat
         _capacity     load of each schedulable worker           attempt start or end    _update_capacity
-        _watch        pending work of each job                  a log entry             _watch.update
+        _job_watch    pending work of each job                  a log entry             _job_watch.update
 
     `_reconcile` visits only the workers in `_changed` and `state.assigned.changed`. A session starting or ending
     invalidates all of these caches, and `_track_sessions` refreshes them.
@@ -112,9 +112,9 @@ class Controller:
         self._sessions_seen: tuple[AssignmentIndex, int] | None = None
         self._changed: dict[SessionId, None] = {}
         self._capacity = WorkerCapacity()
-        self._watch = JobWatch()
+        self._job_watch = JobWatch()
         self._usage = UsageHistory(limits.sharing, now)
-        self._crowded: dict[SessionId, None] = {}
+        self._with_queue: dict[SessionId, None] = {}
         self._run_ms: dict[tuple[JobId, StageName], float] = {}  # Median run time of the attempts of each stage.
         self._ran_s: dict[JobId, float] = {}  # Run time that was reported since the last tick.
         self._failures = FailureTracker()
@@ -139,9 +139,9 @@ class Controller:
         if heartbeat.load is not None:
             self.loads[heartbeat.session] = heartbeat.load
         if worker.waited:
-            self._crowded[heartbeat.session] = None
+            self._with_queue[heartbeat.session] = None
         else:
-            self._crowded.pop(heartbeat.session, None)
+            self._with_queue.pop(heartbeat.session, None)
         self._changed[heartbeat.session] = None
 
     def reported(self, session: SessionId, items: list[Ended], run_us: int, now: float) -> None:
@@ -153,24 +153,24 @@ class Controller:
         if tasks:
             last = tasks[-1].attempt
             key = (last.job, last.stage)
-            ms = run_us / 1000 / len(tasks)
+            mean_ms = run_us / 1000 / len(tasks)
             self._ran_s[last.job] = self._ran_s.get(last.job, 0.0) + run_us / 1e6
             if not any(isinstance(item, AttemptFailure) for item in tasks):
-                median_ms = self._run_ms.get(key, ms)
-                self._run_ms[key] = update_median(median_ms, ms)
+                median_ms = self._run_ms.get(key, mean_ms)
+                self._run_ms[key] = update_median(median_ms, mean_ms)
                 if not any(isinstance(item, MapResult | OutputResult) and item.notes.is_reused for item in tasks):
                     # Skip reused results: they are so fast that every task that runs would look like a straggler.
-                    self._stragglers.record(*key, ms)
-                if max(ms, median_ms) > LONG_MS:  # Shorter run times may be dominated by CPU contention.
-                    self.health.finished(session, ms / max(median_ms, 1.0), now)
+                    self._stragglers.record(*key, mean_ms)
+                if max(mean_ms, median_ms) > LONG_MS:  # Shorter run times may be dominated by CPU contention.
+                    self.health.finished(session, mean_ms / max(median_ms, 1.0), now)
         for item in items:
             if isinstance(item, AttemptFailure):
                 if item.cause in CHARGED and not item.denials:
                     self._failures.add(session, item.attempt, now)
                 continue
             task = item.attempt
-            failed = self._failures.of(task.job, task.stage, task.partition)
-            for other in sorted(failed - {session}):
+            failed_workers = self._failures.of(task.job, task.stage, task.partition)
+            for other in sorted(failed_workers - {session}):
                 self.health.failed(other, str(task.task), now)
 
     def is_link_broken(self, state: MasterState, reader: AttemptId, lost: list[AttemptId]) -> bool:
@@ -241,15 +241,16 @@ class Controller:
             return
         self._sessions_seen = (state.assigned, version)
         live = state.sessions.live
-        times = self._limits.settings.session
-        self.leases.ttl_s = self._limits.ttl_s * heartbeat_ms_of(times, len(live)) / times.heartbeat_ms
+        session_settings = self._limits.settings.session
+        heartbeat_ms = heartbeat_ms_of(session_settings, len(live))
+        self.leases.ttl_s = self._limits.ttl_s * heartbeat_ms / session_settings.heartbeat_ms
         self.leases.follow(live, now)
         self.workers = {id: self.workers.get(id) or WorkerReconciler() for id in live}
         self._stragglers.follow(live)
         self._lending.follow(live)
         self.health.follow(live)
         self.loads = {id: load for id, load in self.loads.items() if id in live}
-        for cache in (self._crowded, self._changed):
+        for cache in (self._with_queue, self._changed):
             for id in [id for id in cache if id not in live]:
                 cache.pop(id)
         for id in [id for id in self._capacity.slots_of if id not in live]:
@@ -302,14 +303,14 @@ class Controller:
             if id in state.active:
                 self._usage.add_run(state.active[id].submit, seconds, now)
         self._ran_s.clear()
-        self._watch.update(state)
-        for id in self._watch.sealed:
+        self._job_watch.update(state)
+        for id in self._job_watch.sealed:
             yield Proposal(f"commit {id}", commands.CommitJob(id))
         if self._may_assign and self._capacity.slots_of:
             placer = self._placer(state, now)
             placements = placer.place_all()
             count_max = self._limits.placements_max - len(placements)
-            placements += self._lending.place(state, self._watch.open.values(), placements, count_max)
+            placements += self._lending.place(state, self._job_watch.open.values(), placements, count_max)
             if placements:
                 yield Proposal("assign", commands.Assign(placements))
             elif not is_moving:
@@ -358,8 +359,8 @@ class Controller:
 
         If the next free slot belongs to `next_job`, return all such attempts, so that they do not take that slot.
         """
-        crowded = self._crowded.keys() & state.assigned.waiting.keys()
-        if not crowded:
+        workers_with_queue = self._with_queue.keys() & state.assigned.waiting.keys()
+        if not workers_with_queue:
             return []
         if next_job:
             count_max = self._limits.placements_max
@@ -368,8 +369,8 @@ class Controller:
         if not count_max:
             return []
         movable: list[Token] = []
-        for id in self._crowded:
-            if id in crowded:
+        for id in self._with_queue:
+            if id in workers_with_queue:
                 movable += [token for token in self.workers[id].stuck() if self._may_move(state, token, next_job)]
         return movable[:count_max]
 
@@ -389,7 +390,7 @@ class Controller:
         return Placer(
             state=state,
             capacity=self._capacity,
-            watch=self._watch,
+            watch=self._job_watch,
             usage=self._usage,
             failures=self._failures,
             locator=self._locator,
@@ -404,10 +405,10 @@ class Controller:
         Prefetching is off while tasks from a lost worker rerun, so that the masters know exactly which tasks were
         running if another worker is lost.
         """
-        ms = self._run_ms.get((job.submit.job, stage.spec.name), LONG_MS + 1)
-        if ms > LONG_MS or stage.spec.name in job.losses:
+        median_ms = self._run_ms.get((job.submit.job, stage.spec.name), LONG_MS + 1)
+        if median_ms > LONG_MS or stage.spec.name in job.losses:
             return 0
-        return min(self._limits.queue_max, max(1, int(PREFETCH_MS / max(ms, 0.1))))
+        return min(self._limits.queue_max, max(1, int(PREFETCH_MS / max(median_ms, 0.1))))
 
     def _housekeeping(self, state: MasterState, now: float) -> Iterator[Proposal]:
         if self._limits.master and not self._is_election_recorded:
@@ -419,13 +420,13 @@ class Controller:
             yield Proposal("sinks", commands.SetSinks(self._limits.sinks))
         excess = min(len(state.jobs) - len(state.active) - self._limits.jobs_kept_max, FORGET_MAX)
         if excess > 0:
-            forgotten = (id for id, job in state.jobs.items() if job.cleaned_up and self._is_forgotten(job))
+            forgotten = (id for id, job in state.jobs.items() if job.cleaned_up and self._is_forgotten_by_workers(job))
             deletable = list(islice(forgotten, excess))
             if deletable:
                 yield Proposal("forget jobs", commands.ForgetJobs(deletable))
         lost = list(state.sessions.lost)
-        if len(lost) > LOST_KEPT_MAX:
-            yield Proposal("forget workers", commands.ForgetWorkers(lost[:-LOST_KEPT_MAX]))
+        if len(lost) > LOST_WORKERS_KEPT_MAX:
+            yield Proposal("forget workers", commands.ForgetWorkers(lost[:-LOST_WORKERS_KEPT_MAX]))
         if len(self._run_ms) + len(self._failures) > 4 * len(state.active) + 16:
             self._run_ms = {key: ms for key, ms in self._run_ms.items() if key[0] in state.active}
             self._failures.keep_only(state.active)
@@ -439,15 +440,15 @@ class Controller:
             yield from self._drop_blobs(state, now)
 
     def _drop_blobs(self, state: MasterState, now: float) -> Iterator[Proposal]:
-        names = state.blobs.names()
-        if names or self._blob_seen:
+        hashes = state.blobs.names()
+        if hashes or self._blob_seen:
             in_use = state.blobs_in_use()
-            self._blob_seen = {name: self._blob_seen.get(name, now) for name in names if name not in in_use}
-            old = [name for name in names if now - self._blob_seen.get(name, now) > ORPHAN_BLOB_S]
-            if old:
-                yield Proposal("drop blobs", commands.DropBlobs(old))
+            self._blob_seen = {hash: self._blob_seen.get(hash, now) for hash in hashes if hash not in in_use}
+            expired = [hash for hash in hashes if now - self._blob_seen.get(hash, now) > ORPHAN_BLOB_S]
+            if expired:
+                yield Proposal("drop blobs", commands.DropBlobs(expired))
 
-    def _is_forgotten(self, job: JobRecord) -> bool:
+    def _is_forgotten_by_workers(self, job: JobRecord) -> bool:
         """Return whether every live worker that may hold data of the job has acknowledged its deletion."""
         workers = (self.workers.get(session) for session in job.workers_used)
         return all(worker is None or worker.has_forgotten(job.submit.job) for worker in workers)

@@ -19,14 +19,14 @@ from jobrunner.support.settings.structs import SessionSection
 HEARTBEATS_PER_S_MAX = 500  # From all workers together.
 
 
-def heartbeat_ms_of(times: SessionSection, workers: int) -> int:
+def heartbeat_ms_of(section: SessionSection, workers: int) -> int:
     """Return the worker heartbeat interval, which grows with the number of workers to limit the leader's load."""
-    return max(times.heartbeat_ms, workers * 1000 // HEARTBEATS_PER_S_MAX)
+    return max(section.heartbeat_ms, workers * 1000 // HEARTBEATS_PER_S_MAX)
 
 
-def beacon_ms_of(times: SessionSection, workers: int) -> int:
+def beacon_ms_of(section: SessionSection, workers: int) -> int:
     """Return the interval of the leader's announcements to a worker, which have the same rate limit as heartbeats."""
-    return max(times.beacon_ms, workers * 1000 // HEARTBEATS_PER_S_MAX)
+    return max(section.beacon_ms, workers * 1000 // HEARTBEATS_PER_S_MAX)
 
 
 K = TypeVar("K", bound=Hashable)
@@ -37,12 +37,12 @@ class Deadlines(Generic[K]):
 
     def __init__(self) -> None:
         self.at: dict[K, float] = {}
-        self._first = inf  # A lower bound that lets most calls of `due` return immediately.
+        self._earliest = inf  # A lower bound on the deadlines, so that most calls of `due` return immediately.
 
     def follow(self, durations_ms: Mapping[K, float], now: float) -> None:
         """Track exactly these keys. New ones get their full duration."""
         self.at = {key: self.at.get(key, now + duration / 1000) for key, duration in durations_ms.items()}
-        self._first = min(self.at.values(), default=inf)
+        self._earliest = min(self.at.values(), default=inf)
 
     def renew(self, key: K, duration_ms: float, now: float) -> None:
         if key in self.at:
@@ -50,12 +50,12 @@ class Deadlines(Generic[K]):
 
     def add_gap(self, seconds: float) -> None:
         self.at = {key: at + seconds for key, at in self.at.items()}
-        self._first += seconds
+        self._earliest += seconds
 
     def due(self, now: float) -> list[K]:
-        if now < self._first:
+        if now < self._earliest:
             return []
-        self._first = min(self.at.values(), default=inf)
+        self._earliest = min(self.at.values(), default=inf)
         return [key for key, at in self.at.items() if at <= now]
 
 
@@ -65,30 +65,30 @@ class Leases:
     def __init__(self, ttl_s: float) -> None:
         self.ttl_s = ttl_s  # Applies to future grants and renewals.
         self._deadlines: Deadlines[SessionId] = Deadlines()
-        self._gone: dict[SessionId, str] = {}
+        self._exited: dict[SessionId, str] = {}
 
     def follow(self, sessions: Iterable[SessionId], now: float) -> None:
         """Track exactly these sessions. New ones get a full lease."""
         self._deadlines.follow(dict.fromkeys(sessions, 1000 * self.ttl_s), now)
-        self._gone = {id: reason for id, reason in self._gone.items() if id in self._deadlines.at}
+        self._exited = {id: reason for id, reason in self._exited.items() if id in self._deadlines.at}
 
     def renew(self, session: SessionId, now: float) -> None:
         self._deadlines.renew(session, 1000 * self.ttl_s, now)
-        self._gone.pop(session, None)
+        self._exited.pop(session, None)
 
     def give_up(self, session: SessionId, reason: str) -> None:
         """Mark a session as lost before its lease expires, because its process has exited."""
         if session in self._deadlines.at:
-            self._gone[session] = reason
+            self._exited[session] = reason
 
     def add_gap(self, seconds: float) -> None:
         self._deadlines.add_gap(seconds)
 
     def lost(self, now: float) -> list[tuple[SessionId, str]]:
         """Return the sessions to end, each with a human-readable reason."""
-        expired = list(self._gone.items())
+        expired = list(self._exited.items())
         for id in self._deadlines.due(now):
-            if id not in self._gone:
+            if id not in self._exited:
                 expired.append((id, f"no heartbeat for {self.ttl_s:g} s"))
         return expired
 

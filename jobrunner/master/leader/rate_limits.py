@@ -1,7 +1,7 @@
 """The leader's schedules for the rate limits of jobs (see engine/functions/rate_limit.py).
 
-They are not replicated. Instead, a new leader grants no calls to a running job until all reservations of its
-predecessors must have ended. A job makes no calls while there is no leader.
+The schedules are not replicated. Instead, a new leader grants no calls to a running job until every reservation that an
+earlier leader could have made has expired. A job makes no calls while there is no leader.
 """
 
 from collections.abc import Container, Iterable

@@ -86,11 +86,11 @@ class WorkerReconciler(msgspec.Struct):
         self.waiting = {held.token: held for held in heartbeat.held if held.waits}
         self.waited = {held.token: self.waited.get(held.token, 0) + 1 for held in heartbeat.held if not held.running}
         if self.unacked_heartbeats >= RESEND_HEARTBEATS:
-            _drop_above(self.sent, received)
-            _drop_above(self.stopped, received)
-            _drop_above(self.forgotten, received)
-            _drop_above(self.reclaimed, received)
-            _drop_above(self.resized, received)
+            _drop_unacknowledged(self.sent, received)
+            _drop_unacknowledged(self.stopped, received)
+            _drop_unacknowledged(self.forgotten, received)
+            _drop_unacknowledged(self.reclaimed, received)
+            _drop_unacknowledged(self.resized, received)
             self.void = self.sequence
             self.unacked_heartbeats = 0
 
@@ -205,7 +205,7 @@ def _is_resumable(job: JobRecord | None) -> bool:
 
 def _must_not_wait(state: MasterState, running: AssignedAttempt) -> bool:
     """Return whether an attempt waits for tasks to which it cannot lend its slots."""
-    # Such a reader would block the map that it waits for, or keep a draining worker from leaving.
+    # Such an attempt would block the map that it waits for, or keep a draining worker from leaving.
     job, stage = state.records_of(running.attempt)
     if job.may_lend() and not state.sessions.is_draining(state.sessions.live[running.session]):
         return False
@@ -235,7 +235,7 @@ def _start(state: MasterState, running: AssignedAttempt, *, is_first: bool) -> S
     )
 
 
-def _drop_above(sent: dict[Key, int], received: int) -> None:
+def _drop_unacknowledged(sent: dict[Key, int], received: int) -> None:
     for key in [key for key, sequence in sent.items() if sequence > received]:
         del sent[key]
 

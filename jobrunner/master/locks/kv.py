@@ -66,12 +66,12 @@ class KvStore:
     ) -> lock_protocol.KeyValue | None:
         if not step.key or len(step.key.encode()) > limits.name_bytes_max:
             raise Refused(f"a key must have 1 to {limits.name_bytes_max} bytes")
-        before = staged.get(step.key, self.items.get(step.key))
+        old_item = staged.get(step.key, self.items.get(step.key))
         if isinstance(step, lock_protocol.Get):
-            return before
+            return old_item
         if isinstance(step, lock_protocol.Delete):
             staged[step.key] = None
-            return before
+            return old_item
         if len(step.value) > limits.value_bytes_max:
             limit = f"the limit is {limits.value_bytes_max}"
             raise Refused(f"the value of {step.key} has {len(step.value)} bytes, but {limit}")
@@ -79,7 +79,7 @@ class KvStore:
         item = lock_protocol.KeyValue(
             key=step.key,
             value=step.value,
-            created=before.created if before else revision,
+            created=old_item.created if old_item else revision,
             modified=revision,
             client=client if step.ephemeral else ClientId(0),
         )
@@ -105,14 +105,14 @@ class KvStore:
             self._compact_oldest()
 
     def _replace(self, key: str, item: lock_protocol.KeyValue | None) -> None:
-        before = self.items.get(key)
-        self.bytes += _size(item) - _size(before)
-        if before is not None and before.client:
-            keys = self.of_client[before.client]
+        old_item = self.items.get(key)
+        self.bytes += _size(item) - _size(old_item)
+        if old_item is not None and old_item.client:
+            keys = self.of_client[old_item.client]
             del keys[key]
             if not keys:
-                del self.of_client[before.client]
-        if (before is None) != (item is None):
+                del self.of_client[old_item.client]
+        if (old_item is None) != (item is None):
             self._sorted = None
         if item is None:
             del self.items[key]
@@ -167,16 +167,16 @@ class KvStore:
                 f"revision {revision} was requested, but changes up to {self.compacted} have been compacted",
                 compacted=self.compacted,
             )
-        wanted = (change for change in self._history_from(revision) if change.key.startswith(prefix))
+        matching = (change for change in self._history_from(revision) if change.key.startswith(prefix))
         changes: list[lock_protocol.KeyChange] = []
-        whole = 0  # Number of changes that belong to complete revisions.
+        complete_count = 0  # Number of changes that belong to complete revisions.
         budget = bytes_max
-        for change in islice(wanted, skipped, None):
+        for change in islice(matching, skipped, None):
             if changes and changes[-1].revision != change.revision:
-                whole = len(changes)
+                complete_count = len(changes)
             budget -= _change_bytes(change)
-            if budget < 0 and whole:
-                return changes[:whole], change.revision
+            if budget < 0 and complete_count:
+                return changes[:complete_count], change.revision
             if budget < 0 and changes:
                 return changes, _start_within(change.revision, skipped + len(changes))
             changes.append(change)

@@ -148,12 +148,12 @@ class NamedLocks:
         lock = self.locks.get(name)
         if lock is None:
             return False
-        held = lock.holders.pop((client, ticket), None)
-        waited = lock.waiters.pop((client, ticket), None)
-        if held is not None or waited is not None:
+        holder = lock.holders.pop((client, ticket), None)
+        waiter = lock.waiters.pop((client, ticket), None)
+        if holder is not None or waiter is not None:
             self._forget_request((client, ticket))
             self._grant_waiters(name, lock, at_ms)
-        return held is not None
+        return holder is not None
 
     def end_client(self, client: ClientId, at_ms: int, *, failed: bool) -> None:
         """Remove an ended session's requests and release its locks, with a lock delay if the client `failed`."""

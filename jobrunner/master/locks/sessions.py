@@ -195,8 +195,8 @@ class ClientTable:
         session = self.session(id)
         if lowest > session.lowest:
             session.lowest = lowest
-            for old in [number for number in session.responses if number < lowest]:
-                del session.responses[old]
+            for acknowledged in [number for number in session.responses if number < lowest]:
+                del session.responses[acknowledged]
         if sequence < session.lowest:
             raise Refused(f"request {sequence} of client {id} was abandoned: the lowest is now {session.lowest}")
         cached = session.responses.get(sequence)

@@ -149,11 +149,11 @@ class LockTable:
 
     def unseal(self, job: JobId, stage: StageName, partitions: Container[int]) -> None:
         """Remove the winners of these partitions, which will be written again."""
-        kept = PackedWinners()
+        remaining = PackedWinners()
         for partition, output in self.winners[job, stage].items():
             if partition not in partitions:
-                kept.add(partition, output)
-        self.winners[job, stage] = kept
+                remaining.add(partition, output)
+        self.winners[job, stage] = remaining
 
     def reserve_path(self, url: str, job: JobId) -> JobId:
         """Reserve `url` for `job` unless another live job holds it. Return the holder. Idempotent."""

@@ -14,8 +14,8 @@ from jobrunner.support.system.clock import rfc3339
 
 _SPEC = "https://openlineage.io/spec"
 PRODUCER = f"urn:jobrunner:{jobrunner.__version__}"
-_TYPES = {"running": "START", "committed": "COMPLETE", "failed": "FAIL", "killed": "ABORT"}
-_STORES = {"s3": "s3", "gs": "gs", "abfs": "abfss"}  # Maps our object store schemes to those of the specification.
+_EVENT_TYPES = {"running": "START", "committed": "COMPLETE", "failed": "FAIL", "killed": "ABORT"}
+_SCHEMES = {"s3": "s3", "gs": "gs", "abfs": "abfss"}  # Maps our object store schemes to those of the specification.
 
 
 def run_event(notification: Notification, status: JobStatus, namespace: str) -> dict[str, object]:
@@ -32,7 +32,7 @@ def run_event(notification: Notification, status: JobStatus, namespace: str) -> 
         totals = {"rowCount": status.written.records, "size": status.written.bytes, "fileCount": status.written.files}
         output["outputFacets"] = {"outputStatistics": _facet("OutputStatisticsOutputDatasetFacet", "1-0-2", **totals)}
     return {
-        "eventType": _TYPES[notification.event],
+        "eventType": _EVENT_TYPES[notification.event],
         "eventTime": rfc3339(notification.at_ms),
         "run": {"runId": str(uuid.UUID(int=job_number(status.id))), "facets": run_facets},
         "job": {"namespace": namespace, "name": status.name, "facets": {"jobType": job_type}},
@@ -54,6 +54,6 @@ def dataset(url: str) -> dict[str, object]:
         return {"namespace": "file", "name": url}
     scheme, _, rest = url.partition("://")
     host, slash, path = rest.partition("/")
-    if scheme not in _STORES:
+    if scheme not in _SCHEMES:
         path = slash + path  # File system paths start with a slash.
-    return {"namespace": f"{_STORES.get(scheme, scheme)}://{host}", "name": path or "/"}
+    return {"namespace": f"{_SCHEMES.get(scheme, scheme)}://{host}", "name": path or "/"}

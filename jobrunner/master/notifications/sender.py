@@ -77,33 +77,32 @@ class NotificationSender:
         ) as session:
             try:
                 while self._leads():
-                    self._begin(session)
+                    self._send_due(session)
                     await asyncio.sleep(_POLL_S)
             finally:
                 for task in self._sending.values():
                     task.cancel()
                 await asyncio.gather(*self._sending.values(), return_exceptions=True)
 
-    def _begin(self, session: aiohttp.ClientSession) -> None:
-        """Start sending the notifications that are due."""
+    def _send_due(self, session: aiohttp.ClientSession) -> None:
         pending = self._outbox().pending
         now = self._now()
-        busy = Counter(sink for _, sink in self._sending)
-        self._due = {key: due for key, due in self._due.items() if key[0] in pending}
+        requests_by_sink = Counter(sink for _, sink in self._sending)
+        self._due = {key: due_at for key, due_at in self._due.items() if key[0] in pending}
         for job, notifications in pending.items():
-            sinks: set[str] = set()
+            seen_sinks: set[str] = set()
             for notification in notifications:
                 sink = notification.sink
-                if sink not in self._sinks or busy[sink] >= _CONCURRENCY_MAX:
+                if sink not in self._sinks or requests_by_sink[sink] >= _CONCURRENCY_MAX:
                     continue
-                if sink in sinks or (job, sink) in self._sending:  # A job's notifications stay in order.
+                if sink in seen_sinks or (job, sink) in self._sending:  # A job's notifications stay in order.
                     continue
-                sinks.add(sink)
+                seen_sinks.add(sink)
                 # A new leader restarts the delay, because the times of attempts are not logged.
-                due = self._due.setdefault(_key(notification), now + BACKOFF_S[notification.tries])
-                if now >= due:
+                due_at = self._due.setdefault(_key(notification), now + BACKOFF_S[notification.tries])
+                if now >= due_at:
                     self._sending[job, sink] = asyncio.create_task(self._send(session, notification))
-                    busy[sink] += 1
+                    requests_by_sink[sink] += 1
 
     async def _send(self, session: aiohttp.ClientSession, notification: Notification) -> None:
         try:

@@ -15,7 +15,7 @@ from jobrunner.support.errors import SpecError
 from jobrunner.support.system.clock import parse_rfc3339, rfc3339
 
 BYTES_MAX = 20_000  # The payload limit that the standard recommends.
-_PREFIX = "whsec_"
+_SECRET_PREFIX = "whsec_"
 _TEXT_MAX = 1_000  # Characters.
 _TRACEBACK_MAX = 4_000
 
@@ -83,7 +83,7 @@ def signature(secret: str, id: str, timestamp: int, body: bytes) -> str:
     Raises SpecError without revealing the secret.
     """
     try:
-        key = base64.b64decode(secret.strip().removeprefix(_PREFIX), validate=True)
+        key = base64.b64decode(secret.strip().removeprefix(_SECRET_PREFIX), validate=True)
     except (binascii.Error, ValueError):
         raise SpecError("secret_file must contain whsec_ followed by at least 24 bytes in base64") from None
     signed = f"{id}.{timestamp}.".encode() + body

@@ -37,7 +37,7 @@ def refill_at(slots: int, depth: int) -> int:
 def workers_to_avoid(
     failed: set[SessionId], *, among: Iterable[SessionId], barred: Set[SessionId] = frozenset()
 ) -> set[SessionId]:
-    """Return the `barred` workers, plus those on which the task has `failed` unless no other worker remains."""
+    """Return the `barred` workers. Add those on which the task has `failed`, provided that another worker remains."""
     has_other = bool(failed) and any(id not in failed and id not in barred for id in among)
     if has_other:
         return failed | barred
@@ -262,11 +262,11 @@ class FittingWorkers:
         chosen = None
         while heap and chosen is None:
             excess, id = heap[0]
-            current = self._capacity.attempts(id) - all_slots
-            if id in self._capacity.reserved or current >= 0 or (milli_gpus and not self._free_milli_gpus(id)):
+            current_excess = self._capacity.attempts(id) - all_slots
+            if id in self._capacity.reserved or current_excess >= 0 or (milli_gpus and not self._free_milli_gpus(id)):
                 heappop(heap)
-            elif current != excess:
-                heapreplace(heap, (current, id))
+            elif current_excess != excess:
+                heapreplace(heap, (current_excess, id))
             elif -excess < slots:
                 break  # The remaining workers have no more free slots than this worker.
             elif milli_gpus > self._free_milli_gpus(id) or excludes(id):
@@ -305,24 +305,24 @@ class FittingWorkers:
         """Reserve the worker on which the task is likely to fit first, within the per-job and cluster limits."""
         reserved = self._capacity.reserved
         assigned = self._state.assigned
-        widths = {shape: slots_for(resources, shape) for shape in assigned.shapes}
-        self.wanted[task.job] = max(widths.values(), default=0)
+        slots_by_shape = {shape: slots_for(resources, shape) for shape in assigned.shapes}
+        self.wanted[task.job] = max(slots_by_shape.values(), default=0)
         if self._is_overdue(task.job):
             reserved = {id: other for id, other in reserved.items() if self._is_overdue(other.job)}
         reserved_max = max(1, len(self._capacity.slots_of) // _WORKERS_PER_RESERVATION)
         if len(reserved) >= reserved_max or self._capacity.is_reserved_for(task.job):
             return
-        fitting = {shape for shape, slots in widths.items() if 0 < slots <= slots_max}
-        if not fitting:
+        fitting_shapes = {shape for shape, slots in slots_by_shape.items() if 0 < slots <= slots_max}
+        if not fitting_shapes:
             return
-        among: Iterable[SessionId] = (id for id in self._capacity.slots_of if id not in barred)
+        usable_workers: Iterable[SessionId] = (id for id in self._capacity.slots_of if id not in barred)
         if resources.milli_gpus:
-            among = [
+            usable_workers = [
                 id
-                for id in among
+                for id in usable_workers
                 if resources.milli_gpus <= self._free_milli_gpus(id) or not self._may_use_gpus(task.job, id)
             ]
-        candidates = (id for id in among if id not in reserved and assigned.shape_of(id) in fitting)
+        candidates = (id for id in usable_workers if id not in reserved and assigned.shape_of(id) in fitting_shapes)
 
         def readiness(id: SessionId) -> tuple[int, int, SessionId]:
             missing_gpus = max(0, resources.milli_gpus - self._free_milli_gpus(id))
@@ -334,8 +334,8 @@ class FittingWorkers:
 
     def _may_use_gpus(self, job: JobId, id: SessionId) -> bool:
         """Return whether a job is using a worker's GPUs, or may have been allocated some in this tick."""
-        # Exempt an overdue job that got nothing in this tick. Unless it reserves the worker now, the job that got the
-        # GPU may get it again.
+        # An overdue job that got no task placed in this tick may still reserve the worker. Otherwise the job that has
+        # just been given the GPU could be given it again.
         if id in self._milli_gpus and (job in self.served or not self._is_overdue(job)):
             return True
         assigned = self._state.assigned

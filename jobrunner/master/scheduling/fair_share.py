@@ -2,8 +2,8 @@
 
     queue ──► user ──► job        at each level, the lowest turn comes first: turn = (slots + 1) / weight
 
-Slots are thus divided in proportion to weight. A queue's weight is its configured share. Users within a queue have
-equal weights. Each priority level multiplies a job's weight by four.
+Queues, users and jobs are all called claimants. They divide the slots in proportion to weight. A queue's weight is its
+configured share. Users within a queue have equal weights. Each priority level multiplies a job's weight by four.
 
 - Ties go to the claimant with the lowest recent usage, so short jobs overtake long ones even with a single slot. Among
   jobs with similar usage, the earliest wins, so a user's jobs do not all start at once.
@@ -124,9 +124,9 @@ _UNKNOWN_QUEUE = QueueRule(_SHARE_MIN)
 def sharing_rules(settings: Settings) -> SharingRules:
     """Return the rules for the configured queues. Queues without a share split the remainder equally."""
     queues = {DEFAULT_QUEUE: QueueSection()} | settings.queues
-    rest = 1 - sum(queue.share for queue in queues.values())
+    unassigned_share = 1 - sum(queue.share for queue in queues.values())
     without_share = [queue for queue in queues.values() if not queue.share]
-    default_share = max(_SHARE_MIN, rest / max(1, len(without_share)))
+    default_share = max(_SHARE_MIN, unassigned_share / max(1, len(without_share)))
     rules = {name: QueueRule(queue.share or default_share, queue.share_max) for name, queue in queues.items()}
     return SharingRules(rules, settings.sharing.aging_ms / 1000)
 
@@ -166,9 +166,10 @@ class UsageHistory:
     def keep_only(self, jobs: Mapping[JobId, JobRecord]) -> None:
         """Keep only the records of `jobs` and of their users and queues."""
         submits = [job.submit for job in jobs.values()]
-        kept = {_ROOT} | {key for submit in submits for key in (submit.job, (submit.queue, submit.user), submit.queue)}
-        self.used = {key: used for key, used in self.used.items() if key in kept}
-        self.aged_at = {key: at for key, at in self.aged_at.items() if key in kept}
+        live_keys = {key for submit in submits for key in (submit.job, (submit.queue, submit.user), submit.queue)}
+        live_keys.add(_ROOT)
+        self.used = {key: used for key, used in self.used.items() if key in live_keys}
+        self.aged_at = {key: at for key, at in self.aged_at.items() if key in live_keys}
 
 
 _ROOT = ""  # The whole cluster, whose claimants are the queues.
@@ -222,14 +223,14 @@ class SlotLimits:
     def __init__(self, counts: SlotCounts, rules: SharingRules, slots: int) -> None:
         self._counts = counts
         self._rules = rules
-        self._slots = slots
+        self._cluster_slots = slots
         self.given = SlotCounts()  # Slots that were just allocated and are not in the replicated state yet.
 
     def allows(self, job: JobRecord, slots: int) -> bool:
         """Return whether the job may start an attempt that takes `slots` slots."""
         submit = job.submit
         queue_slots = self._counts.queues.get(submit.queue, 0) + self.given.queues.get(submit.queue, 0)
-        if slots > slots_left(used=queue_slots, limit=self._rules.slots_max(submit.queue, self._slots)):
+        if slots > slots_left(used=queue_slots, limit=self._rules.slots_max(submit.queue, self._cluster_slots)):
             return False
         if not submit.slots_max:
             return True
@@ -256,25 +257,25 @@ class FairOrder:
         """
         self._counts = counts
         self._usage = usage
-        self._slots = slots
+        self._cluster_slots = slots
         self._now = now
         self._once = once
-        self._factor = usage.factor(now)
+        self._usage_factor = usage.factor(now)
         self._waits_since: dict[Hashable, float] = {}
         queues: dict[str, Claimant] = {}
         users: dict[tuple[str, str], Claimant] = {}
         for job in jobs:
-            claimant = self._job(job)
+            claimant = self._job_claimant(job)
             if claimant.slots < claimant.slots_max:
                 submit = job.job.submit
                 user = users.get((submit.queue, submit.user))
                 if user is None:
-                    user = users[submit.queue, submit.user] = self._user(submit, job.number)
+                    user = users[submit.queue, submit.user] = self._user_claimant(submit, job.number)
                 user.heap.append((claimant.turn, claimant))
         for (name, _), user in users.items():
             queue = queues.get(name)
             if queue is None:
-                queue = queues[name] = self._queue(name, user.number)
+                queue = queues[name] = self._queue_claimant(name, user.number)
             self._order(user.key, user.heap)
             queue.heap.append((user.turn, user))
         for queue in queues.values():
@@ -284,9 +285,9 @@ class FairOrder:
         if not once:
             usage.waits_since = self._waits_since
 
-    def _queue(self, name: str, number: int) -> Claimant:
+    def _queue_claimant(self, name: str, number: int) -> Claimant:
         rule = self._usage.rules.of(name)
-        slots_max = inf if self._once else self._usage.rules.slots_max(name, self._slots)
+        slots_max = inf if self._once else self._usage.rules.slots_max(name, self._cluster_slots)
         return Claimant(
             key=name,
             number=number,
@@ -296,7 +297,7 @@ class FairOrder:
             used=self._used(name, rule.weight),
         )
 
-    def _user(self, submit: SubmitJob, number: int) -> Claimant:
+    def _user_claimant(self, submit: SubmitJob, number: int) -> Claimant:
         key = submit.queue, submit.user
         return Claimant(
             key=key,
@@ -307,7 +308,7 @@ class FairOrder:
             used=self._used(key, 1.0),
         )
 
-    def _job(self, open_job: OpenJob) -> Claimant:
+    def _job_claimant(self, open_job: OpenJob) -> Claimant:
         submit = open_job.job.submit
         slots = self._counts.jobs.get(submit.job, 0)
         slots_max = inf
@@ -317,7 +318,7 @@ class FairOrder:
         elif submit.slots_max:  # Include queued attempts, which may get a slot at any time.
             slots = _assigned_slots(open_job.job)
             slots_max = submit.slots_max
-        used = int(self._usage.used.get(submit.job, 0.0) / self._factor)
+        used = int(self._usage.used.get(submit.job, 0.0) / self._usage_factor)
         return Claimant(
             key=submit.job,
             number=open_job.number,
@@ -336,18 +337,18 @@ class FairOrder:
         if self._once:
             heapify(heap)
             return
-        before = self._usage.waits_since
-        oldest = -1
-        since = self._now - self._usage.rules.aging_s
+        earlier_waits_since = self._usage.waits_since
+        oldest_position = -1
+        oldest_since = aging_cutoff = self._now - self._usage.rules.aging_s
         for position, (_, claimant) in enumerate(heap):
             if not claimant.slots:
-                at = self._waits_since[claimant.key] = before.get(claimant.key, self._now)
-                if at <= since and (at < since or oldest < 0):
-                    oldest = position
-                    since = at
-        if oldest >= 0 and self._usage.aged_at.get(parent, -inf) <= self._now - self._usage.rules.aging_s:
-            _, claimant = heap[oldest]
-            heap[oldest] = ((0.0, 0.0, claimant.number), claimant)
+                waiting_since = self._waits_since[claimant.key] = earlier_waits_since.get(claimant.key, self._now)
+                if waiting_since <= oldest_since and (waiting_since < oldest_since or oldest_position < 0):
+                    oldest_position = position
+                    oldest_since = waiting_since
+        if oldest_position >= 0 and self._usage.aged_at.get(parent, -inf) <= aging_cutoff:
+            _, claimant = heap[oldest_position]
+            heap[oldest_position] = ((0.0, 0.0, claimant.number), claimant)  # A turn of 0 comes before all others.
         heapify(heap)
 
     def first(self) -> Claimant | None:
@@ -382,7 +383,7 @@ class FairOrder:
         parents = ((user.heap, user.key), (queue.heap, queue.key), (self._heap, _ROOT))
         for heap, parent in parents:
             (turn, _, _), claimant = heap[0]
-            if not turn:
+            if not turn:  # Aging promoted this claimant.
                 self._usage.aged_at[parent] = self._now
             if not claimant.slots:
                 self._waits_since.pop(claimant.key, None)

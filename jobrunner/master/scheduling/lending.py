@@ -87,8 +87,9 @@ class SlotLending:
                     break
                 key = (job.submit.job, stage.spec.name)
                 # The placements of this tick are not applied yet, so their tasks still look open.
-                taken = {other.partition for other in placed if (other.job, other.stage) == key}
-                tasks = [task for task in job.next_tasks(stage, count + len(taken) + _SKIPPED_MAX) if task not in taken]
+                placed_tasks = {other.partition for other in placed if (other.job, other.stage) == key}
+                candidates = job.next_tasks(stage, count + len(placed_tasks) + _SKIPPED_MAX)
+                tasks = [task for task in candidates if task not in placed_tasks]
                 for placement, slots in self._place_tasks(state, job, stage, tasks, slots_max=count):
                     placements.append(placement)
                     credit -= slots
@@ -104,14 +105,14 @@ class SlotLending:
         for partition in tasks:
             if slots_max <= 0 or not available or skipped >= _SKIPPED_MAX:
                 return
-            chosen = self._choose(state, job, stage, partition, available)
+            chosen = self._choose_worker(state, job, stage, partition, available)
             if chosen is None:
                 skipped += 1
                 continue
             id, slots = chosen
-            left = available.pop(id) - slots
-            if left:
-                available[id] = left  # Reinsert the worker last, to spread the new output over the workers.
+            remaining_slots = available.pop(id) - slots
+            if remaining_slots:
+                available[id] = remaining_slots  # Reinsert the worker last, to spread the new output over the workers.
             capacity.update(id, capacity.slots_of[id], capacity.attempts(id) + slots)
             self._lenders.setdefault(id, _Lender(Counter(), Counter()))  # So that `update` counts the borrower.
             slots_max -= slots
@@ -133,19 +134,19 @@ class SlotLending:
                 available[id] = slots
         return available
 
-    def _choose(
+    def _choose_worker(
         self, state: MasterState, job: JobRecord, stage: StageRecord, partition: int, available: dict[SessionId, int]
     ) -> tuple[SessionId, int] | None:
         """Return a worker and the slots that the task takes there. Prefer a worker where the task has not failed."""
         resources = task_resource_request(job, stage, partition, state.assigned.shapes)
         barred = unfit_workers(state, job, stage, partition, self._capacity)
-        failed = self._failures.of(job.submit.job, stage.spec.name, partition)
+        failed_workers = self._failures.of(job.submit.job, stage.spec.name, partition)
         fallback = None
         for id, slots_max in available.items():
             slots = slots_for(resources, state.assigned.shape_of(id))
             if id in barred or not 0 < slots <= slots_max:
                 continue
-            if id not in failed:
+            if id not in failed_workers:
                 return id, slots
             fallback = id, slots
         return fallback

@@ -55,11 +55,11 @@ class InputLocator:
             _, owner = max(outputs, default=(0, 0))
             return SessionId(owner)
         key = job.submit.job, tuple(source.spec.name for source in sources)
-        version, holder = self._holders.get(key, (-1, SessionId(0)))
-        current = sum(source.version for source in sources)
-        if version != current:
+        cached_version, holder = self._holders.get(key, (-1, SessionId(0)))
+        current_version = sum(source.version for source in sources)
+        if cached_version != current_version:
             holder = _main_holder(sources)
-            self._holders[key] = current, holder
+            self._holders[key] = current_version, holder
         return holder
 
     def keep_only(self, jobs: Container[JobId]) -> None:
@@ -93,7 +93,7 @@ def _main_holder(sources: list[StageRecord]) -> SessionId:
 # Source: Dean and Ghemawat, MapReduce, OSDI 2004, section 3.4.
 
 WINDOW = 4_096
-_REOPENED_DIVISOR = 64  # The window is rebuilt once the reopened maps amount to 1/64 of its size.
+_REBUILD_DIVISOR = 64  # The window is rebuilt once the reopened maps amount to 1/64 of its size.
 _SKIPPED_MAX = 256  # Maps skipped per job and tick because they cannot run on any worker with capacity.
 Taken = tuple[int, SessionId, int]  # The partition, its worker, and the slots that it takes there.
 Failures = dict[int, set[SessionId]]  # The workers on which each map has failed.
@@ -105,7 +105,7 @@ class MapWindow:
     def __init__(self, stage: StageRecord, locations: SplitLocations) -> None:
         self._stage = stage
         self._started = stage.started - stage.speculative_started
-        self._open = stage.open_count
+        self._open_count = stage.open_count
         self.by_host: dict[DataHost, list[int]] = {}
         self.by_worker: dict[SessionId, list[list[int]]] | None = None  # The lists of `by_host`, or None if stale.
         for partition in reversed(stage.next_open(WINDOW)):
@@ -114,8 +114,8 @@ class MapWindow:
 
     def is_current(self, stage: StageRecord) -> bool:
         started = stage.started - stage.speculative_started - self._started
-        reopened = stage.open_count - (self._open - started)
-        has_reopened = reopened * _REOPENED_DIVISOR >= min(WINDOW, stage.open_count)
+        reopened = stage.open_count - (self._open_count - started)
+        has_reopened = reopened * _REBUILD_DIVISOR >= min(WINDOW, stage.open_count)
         return stage is self._stage and started < WINDOW // 2 and not has_reopened
 
 
@@ -185,14 +185,14 @@ class DataLocalMaps:
         self._placed: set[int] = set()
         self._stage = stage
         self._locations = state.blobs.locations(stage.spec.locations)
-        self._local = hosts.maps_by_worker(job, stage, self._locations)
-        self._free = [
-            (capacity.free[id] - capacity.slots_of[id], id) for id in self._local.keys() & capacity.free.keys()
+        self._maps_by_worker = hosts.maps_by_worker(job, stage, self._locations)
+        self._free_workers = [  # A heap, ordered by attempts minus slots.
+            (capacity.free[id] - capacity.slots_of[id], id) for id in self._maps_by_worker.keys() & capacity.free.keys()
         ]
-        heapify(self._free)
+        heapify(self._free_workers)
         self._retries = sorted(filter(self._is_open, failures), reverse=True)[-_SKIPPED_MAX:]
-        self._rest = self._open_maps_in_order()
-        self._next = next(self._rest, None)
+        self._later_maps = self._open_maps_in_order()
+        self._next_map = next(self._later_maps, None)
         self._skipped = 0
         self._blocked = range(0)  # Maps that are excluded from all workers with capacity.
         self._has_reserved = False
@@ -220,13 +220,13 @@ class DataLocalMaps:
 
     def _open_maps_in_order(self) -> Iterator[int]:
         count = 0
-        while more := self._stage.next_open(2 * count + 1)[count:]:
-            count += len(more)
-            yield from more
+        while batch := self._stage.next_open(2 * count + 1)[count:]:
+            count += len(batch)
+            yield from batch
 
     def _local_map(self, id: SessionId) -> int | None:
         """Return the next map whose input is stored on a worker's host."""
-        for partitions in self._local.get(id, ()):
+        for partitions in self._maps_by_worker.get(id, ()):
             while partitions:
                 if self._is_open(partitions[-1]) and self._is_ordinary(partitions[-1]):
                     if allows(self._job, self._stage, partitions[-1], id):
@@ -237,20 +237,20 @@ class DataLocalMaps:
 
     def _take_local(self, slots_max: float) -> Taken | None:
         """Place a data-local map on the least loaded worker that has one."""
-        while self._free:
-            excess, id = self._free[0]
+        while self._free_workers:
+            excess, id = self._free_workers[0]
             partition = self._local_map(id)
             if partition is not None:
                 resources = task_resource_request(self._job, self._stage, partition, self._state.assigned.shapes)
                 if slots := self._fitting.take_at(id, resources, slots_max):
-                    heapreplace(self._free, (excess + slots, id))
+                    heapreplace(self._free_workers, (excess + slots, id))
                     return partition, id, slots
-            heappop(self._free)
+            heappop(self._free_workers)
         return None
 
     def _take_next(self, candidates: LeastLoadedWorkers | None, slots_max: float) -> Taken | None:
         """Place the first open map that fits."""
-        while (partition := self._next) is not None and self._skipped < _SKIPPED_MAX:
+        while (partition := self._next_map) is not None and self._skipped < _SKIPPED_MAX:
             if partition in self._blocked:
                 self._skipped += 1
             elif partition not in self._placed:
@@ -258,9 +258,9 @@ class DataLocalMaps:
                 is_ordinary = self._is_ordinary(partition) and partition not in self._stage.memory
                 if taken and candidates is not None and is_ordinary:
                     _, worker, _ = taken
-                    local = self._local_map(worker)
-                    if local is not None:
-                        return local, worker, 1  # Queue a data-local map at that worker instead.
+                    local_map = self._local_map(worker)
+                    if local_map is not None:
+                        return local_map, worker, 1  # Queue a data-local map at that worker instead.
                 if taken or (candidates is not None and not candidates):
                     return taken
                 if is_ordinary:
@@ -268,10 +268,11 @@ class DataLocalMaps:
                         return None
                     self._blocked = range(partition, same_requirement_until(self._job, self._stage, partition))
                 self._skipped += 1
-            self._next = next(self._rest, None)
+            self._next_map = next(self._later_maps, None)
         return None
 
     def _is_ordinary(self, partition: int) -> bool:
+        """Return whether a map has neither failed nor needs a worker to itself."""
         return partition not in self._failures and not self._job.runs_alone(self._stage, partition)
 
     def _take_task(self, partition: int, candidates: LeastLoadedWorkers | None, slots_max: float) -> Taken | None:
@@ -290,7 +291,7 @@ class DataLocalMaps:
             chosen = candidates.take(avoided.__contains__)
             if chosen is None:
                 return None
-            return (partition, chosen, 1)
+            return partition, chosen, 1
         if taken := fitting.take(resources, slots_max, avoided.__contains__):
             return partition, *taken
         if not self._has_reserved:

@@ -61,31 +61,31 @@ class FailureTracker:
         tasks = self._jobs.setdefault(attempt.job, {})
         if len(tasks) >= TASKS_MAX and (attempt.stage, attempt.partition) not in tasks:
             return
-        failed = tasks.setdefault((attempt.stage, attempt.partition), TaskFailures())
-        failed.sessions.add(session)
-        failed.count += 1
-        if failed.count > 1:
-            failed.pause_until = now + _BACKOFF.pause_s(failed.count - 2)
+        failures = tasks.setdefault((attempt.stage, attempt.partition), TaskFailures())
+        failures.sessions.add(session)
+        failures.count += 1
+        if failures.count > 1:
+            failures.pause_until = now + _BACKOFF.pause_s(failures.count - 2)
 
     def __len__(self) -> int:
         return len(self._jobs)
 
     def of(self, job: JobId, stage: StageName, partition: int) -> set[SessionId]:
         """Return the workers on which a task has failed."""
-        failed = self._jobs.get(job, {}).get((stage, partition))
-        if failed is None:
+        failures = self._jobs.get(job, {}).get((stage, partition))
+        if failures is None:
             return set()
-        return failed.sessions
+        return failures.sessions
 
     def is_paused(self, job: JobId, stage: StageName, now: float) -> bool:
         """Return whether a commit task is backing off after repeated failures."""
-        failed = self._jobs.get(job, {}).get((stage, 0))
-        return failed is not None and failed.pause_until > now
+        failures = self._jobs.get(job, {}).get((stage, 0))
+        return failures is not None and failures.pause_until > now
 
     def of_stage(self, job: JobId, stage: StageName) -> dict[int, set[SessionId]]:
         """Return the workers on which each task has failed."""
         tasks = self._jobs.get(job, {})
-        return {partition: failed.sessions for (name, partition), failed in tasks.items() if name == stage}
+        return {partition: failures.sessions for (name, partition), failures in tasks.items() if name == stage}
 
     def keep_only(self, jobs: Container[JobId]) -> None:
         """Drop the records of jobs that are not in `jobs`."""
@@ -163,14 +163,14 @@ class Placer:
         self._locator = locator
         self._prefetch_depth = prefetch_depth
         self._now = now
-        self._max = placements_max
+        self._placements_max = placements_max
         self._candidates: dict[int, LeastLoadedWorkers] = {}  # By depth.
         self._fitting = FittingWorkers(state, capacity, lambda job: usage.is_overdue(job, now))
         self._has_wide_tasks: dict[JobId, bool] = {}  # Cached results of `_needs_extra_resources`.
         self._tasks: dict[JobId, OpenTasks] = {}
         self._data_local: dict[tuple[JobId, StageName], DataLocalMaps] = {}
         self._commit_workers: list[tuple[int, SessionId]] = []  # A heap of workers by attempt count.
-        self._with_short: set[SessionId] = set()  # Workers for which `_has_short_attempt` is known to be true.
+        self._with_short_attempt: set[SessionId] = set()  # Workers for which `_has_short_attempt` is known to be true.
         self._placements_seen = 0  # Placements already scanned by `_has_short_attempt`.
         self.placements: list[Placement] = []
         self.waiting: JobRecord | None = None  # The job that is next in order but found no free slot.
@@ -178,7 +178,9 @@ class Placer:
     def place_all(self) -> list[Placement]:
         """Return the placements of this tick. There must be a schedulable worker."""
         for id, (job, stage) in self._watch.commit_tasks.items():
-            if len(self.placements) < self._max and not self._failures.is_paused(id, stage.spec.name, self._now):
+            if len(self.placements) < self._placements_max and not self._failures.is_paused(
+                id, stage.spec.name, self._now
+            ):
                 self._place_commit_task(job, stage)
         if self._watch.open:
             self._place_tasks()
@@ -192,15 +194,15 @@ class Placer:
         if self._capacity.reserved and self._serve_reserved():
             return  # Continue in the next tick, when these slots count toward shares and limits.
         jobs = list(self._watch.open.values())
-        full = not (self._capacity.free or self._state.assigned.waiting)
-        if full and not any(self._prefetch_depth(entry.job, entry.stages[0]) for entry in jobs):
+        is_full = not (self._capacity.free or self._state.assigned.waiting)
+        if is_full and not any(self._prefetch_depth(entry.job, entry.stages[0]) for entry in jobs):
             return  # All slots are running long attempts.
         # A job that fits no worker would always be the longest waiter and block aging for all other jobs.
         shapes = self._state.assigned.shapes
         jobs = [entry for entry in jobs if has_fitting_task(entry.job, entry.stages, shapes)]
         order = FairOrder(jobs, self._state.assigned.slots, self._usage, slots=self._capacity.slots, now=self._now)
         may_prefetch = True
-        while (first := order.first()) is not None and len(self.placements) < self._max:
+        while (first := order.first()) is not None and len(self.placements) < self._placements_max:
             assert first.job is not None
             job = first.job.job
             tasks = self._tasks.get(job.submit.job) or OpenTasks(job, first.job.stages)
@@ -240,16 +242,17 @@ class Placer:
     def _serve_wide(self, order: FairOrder, job: JobRecord, tasks: OpenTasks, job_slots_left: float) -> None:
         """Schedule the next task of a job with wide tasks.
 
-        A task that is blocked by its queue's limit, or is waiting for a reserved worker, reserves its part of that
-        limit. Otherwise narrower tasks in the queue would take every slot that the limit allows.
+        If the task is blocked by its queue's slot limit, or waits for a reserved worker, then the slots that it needs
+        are set aside within that limit. Otherwise narrower tasks would take every slot that the limit allows.
         """
         if slots := self._place_wide(job, tasks, min(job_slots_left, order.queue_slots_left)):
             self._fitting.served.add(job.submit.job)
             order.give(slots)
         elif order.is_capped:
             width = self._fitting.wanted.get(job.submit.job, 0)
-            waits = order.queue_slots_left < width <= job_slots_left or self._capacity.is_reserved_for(job.submit.job)
-            order.dismiss(reserved=width if waits else 0)
+            is_blocked_by_queue = order.queue_slots_left < width <= job_slots_left
+            is_waiting = is_blocked_by_queue or self._capacity.is_reserved_for(job.submit.job)
+            order.dismiss(reserved=width if is_waiting else 0)
         else:
             order.dismiss()
 
@@ -304,12 +307,12 @@ class Placer:
         assert tasks.stage is not None
         candidates = self._candidates_for(depth)
         count = candidates.count()
-        candidates.fills_one_by_one = self._max < count <= tasks.stage.open_count
+        candidates.fills_one_by_one = self._placements_max < count <= tasks.stage.open_count
         self._place_many(job, tasks, depth, count)
 
     def _place_many(self, job: JobRecord, tasks: OpenTasks, depth: int, count_max: int) -> int:
         """Place tasks while there is capacity, and return how many were placed."""
-        count_max = min(count_max, self._max - len(self.placements))
+        count_max = min(count_max, self._placements_max - len(self.placements))
         placed = 0
         while placed < count_max and self._place(job, tasks, depth, count_max - placed):
             placed += 1
@@ -323,18 +326,20 @@ class Placer:
 
     def _has_short_attempt(self, id: SessionId) -> bool:
         """Return whether a worker is running a short attempt or was assigned one in this tick."""
-        if id in self._with_short:
+        if id in self._with_short_attempt:
             return True
-        new = self.placements[self._placements_seen :]
+        new_placements = self.placements[self._placements_seen :]
         self._placements_seen = len(self.placements)
-        self._with_short.update(
-            placed.session for placed in new if placed.session not in self._with_short and self._is_short(placed)
+        self._with_short_attempt.update(
+            placed.session
+            for placed in new_placements
+            if placed.session not in self._with_short_attempt and self._is_short(placed)
         )
         waiting = self._state.assigned.waiting.get(id, ())
         assigned = self._state.assigned.by_session[id]
         if any(token not in waiting and self._is_short(running.attempt) for token, running in assigned.items()):
-            self._with_short.add(id)
-        return id in self._with_short
+            self._with_short_attempt.add(id)
+        return id in self._with_short_attempt
 
     def _is_short(self, task: AttemptId | Placement) -> bool:
         job = self._state.jobs[task.job]
@@ -413,11 +418,11 @@ class Placer:
         allowance = self._capacity_for_jobs()
         queues = list(state.setup_queues.items())
         if allowance <= 0:  # A queue with no started job may still start its first job, up to a limit.
-            begun = {setup_queue_of(state.jobs[id]) for id in (*state.begun, *set_ups)}
-            queues = [(name, queue) for name, queue in queues if name not in begun]
-            ready = len(self._watch.fresh) + len(set_ups)
-            allowance = min(len(queues), 2 * JOBS_AHEAD * len(self._capacity.slots_of) - ready)
-        allowance = min(allowance, self._max - len(self.placements))
+            begun_queues = {setup_queue_of(state.jobs[id]) for id in (*state.begun, *set_ups)}
+            queues = [(name, queue) for name, queue in queues if name not in begun_queues]
+            starting_count = len(self._watch.fresh) + len(set_ups)
+            allowance = min(len(queues), 2 * JOBS_AHEAD * len(self._capacity.slots_of) - starting_count)
+        allowance = min(allowance, self._placements_max - len(self.placements))
         waiting = [
             OpenJob(position * len(queues) + number, job, [job.commit_stages[_SETUP]])
             for number, (_, queue) in enumerate(queues)
@@ -442,8 +447,8 @@ class Placer:
         """Return how many more jobs may be set up now."""
         workers = len(self._capacity.slots_of)
         set_ups = len(self._state.assigned.set_ups)
-        ready = len(self._watch.fresh) + set_ups
-        return min(JOBS_AHEAD * workers - ready, JOBS_BEGUN * workers - len(self._state.begun) - set_ups)
+        starting_count = len(self._watch.fresh) + set_ups
+        return min(JOBS_AHEAD * workers - starting_count, JOBS_BEGUN * workers - len(self._state.begun) - set_ups)
 
     def _place_commit_task(self, job: JobRecord, stage: StageRecord) -> None:
         """Place a commit task on the least loaded eligible worker, if there is one."""
@@ -455,11 +460,11 @@ class Placer:
         load, chosen = self._commit_workers[0]
         excludes = self._exclusion_test(failed, unfit_workers(self._state, job, stage, 0, self._capacity))
         if job.exclusions.denied or excludes(chosen):
-            near = self._workers_near_input(job)
-            others = [(id not in near, load, id) for load, id in self._commit_workers if not excludes(id)]
-            if not others:
+            near_input = self._workers_near_input(job)
+            candidates = [(id not in near_input, load, id) for load, id in self._commit_workers if not excludes(id)]
+            if not candidates:
                 return
-            _, _, chosen = min(others)
+            _, _, chosen = min(candidates)
         else:
             heapreplace(self._commit_workers, (load + 1, chosen))
         self.placements.append(Placement(job.submit.job, stage.spec.name, 0, chosen))

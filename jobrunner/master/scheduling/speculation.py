@@ -41,10 +41,10 @@ class StragglerFinder:
         self._slow_ms_min = slow_ms_min
         self._run_ms: dict[tuple[JobId, StageName], deque[float]] = {}
         self._medians: dict[tuple[JobId, StageName], float] = {}  # Cached medians of `_run_ms`.
-        self._long: dict[SessionId, dict[Token, int]] = {}  # Run times of candidate stragglers.
+        self._long_running: dict[SessionId, dict[Token, int]] = {}  # Run times of candidate stragglers.
         self._stragglers: dict[Token, float] = {}  # Each straggler's run time divided by the typical run time.
         # Original attempts that are racing a speculative one, by worker.
-        self._raced: dict[SessionId, dict[Token, AssignedAttempt]] = {}
+        self._racing: dict[SessionId, dict[Token, AssignedAttempt]] = {}
 
     def __bool__(self) -> bool:
         """Return whether there are any stragglers."""
@@ -60,15 +60,15 @@ class StragglerFinder:
 
     def on_heartbeat(self, session: SessionId, held: Iterable[HeldAttempt]) -> None:
         """Record the run times in a heartbeat. The caller must then call `find_stragglers`."""
-        for token in self._long.pop(session, ()):
+        for token in self._long_running.pop(session, ()):
             self._stragglers.pop(token, None)
-        long = {attempt.token: attempt.run_ms for attempt in held if attempt.run_ms >= self._slow_ms_min}
-        if long:
-            self._long[session] = long
+        long_running = {attempt.token: attempt.run_ms for attempt in held if attempt.run_ms >= self._slow_ms_min}
+        if long_running:
+            self._long_running[session] = long_running
 
     def find_stragglers(self, state: MasterState, session: SessionId, slowdown: float) -> None:
         """Identify a worker's stragglers. `slowdown` is its typical run time relative to other workers."""
-        for token, run_ms in self._long.get(session, {}).items():
+        for token, run_ms in self._long_running.get(session, {}).items():
             running = state.assigned.by_token.get(token)
             factor = 0.0
             if running is not None:
@@ -87,7 +87,8 @@ class StragglerFinder:
         if running.kind in COMMIT_KINDS:
             return run_ms / (COMMIT_FACTOR * self._slow_ms_min)
         key = (job.submit.job, stage.spec.name)
-        if key not in self._run_ms or stage.done < min(DONE_MIN, -(-stage.spec.tasks // 2)):
+        half_of_tasks = (stage.spec.tasks + 1) // 2
+        if key not in self._run_ms or stage.done < min(DONE_MIN, half_of_tasks):
             return 0.0
         if key not in self._medians:
             self._medians[key] = median(self._run_ms[key])
@@ -130,7 +131,7 @@ class StragglerFinder:
                 continue
             if job.lacks_lock and running.kind in NEEDS_LOCK:
                 continue
-            budget = budgets.setdefault(task.job, _budget_left(job))
+            budget = budgets.setdefault(task.job, _speculative_attempts_left(job))
             failed = failures.of(task.job, task.stage, task.partition)
             excluded = {running.session} | failed | barred_workers(job, stage, task.partition)
             chosen = next((id for id in free if id not in excluded and free[id] >= running.size.slots), None)
@@ -147,16 +148,16 @@ class StragglerFinder:
             if not free[chosen]:
                 del free[chosen]
             placements.append(Placement(task.job, task.stage, task.partition, chosen))
-            self._raced.setdefault(running.session, {})[token] = running
+            self._racing.setdefault(running.session, {})[token] = running
         return placements
 
     def overtaken(self, state: MasterState, session: SessionId) -> Iterator[AttemptId]:
         """Yield, once each, this worker's attempts that lost to a speculative attempt."""
-        raced = self._raced.get(session)
-        if raced is None:
+        racing = self._racing.get(session)
+        if racing is None:
             return
-        for token in [token for token in raced if token not in state.assigned.by_token]:
-            attempt = raced.pop(token).attempt
+        for token in [token for token in racing if token not in state.assigned.by_token]:
+            attempt = racing.pop(token).attempt
             job = state.jobs.get(attempt.job)
             if job is None:
                 continue
@@ -167,8 +168,8 @@ class StragglerFinder:
             winning_token = winner.token if winner is not None else stage.done_token[attempt.partition]
             if winning_token != token:
                 yield attempt
-        if not raced:
-            self._raced.pop(session, None)
+        if not racing:
+            self._racing.pop(session, None)
 
     def keep_only(self, jobs: Container[JobId]) -> None:
         """Drop the run times of jobs that are not in `jobs`."""
@@ -177,9 +178,9 @@ class StragglerFinder:
 
     def follow(self, sessions: Container[SessionId]) -> None:
         """Drop the records of workers that are not in `sessions`."""
-        for id in [id for id in self._long if id not in sessions]:
+        for id in [id for id in self._long_running if id not in sessions]:
             self.on_heartbeat(id, ())
-        self._raced = {id: raced for id, raced in self._raced.items() if id in sessions}
+        self._racing = {id: raced for id, raced in self._racing.items() if id in sessions}
 
 
 def _relative_size(job: JobRecord, stage: StageRecord, partition: int) -> float:
@@ -192,6 +193,5 @@ def _relative_size(job: JobRecord, stage: StageRecord, partition: int) -> float:
     return max(1.0, size / task_slice.pieces * stage.spec.tasks / max(1, sizes.total_bytes))
 
 
-def _budget_left(job: JobRecord) -> int:
-    """Return how many more speculative attempts a job may start."""
+def _speculative_attempts_left(job: JobRecord) -> int:
     return job.submit.speculative_max - sum(stage.speculative_started for stage in job.stages.values())

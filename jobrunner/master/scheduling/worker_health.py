@@ -38,10 +38,10 @@ class WorkerHealth:
     def __init__(self, avoid_s: float) -> None:
         """Avoid a worker for `avoid_s` seconds the first time. 0 disables avoidance."""
         self._avoid_s = avoid_s
-        self._workers = 0
+        self._worker_count = 0
         self._records: dict[SessionId, WorkerRecord] = {}
         self._reasons: dict[SessionId, str] = {}  # Why each worker is currently avoided.
-        self._earliest = math.inf  # No exclusion expires before this time.
+        self._earliest_expiry = math.inf  # No exclusion expires before this time.
         self._changed: dict[SessionId, None] = {}
 
     def is_avoided(self, session: SessionId) -> bool:
@@ -54,7 +54,7 @@ class WorkerHealth:
     def release(self, sessions: Iterable[SessionId]) -> None:
         """Stop avoiding these workers, because a job cannot run anywhere else."""
         for id in filter(self.is_avoided, sessions):
-            self._end(id)
+            self._stop_avoiding(id)
 
     def slowdown(self, session: SessionId) -> float:
         record = self._records.get(session)
@@ -71,21 +71,21 @@ class WorkerHealth:
 
     def changes(self, now: float) -> dict[SessionId, None]:
         """Return the workers whose exclusion has started or ended since the last call."""
-        if now >= self._earliest:
+        if now >= self._earliest_expiry:
             for id in [id for id in self._reasons if self._records[id].until <= now]:
-                self._end(id)
-            self._earliest = min((self._records[id].until for id in self._reasons), default=math.inf)
+                self._stop_avoiding(id)
+            self._earliest_expiry = min((self._records[id].until for id in self._reasons), default=math.inf)
         changed = self._changed
         self._changed = {}
         return changed
 
     def follow(self, sessions: Collection[SessionId]) -> None:
         """Drop the records of workers that are not in `sessions`, and lift exclusions that now exceed the limit."""
-        self._workers = len(sessions)
+        self._worker_count = len(sessions)
         self._records = {id: record for id, record in self._records.items() if id in sessions}
         self._reasons = {id: reason for id, reason in self._reasons.items() if id in sessions}
-        for id in list(self._reasons)[self._workers // 3 :]:
-            self._end(id)
+        for id in list(self._reasons)[self._worker_count // 3 :]:
+            self._stop_avoiding(id)
 
     def finished(self, session: SessionId, slowdown: float, now: float) -> None:
         """Record a finished attempt. `slowdown` is its run time divided by the stage's typical run time."""
@@ -113,7 +113,7 @@ class WorkerHealth:
         self._avoid(session, self._records.setdefault(session, WorkerRecord()), f"it {reason}", now)
 
     def _avoid(self, session: SessionId, record: WorkerRecord, reason: str, now: float) -> None:
-        if session in self._reasons or not self._avoid_s or len(self._reasons) >= self._workers // 3:
+        if session in self._reasons or not self._avoid_s or len(self._reasons) >= self._worker_count // 3:
             return
         had_recovered = now - record.until > record.avoided_s
         if had_recovered:
@@ -125,9 +125,9 @@ class WorkerHealth:
         record.until = now + record.avoided_s
         record.faults = 0.0
         self._reasons[session] = reason
-        self._earliest = min(self._earliest, record.until)
+        self._earliest_expiry = min(self._earliest_expiry, record.until)
         self._changed[session] = None
 
-    def _end(self, session: SessionId) -> None:
+    def _stop_avoiding(self, session: SessionId) -> None:
         del self._reasons[session]
         self._changed[session] = None

@@ -124,7 +124,7 @@ class RequestDispatcher:
             ForgetWorker: self._forget_worker,
             client_protocol.GetCluster: self._get_cluster,
             client_protocol.TransferLeadership: self._transfer,
-            **dict.fromkeys((GetMasters, AddMaster, PromoteMaster, RemoveMaster), self._group),
+            **dict.fromkeys((GetMasters, AddMaster, PromoteMaster, RemoveMaster), self._handle_membership),
             **self._locks.handlers,
         }
 
@@ -160,8 +160,8 @@ class RequestDispatcher:
         )
         # Renew the lease again, because a process that is retrying its registration sends no heartbeats yet.
         controller.leases.renew(session, self._master.now())
-        times = self._master.settings.session
-        heartbeat_ms = heartbeat_ms_of(times, len(self._master.state.sessions.live))
+        session_settings = self._master.settings.session
+        heartbeat_ms = heartbeat_ms_of(session_settings, len(self._master.state.sessions.live))
         return worker_protocol.Registration(session, controller.epoch, heartbeat_ms)
 
     async def _heartbeat(self, message: worker_protocol.WorkerHeartbeat) -> worker_protocol.WorkerHeartbeatAck:
@@ -169,9 +169,9 @@ class RequestDispatcher:
         await self._check_session(message.session)
         now = self._master.now()
         controller.on_heartbeat(message, now)
-        times = self._master.settings.session
-        heartbeat_ms = heartbeat_ms_of(times, len(self._master.state.sessions.live))
-        if heartbeat_ms > times.heartbeat_ms:  # In a large cluster, heartbeats share a tick and a barrier.
+        session_settings = self._master.settings.session
+        heartbeat_ms = heartbeat_ms_of(session_settings, len(self._master.state.sessions.live))
+        if heartbeat_ms > session_settings.heartbeat_ms:  # In a large cluster, heartbeats share a tick and a barrier.
             batch_s = heartbeat_ms / 1000 / _HEARTBEAT_BATCHES
             await asyncio.sleep(batch_s - now % batch_s)
             if self._master.leading() is not controller:
@@ -300,7 +300,7 @@ class RequestDispatcher:
         limits = self._master.settings.limits
         for data in blobs.values():
             self._check_blob(len(data))
-        size = sum(large.bytes for large in message.large_blobs)
+        size = sum(blob.bytes for blob in message.large_blobs)
         if size > limits.job_data_bytes_max:
             raise Refused(f"the job has {size} bytes of data: limits.job_data_bytes_max is {limits.job_data_bytes_max}")
         for spec in message.stages:
@@ -309,7 +309,7 @@ class RequestDispatcher:
         if message.report is not None:  # A run with nothing to do needs no slot or lock.
             return client_protocol.SubmitResponse(message.job, await self._master.propose(commands.Submit(message)))
         if message.job not in self._master.state.jobs:
-            self._check_new(message)
+            self._check_new_job(message)
         for spec in message.stages:
             if not spec.locations:
                 continue
@@ -320,10 +320,10 @@ class RequestDispatcher:
 
             check_external_lock(lock_service, message.output)
             message = msgspec.structs.replace(message, lock_service=lock_service)
-        existing: bool = await self._master.propose(commands.Submit(message, blobs))
-        return client_protocol.SubmitResponse(message.job, existing)
+        is_existing: bool = await self._master.propose(commands.Submit(message, blobs))
+        return client_protocol.SubmitResponse(message.job, is_existing)
 
-    def _check_new(self, message: client_protocol.SubmitJob) -> None:
+    def _check_new_job(self, message: client_protocol.SubmitJob) -> None:
         """Raise Refused if the cluster cannot accept the job."""
         state = self._master.state
         settings = self._master.settings
@@ -422,7 +422,7 @@ class RequestDispatcher:
             await self._master.barrier()
         return await self._master.cluster_info(message.after)
 
-    async def _group(self, message: GetMasters | AddMaster | PromoteMaster | RemoveMaster) -> MasterList:
+    async def _handle_membership(self, message: GetMasters | AddMaster | PromoteMaster | RemoveMaster) -> MasterList:
         return await self._master.membership.handle(message)
 
     async def _transfer(self, message: client_protocol.TransferLeadership) -> client_protocol.TransferResponse:

@@ -53,13 +53,13 @@ class LockHolders:
         self._loop = asyncio.get_running_loop()
         self._lock_holders: dict[str, LockHolder] = {}
         self._recording: dict[str, asyncio.Task[None]] = {}  # At most one pending entry per lock service.
-        self._seen = -1
+        self._seen_version = -1
 
     def update(self, table: ExternalLockTable) -> None:
         """Pass the locks that jobs currently need to the holders. This is cheap if nothing has changed."""
-        if table.version == self._seen:
+        if table.version == self._seen_version:
             return
-        self._seen = table.version
+        self._seen_version = table.version
         services = {lock.lock_service: None for lock in table.locks.values()}
         for lock_service in [lock_service for lock_service in self._lock_holders if lock_service not in services]:
             self._lock_holders.pop(lock_service).stop()

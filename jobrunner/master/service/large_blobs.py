@@ -120,7 +120,7 @@ class LargeBlobs:
         self._receiving: list[tuple[JobId, int]] = []  # The job and the reserved bytes of each incoming blob.
         if os.path.isdir(self._root):
             for job in os.listdir(self._root):
-                self._adopt(JobId(job))
+                self._index_existing_blobs(JobId(job))
 
     async def run(self) -> None:
         """Reconcile the blob files with the replicated state periodically, until cancelled."""
@@ -169,10 +169,10 @@ class LargeBlobs:
         """Return the size of each blob of an active job that this master does not hold."""
         sizes = {}
         for job, record in state.active.items():
-            for large in record.submit.large_blobs:
-                blob = BlobId(job, large.hash)
+            for large_blob in record.submit.large_blobs:
+                blob = BlobId(job, large_blob.hash)
                 if blob not in self._held:
-                    sizes[blob] = large.bytes
+                    sizes[blob] = large_blob.bytes
         return sizes
 
     # --- requests ----------------------------------------------------------------------------------------------------
@@ -259,7 +259,7 @@ class LargeBlobs:
         voters = self._voters()
         quorum = quorums_of(len(voters), self._config.settings.cluster.commit_quorum).commit
         errors: list[JobrunnerError] = []
-        calls = [asyncio.create_task(post(self._http, voter.address, request)) for voter in self._others()]
+        calls = [asyncio.create_task(post(self._http, voter.address, request)) for voter in self._other_voters()]
         statuses = [200] * (len(voters) - len(calls))
         try:
             for call in asyncio.as_completed(calls):
@@ -293,12 +293,12 @@ class LargeBlobs:
 
     # --- copies from other masters -----------------------------------------------------------------------------------
 
-    def _others(self) -> list[Member]:
+    def _other_voters(self) -> list[Member]:
         return [voter for voter in self._voters() if voter.id != self._config.member]
 
     def _is_backing_off(self, blob: BlobId, now: float) -> bool:
-        failed = self._failures.get(blob)
-        return failed is not None and now < failed.at + _BACKOFF.pause_s(failed.count - 1)
+        failures = self._failures.get(blob)
+        return failures is not None and now < failures.at + _BACKOFF.pause_s(failures.count - 1)
 
     def _start_copy(self, blob: BlobId, size: int) -> "asyncio.Task[None]":
         def finished(task: "asyncio.Task[None]") -> None:
@@ -330,7 +330,7 @@ class LargeBlobs:
 
     async def _download(self, blob: BlobId, size: int, path: str) -> None:
         """Download a blob from any other voter, or mark it as lost. Raises the same errors as `download`."""
-        others = self._others()
+        others = self._other_voters()
         random.shuffle(others)
         failure: JobrunnerError = Unavailable("there is no other master")
         transient_error: JobrunnerError | None = None  # The error of a voter that may have the blob.
@@ -354,7 +354,7 @@ class LargeBlobs:
     def _path(self, blob: BlobId) -> str:
         return os.path.join(self._root, blob.job, blob.hash)
 
-    def _adopt(self, job: JobId) -> None:
+    def _index_existing_blobs(self, job: JobId) -> None:
         """Index the blobs that an earlier process stored for a job, and delete its temporary files."""
         self._used_at[job] = time.monotonic()
         for _, _, names in os.walk(os.path.join(self._root, job)):
@@ -374,7 +374,7 @@ class LargeBlobs:
         self._used_at[blob.job] = time.monotonic()
         self._receiving.append((blob.job, size))
         try:
-            await asyncio.to_thread(self._make_room, directory, size, sum(size for _, size in self._receiving))
+            await asyncio.to_thread(self._prepare_directory, directory, size, sum(size for _, size in self._receiving))
             await write(self._path(blob))
             for parent in (directory, self._root, str(self._config.directory)):
                 await asyncio.to_thread(RealFileSystem(waits=False).sync_dir, parent)
@@ -385,12 +385,12 @@ class LargeBlobs:
         self._used_at[blob.job] = time.monotonic()
         self._held.add(blob)
 
-    def _make_room(self, directory: str, size: int, pending_bytes: int) -> None:
+    def _prepare_directory(self, directory: str, size: int, pending_bytes: int) -> None:
         """Create a job's directory. Raises Refused if the pending blobs could make the log run out of space."""
-        needed = pending_bytes + min(max(size, _RESERVE_BYTES_MIN), _RESERVE_BYTES_MAX)
-        if size and (free := shutil.disk_usage(self._config.directory).free) < needed:
-            space = f"{self._config.directory} has {free >> 20} MiB free"
-            raise Refused(f"{space}, but the job's data and the log need {needed >> 20} MiB", status=_NO_SPACE)
+        needed_bytes = pending_bytes + min(max(size, _RESERVE_BYTES_MIN), _RESERVE_BYTES_MAX)
+        if size and (free_bytes := shutil.disk_usage(self._config.directory).free) < needed_bytes:
+            space = f"{self._config.directory} has {free_bytes >> 20} MiB free"
+            raise Refused(f"{space}, but the job's data and the log need {needed_bytes >> 20} MiB", status=_NO_SPACE)
         make_directories(directory, levels=2)
 
     async def _delete(self, job: JobId) -> None:

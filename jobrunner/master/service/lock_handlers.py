@@ -113,7 +113,7 @@ class LockRequests:
         self._master.leading()
         if isinstance(message.operation, lock_protocol.Transact):
             self._check_response_size(message, message.operation)
-        return _to_response(await self._master.propose(_operation(message)))
+        return _to_response(await self._master.propose(_to_command(message)))
 
     def _check_response_size(self, message: lock_protocol.OperationRequest, request: lock_protocol.Transact) -> None:
         """Raise Refused if a transaction's response would not fit in a frame. Call this before proposing it."""
@@ -153,13 +153,13 @@ class LockRequests:
     async def _list(self, message: lock_protocol.ListLocks) -> lock_protocol.LockList:
         await self._master.barrier()
         locks: list[lock_protocol.LockInfo] = []
-        shown = 0
+        shown_count = 0
         names = self._service.names
         for info in names.infos(message.prefix, message.after, self._master.wall_ms()):
-            if shown >= _OWNERS_SHOWN_MAX:
+            if shown_count >= _OWNERS_SHOWN_MAX:
                 return lock_protocol.LockList(locks, list(names.forced), next=locks[-1].name)
             locks.append(info)
-            shown += 1 + len(info.holders) + len(info.waiters) + len(info.delayed_by)
+            shown_count += 1 + len(info.holders) + len(info.waiters) + len(info.delayed_by)
         return lock_protocol.LockList(locks, list(names.forced))
 
     async def _force(self, message: lock_protocol.ForceRelease) -> Ack:
@@ -169,8 +169,8 @@ class LockRequests:
         try:
             await self._master.propose(TakeLock(message.name, message.token, message.reason))
         except Refused:
-            wanted = (message.name, message.token, message.reason)
-            if wanted not in [(forced.name, forced.token, forced.reason) for forced in self._service.names.forced]:
+            requested = (message.name, message.token, message.reason)
+            if requested not in [(forced.name, forced.token, forced.reason) for forced in self._service.names.forced]:
                 raise  # Otherwise this is a retry of a request that already succeeded.
         return Ack()
 
@@ -185,10 +185,12 @@ class LockRequests:
         self._master.leading()
         deadline = self._master.now() + message.timeout_ms / 1000
         while True:
-            changes, after = self._service.keys.changes(message.prefix, message.revision, bytes_max=_PAGE_BYTES_MAX)
+            changes, next_revision = self._service.keys.changes(
+                message.prefix, message.revision, bytes_max=_PAGE_BYTES_MAX
+            )
             left_s = deadline - self._master.now()
             if changes or left_s <= 0:
-                return lock_protocol.KeyChanges(changes, after)
+                return lock_protocol.KeyChanges(changes, next_revision)
             await self._wait(self._watchers, int(left_s * 1000) + 1)
 
     # --- waiting requests --------------------------------------------------------------------------------------------
@@ -246,13 +248,13 @@ def begin(message: msgspec.Struct, submit: Submit, respond: Respond) -> bool:
             respond(refusal)
 
     try:
-        submit(_operation(message), done)
+        submit(_to_command(message), done)
     except NotLeader as error:
         respond(error)
     return True
 
 
-def _operation(message: lock_protocol.OperationRequest) -> RunOperation:
+def _to_command(message: lock_protocol.OperationRequest) -> RunOperation:
     return RunOperation(message.client, message.sequence, message.lowest, message.operation)
 
 

@@ -15,18 +15,18 @@ from jobrunner.protocol.secret_masking import mask_text, sanitize
 from jobrunner.protocol.worker import AttemptFailure, BlockOffer, CommitTaskResult, Ended, MapResult, OutputResult
 from jobrunner.support.encoding.terminal import escape_controls
 
-_Counted = TypeVar("_Counted", bound=MapResult | OutputResult | BlockOffer)
+_WithNotes = TypeVar("_WithNotes", bound=MapResult | OutputResult | BlockOffer)
 
 
 def sanitized(command: AnyCommand) -> AnyCommand:
     """Return a command with its secrets masked and its control characters escaped."""
     match command:
         case commands.EndAttempts():
-            return replace(command, items=[_result(item) for item in command.items])
+            return replace(command, items=[_sanitize_result(item) for item in command.items])
         case commands.Offer():
-            return replace(command, blocks=[_notes(block) for block in command.blocks])
+            return replace(command, blocks=[_sanitize_notes(block) for block in command.blocks])
         case commands.Submit():
-            return replace(command, job=_job(command.job))
+            return replace(command, job=_sanitize_job(command.job))
         case (
             commands.Kill()
             | commands.DropAttempts()
@@ -47,8 +47,8 @@ def sanitized(command: AnyCommand) -> AnyCommand:
     return command
 
 
-def _job(job: SubmitJob) -> SubmitJob:
-    """Sanitize a submission. The submitter has already masked its command and parameters, preserving their quoting."""
+def _sanitize_job(job: SubmitJob) -> SubmitJob:
+    """The submitter has already masked the job's command and parameters, preserving their quoting."""
     if job.operations:
         job = replace(job, operations={stage: sanitize(name) for stage, name in job.operations.items()})
     if job.labels:
@@ -62,11 +62,11 @@ def _job(job: SubmitJob) -> SubmitJob:
     )
 
 
-def _result(item: Ended) -> Ended:
+def _sanitize_result(item: Ended) -> Ended:
     if isinstance(item, CommitTaskResult):
         return replace(item, detail=sanitize(item.detail))
     if not isinstance(item, AttemptFailure):
-        return _notes(item)
+        return _sanitize_notes(item)
     if item.position is not None:
         item = replace(item, position=replace(item.position, url=sanitize(item.position.url)))
     return replace(
@@ -79,7 +79,7 @@ def _result(item: Ended) -> Ended:
     )
 
 
-def _notes(item: _Counted) -> _Counted:
+def _sanitize_notes(item: _WithNotes) -> _WithNotes:
     notes = item.notes
     has_plain_names = all(str(function.label).isprintable() for function in notes.functions)
     if has_plain_names and not (notes.warnings or notes.rerun_reason or notes.calls):

@@ -117,7 +117,7 @@ TICK_S = 0.05
 _PROBES_S = (0.0, 0.02, 0.1, 0.5)
 _LEVEL_S = 1.0  # Time between checks of the other masters' log levels.
 _OVERDUE_MS = 1_000  # The minimum delay at which a heartbeat is overdue. Shorter delays are normal on a busy host.
-_FAILURE_REPORT_S = 10.0  # Interval between reports of failing ticks. A second consecutive report transfers leadership.
+_FAILURE_REPORT_S = 10.0  # Interval between log messages about failing ticks. The second in a row ends leadership.
 _STALE_S_MAX = 10.0
 _WORKERS_PER_TICK = 64
 _READS_PER_TURN = 32  # Reads served per event loop iteration. One read barrier can release a read from every worker.
@@ -179,7 +179,7 @@ class MasterServer:
         self._tasks: set[asyncio.Task[None]] = set()
         self._workers: dict[str, Connection] = {}  # Connections for instructions, by the worker's directory.
         self._clones = CloneWatch()
-        self._readers = TurnQuota(_READS_PER_TURN)
+        self._read_quota = TurnQuota(_READS_PER_TURN)
         self._links = self._make_links()
         self._server = self._make_server()
         self._http = ClusterSession(config.cluster_token, certificates_of(config.settings.cluster))
@@ -227,7 +227,7 @@ class MasterServer:
             identity=config.member,
             name=f"master-{config.master_id}",
             host_names=[split_address(config.address)[0]],
-            fast_path=self._begin,
+            fast_path=self._try_fast_path,
         )
         server.generation = self.token_generation
         server.values["/blobs/"] = self._get_blob
@@ -385,7 +385,7 @@ class MasterServer:
         if self.settings.notify:
             self._start_task(send_notifications(self, self._requests, self._controller))
         for session in self.state.sessions.live.values():
-            self._start_task(self._probe(session))
+            self._start_task(self._expire_if_exited(session))
         self.wake()
 
     async def _agree_on_level(self, controller: Controller) -> None:
@@ -393,8 +393,8 @@ class MasterServer:
 
         A new group need not wait, because all its masters have the same version.
         """
-        fresh = self.state.epoch == 0
-        while not fresh and self._controller is controller:
+        is_new_group = self.state.epoch == 0
+        while not is_new_group and self._controller is controller:
             infos = await self._roster.infos(self.own_info())
             if all(info.role != "down" and info.level >= LEVEL for info in infos):
                 break
@@ -517,8 +517,8 @@ class MasterServer:
             starts = [item for item in instruct.items if isinstance(item, worker_protocol.Start)]
             start = max(starts, key=lambda item: item.schema_bytes)
             message = f"the schema of the output is too large: {error}"
-            failed = worker_protocol.AttemptFailure(start.attempt, start.token, EndCause.FATAL, message)
-            self._propose_for(controller, Proposal(f"fail {start.token}", EndAttempts(instruct.session, [failed])))
+            failure = worker_protocol.AttemptFailure(start.attempt, start.token, EndCause.FATAL, message)
+            self._propose_for(controller, Proposal(f"fail {start.token}", EndAttempts(instruct.session, [failure])))
 
     def _propose_for(self, controller: Controller, proposal: Proposal) -> None:
         def done(result: object) -> None:
@@ -527,23 +527,23 @@ class MasterServer:
             controller.settled(proposal.key)
             self.wake()
 
-        self._driver.submit(self._entry(proposal.command), done)
+        self._driver.submit(self._encode_entry(proposal.command), done)
 
     async def propose(self, command: AnyCommand) -> Any:
-        return await self._driver.propose(self._entry(command))
+        return await self._driver.propose(self._encode_entry(command))
 
-    def _entry(self, command: AnyCommand) -> bytes:
+    def _encode_entry(self, command: AnyCommand) -> bytes:
         controller = self.leading()
         level = min(LEVEL, self.state.level)
         return encode_entry(CommandEntry(level, self.wall_ms(), controller.epoch, sanitized(command)))
 
-    def _begin(self, peer: Connection, message: msgspec.Struct, respond: Respond) -> bool:
-        return begin(message, lambda command, done: self._driver.submit(self._entry(command), done), respond)
+    def _try_fast_path(self, peer: Connection, message: msgspec.Struct, respond: Respond) -> bool:
+        return begin(message, lambda command, done: self._driver.submit(self._encode_entry(command), done), respond)
 
     async def barrier(self) -> None:
         self.leading()
         await self._driver.read_barrier()
-        await self._readers.wait()
+        await self._read_quota.wait()
         self.leading()
 
     async def transfer(self, master_id: int) -> int:
@@ -630,9 +630,9 @@ class MasterServer:
             del self._workers[peer.peer.identity]
             id = self.state.sessions.by_directory.get(peer.peer.identity)
             if id is not None and self._controller is not None:
-                self._start_task(self._probe(self.state.sessions.live[id]))
+                self._start_task(self._expire_if_exited(self.state.sessions.live[id]))
 
-    async def _probe(self, session: WorkerSession) -> None:
+    async def _expire_if_exited(self, session: WorkerSession) -> None:
         """Expire a worker's lease immediately if it ran on this host and its process is gone."""
         if not same_pid_space(session.host):
             return
@@ -657,7 +657,7 @@ class MasterServer:
         await self.barrier()
         config = self._config
         status = self._driver.status()
-        about = BackupInfo(
+        info = BackupInfo(
             cluster_id=config.cluster_id,
             member=config.member,
             index=status.applied_index,
@@ -668,7 +668,7 @@ class MasterServer:
             slots=config.slots,
             settings=dump_toml(self.settings),
         )
-        backup = Backup(about, self._snapshots.encode(self.state))
+        backup = Backup(info, self._snapshots.encode(self.state))
         return await self._loop.run_in_executor(None, encode_backup, backup)
 
     def own_info(self) -> MasterInfo:
@@ -695,10 +695,11 @@ class MasterServer:
             return set()
         heartbeat_ms = self.settings.session.heartbeat_ms
         slack_ms = self.settings.session.ttl_ms - heartbeat_ms
-        suspect_s = (slack_ms - max(heartbeat_ms, min(_OVERDUE_MS, slack_ms // 2))) / 1000
+        overdue_ms = max(heartbeat_ms, min(_OVERDUE_MS, slack_ms // 2))
+        lease_left_s_min = (slack_ms - overdue_ms) / 1000
         leases = self._controller.leases
         now = self.now()
-        return {id for id in self.state.sessions.live if leases.remaining(id, now) < suspect_s}
+        return {id for id in self.state.sessions.live if leases.remaining(id, now) < lease_left_s_min}
 
     async def cluster_info(self, after: int | None) -> ClusterInfo:
         infos = []

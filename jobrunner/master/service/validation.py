@@ -105,8 +105,8 @@ def _check_job(job: SubmitJob) -> None:
         _check_lengths(_ID_CHARS_MAX, {"locations": spec.locations})
         _check_amounts("resources", spec.resources)
     _check_range("the number of large blobs", len(job.large_blobs), 0, _LARGE_BLOBS_MAX)
-    for large in job.large_blobs:
-        _check_format("blob", large.hash, HASH, "a SHA-256 hash")
+    for blob in job.large_blobs:
+        _check_format("blob", blob.hash, HASH, "a SHA-256 hash")
     for name, label in [*job.labels.items(), *job.operations.items()]:
         _check_lengths(NAME_CHARS_MAX, {"stage": name, "label": label})
     for path in job.rules.inputs:

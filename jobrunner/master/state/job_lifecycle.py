@@ -91,7 +91,7 @@ ENDED_PHASES = CLEAN_PHASES | {JobPhase.COMMITTED, JobPhase.FAILED, JobPhase.KIL
 _RETRACTED = (JobEvent.WITHDRAWN, JobEvent.WITHDRAWN_AFTER_KILL, JobEvent.PUBLISHED_AFTER_ALL)
 
 
-def _ignored() -> frozenset[tuple[JobPhase, JobEvent]]:
+def _ignored_pairs() -> frozenset[tuple[JobPhase, JobEvent]]:
     pairs: set[tuple[JobPhase, JobEvent]] = set()
     # Several workers may set up the same job. Only the first result is used.
     for phase in JobPhase:
@@ -112,7 +112,7 @@ def _ignored() -> frozenset[tuple[JobPhase, JobEvent]]:
     return frozenset(pairs)
 
 
-IGNORED: frozenset[tuple[JobPhase, JobEvent]] = _ignored()
+IGNORED: frozenset[tuple[JobPhase, JobEvent]] = _ignored_pairs()
 
 REFUSED: frozenset[tuple[JobPhase, JobEvent]] = frozenset(
     (phase, event) for phase in (JobPhase.COMMITTING, JobPhase.RETRACTING) for event in (JobEvent.FAIL, JobEvent.KILL)
@@ -132,7 +132,7 @@ PUBLIC_STATES: dict[JobPhase, JobState] = {
     JobPhase.KILLED_CLEAN: JobState.KILLED,
 }
 
-_DUE: dict[JobPhase, TaskKind] = {
+_COMMIT_TASKS_DUE: dict[JobPhase, TaskKind] = {
     JobPhase.QUEUED: TaskKind.SETUP,
     JobPhase.COMMITTING: TaskKind.PUBLISH,
     JobPhase.RETRACTING: TaskKind.RETRACT,
@@ -150,9 +150,9 @@ def next_phase(phase: JobPhase, event: JobEvent) -> JobPhase:
 
     Raise Refused for a pair in REFUSED, and ImpossibleEvent for a pair that is in none of the tables.
     """
-    following = TRANSITIONS.get((phase, event))
-    if following is not None:
-        return following
+    new_phase = TRANSITIONS.get((phase, event))
+    if new_phase is not None:
+        return new_phase
     if (phase, event) in IGNORED:
         return phase
     if (phase, event) in REFUSED:
@@ -162,4 +162,4 @@ def next_phase(phase: JobPhase, event: JobEvent) -> JobPhase:
 
 def commit_task_due(phase: JobPhase) -> TaskKind | None:
     """Return the commit task that is due in this phase, or None if there is none."""
-    return _DUE.get(phase)
+    return _COMMIT_TASKS_DUE.get(phase)

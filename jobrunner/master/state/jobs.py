@@ -297,9 +297,9 @@ class JobRecord(msgspec.Struct):
 
     def move(self, event: JobEvent) -> bool:
         """Apply an event and return whether the phase changed. May raise Refused or ImpossibleEvent."""
-        before = self.phase
+        old_phase = self.phase
         self.phase = next_phase(self.phase, event)
-        return self.phase != before
+        return self.phase != old_phase
 
     # --- stage dependencies -------------------------------------------------------------------------------------------
 
@@ -323,8 +323,8 @@ class JobRecord(msgspec.Struct):
         """Return the schemas of rows that a final stage may write besides its own output, by output."""
         if not stage.spec.final:
             return {}
-        others = self.schemas.items()
-        return {name: schema for name, schema in others if name != stage.spec.output and is_row_schema(schema)}
+        schemas = self.schemas.items()
+        return {name: schema for name, schema in schemas if name != stage.spec.output and is_row_schema(schema)}
 
     def all_sealed(self) -> bool:
         return all(stage.complete for stage in self.final_stages())
@@ -370,7 +370,7 @@ class JobRecord(msgspec.Struct):
         edges = self._unfinished_edges(name)
         if any(kind != EdgeKind.ONE_TO_ONE for _, kind in edges):
             return list(partitions)
-        return [p for p in partitions if any(stage.needs_input(p) for stage, _ in edges)]
+        return [partition for partition in partitions if any(stage.needs_input(partition) for stage, _ in edges)]
 
     def input_lost(self, stage: StageRecord, partition: int) -> bool:
         """Return whether part of this task's input was lost and is being recomputed."""
@@ -402,7 +402,7 @@ class JobRecord(msgspec.Struct):
         return next(iter(sizes), None)
 
     def balance_readers(self, maps: StageRecord) -> None:
-        """Decide the input of each reduce task that reads a stage, if every task of its parents has finished once.
+        """Choose the slices of each reduce stage that reads `maps`, if all its input has been produced at least once.
 
         This happens once for each reduce stage, so a rerun of a map changes no task's slice.
         """
@@ -444,10 +444,10 @@ class JobRecord(msgspec.Struct):
 
         The second case matters in a cluster that loses workers all the time, where the input may never be complete.
         """
-        missing = [parent for parent in self.parents(stage) if not parent.complete]
-        if not missing:
+        incomplete = [parent for parent in self.parents(stage) if not parent.complete]
+        if not incomplete:
             return True
-        return all(parent.is_recorded and not parent.open_count for parent in missing) and self.may_lend()
+        return all(parent.is_recorded and not parent.open_count for parent in incomplete) and self.may_lend()
 
     def requests(self) -> set[ResourceRequest]:
         """Return the resource requests of the job and of its stages."""

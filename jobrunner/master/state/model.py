@@ -32,7 +32,7 @@ from jobrunner.support.ids import AttemptId, Epoch, Hash, JobId, SessionId
 # Worker and master events: joins, losses with their causes, and leader changes. The log is replicated, so any master
 # can serve it and it survives failover.
 
-KEPT_MAX = 1_000
+EVENTS_KEPT_MAX = 1_000
 _CAUSE_CHARS_MAX = 500
 
 
@@ -45,14 +45,14 @@ class EventLog(msgspec.Struct):
 
     def add(self, at_ms: int, who: str, what: str, cause: str = "") -> None:
         self.count += 1
-        if len(self.events) >= KEPT_MAX:
+        if len(self.events) >= EVENTS_KEPT_MAX:
             del self.events[0]
         self.events.append(
             ClusterEvent(number=self.count, at_ms=at_ms, who=who, what=what, cause=cause[:_CAUSE_CHARS_MAX])
         )
 
     def add_independent_loss(self, at_ms: int) -> None:
-        if len(self.independent_losses_ms) >= KEPT_MAX:
+        if len(self.independent_losses_ms) >= EVENTS_KEPT_MAX:
             del self.independent_losses_ms[0]
         self.independent_losses_ms.append(at_ms)
 
@@ -91,8 +91,8 @@ class EndedTotals(msgspec.Struct, array_like=True):
     def add_end(self, job: JobRecord, at_ms: int) -> None:
         """Count a job that has just ended."""
         states = self.names.pop(job.submit.name, {})
-        before = states.get(job.state, NameTotals())
-        states[job.state] = NameTotals(before.count + 1, at_ms, max(0, at_ms - job.submitted_ms))
+        previous = states.get(job.state, NameTotals())
+        states[job.state] = NameTotals(previous.count + 1, at_ms, max(0, at_ms - job.submitted_ms))
         self.names[job.submit.name] = states
         if len(self.names) > NAMES_MAX:
             del self.names[next(iter(self.names))]
@@ -177,7 +177,7 @@ class AssignmentIndex:
     def __init__(self) -> None:
         self.slots = SlotCounts()
         self._shape_of: dict[SessionId, WorkerShape] = {}
-        self._free: dict[SessionId, int] = {}  # Unoccupied slots.
+        self._free_slots: dict[SessionId, int] = {}  # Unoccupied slots.
         self.slots_total = 0  # Across all live workers.
         self.shapes: dict[WorkerShape, int] = {}  # Number of live workers of each shape that has slots.
         self.milli_gpus: dict[SessionId, int] = {}  # Thousandths of GPUs assigned to each worker's attempts.
@@ -196,21 +196,21 @@ class AssignmentIndex:
     def begin_session(self, session: SessionId, slots: int, capacity: Capacity) -> None:
         self.by_session[session] = {}
         self._shape_of[session] = 0, capacity
-        self._free[session] = 0
+        self._free_slots[session] = 0
         self.tasks[session] = 0
         self.resize(session, slots)
         self.sessions_version += 1
 
     def resize(self, session: SessionId, slots: int) -> None:
         """Change a worker's slot count. Only free slots may be removed."""
-        before, capacity = self._shape_of[session]
-        if before:
-            _decrease(self.shapes, (before, capacity), 1)
+        old_slots, capacity = self._shape_of[session]
+        if old_slots:
+            _decrease(self.shapes, (old_slots, capacity), 1)
         shape = self._shape_of[session] = slots, capacity
         if slots:
             self.shapes[shape] = self.shapes.get(shape, 0) + 1
-        self._free[session] += slots - before
-        self.slots_total += slots - before
+        self._free_slots[session] += slots - old_slots
+        self.slots_total += slots - old_slots
         self.changed[session] = None
         self._start_queued(session)
 
@@ -221,7 +221,7 @@ class AssignmentIndex:
             del self._shape_of[session]
         self.by_session.pop(session, None)
         self.tasks.pop(session, None)
-        self._free.pop(session, None)
+        self._free_slots.pop(session, None)
         self.milli_gpus.pop(session, None)
         self.waiting.pop(session, None)
         self.forgettable.pop(session, None)
@@ -247,11 +247,11 @@ class AssignmentIndex:
         self.tasks[session] += slots
         if running.size.milli_gpus:
             self.milli_gpus[session] = self.milli_gpus.get(session, 0) + running.size.milli_gpus
-        if slots > self._free[session] or self.waiting.get(session):
+        if slots > self._free_slots[session] or self.waiting.get(session):
             waiting = self.waiting.get(session) or self.waiting.setdefault(session, OrderedDict())
             waiting[running.token] = submit
         else:
-            self._free[session] -= slots
+            self._free_slots[session] -= slots
             self.slots.add(submit, slots)
 
     def remove(self, running: AssignedAttempt, submit: SubmitJob) -> None:
@@ -275,22 +275,22 @@ class AssignmentIndex:
         waiting = self.waiting.get(session)
         had_slots = not waiting or waiting.pop(running.token, None) is None
         if had_slots and not (waiting and self._hand_over_slots(waiting, submit, slots)):
-            self._free[session] += slots
+            self._free_slots[session] += slots
             self.slots.remove(submit, slots)
         self._start_queued(session)
 
     def _start_queued(self, session: SessionId) -> None:
         waiting = self.waiting.get(session)
-        while waiting and (free := self._free[session]):
+        while waiting and (free := self._free_slots[session]):
             slots = self.by_token[next(iter(waiting))].size.slots
             if slots > free:
                 break
             _, next_submit = waiting.popitem(last=False)
-            self._free[session] -= slots
+            self._free_slots[session] -= slots
             self.slots.add(next_submit, slots)
 
     def _hand_over_slots(self, waiting: OrderedDict[int, SubmitJob], submit: SubmitJob, slots: int) -> bool:
-        """Pass the slots directly to the next queued attempt if its job and size match. Return whether they did."""
+        """Pass the slots directly to the next queued attempt if its job and size match. Return True if so."""
         token = next(iter(waiting))
         if waiting[token].job != submit.job or self.by_token[token].size.slots != slots:
             return False

@@ -25,7 +25,7 @@ from jobrunner.protocol.values import AttemptSize, Capacity, ResourceRequest
 WorkerShape = tuple[int, Capacity]  # Slot count and total capacity.
 DEFAULT_REQUEST = ResourceRequest()
 ONE_SLOT = AttemptSize()
-_NAMED_MAX = 3  # Maximum number of worker sizes listed in a message.
+_SIZES_NAMED_MAX = 3  # Maximum number of worker sizes listed in a message.
 
 
 class WholeWorker(ResourceRequest, frozen=True):
@@ -37,19 +37,20 @@ def slots_for(resources: ResourceRequest, shape: WorkerShape) -> int:
     slots, capacity = shape
     if capacity.reserved is not None and astuple(resources) != astuple(capacity.reserved.request):
         return 0
-    taken = max(
+    task_slots = max(
         1,
-        _share(resources.milli_cpus, capacity.milli_cpus, slots),
-        _share(resources.memory_bytes, capacity.memory_bytes, slots),
+        _slots_needed(resources.milli_cpus, capacity.milli_cpus, slots),
+        _slots_needed(resources.memory_bytes, capacity.memory_bytes, slots),
     )
-    if taken > slots or resources.milli_gpus > 1000 * capacity.gpus:
+    if task_slots > slots or resources.milli_gpus > 1000 * capacity.gpus:
         return 0
     if isinstance(resources, WholeWorker):
         return slots
-    return taken
+    return task_slots
 
 
-def _share(needed: int, available: int, slots: int) -> int:
+def _slots_needed(needed: int, available: int, slots: int) -> int:
+    """Return how many of `slots` equal shares of `available` it takes to cover `needed`."""
     if not available:
         return 0
     return -(-needed * slots // available)
@@ -80,10 +81,10 @@ def task_resource_request(
     resources = stage.spec.resources
     if partition in stage.moving:  # Copying output does not run the stage's functions.
         resources = job.submit.resources
-    grown = stage.memory.get(partition, 0)
-    if grown:
-        possible = min(grown, largest_memory(shapes, resources) or grown)
-        resources = replace(resources, memory_bytes=max(resources.memory_bytes, possible))
+    grown_bytes = stage.memory.get(partition, 0)
+    if grown_bytes:
+        possible_bytes = min(grown_bytes, largest_memory(shapes, resources) or grown_bytes)
+        resources = replace(resources, memory_bytes=max(resources.memory_bytes, possible_bytes))
     if job.losses and job.runs_alone(stage, partition):
         return WholeWorker(*astuple(resources))
     return resources
@@ -99,8 +100,8 @@ def count_requests(
         if stage.state_of(partition) == state:
             resources = task_resource_request(job, stage, partition, shapes)
             counts[ResourceRequest(*astuple(resources))] += 1
-    if ordinary := total - counts.total():
-        counts[stage.spec.resources] += ordinary
+    if ordinary_count := total - counts.total():
+        counts[stage.spec.resources] += ordinary_count
     return counts
 
 
@@ -125,12 +126,12 @@ def size_at(resources: ResourceRequest, session: WorkerSession) -> AttemptSize |
     """Return the resources that an attempt takes on this worker, or None if it does not fit."""
     if resources == DEFAULT_REQUEST and session.capacity.reserved is None:
         return ONE_SLOT
-    taken = slots_for(resources, (session.slots, session.capacity))
-    if not taken:
+    task_slots = slots_for(resources, (session.slots, session.capacity))
+    if not task_slots:
         return None
     # Running in isolation does not raise the memory limit.
     requested_slots = slots_for(ResourceRequest(*astuple(resources)), (session.slots, session.capacity))
-    return AttemptSize(taken, resources.memory_bytes or _memory_of(requested_slots, session), resources.milli_gpus)
+    return AttemptSize(task_slots, resources.memory_bytes or _memory_of(requested_slots, session), resources.milli_gpus)
 
 
 def _memory_of(slots: int, session: WorkerSession) -> int:
@@ -145,15 +146,15 @@ def grow_memory(
     stage: StageRecord, running: AssignedAttempt, session: WorkerSession, shapes: Iterable[WorkerShape]
 ) -> bool:
     """Double the memory for a task's next attempt. Return False if no worker has more."""
-    previous = running.size.memory_bytes or _memory_of(running.size.slots, session)
-    grown = 2 * previous
+    previous_bytes = running.size.memory_bytes or _memory_of(running.size.slots, session)
+    grown_bytes = 2 * previous_bytes
     bytes_max = largest_memory(shapes, stage.spec.resources)
     if session.capacity.reserved is not None:
         bytes_max = session.capacity.reserved.retry_bytes_max
-        grown = min(grown, bytes_max)
-    if running.kind in COMMIT_KINDS or not previous or bytes_max <= previous:
+        grown_bytes = min(grown_bytes, bytes_max)
+    if running.kind in COMMIT_KINDS or not previous_bytes or bytes_max <= previous_bytes:
         return False
-    stage.memory[running.attempt.partition] = grown
+    stage.memory[running.attempt.partition] = grown_bytes
     return True
 
 
@@ -161,5 +162,5 @@ def describe_workers(shapes: Iterable[WorkerShape]) -> str:
     """Describe the capacity of the largest workers."""
     sizes = {ResourceRequest(total.milli_cpus, total.memory_bytes, 1000 * total.gpus): None for _, total in shapes}
     by_size = attrgetter("memory_bytes", "milli_cpus", "milli_gpus")
-    descriptions = [str(size) for size in sorted(sizes, key=by_size, reverse=True)[:_NAMED_MAX]]
+    descriptions = [str(size) for size in sorted(sizes, key=by_size, reverse=True)[:_SIZES_NAMED_MAX]]
     return f"the workers have {'; '.join(descriptions)}"

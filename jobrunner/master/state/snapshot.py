@@ -176,16 +176,16 @@ class SnapshotEncoder:
         if buffer is None:
             buffer = bytearray()
         buffer[: _HEAD.size] = _HEAD.pack(_MAGIC, VERSION, state.level)
-        _encoder.encode_into(self._state(state), buffer, _HEAD.size)
+        _encoder.encode_into(self._state_image(state), buffer, _HEAD.size)
         return buffer
 
-    def _state(self, state: MasterState) -> _StateImage:
+    def _state_image(self, state: MasterState) -> _StateImage:
         sessions = state.sessions
         locks = state.locks
         return _StateImage(
             level=state.level,
             epoch=state.epoch,
-            jobs=[self._job(id, job) for id, job in state.jobs.items()],
+            jobs=[self._encoded_job(id, job) for id, job in state.jobs.items()],
             active=list(state.active),
             sessions=list(sessions.live.values()),
             by_directory=sessions.by_directory,
@@ -193,7 +193,7 @@ class SnapshotEncoder:
             last_token=locks.last_token,
             winners=[(job, stage, winners.pack()) for (job, stage), winners in locks.winners.items()],
             paths=locks.paths,
-            service=_service(state.service),
+            service=_service_image(state.service),
             blobs=dict(state.blobs.whole),
             partial={hash: bytes(data) for hash, data in state.blobs.partial.items()},
             attempts=[(session, list(tokens)) for session, tokens in state.assigned.by_session.items()],
@@ -205,11 +205,11 @@ class SnapshotEncoder:
             external_locks=state.external_locks,
         )
 
-    def _job(self, id: JobId, job: JobRecord) -> msgspec.Raw:
+    def _encoded_job(self, id: JobId, job: JobRecord) -> msgspec.Raw:
         if not job.cleaned_up:
-            return cast(msgspec.Raw, _job(job))  # The struct encodes to the same bytes as its Raw form.
+            return cast(msgspec.Raw, _job_image(job))  # The struct encodes to the same bytes as its Raw form.
         if id not in self._encoded_jobs:
-            self._encoded_jobs[id] = job, _encoder.encode(_job(job))
+            self._encoded_jobs[id] = job, _encoder.encode(_job_image(job))
         return msgspec.Raw(self._encoded_jobs[id][1])
 
 
@@ -233,28 +233,28 @@ def decode_state(data: bytes | bytearray, source: str = "the snapshot") -> Maste
 # --- encode ----------------------------------------------------------------------------------------------------------
 
 
-def _job(job: JobRecord) -> _JobImage:
+def _job_image(job: JobRecord) -> _JobImage:
     fields = msgspec.structs.asdict(job)
-    fields["stages"] = [_stage(stage) for stage in job.stages.values()]
-    fields["commit_stages"] = [_stage(stage) for stage in job.commit_stages.values()]
+    fields["stages"] = [_stage_image(stage) for stage in job.stages.values()]
+    fields["commit_stages"] = [_stage_image(stage) for stage in job.commit_stages.values()]
     fields["workers_used"] = list(job.workers_used)
     return _JobImage(**fields)  # Raises if the image lacks a field of the record.
 
 
-def _stage(stage: StageRecord) -> _StageImage:
+def _stage_image(stage: StageRecord) -> _StageImage:
     columns = [little_endian_view(getattr(stage, name)) for name in _COLUMNS]
-    rest: dict[str, Any] = {name: getattr(stage, name) for name in _STAGE_FIELDS}
+    other_fields: dict[str, Any] = {name: getattr(stage, name) for name in _STAGE_FIELDS}
     return _StageImage(
         spec=stage.spec,
         state=memoryview(stage.state),
         columns=columns,
         running=list(stage.running.values()),
         speculative=list(stage.speculative.values()),
-        **rest,
+        **other_fields,
     )
 
 
-def _service(service: LockService) -> _LockServiceImage:
+def _service_image(service: LockService) -> _LockServiceImage:
     clients = service.clients
     names = service.names
     keys = service.keys
@@ -290,32 +290,32 @@ def _service(service: LockService) -> _LockServiceImage:
 # --- decode -----------------------------------------------------------------------------------------------------------
 
 
-def _restore(saved: _StateImage) -> MasterState:
+def _restore(image: _StateImage) -> MasterState:
     state = MasterState()
-    state.level = saved.level
-    state.epoch = saved.epoch
-    for raw in saved.jobs:
+    state.level = image.level
+    state.epoch = image.epoch
+    for raw in image.jobs:
         job = _restore_job(_job_decoder.decode(raw))
         state.jobs[job.submit.job] = job
-    state.active = {id: state.jobs[id] for id in saved.active}
+    state.active = {id: state.jobs[id] for id in image.active}
     for job in state.active.values():
         state.index_job(job)
-    state.sessions.restore_live(saved.sessions)
-    state.sessions.by_directory = saved.by_directory
-    state.sessions.lost = saved.lost
-    state.sessions.draining = saved.draining
-    state.locks.last_token = saved.last_token
-    state.locks.winners = {(job, stage): PackedWinners.unpack(winners) for job, stage, winners in saved.winners}
-    state.locks.paths = saved.paths
-    _restore_service(state.service, saved.service)
-    state.blobs.whole = dict(saved.blobs)
-    state.blobs.partial = {hash: bytearray(data) for hash, data in saved.partial.items()}
-    index_attempts(state, saved.attempts)
-    state.ended_counts = saved.ended_counts
-    state.event_log = saved.event_log
-    state.outbox = saved.outbox
-    state.totals = saved.totals
-    state.external_locks = saved.external_locks
+    state.sessions.restore_live(image.sessions)
+    state.sessions.by_directory = image.by_directory
+    state.sessions.lost = image.lost
+    state.sessions.draining = image.draining
+    state.locks.last_token = image.last_token
+    state.locks.winners = {(job, stage): PackedWinners.unpack(winners) for job, stage, winners in image.winners}
+    state.locks.paths = image.paths
+    _restore_service(state.service, image.service)
+    state.blobs.whole = dict(image.blobs)
+    state.blobs.partial = {hash: bytearray(data) for hash, data in image.partial.items()}
+    index_attempts(state, image.attempts)
+    state.ended_counts = image.ended_counts
+    state.event_log = image.event_log
+    state.outbox = image.outbox
+    state.totals = image.totals
+    state.external_locks = image.external_locks
     return state
 
 
@@ -343,10 +343,12 @@ def _restore_job(saved: _JobImage) -> JobRecord:
 
 
 def _restore_stage(saved: _StageImage) -> StageRecord:
-    rest: dict[str, Any] = {name: getattr(saved, name) for name in _STAGE_FIELDS}
+    other_fields: dict[str, Any] = {name: getattr(saved, name) for name in _STAGE_FIELDS}
     running = {assigned.attempt.partition: assigned for assigned in saved.running}
     speculative = {assigned.attempt.partition: assigned for assigned in saved.speculative}
-    stage = StageRecord(saved.spec, state=bytearray(saved.state), running=running, speculative=speculative, **rest)
+    stage = StageRecord(
+        saved.spec, state=bytearray(saved.state), running=running, speculative=speculative, **other_fields
+    )
     for name, data in zip(_COLUMNS, saved.columns, strict=True):
         column = from_little_endian(getattr(stage, name).typecode, data)
         setattr(stage, name, column)

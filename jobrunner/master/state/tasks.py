@@ -199,23 +199,25 @@ class StageRecord(msgspec.Struct):
             is_eligible = self.state[partition] == TaskState.OPEN and partition not in excluded
             if is_eligible and (not reopened or partition != reopened[-1]):
                 reopened.append(partition)
-        fresh = (partition for partition in range(len(self.state), self.spec.tasks) if partition not in excluded)
-        return [*reopened, *islice(fresh, count - len(reopened))]
+        never_assigned = (
+            partition for partition in range(len(self.state), self.spec.tasks) if partition not in excluded
+        )
+        return [*reopened, *islice(never_assigned, count - len(reopened))]
 
     def move(self, partition: int, event: TaskEvent) -> None:
         """Apply an event to a task according to TRANSITIONS."""
-        before = self.state_of(partition)
-        after = TRANSITIONS.get((before, event))
-        assert after is not None, f"{self.spec.name}/{partition}: {event.name} while {before.name}"
-        self.state[partition] = after
-        if after == TaskState.DONE:
+        old_state = self.state_of(partition)
+        new_state = TRANSITIONS.get((old_state, event))
+        assert new_state is not None, f"{self.spec.name}/{partition}: {event.name} while {old_state.name}"
+        self.state[partition] = new_state
+        if new_state == TaskState.DONE:
             self.done += 1
             self.moving.pop(partition, None)
-        if before == TaskState.DONE:
+        if old_state == TaskState.DONE:
             self.done -= 1
         if event == TaskEvent.OUTPUT_LOST and self.owner[partition]:
             self._count_output(SessionId(self.owner[partition]), -1)
-        if after == TaskState.OPEN and before != TaskState.OPEN:
+        if new_state == TaskState.OPEN and old_state != TaskState.OPEN:
             heappush(self.reopened, partition)
         while self.reopened and self.state[self.reopened[0]] != TaskState.OPEN:
             heappop(self.reopened)
@@ -231,13 +233,13 @@ class StageRecord(msgspec.Struct):
             self.digest,
             self.bytes,
         )
-        for fresh in range(len(self.state), partition + 1):
+        for row in range(len(self.state), partition + 1):
             self.state.append(TaskState.OPEN)
             for column in columns:
                 column.append(0)
             self.runs.extend(_NO_RUN)
-            if fresh < partition:
-                heappush(self.reopened, fresh)
+            if row < partition:
+                heappush(self.reopened, row)
 
     def assign(
         self,
@@ -302,11 +304,11 @@ class StageRecord(msgspec.Struct):
     def end_running(self, ended: AssignedAttempt, cause: EndCause) -> None:
         """Remove a running attempt and count its end cause. The task's other attempt, if any, keeps running."""
         partition = ended.attempt.partition
-        second = self.speculative.pop(partition, None)
-        if second is None:
+        speculative = self.speculative.pop(partition, None)
+        if speculative is None:
             del self.running[partition]
-        elif second.token != ended.token:
-            self.running[partition] = second
+        elif speculative.token != ended.token:
+            self.running[partition] = speculative
         self.ends[cause] = self.ends.get(cause, 0) + 1
 
     def record_output(
@@ -347,10 +349,10 @@ class StageRecord(msgspec.Struct):
 
     def changed_between(self, known: int, version: int) -> list[int] | None:
         """Return the tasks that changed after version `known` and up to `version`, or None if that is not known."""
-        first = self.version - len(self.index.changes)
-        if not first <= known <= version:
+        oldest_version = self.version - len(self.index.changes)
+        if not oldest_version <= known <= version:
             return None
-        return sorted(set(self.index.changes[known - first : version - first]))
+        return sorted(set(self.index.changes[known - oldest_version : version - oldest_version]))
 
     def _count_output(self, owner: SessionId, change: int) -> None:
         count = self.outputs.get(owner, 0) + change
@@ -371,16 +373,16 @@ class StageRecord(msgspec.Struct):
         self._store_statistics(partition, began_ms, ran_ms, (read + 1023) // 1024, (written + 1023) // 1024)
         self.run_ms += ran_ms
         self.run_times = self.run_times or [0] * RUN_TIMES
-        power = ran_ms.bit_length()
-        self.run_times[min(power, RUN_TIMES - 1)] += 1
+        bucket = ran_ms.bit_length()
+        self.run_times[min(bucket, RUN_TIMES - 1)] += 1
 
     def _store_statistics(self, partition: int, began_ms: int, ran_ms: int, read_kib: int, written_kib: int) -> None:
         offset = _RUN_BYTES * partition + _WORKER.size
         try:  # Hot path: clamp only on failure.
             _STATISTICS.pack_into(self.runs, offset, began_ms, ran_ms, read_kib, written_kib)
         except struct.error:  # Clocks can jump, and a duration can exceed 49 days.
-            run = (min(max(0, number), _U32_MAX) for number in (began_ms, ran_ms, read_kib, written_kib))
-            _STATISTICS.pack_into(self.runs, offset, *run)
+            clamped = (min(max(0, number), _U32_MAX) for number in (began_ms, ran_ms, read_kib, written_kib))
+            _STATISTICS.pack_into(self.runs, offset, *clamped)
 
     # --- lost output -------------------------------------------------------------------------------------------------
 

@@ -24,12 +24,12 @@ def slot_demand(state: MasterState, now_ms: int) -> SlotDemand:
     tasks = Counter[ResourceRequest]()
     for job in state.active.values():
         tasks.update(_demand_of(state, job))
-    with_failures = set[SessionId]()
+    used_by_failed_jobs = set[SessionId]()
     for job in state.jobs.values():
         if (job.finished_ms or 0) > now_ms - FAILURE_KEPT_MS and job.state is JobState.FAILED:
-            with_failures.update(job.workers_used)
+            used_by_failed_jobs.update(job.workers_used)
     elastic = [session for session in state.sessions.live.values() if session.capacity.reserved is not None]
-    workers = [_usage(state, session, has_failure=session.id in with_failures) for session in elastic]
+    workers = [_usage(state, session, has_failure=session.id in used_by_failed_jobs) for session in elastic]
     return SlotDemand(list(tasks.items()), workers)
 
 

@@ -68,20 +68,20 @@ _SLOWDOWN_MAX = 1.3  # The remaining tasks may be slower than the finished ones 
 
 def time_left(job: JobRecord, slots: int) -> tuple[int, int] | None:
     """Estimate the range of a job's remaining time in milliseconds, given its current number of slots."""
-    left = [stage for stage in job.stages.values() if not stage.complete]
-    if job.phase != JobPhase.RUNNING or not left or not slots:
+    unfinished = [stage for stage in job.stages.values() if not stage.complete]
+    if job.phase != JobPhase.RUNNING or not unfinished or not slots:
         return None
-    low = 0.0
-    high = 0.0
-    for stage in left:
-        finished = sum(stage.run_times)
-        if finished < min(FINISHED_MIN, math.ceil(stage.spec.tasks / 2)):
+    low_ms = 0.0
+    high_ms = 0.0
+    for stage in unfinished:
+        finished_count = sum(stage.run_times)
+        if finished_count < min(FINISHED_MIN, math.ceil(stage.spec.tasks / 2)):
             return None
-        mean_ms = stage.run_ms / finished
+        mean_ms = stage.run_ms / finished_count
         work_ms = mean_ms * (stage.open_count + len(stage.running) / 2) / slots
-        low += work_ms
-        high += _SLOWDOWN_MAX * work_ms + _quantile_ms(stage.run_times, 0.75)  # The last task may run alone.
-    return int(low), int(high)
+        low_ms += work_ms
+        high_ms += _SLOWDOWN_MAX * work_ms + _quantile_ms(stage.run_times, 0.75)  # The last task may run alone.
+    return int(low_ms), int(high_ms)
 
 
 def _quantile_ms(run_times: Sequence[int], quantile: float) -> int:
@@ -147,15 +147,15 @@ def job_status(
         status = _with_outcome(status, job)
     if (reason := wait_reason(state, job, workers)) is not None:
         status = with_wait_reason(status, reason)
-    if (left := time_left(job, state.assigned.slots.jobs.get(job.submit.job, 0))) is not None:
-        low_ms, high_ms = left
+    if (time_range := time_left(job, state.assigned.slots.jobs.get(job.submit.job, 0))) is not None:
+        low_ms, high_ms = time_range
         status = replace(status, left_s=(low_ms / 1000, high_ms / 1000))
     if in_list:
-        brief = [
+        brief_stages = [
             replace(stage, label=None, rows=None, bytes=None, input_rows=None, input_bytes=None, functions=())
             for stage in stages
         ]
-        return replace(status, stages=brief)
+        return replace(status, stages=brief_stages)
     status = replace(status, skew=_skew(job), excluded=excluded_workers(job))
     return replace(status, advice=advise(status, timeline_of(state, job, now_ms)))
 
@@ -258,9 +258,9 @@ def job_list(state: MasterState, request: client_protocol.ListJobs, *, bytes_max
         else:
             ids = []
     scanned = ids[-_SCANNED_MAX:]
-    wanted = _job_filter(request)
+    matches = _job_filter(request)
     newest_first = (state.jobs[id] for id in reversed(scanned))
-    statuses = (job_status(state, job, in_list=True) for job in newest_first if wanted(job))
+    statuses = (job_status(state, job, in_list=True) for job in newest_first if matches(job))
     page, more = _page(statuses, bytes_max, min(request.limit or _JOBS_MAX, _JOBS_MAX))
     if more:
         return JobList(page, next=page[-1].id)
@@ -273,7 +273,7 @@ def _job_filter(request: client_protocol.ListJobs) -> Callable[[JobRecord], bool
     has_name = re.compile(fnmatch.translate(request.name or "*")).match
     until_ms = math.inf if request.until_ms is None else request.until_ms
 
-    def wanted(job: JobRecord) -> bool:
+    def matches(job: JobRecord) -> bool:
         submit = job.submit
         return (
             request.since_ms <= submit.submitted_ms < until_ms
@@ -283,7 +283,7 @@ def _job_filter(request: client_protocol.ListJobs) -> Callable[[JobRecord], bool
             and (request.repeated_by is None or request.repeated_by.is_repeat_of(submit.key))
         )
 
-    return wanted
+    return matches
 
 
 def jobs_found(state: MasterState, prefix: str) -> client_protocol.JobMatches:
@@ -442,9 +442,9 @@ def draining(state: MasterState, sessions: list[SessionId]) -> DrainStatus:
     live = [state.sessions.live[id] for id in sessions if id in state.sessions.live]
     is_draining = all(state.sessions.is_draining(session) for session in live)
     running = sum(len(state.assigned.by_session[session.id]) for session in live)
-    needed = sum(outputs_needed(state, session.id) for session in live)
-    is_drained = is_draining and not running and not needed
-    return DrainStatus(draining=is_draining, running=running, needed=needed, drained=is_drained)
+    needed_outputs = sum(outputs_needed(state, session.id) for session in live)
+    is_drained = is_draining and not running and not needed_outputs
+    return DrainStatus(draining=is_draining, running=running, needed=needed_outputs, drained=is_drained)
 
 
 def stopping(state: MasterState, session: SessionId) -> DrainStatus:
@@ -452,10 +452,10 @@ def stopping(state: MasterState, session: SessionId) -> DrainStatus:
 
     If all workers are draining and idle, none will read or copy its output, so it counts as drained.
     """
-    left = draining(state, [session])
+    status = draining(state, [session])
     if state.sessions.all_drain() and not state.assigned.by_token:
-        return replace(left, drained=True)
-    return left
+        return replace(status, drained=True)
+    return status
 
 
 def worker_page(
@@ -532,28 +532,28 @@ def _worker_info(session: WorkerSession, condition: WorkerState, reason: str) ->
 # Tracks which jobs changed after a log index. Event streams poll it several times per second. Tracking starts with the
 # first request, so earlier changes are unknown.
 
-_SHOWN_MAX = 1_000  # With more changed jobs than this, the client must reload instead.
+_CHANGED_JOBS_MAX = 1_000  # With more changed jobs than this, the client must reload instead.
 
 
 class ChangeLog:
     def __init__(self) -> None:
-        self._begun = -1  # Log index at the first request.
+        self._first_index = -1  # Log index at the first request.
         self._versions: dict[JobId, int] = {}
         self._changed: dict[JobId, int] = {}  # Index at which each change was detected, which may lag slightly.
-        self._cluster = -1  # Number of events in the cluster event log.
-        self._cluster_changed = 0
+        self._event_count = -1  # Number of events in the cluster event log.
+        self._events_changed_at = 0
 
     def since(self, state: MasterState, index: int, after: int) -> Changes:
         """Return the changes after log index `after`. `index` is the last entry applied to `state`."""
         self._update(state, index)
         ids = [id for id, changed in self._changed.items() if changed > after and id in state.jobs]
-        if after < self._begun or len(ids) > _SHOWN_MAX:
+        if after < self._first_index or len(ids) > _CHANGED_JOBS_MAX:
             return Changes(index, reset=True)
-        return Changes(index, tuple(_change(state.jobs[id]) for id in ids), cluster=self._cluster_changed > after)
+        return Changes(index, tuple(_job_change(state.jobs[id]) for id in ids), cluster=self._events_changed_at > after)
 
     def _update(self, state: MasterState, index: int) -> None:
-        if self._begun < 0:
-            self._begun = index
+        if self._first_index < 0:
+            self._first_index = index
         versions = self._versions
         for id, job in state.jobs.items():
             if versions.get(id) != job.version:
@@ -562,12 +562,12 @@ class ChangeLog:
         if len(versions) > len(state.jobs):
             for id in [id for id in versions if id not in state.jobs]:
                 del versions[id], self._changed[id]
-        if self._cluster != state.event_log.count:
-            self._cluster = state.event_log.count
-            self._cluster_changed = index
+        if self._event_count != state.event_log.count:
+            self._event_count = state.event_log.count
+            self._events_changed_at = index
 
 
-def _change(job: JobRecord) -> JobChange:
+def _job_change(job: JobRecord) -> JobChange:
     stages = [
         StageChange(
             name=stage.spec.name,

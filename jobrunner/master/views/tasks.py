@@ -24,7 +24,7 @@ from jobrunner.support.system.clock import rfc3339
 
 SCANNED_MAX = 2_000  # Tasks scanned per GetAttempts request.
 _ATTEMPTS_MAX = 250
-# A pair of the cursor after a group of attempts, and the group itself, which must stay on one page.
+# Attempts that must stay on one page, preceded by the cursor from which the next page would start.
 _AttemptGroup = tuple[str, list[AttemptInfo]]
 
 
@@ -111,8 +111,8 @@ class _AttemptWalk:
 
     def _unsuccessful(self, after: int) -> Iterator[_AttemptGroup]:
         task = self._request.task
-        wanted = [info for info in self._job.unsuccessful if info.token > after and task in (None, info.attempt.task)]
-        for info in sorted(wanted, key=lambda info: info.token):
+        matching = [info for info in self._job.unsuccessful if info.token > after and task in (None, info.attempt.task)]
+        for info in sorted(matching, key=lambda info: info.token):
             yield str(info.token), [info]
 
     def _of_one_task(self) -> Iterator[_AttemptGroup]:
@@ -130,19 +130,19 @@ class _AttemptWalk:
         for running in stage.attempts_of(partition):
             is_queued = running.token in self._state.assigned.waiting.get(running.session, ())
             began_ms = None if is_queued else running.at_ms
-            yield _info(running, "running", self._state.sessions.live[running.session], began_ms=began_ms)
-        done = self._done(stage, partition)
-        if done is not None:
-            session = self._state.sessions.live.get(done.session) or self._lost.get(done.session)
-            worker, began, ran_ms, _, _ = stage.runs[RUN_FIELDS * partition : RUN_FIELDS * (partition + 1)]
-            began_ms = self._job.submitted_ms + began
+            yield _attempt_info(running, "running", self._state.sessions.live[running.session], began_ms=began_ms)
+        winner = self._winning_attempt(stage, partition)
+        if winner is not None:
+            session = self._state.sessions.live.get(winner.session) or self._lost.get(winner.session)
+            worker, offset_ms, ran_ms, _, _ = stage.runs[RUN_FIELDS * partition : RUN_FIELDS * (partition + 1)]
+            began_ms = self._job.submitted_ms + offset_ms
             ended_ms = began_ms + ran_ms
-            info = _info(done, EndCause.DONE, session, began_ms=began_ms, ended_ms=ended_ms)
+            info = _attempt_info(winner, EndCause.DONE, session, began_ms=began_ms, ended_ms=ended_ms)
             if session is None:
                 info = msgspec.structs.replace(info, worker_id=worker)
             yield info
 
-    def _done(self, stage: StageRecord, partition: int) -> AssignedAttempt | None:
+    def _winning_attempt(self, stage: StageRecord, partition: int) -> AssignedAttempt | None:
         job = self._job.submit.job
         name = stage.spec.name
         kind = stage.spec.kind
@@ -157,7 +157,7 @@ class _AttemptWalk:
         return AssignedAttempt(attempt, Token(stage.done_token[partition]), SessionId(stage.owner[partition]), kind)
 
 
-def _info(
+def _attempt_info(
     assigned: AssignedAttempt,
     state: str,
     session: WorkerSession | None,

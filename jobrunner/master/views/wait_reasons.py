@@ -68,7 +68,7 @@ def wait_reason(
         return WaitReason("a worker: all are draining", since_ms)
     if (needed := access.unmet_requirement(state, job)) is not None:
         return _access_reason(state, job, needed, since_ms)
-    if workers and (delay := _delay(job, workers)):
+    if workers and (delay := _reported_delay(job, workers)):
         return WaitReason(delay)
     due = commit_task_due(job.phase)
     if job.lacks_lock and (due in NEEDS_LOCK or (due is None and job.all_sealed())):
@@ -95,7 +95,7 @@ def wait_reason(
         if resource:
             return _blocked_by_jobs(state, resource, since_ms)
         return _blocked_by_jobs(state, _describe_slot(job), since_ms, queue=_full_queue(state, job))
-    return WaitReason(_progress(job, resource or _describe_slot(job), workers or {}))
+    return WaitReason(_describe_progress(job, resource or _describe_slot(job), workers or {}))
 
 
 def with_wait_reason(status: JobStatus, reason: WaitReason) -> JobStatus:
@@ -160,10 +160,10 @@ def _commit_task_reason(state: MasterState, job: JobRecord, due: TaskKind, since
     where = ""
     if job.exclusions.denied and not stage.running:
         where = " on a worker that is not excluded"
-    return WaitReason(_COMMIT_TASKS[due] + where + _failures(job, stage), since_ms)
+    return WaitReason(_COMMIT_TASKS[due] + where + _describe_failures(job, stage), since_ms)
 
 
-def _failures(job: JobRecord, stage: StageRecord) -> str:
+def _describe_failures(job: JobRecord, stage: StageRecord) -> str:
     """Describe a commit task's failure count and most recent error."""
     count = sum(stage.faults.values())
     if not count:
@@ -184,7 +184,7 @@ def _is_importing(state: MasterState, job: JobRecord, workers: Mapping[SessionId
     return bool(held) and all(attempt is not None and not attempt.running for attempt in held)
 
 
-def _delay(job: JobRecord, workers: Mapping[SessionId, WorkerReconciler]) -> str:
+def _reported_delay(job: JobRecord, workers: Mapping[SessionId, WorkerReconciler]) -> str:
     running = (attempt for stage in job.all_stages() for attempt in stage.running.values())
     for attempt in islice(running, _SCANNED_MAX):
         held = workers[attempt.session].held.get(attempt.token) if attempt.session in workers else None
@@ -236,7 +236,7 @@ def _blocked_by_jobs(state: MasterState, text: str, since_ms: int, *, queue: str
     return WaitReason(text, since_ms, behind, ahead)
 
 
-def _lost_input(job: JobRecord, stage: StageRecord, workers: Mapping[SessionId, WorkerReconciler]) -> str:
+def _describe_lost_input(job: JobRecord, stage: StageRecord, workers: Mapping[SessionId, WorkerReconciler]) -> str:
     """Describe the lost or unreachable input that a stage's attempts need, or return "" if there is none."""
     lost = {maps.spec.name: maps.spec.tasks - maps.done for maps in job.parents(stage) if maps.is_recorded}
     descriptions = [f"{count} of the outputs of {name}" for name, count in lost.items() if count]
@@ -248,23 +248,23 @@ def _lost_input(job: JobRecord, stage: StageRecord, workers: Mapping[SessionId, 
     return ""
 
 
-def _progress(job: JobRecord, wanted: str, workers: Mapping[SessionId, WorkerReconciler]) -> str:
-    """Describe the progress of each stage. Open tasks are reported as waiting for `wanted`."""
+def _describe_progress(job: JobRecord, resource: str, workers: Mapping[SessionId, WorkerReconciler]) -> str:
+    """Describe the progress of each stage. Open tasks are reported as waiting for `resource`."""
     parts = []
     for stage in job.stages.values():
         if stage.complete:
             continue
         may_start = job.may_start(stage)
         if not may_start and not stage.running:
-            missing = dict.fromkeys(parent.spec.name for parent in job.parents(stage) if not parent.complete)
-            parts.append(f"{stage.spec.name}: waiting for {' and '.join(missing)}")
+            incomplete = dict.fromkeys(parent.spec.name for parent in job.parents(stage) if not parent.complete)
+            parts.append(f"{stage.spec.name}: waiting for {' and '.join(incomplete)}")
             continue
         text = f"{stage.spec.name}: {stage.done} of {stage.spec.tasks} done, {len(stage.running)} running"
         if stage.speculative:
             text += f" ({len(stage.speculative)} of them slow, with a speculative attempt)"
-        text += _lost_input(job, stage, workers)
+        text += _describe_lost_input(job, stage, workers)
         if may_start and stage.open_count:
-            text += f", {stage.open_count} waiting for {wanted}"
+            text += f", {stage.open_count} waiting for {resource}"
             if job.submit.slots_max:
                 text += f" (at most {job.submit.slots_max} at once)"
         parts.append(text)

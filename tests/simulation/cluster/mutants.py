@@ -346,7 +346,7 @@ def worker_forgets_its_result_with_its_session(patch: Patch) -> None:
 
 def job_evicted_before_workers_are_notified(patch: Patch) -> None:
     """Map output leaks on workers' disks, because its job is no longer known."""
-    patch.setattr(Controller, "_is_forgotten", lambda self, job: True)
+    patch.setattr(Controller, "_is_forgotten_by_workers", lambda self, job: True)
 
 
 def lost_upstream_output_not_recomputed(patch: Patch) -> None:

@@ -23,7 +23,7 @@ from jobrunner.consensus.core.snapshot import Snapshot
 from jobrunner.consensus.storage.store import LogStore, init_store
 from jobrunner.engine.planner.plan import blob_hash
 from jobrunner.master.config import consensus_settings
-from jobrunner.master.leader.controller import LOST_KEPT_MAX, ORPHAN_BLOB_S
+from jobrunner.master.leader.controller import LOST_WORKERS_KEPT_MAX, ORPHAN_BLOB_S
 from jobrunner.master.service.server import pass_failpoints
 from jobrunner.master.state.commands import EndAttempts, EndSession, Offer, PutChunk
 from jobrunner.protocol.client import JobState, WaitJob
@@ -161,10 +161,10 @@ def test_late_publisher_report_is_ignored(cluster: FakeCluster) -> None:  # noqa
 
 def test_oldest_lost_workers_are_dropped(cluster: FakeCluster) -> None:  # noqa: F811
     """If each restart uses a new directory, the state would otherwise grow without bound."""
-    for name in range(LOST_KEPT_MAX + 3):
+    for name in range(LOST_WORKERS_KEPT_MAX + 3):
         cluster.propose(EndSession(cluster.register(name), "gone"))
     cluster.tick()
-    assert list(cluster.state.sessions.lost) == [f"dir{name}" for name in range(3, LOST_KEPT_MAX + 3)]
+    assert list(cluster.state.sessions.lost) == [f"dir{name}" for name in range(3, LOST_WORKERS_KEPT_MAX + 3)]
 
 
 ME = MemberId("m1")

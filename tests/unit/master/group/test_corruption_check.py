@@ -7,7 +7,7 @@ import pytest
 
 from jobrunner.master.apply.state_machine import apply_entry
 from jobrunner.master.group.corruption_check import (
-    KEPT_MAX,
+    HASHES_KEPT_MAX,
     PART_ROWS,
     START,
     CorruptionCheck,
@@ -126,7 +126,7 @@ def test_retained_hashes_are_bounded() -> None:
     agreement = CorruptionCheck(A, version="1", check_s=1)
     for index in range(1, 100):
         agreement.applied(index, HashState("", 0, 10), MasterState())
-    assert agreement.at(99 - KEPT_MAX) is None
+    assert agreement.at(99 - HASHES_KEPT_MAX) is None
     assert agreement.at(99) == agreement.newest
     agreement.restored()
     assert agreement.at(99) is None

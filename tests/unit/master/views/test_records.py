@@ -8,7 +8,7 @@ from msgspec.structs import replace
 from jobrunner.master.group.membership import group_changes
 from jobrunner.master.leader.controller import Controller, LeaderLimits
 from jobrunner.master.state.commands import DrainWorkers, EndAttempts, EndSession, RegisterSession
-from jobrunner.master.state.model import KEPT_MAX, EventLog
+from jobrunner.master.state.model import EVENTS_KEPT_MAX, EventLog
 from jobrunner.master.state.snapshot import decode_state, encode_state
 from jobrunner.master.views.jobs import cluster_events, job_status, time_left, worker_page
 from jobrunner.master.views.tasks import attempt_list, task_columns
@@ -197,9 +197,9 @@ def test_duration_quantile_is_rounded_up() -> None:
 def test_event_log_evicts_oldest_events() -> None:
     """A flapping worker must not exhaust the masters' memory."""
     log = EventLog()
-    for number in range(KEPT_MAX + 5):
+    for number in range(EVENTS_KEPT_MAX + 5):
         log.add(number, "worker 0", "joined")
-    assert (len(log.events), log.events[0].number, log.count) == (KEPT_MAX, 6, KEPT_MAX + 5)
+    assert (len(log.events), log.events[0].number, log.count) == (EVENTS_KEPT_MAX, 6, EVENTS_KEPT_MAX + 5)
 
 
 def test_leader_tracks_worker_load_until_worker_is_lost(cluster: FakeCluster) -> None:  # noqa: F811
