@@ -53,8 +53,8 @@ def master_address(master: Daemon, settings: Settings) -> BindAddress:
     if bind:
         check_hosts([bind], settings)
     host, port = master.bound
-    listening = _wait_for(lambda: _listening_host(bind or host))
-    return BindAddress(listening, bind_port or port)
+    listening_host = _wait_for(lambda: _listening_host(bind or host))
+    return BindAddress(listening_host, bind_port or port)
 
 
 def worker_address(directory: ClusterDir, settings: Settings) -> BindAddress:
@@ -78,9 +78,9 @@ def worker_address(directory: ClusterDir, settings: Settings) -> BindAddress:
             host = _wait_for(lambda: _default_host(masters))
     if is_loopback(host) and not all(map(is_loopback, masters)):
         logger.warning("this worker advertises %s: workers on other machines cannot fetch its map output", host)
-    listening = _wait_for(lambda: _listening_host(bind or host))
+    listening_host = _wait_for(lambda: _listening_host(bind or host))
     return BindAddress(
-        host=listening,
+        host=listening_host,
         port=bind_port or section.port or host_port,
         advertised_host=host,
         advertised_port=host_port or section.port,

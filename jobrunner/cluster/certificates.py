@@ -37,31 +37,31 @@ def make_certificates(directory: Path) -> Certificates:
     def common_name(text: str) -> x509.Name:
         return x509.Name([x509.NameAttribute(x509.NameOID.COMMON_NAME, text)])
 
-    def signed(name: str, key: ec.EllipticCurvePrivateKey, *, issuer: str, by: ec.EllipticCurvePrivateKey) -> bytes:
+    def certificate_pem(name: str, key: ec.EllipticCurvePrivateKey) -> bytes:
         certificate = (
             x509.CertificateBuilder()
             .subject_name(common_name(name))
-            .issuer_name(common_name(issuer))
+            .issuer_name(common_name(ca_name))
             .public_key(key.public_key())
             .serial_number(x509.random_serial_number())
             .not_valid_before(now - timedelta(days=1))  # Allow for clock skew.
             .not_valid_after(now + timedelta(days=DAYS))
-            .add_extension(x509.BasicConstraints(ca=name == issuer, path_length=None), critical=True)
+            .add_extension(x509.BasicConstraints(ca=name == ca_name, path_length=None), critical=True)
             .add_extension(x509.SubjectAlternativeName([x509.DNSName(SERVER_NAME)]), critical=False)
-            .sign(by, hashes.SHA256())
+            .sign(ca_key, hashes.SHA256())
         )
         return certificate.public_bytes(serialization.Encoding.PEM)
 
-    def private(key: ec.EllipticCurvePrivateKey) -> bytes:
+    def private_pem(key: ec.EllipticCurvePrivateKey) -> bytes:
         return key.private_bytes(
             serialization.Encoding.PEM, serialization.PrivateFormat.PKCS8, serialization.NoEncryption()
         )
 
-    authority = ec.generate_private_key(ec.SECP256R1())
-    member = ec.generate_private_key(ec.SECP256R1())
-    authority_name = "jobrunner cluster authority"
-    write_private(paths["ca.key"], private(authority))
-    write_private(paths["ca.pem"], signed(authority_name, authority, issuer=authority_name, by=authority))
-    write_private(paths["key.pem"], private(member))
-    write_private(paths["cert.pem"], signed("jobrunner cluster", member, issuer=authority_name, by=authority))
+    ca_key = ec.generate_private_key(ec.SECP256R1())
+    member_key = ec.generate_private_key(ec.SECP256R1())
+    ca_name = "jobrunner cluster authority"
+    write_private(paths["ca.key"], private_pem(ca_key))
+    write_private(paths["ca.pem"], certificate_pem(ca_name, ca_key))
+    write_private(paths["key.pem"], private_pem(member_key))
+    write_private(paths["cert.pem"], certificate_pem("jobrunner cluster", member_key))
     return Certificates(*(str(paths[name].absolute()) for name in ("ca.pem", "cert.pem", "key.pem")))

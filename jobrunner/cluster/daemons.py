@@ -46,7 +46,7 @@ if TYPE_CHECKING:
 
 
 _LOCK_S = 10.0  # Several daemons may start from one directory concurrently.
-SWITCH_INTERVAL_S = 0.0005  # With Python's default, a busy event loop delays the thread that writes the log.
+SWITCH_INTERVAL_S = 0.0005  # With Python's default, a busy event loop would delay the log writer's thread.
 
 
 class _SanitizingFormatter(logging.Formatter):
@@ -189,11 +189,11 @@ def _reopen_deleted_log(cluster: ClusterDir, file: Path) -> bool:
     return True
 
 
-def redirect_to_log(home: Path) -> None:
+def redirect_to_log(daemon_directory: Path) -> None:
     """Append this process's stdout and stderr to the log in a daemon's directory, such as master-0/master.log."""
-    role, _, _ = home.name.partition("-")
-    home.mkdir(mode=0o700, exist_ok=True)
-    log = os.open(home / f"{role}.log", os.O_WRONLY | os.O_CREAT | os.O_APPEND, 0o600)
+    role, _, _ = daemon_directory.name.partition("-")
+    daemon_directory.mkdir(mode=0o700, exist_ok=True)
+    log = os.open(daemon_directory / f"{role}.log", os.O_WRONLY | os.O_CREAT | os.O_APPEND, 0o600)
     os.dup2(log, 1)
     os.dup2(log, 2)
     if log > 2:  # The log itself gets descriptor 0, 1 or 2 if that standard stream was closed.
@@ -241,11 +241,11 @@ def _make_member(path: Path, master_id: int, settings: Settings, *, join: bool) 
         directory = ClusterDir.read(path)
         is_new = join and all(master.id != master_id for master in directory.file.masters)
         is_lost = not is_new and not directory.refresh_member(master_id)
-        alone = len(directory.file.masters) == 1
-        if join or (is_lost and not alone):
+        is_only_master = len(directory.file.masters) == 1
+        if join or (is_lost and not is_only_master):
             prepare_joining(directory, master_id)
             return True
-        if alone or (directory.has_member(master_id) and not _is_unused(directory, master_id)):
+        if is_only_master or (directory.has_member(master_id) and not _is_unused(directory, master_id)):
             make_directory(directory, directory.master(master_id))
             return True
     with gc_paused():
@@ -297,11 +297,11 @@ def run_worker(config: Path, number: int | None, options: WorkerOptions) -> int:
     settings = _worker_settings(directory, number, options)
     address = worker_address(directory, settings)
     fork_server = start_fork_server(may_fork=has_hash_seed())
-    chosen = _claim_number(directory, number)  # After the fork, so that no child inherits the lock.
+    number = _claim_number(directory, number)  # After the fork, so that no child inherits the lock.
     import_http()
-    status = run_logged(lambda: serve_worker_of(directory, chosen, settings, address, fork_server, handle_sigint=True))
+    status = run_logged(lambda: serve_worker_of(directory, number, settings, address, fork_server, handle_sigint=True))
     if status == RESTART_STATUS:
-        _restart_worker(directory, chosen, options)
+        _restart_worker(directory, number, options)
     return status
 
 
@@ -332,16 +332,16 @@ def _restart_worker(directory: ClusterDir, number: int, options: WorkerOptions) 
 def _claim_number(directory: ClusterDir, wanted: int | None) -> int:
     """Lock a worker directory for the life of this process and return its number.
 
-    Unless a number is `wanted`, prefer directories with map output, so that the output is reused or deleted.
+    If `wanted` is None, prefer directories with map output, so that the output is reused or deleted.
     """
     if wanted is not None:
         _claim(directory, wanted)  # If the directory is in use, the agent reports the error.
         return wanted
-    first = len(directory.file.workers)  # Lower numbers are reserved for `cluster up`.
-    homes = {path.parent.parent for path in directory.path.glob("worker-*/blocks/*")}
-    names = [home.name.removeprefix("worker-") for home in homes]
-    with_output = sorted(int(name) for name in names if name.isdecimal() and int(name) >= first)
-    candidates = itertools.chain(with_output, itertools.count(first))
+    first_number = len(directory.file.workers)  # Lower numbers are reserved for `cluster up`.
+    worker_directories = {path.parent.parent for path in directory.path.glob("worker-*/blocks/*")}
+    names = [worker_directory.name.removeprefix("worker-") for worker_directory in worker_directories]
+    with_output = sorted(int(name) for name in names if name.isdecimal() and int(name) >= first_number)
+    candidates = itertools.chain(with_output, itertools.count(first_number))
     return next(number for number in candidates if _claim(directory, number))
 
 
@@ -352,14 +352,14 @@ def _claim(directory: ClusterDir, number: int) -> bool:
     path = directory.path / f"worker-{number}"
     try:
         path.mkdir(mode=0o700, exist_ok=True)
-        claim = os.open(path, os.O_RDONLY | os.O_CLOEXEC)
+        descriptor = os.open(path, os.O_RDONLY | os.O_CLOEXEC)
         with contextlib.suppress(BlockingIOError):
-            fcntl.flock(claim, fcntl.LOCK_EX | fcntl.LOCK_NB)
+            fcntl.flock(descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB)
             if is_available(str(path), directory.cluster_id):
                 return True
     except OSError as error:
         raise SpecError(f"cannot use {path} as a worker's directory: {error.strerror}") from None
-    os.close(claim)
+    os.close(descriptor)
     return False
 
 

@@ -180,13 +180,13 @@ class ClusterDir(msgspec.Struct, frozen=True):
         for daemon in (*self.file.masters, *self.file.workers):
             if not daemon.pid:  # Never started from this directory.
                 continue
-            home = daemon.home
-            if not (home / CLUSTER_FILE).exists() or home.samefile(self.path):
+            source = daemon.home
+            if not (source / CLUSTER_FILE).exists() or source.samefile(self.path):
                 continue
-            if ClusterDir.read(home).cluster_id == self.cluster_id:
+            if ClusterDir.read(source).cluster_id == self.cluster_id:
                 raise SpecError(
-                    f"{self.path} is a copy of the cluster directory {home}, which its masters and workers use: give "
-                    f"--dir {home}. To copy a cluster: jobrunner masters backup, then jobrunner masters restore"
+                    f"{self.path} is a copy of the cluster directory {source}, which its masters and workers use: give "
+                    f"--dir {source}. To copy a cluster: jobrunner masters backup, then jobrunner masters restore"
                 )
 
     def settings(self) -> Settings:
@@ -312,10 +312,10 @@ def set_aside(directory: Path) -> Path | None:
         directory.rmdir()
         return None
     number = 1
-    while (aside := directory.with_name(f"{directory.name}.old-{number}")).exists():
+    while (renamed := directory.with_name(f"{directory.name}.old-{number}")).exists():
         number += 1
-    directory.rename(aside)
-    return aside
+    directory.rename(renamed)
+    return renamed
 
 
 def create_cluster_dir(
@@ -344,8 +344,8 @@ def create_cluster_dir(
         ports = free_ports(host, settings.cluster.masters + workers)
         addresses = [join_address(host, ports.pop()) for _ in range(settings.cluster.masters)]
     masters = [
-        Daemon(n, address, daemon_argv("master", path, n), member=uuid.uuid4().hex)
-        for n, address in enumerate(addresses)
+        Daemon(number, address, daemon_argv("master", path, number), member=uuid.uuid4().hex)
+        for number, address in enumerate(addresses)
     ]
     file = ClusterFile.new(settings, masters, slots=slots)
     directory = ClusterDir(path, file, secrets.token_hex(32))
@@ -370,11 +370,13 @@ def claim_directory(path: Path, settings: Settings, *, own_files: Iterable[str] 
     try:
         path.mkdir(mode=0o700, parents=True, exist_ok=True)
         check_writers(path, is_new=True)
-        foreign = [entry.name for entry in path.iterdir() if entry.name not in expected]
+        foreign_files = [entry.name for entry in path.iterdir() if entry.name not in expected]
     except OSError as error:
         raise SpecError(f"cannot use {path} as a cluster directory: {error.strerror or error}") from None
-    if foreign:
-        raise SpecError(f"{path} is not empty and not a cluster directory (it holds {foreign[0]!r}): choose another")
+    if foreign_files:
+        raise SpecError(
+            f"{path} is not empty and not a cluster directory (it holds {foreign_files[0]!r}): choose another"
+        )
 
 
 def add_worker(directory: ClusterDir, *, port: int) -> None:

@@ -7,7 +7,8 @@
         │                                    ├─fork─► worker 0..n   (the first one uses that fork server)
         └ stop or death (closes the socket) ► terminates them all, then exits
 
-The command forks before it has an event loop or threads. The children share the imported modules and so start quickly.
+"The command" is the process that owns the cluster: `jobrunner run`, or the user's program. It forks before it has an
+event loop or threads. The children share the imported modules and so start quickly.
 The supervisor restarts a dead process with the same identity and port.
 
 All processes stay in the command's process group, so Ctrl-Z suspends them together and `fg` resumes them. Ctrl-C,
@@ -68,7 +69,7 @@ _EARLY_EXIT_S = 10.0  # An exit within this time of starting is early.
 _RESTART_DELAY_S = 0.2
 _FINAL_STATUSES = (2, 5, 6, 7)  # Exit statuses that a restart would only repeat.
 
-_launches = itertools.count()
+_launch_counter = itertools.count()
 
 
 class EmbeddedCluster:
@@ -81,17 +82,17 @@ class EmbeddedCluster:
         """Take ownership of `directory_lock`, the descriptor from `run_directory.hold`, which `stop` closes."""
         self.ray_workers: RayWorkers | None = None
         self._cluster = directory
-        self._kept = False
+        self._is_kept = False
         self._committed_lineage = ""
-        self._stopped = False
+        self._is_stopped = False
         self._is_between_jobs = False
         self._supervisor = supervisor
         self._pids = pids
         self._directory_lock = directory_lock
-        self._limits: ResumeSection | None = None  # Set once there is a job.
-        self._jobs = 0
+        self._resume_limits: ResumeSection | None = None  # Set once there is a job.
+        self._job_count = 0
         self._watcher: threading.Thread | None = None
-        self._abort: Callable[[str], None] | None = None
+        self._on_failure: Callable[[str], None] | None = None
         self._failure = ""
 
     def __enter__(self) -> Self:
@@ -143,16 +144,18 @@ class EmbeddedCluster:
 
     def keep(self) -> None:
         """Keep the directory and its logs for debugging after the cluster stops."""
-        self._kept = True
+        self._is_kept = True
         run_directory.mark_kept(self.directory)
 
     def begin_job(self, job: JobId, output: str) -> None:
         """Record the job in case this run is killed, and start cleaning up after earlier killed runs."""
         self._is_between_jobs = False
         run_directory.record_job(self.directory, job, output)
-        self._jobs += 1
-        self._limits = self.settings.resume
-        threading.Thread(target=_delete_killed_runs, args=(self._limits,), name="killed-runs", daemon=True).start()
+        self._job_count += 1
+        self._resume_limits = self.settings.resume
+        threading.Thread(
+            target=_delete_killed_runs, args=(self._resume_limits,), name="killed-runs", daemon=True
+        ).start()
 
     def wait_for_masters(self) -> None:
         """Wait briefly until the masters listen, which is faster than letting the client fail and back off."""
@@ -166,7 +169,7 @@ class EmbeddedCluster:
 
         This happens if all workers are in a crash loop or the directory was deleted.
         """
-        self._abort = callback
+        self._on_failure = callback
         if self._watcher is None:
             self._supervisor.settimeout(_CHECK_S)
             self._watcher = threading.Thread(target=self._watch, name="crash-loop", daemon=True)
@@ -185,30 +188,30 @@ class EmbeddedCluster:
                 pass
             except OSError:
                 return
-            if self.is_deleted and not self._stopped:
+            if self.is_deleted and not self._is_stopped:
                 self._failure = f"{self.directory} was deleted"
-        if abort := self._abort:
-            abort(self._failure)
+        if on_failure := self._on_failure:
+            on_failure(self._failure)
 
     @property
     def is_reusable(self) -> bool:
         """True if the last job has committed, and the cluster can run another job."""
-        is_running = self._watcher is not None and self._watcher.is_alive() and not self._stopped
+        is_running = self._watcher is not None and self._watcher.is_alive() and not self._is_stopped
         is_running = is_running and all(map(portability.process_alive, self._pids))
         is_running = is_running and (self.ray_workers is None or self.ray_workers.scaler.is_alive)
-        return is_running and self._is_between_jobs and self._jobs < _JOBS_MAX and not self.is_deleted
+        return is_running and self._is_between_jobs and self._job_count < _JOBS_MAX and not self.is_deleted
 
     def end_job(self) -> None:
         """Clean up after a committed job as `stop` does, but keep the cluster running."""
         self._save_or_delete_finished_work()
         run_directory.forget_job(self.directory)
         self._committed_lineage = ""
-        self._limits = None
-        self._abort = None
+        self._resume_limits = None
+        self._on_failure = None
 
     def close_descriptors(self) -> None:
         """Close the descriptors that a forked child of the owner has inherited. The cluster keeps running."""
-        if not self._stopped:
+        if not self._is_stopped:
             self._supervisor.close()
             os.close(self._directory_lock)
             if self.ray_workers is not None:
@@ -216,9 +219,9 @@ class EmbeddedCluster:
 
     def stop(self) -> None:
         """Terminate all processes, and delete the directory unless `keep` was called. Idempotent."""
-        if self._stopped:
+        if self._is_stopped:
             return
-        self._stopped = True
+        self._is_stopped = True
         # Signals must not interrupt the shutdown.
         with signal_handler(signal.SIG_IGN, signal.SIGINT, signal.SIGTERM, signal.SIGHUP):
             if self.ray_workers is not None:
@@ -227,7 +230,7 @@ class EmbeddedCluster:
             if self._watcher is not None:
                 self._watcher.join(_CHECK_S)  # A process with threads cannot fork its next cluster.
             self._save_or_delete_finished_work()
-            if not self._kept:
+            if not self._is_kept:
                 remove_tree(str(self.directory))
             os.close(self._directory_lock)
 
@@ -236,8 +239,8 @@ class EmbeddedCluster:
             with contextlib.suppress(OSError):
                 for lineage in cache_store().superseded_by(self._committed_lineage):
                     cache_store().delete(lineage)
-        elif self._limits is not None:
-            run_directory.save_finished(self.directory, self._limits)
+        elif self._resume_limits is not None:
+            run_directory.save_finished(self.directory, self._resume_limits)
 
 
 def _is_listening(address: str) -> bool:
@@ -319,7 +322,7 @@ def prefork_embedded(*, forks_tasks: bool, has_workers: bool = True) -> Embedded
             import_for_all()
             _import_for_rpc()
             # From the second cluster on, import here so that later supervisors inherit the modules.
-            if next(_launches):
+            if next(_launch_counter):
                 _import_for_daemons()
     command_end, supervisor_end = socket.socketpair()
     main = partial(run_child, partial(_supervisor_main, supervisor_end, fork_server, forks_tasks, os.getpid()))
@@ -332,7 +335,7 @@ def prefork_embedded(*, forks_tasks: bool, has_workers: bool = True) -> Embedded
 
 
 def _supervisor_main(
-    command: socket.socket, fork_server: ForkServerHandle | None, forks_tasks: bool, owner: int
+    command: socket.socket, fork_server: ForkServerHandle | None, forks_tasks: bool, owner_pid: int
 ) -> int:
     for number in (signal.SIGINT, signal.SIGHUP, signal.SIGTERM):
         signal.signal(number, signal.SIG_IGN)  # The supervisor exits only when the command does.
@@ -342,7 +345,7 @@ def _supervisor_main(
     with gc_paused():
         _import_for_rpc()
         _import_for_daemons(has_workers=fork_server is not None)
-    return _Supervisor(command, fork_server, forks_tasks).run(owner)
+    return _Supervisor(command, fork_server, forks_tasks).run(owner_pid)
 
 
 def _end_supervisor(supervisor: socket.socket, pids: list[int]) -> None:
@@ -386,24 +389,24 @@ class _Supervisor:
         self._children: list[_Child] = []
         self._fork_server: ForkServerHandle | None = fork_server
         self._path = Path()
-        self._finished: tuple[str, ...] = ()
-        self._wake, self._waker = socket.socketpair()
+        self._finished_directories: tuple[str, ...] = ()
+        self._wakeup_reader, self._wakeup_writer = socket.socketpair()
 
-    def run(self, owner: int) -> int:
+    def run(self, owner_pid: int) -> int:
         signal.signal(signal.SIGCHLD, lambda *_: None)
-        for wakeable in (self._wake, self._waker):
-            wakeable.setblocking(False)
-        signal.set_wakeup_fd(self._waker.fileno(), warn_on_full_buffer=False)
+        for sock in (self._wakeup_reader, self._wakeup_writer):
+            sock.setblocking(False)
+        signal.set_wakeup_fd(self._wakeup_writer.fileno(), warn_on_full_buffer=False)
         path = self._command.recv(4096)
         try:
             if path.endswith(b"\n"):
                 self._start(Path(path[:-1].decode()))
-                self._supervise(owner)
+                self._supervise(owner_pid)
         finally:
             self._stop_all()
             if self._fork_server is not None:
                 self._fork_server.close()
-        if self._children:  # A program that is killed between two runs cannot do this itself.
+        if self._children:  # The command may have been killed between two runs, leaving its directory behind.
             run_directory.delete_if_idle(self._path)
         return 0
 
@@ -417,11 +420,11 @@ class _Supervisor:
         if len(directory.file.workers) > 1 or settings.notify or settings.web.listen:
             import_http()  # Once for all children. Other clusters rarely get or make an HTTP request.
         if settings.resume.bytes_max:
-            self._finished = run_directory.finished_directories(path)
+            self._finished_directories = run_directory.finished_directories(path)
         for daemon in directory.file.masters:
-            self._children.append(_Child(f"master-{daemon.id}", partial(self._master, directory, daemon.id)))
+            self._children.append(_Child(f"master-{daemon.id}", partial(self._run_master, directory, daemon.id)))
         for daemon in directory.file.workers:
-            self._children.append(_Child(f"worker-{daemon.id}", partial(self._worker, directory, daemon.id)))
+            self._children.append(_Child(f"worker-{daemon.id}", partial(self._run_worker, directory, daemon.id)))
         for child in self._children:
             self._fork(child)
 
@@ -432,7 +435,7 @@ class _Supervisor:
 
             def child_main() -> int:
                 die_with_parent()
-                _become_daemon(self._path, child.name, [self._command, self._wake, self._waker])
+                _become_daemon(self._path, child.name, [self._command, self._wakeup_reader, self._wakeup_writer])
                 return child.main()
 
             run_child(child_main)
@@ -442,7 +445,7 @@ class _Supervisor:
             self._fork_server.close()  # The worker owns it now, and starts a new one after a restart.
             self._fork_server = None
 
-    def _master(self, directory: ClusterDir, master_id: int) -> int:
+    def _run_master(self, directory: ClusterDir, master_id: int) -> int:
         from jobrunner.cluster.daemons import run_logged, serve_master_of
 
         if self._fork_server is not None:
@@ -450,7 +453,7 @@ class _Supervisor:
         address = BindAddress(*directory.master(master_id).bound)
         return run_logged(lambda: serve_master_of(directory, master_id, address, handle_sigint=False))
 
-    def _worker(self, directory: ClusterDir, number: int) -> int:
+    def _run_worker(self, directory: ClusterDir, number: int) -> int:
         from jobrunner.cluster.daemons import run_logged, serve_worker_of
 
         fork_server = self._fork_server or start_fork_server(one_job=True, may_fork=self._forks_tasks)
@@ -461,34 +464,40 @@ class _Supervisor:
             worker = msgspec.structs.replace(settings.worker, grace_ms=0)  # It stops only with the whole cluster.
             settings = msgspec.structs.replace(settings, worker=worker)
             return serve_worker_of(
-                directory, number, settings, address, fork_server, handle_sigint=False, finished=self._finished
+                directory,
+                number,
+                settings,
+                address,
+                fork_server,
+                handle_sigint=False,
+                finished=self._finished_directories,
             )
 
         return run_logged(serve)
 
-    def _supervise(self, owner: int) -> None:
+    def _supervise(self, owner_pid: int) -> None:
         """Restart dead processes until the command closes its socket or dies."""
-        while os.getppid() == owner:  # A fork of the command may hold the socket open.
-            due = [child.due for child in self._children if not child.pid and child.due]
+        while os.getppid() == owner_pid:  # A fork of the command may hold the socket open.
+            restart_times = [child.due for child in self._children if not child.pid and child.due]
             timeout_s = _CHECK_S
-            if due:
-                timeout_s = max(0.0, min(due) - time.monotonic())
-            if self._command in self._wait([self._command, self._wake], timeout_s):
+            if restart_times:
+                timeout_s = max(0.0, min(restart_times) - time.monotonic())
+            if self._command in self._wait([self._command, self._wakeup_reader], timeout_s):
                 return
-            self._collect_dead()
+            self._reap_children()
             for child in self._children:
                 if not child.pid and child.due and child.due <= time.monotonic():
                     child.due = 0.0
                     self._fork(child)
 
     def _wait(self, sockets: list[socket.socket], timeout_s: float | None) -> list[socket.socket]:
-        """Wait for and return the readable sockets. `_wake` becomes readable when a child exits."""
+        """Wait for and return the readable sockets. `_wakeup_reader` becomes readable when a child exits."""
         ready, _, _ = select.select(sockets, [], [], timeout_s)
         with contextlib.suppress(BlockingIOError):
-            self._wake.recv(4096)
+            self._wakeup_reader.recv(4096)
         return ready
 
-    def _collect_dead(self) -> None:
+    def _reap_children(self) -> None:
         """Reap dead children and schedule their restarts."""
         while True:
             try:
@@ -533,10 +542,10 @@ class _Supervisor:
                 os.kill(child.pid, signal.SIGTERM if child.is_worker else signal.SIGKILL)
                 os.kill(child.pid, signal.SIGCONT)
         deadline = time.monotonic() + _STOP_S
-        self._collect_dead()
+        self._reap_children()
         while time.monotonic() < deadline and any(child.pid for child in self._children):
-            self._wait([self._wake], _CHECK_S)
-            self._collect_dead()
+            self._wait([self._wakeup_reader], _CHECK_S)
+            self._reap_children()
         for child in self._children:
             if child.pid:
                 os.kill(child.pid, signal.SIGKILL)

@@ -91,23 +91,23 @@ def ignored_options(cluster: ClusterDir, settings: Settings, *, workers: int | N
     current = cluster.settings()
     lines = []
 
-    def compare(name: str, *, given: int | None, actual: int) -> None:
-        if given not in (None, actual):
-            lines.append(f"{name}: stays {actual}, not {given}")
+    def compare(name: str, *, requested: int | None, actual: int) -> None:
+        if requested not in (None, actual):
+            lines.append(f"{name}: stays {actual}, not {requested}")
 
     if settings.cluster.masters != current.cluster.masters:
-        compare("masters", given=settings.cluster.masters, actual=len(cluster.file.masters))
-    compare("workers", given=workers, actual=len(cluster.file.workers))
-    given_slots = slots or settings.worker.slots
-    if given_slots:
-        compare("slots of each worker", given=given_slots, actual=cluster.worker_slots(current))
-    requested = msgspec.to_builtins(settings)
+        compare("masters", requested=settings.cluster.masters, actual=len(cluster.file.masters))
+    compare("workers", requested=workers, actual=len(cluster.file.workers))
+    requested_slots = slots or settings.worker.slots
+    if requested_slots:
+        compare("slots of each worker", requested=requested_slots, actual=cluster.worker_slots(current))
+    requested_sections = msgspec.to_builtins(settings)
     remedy = f"to change it, edit {SETTINGS_FILE} between `cluster down` and `cluster up`"
     for section, values in msgspec.to_builtins(current).items():
         for key, value in values.items():
-            given = requested[section].get(key, value)  # The request need not name every queue and sink.
-            if given != value and (section, key) not in _COUNT_SETTINGS:
-                lines.append(f"{section}.{key}: stays {value}, not {given}; {remedy}")
+            requested = requested_sections[section].get(key, value)  # A queue or sink may be missing there.
+            if requested != value and (section, key) not in _COUNT_SETTINGS:
+                lines.append(f"{section}.{key}: stays {value}, not {requested}; {remedy}")
     return lines
 
 
@@ -145,7 +145,7 @@ def start_daemons(cluster: ClusterDir, daemons: Sequence[tuple[str, Daemon]]) ->
             _prepare_daemon(cluster, role, daemon)
         cluster.write()
         for _, daemon in daemons:
-            process = _CHILDREN[daemon.pid]
+            process = _STARTED_PROCESSES[daemon.pid]
             assert process.stdin is not None
             with contextlib.suppress(BrokenPipeError), process.stdin as pipe:  # `_start_problems` reports exits.
                 pipe.write(b"\n")
@@ -157,10 +157,10 @@ def start_daemons(cluster: ClusterDir, daemons: Sequence[tuple[str, Daemon]]) ->
 def _prepare_daemon(cluster: ClusterDir, role: str, daemon: Daemon) -> None:
     """Start the shell that will exec the daemon."""
     daemon.move_to(cluster.path)
-    home = cluster.path / f"{role}-{daemon.id}"
-    home.mkdir(mode=0o700, exist_ok=True)
+    daemon_directory = cluster.path / f"{role}-{daemon.id}"
+    daemon_directory.mkdir(mode=0o700, exist_ok=True)
     env = environment_with_hash_seed()  # Without the seed, a worker would have to re-execute itself.
-    with open(home / f"{role}.log", "ab") as log:
+    with open(daemon_directory / f"{role}.log", "ab") as log:
         process = subprocess.Popen(
             ["/bin/sh", "-c", _ONCE_RECORDED, "sh", *daemon.argv],
             stdin=subprocess.PIPE,
@@ -172,16 +172,16 @@ def _prepare_daemon(cluster: ClusterDir, role: str, daemon: Daemon) -> None:
         )
     daemon.pid = process.pid
     daemon.started = process_started(process.pid)
-    _CHILDREN[process.pid] = process
+    _STARTED_PROCESSES[process.pid] = process
 
 
 # Daemons started by this process, by pid. Only the parent can read their exit status.
-_CHILDREN: dict[int, "subprocess.Popen[bytes]"] = {}
+_STARTED_PROCESSES: dict[int, "subprocess.Popen[bytes]"] = {}
 
 
 def _exit_status(daemon: Daemon) -> int | None:
     """Return the exit status of a daemon started by this process, or None if it is running or not a child."""
-    process = _CHILDREN.get(daemon.pid)
+    process = _STARTED_PROCESSES.get(daemon.pid)
     if process is None:
         return None
     return process.poll()
@@ -190,7 +190,7 @@ def _exit_status(daemon: Daemon) -> int | None:
 def _just_died(cluster: ClusterDir) -> bool:
     """Return True if a previously started daemon has exited since `start_missing` saw it alive."""
     daemons = [*cluster.file.masters, *cluster.file.workers]
-    return any(not daemon.alive and daemon.pid not in _CHILDREN for daemon in daemons)
+    return any(not daemon.alive and daemon.pid not in _STARTED_PROCESSES for daemon in daemons)
 
 
 # --- waiting for the cluster -----------------------------------------------------------------------------------------
@@ -220,7 +220,9 @@ def masters_of(cluster: ClusterDir) -> MasterClient:
 async def _wait_accepting(cluster: ClusterDir, timeout_s: float) -> list[JobrunnerError]:
     masters = masters_of(cluster)
     deadline = time.monotonic() + timeout_s
-    round_s = cluster.settings().probe_timeout_s / 3  # Short, because dead daemons are noticed only between requests.
+    request_timeout_s = (
+        cluster.settings().probe_timeout_s / 3
+    )  # Short, because dead daemons are noticed only between requests.
     missing: list[str] | None = None  # None while there is no leader.
     try:
         while time.monotonic() < deadline:
@@ -228,12 +230,12 @@ async def _wait_accepting(cluster: ClusterDir, timeout_s: float) -> list[Jobrunn
             if cluster.file.ray is None and _just_died(cluster):
                 start_missing(cluster)
             try:
-                info = await whole_cluster(lambda request: masters.call(request, deadline_s=round_s))
+                info = await whole_cluster(lambda request: masters.call(request, deadline_s=request_timeout_s))
             except Unavailable:
                 missing = None
                 _start_problems(cluster, has_leader=False)
                 continue
-            missing = _missing(cluster, info)
+            missing = _describe_unjoined(cluster, info)
             if not missing:
                 return _start_problems(cluster)  # A daemon may have exited during the request.
             await asyncio.sleep(_POLL_S)
@@ -245,7 +247,7 @@ async def _wait_accepting(cluster: ClusterDir, timeout_s: float) -> list[Jobrunn
     return [*_start_problems(cluster), *late]
 
 
-def _missing(cluster: ClusterDir, info: ClusterInfo) -> list[str]:
+def _describe_unjoined(cluster: ClusterDir, info: ClusterInfo) -> list[str]:
     """Describe the daemons that are running but have not yet joined."""
     # Match by pid, since a worker gets another id if its own is taken, for example by a session in a restored backup.
     joined = {
@@ -255,7 +257,11 @@ def _missing(cluster: ClusterDir, info: ClusterInfo) -> list[str]:
     }
     down = {master.member for master in info.masters if master.role == "down"}
     # Do not wait for masters started by an earlier command: they may be down for a long time.
-    late = [("master", master) for master in cluster.file.masters if master.member in down and master.pid in _CHILDREN]
+    late = [
+        ("master", master)
+        for master in cluster.file.masters
+        if master.member in down and master.pid in _STARTED_PROCESSES
+    ]
     late += [("worker", worker) for worker in cluster.file.workers if worker.pid not in joined]
     return [
         f"{role} {daemon.id} (pid {daemon.pid}) has not joined the cluster (see {_log_of(cluster, role, daemon)})"
@@ -269,8 +275,8 @@ def _start_problems(cluster: ClusterDir, *, has_leader: bool = True) -> list[Job
     masters = cluster.file.masters
     errors = _start_errors(cluster, "master", masters)
     quorums = cluster.file.quorums(len(masters))
-    needed = quorums.commit if has_leader else quorums.election
-    if errors and len(masters) - len(errors) < needed:
+    masters_needed = quorums.commit if has_leader else quorums.election
+    if errors and len(masters) - len(errors) < masters_needed:
         if len(masters) > 1 and all(isinstance(error, CorruptData) for error in errors):
             errors[0].add_note("too few masters are intact to replace the others: see jobrunner masters recover")
         raise errors[0]

@@ -136,9 +136,9 @@ def remove_master(directory: Path, id_or_member: str, *, timeout_s: float, log: 
         for daemon in [daemon for daemon in cluster.file.masters if daemon.member == member]:
             _wait_ended(daemon, timeout_s=cluster.settings().probe_timeout_s)
             stop_daemons([daemon])
-            aside = set_aside(cluster.path / f"master-{master_id}")
-            if aside is not None:
-                log(f"its directory is kept as {aside}")
+            renamed = set_aside(cluster.path / f"master-{master_id}")
+            if renamed is not None:
+                log(f"its directory is kept as {renamed}")
             cluster.file.masters.remove(daemon)
         cluster.write()
 
@@ -162,8 +162,8 @@ async def _join(cluster: ClusterDir, group: MasterGroup, daemon: Daemon, log: Lo
     log(f"master {daemon.id} (member {daemon.member}) is catching up")
 
     def check_alive() -> None:
-        if ended := start_error(cluster, "master", daemon):
-            raise ended from None
+        if error := start_error(cluster, "master", daemon):
+            raise error from None
 
     await promote(cluster, group, daemon, check_alive)
 

@@ -20,7 +20,7 @@ from jobrunner.support.system import portability
 from jobrunner.support.system.imports import fast_imports
 from jobrunner.worker.process.forkserver import ForkServerHandle, start_fork_server
 
-_INSTALLED = ("-info", ".pth", ".egg-link")  # Each installed package has such an entry.
+_PACKAGE_SUFFIXES = ("-info", ".pth", ".egg-link")  # Installing a package creates a file or directory with such a name.
 
 
 class InheritedState(msgspec.Struct, frozen=True, kw_only=True):
@@ -51,7 +51,7 @@ def _installed_in(path: str) -> dict[str, int] | None:
     try:
         if os.path.isfile(path):
             return {path: os.stat(path).st_ctime_ns}
-        names = [name for name in os.listdir(path) if name.endswith(_INSTALLED)]
+        names = [name for name in os.listdir(path) if name.endswith(_PACKAGE_SUFFIXES)]
         return {name: os.lstat(os.path.join(path, name)).st_ctime_ns for name in names}
     except OSError:
         return None
@@ -63,7 +63,7 @@ class _PreforkedServer(msgspec.Struct, frozen=True):
     inheritance: InheritedState | None
 
 
-_waiting: ContextVar[_PreforkedServer | None] = ContextVar("waiting_fork_server", default=None)
+_preforked: ContextVar[_PreforkedServer | None] = ContextVar("waiting_fork_server", default=None)
 
 
 @contextlib.contextmanager
@@ -71,9 +71,9 @@ def head_start(
     *, forks_tasks: bool, preload: Sequence[str] = (), inheritance: InheritedState | None = None
 ) -> Iterator[None]:
     """Start the fork server for a run that is expected in the block. It is killed at the end if no run has taken it."""
-    if _waiting.get() is None:
+    if _preforked.get() is None:
         with contextlib.suppress(SpecError):  # A run that needs a fork server raises this again.
-            _waiting.set(_PreforkedServer(_start(forks_tasks, preload), forks_tasks, inheritance))
+            _preforked.set(_PreforkedServer(_start(forks_tasks, preload), forks_tasks, inheritance))
     try:
         yield
     finally:
@@ -82,10 +82,10 @@ def head_start(
 
 def next_inheritance() -> InheritedState:
     """Return the state that the pre-forked server inherited, or the current state if there is no such server."""
-    waiting = _waiting.get()
-    if waiting is None or waiting.inheritance is None:
+    preforked = _preforked.get()
+    if preforked is None or preforked.inheritance is None:
         return InheritedState.read()
-    return waiting.inheritance
+    return preforked.inheritance
 
 
 def take_fork_server(*, forks_tasks: bool) -> ForkServerHandle:
@@ -93,10 +93,10 @@ def take_fork_server(*, forks_tasks: bool) -> ForkServerHandle:
 
     With `forks_tasks`, tasks share this process's hash seed and the modules that it has imported, where that is safe.
     """
-    waiting = _waiting.get()
-    if waiting is not None and waiting.forks_tasks == forks_tasks:
-        _waiting.set(None)
-        return waiting.fork_server
+    preforked = _preforked.get()
+    if preforked is not None and preforked.forks_tasks == forks_tasks:
+        _preforked.set(None)
+        return preforked.fork_server
     _discard()
     return _start(forks_tasks)
 
@@ -110,14 +110,14 @@ def _start(forks_tasks: bool, preload: Sequence[str] = ()) -> ForkServerHandle:
 
 
 def _discard() -> None:
-    waiting = _waiting.get()
-    if waiting is None:
+    preforked = _preforked.get()
+    if preforked is None:
         return
-    _waiting.set(None)
-    waiting.fork_server.close()
+    _preforked.set(None)
+    preforked.fork_server.close()
     with contextlib.suppress(ProcessLookupError, ChildProcessError):
-        os.kill(waiting.fork_server.pid, signal.SIGKILL)
-        os.waitpid(waiting.fork_server.pid, 0)
+        os.kill(preforked.fork_server.pid, signal.SIGKILL)
+        os.waitpid(preforked.fork_server.pid, 0)
 
 
 def import_for_all() -> None:

@@ -74,7 +74,7 @@ class Recovery:
     """The selection of the best log in a stopped cluster. Only `make_new_group` modifies anything.
 
     A log is not used if its master was stopped by the corruption check: faulty memory may have changed entries before
-    they were checksummed. Its length still counts towards `has_quorum`.
+    they were checksummed. That log still counts in `has_quorum`.
 
     Raises SpecError if any of the cluster's daemons is running, here or elsewhere, and CorruptData if no log is usable.
     """
@@ -106,11 +106,13 @@ class Recovery:
 
     @property
     def has_quorum(self) -> bool:
-        """True if no acknowledged write can be missing: an election quorum survives, and the best log is its latest."""
-        left = self._voters_left()
-        return len(left) >= self.best_log.election_quorum and all(log.order <= self.best_log.order for log in left)
+        """True if no acknowledged write can be missing: an election quorum survives, and none has a later log."""
+        survivors = self._surviving_voters()
+        return len(survivors) >= self.best_log.election_quorum and all(
+            log.order <= self.best_log.order for log in survivors
+        )
 
-    def _voters_left(self) -> list[LogSummary]:
+    def _surviving_voters(self) -> list[LogSummary]:
         """Return the logs of the surviving voters.
 
         Unused directories do not count: each machine of a restored cluster has every master's directory but runs only
@@ -123,7 +125,7 @@ class Recovery:
         """Describe what may be lost."""
         log = self.best_log
         count = len(self.best_log.voters)
-        left = len(self._voters_left())
+        left = len(self._surviving_voters())
         if self.has_quorum:
             return f"{left} of {count} masters are left, which is a quorum: nothing that was acknowledged is lost"
         return (
@@ -138,7 +140,7 @@ class Recovery:
         replayed = self._replay()
         file = self.cluster.file
         log = self.best_log
-        about = BackupInfo(
+        info = BackupInfo(
             cluster_id=self.cluster.cluster_id,
             member=log.identity.member,
             index=log.last_index,
@@ -149,7 +151,7 @@ class Recovery:
             slots=file.slots,
             settings=dump_toml(self.settings),
         )
-        return Backup(about, encode_state(replayed.state))
+        return Backup(info, encode_state(replayed.state))
 
     def make_new_group(self, now_ms: int) -> None:
         """Create a group of the same size from the best log, in the same directory and at the same addresses.
@@ -168,9 +170,9 @@ class Recovery:
             daemon.pid = 0
             daemon.founded = True
             daemon.joins = False
-        begin = _snapshot(cluster, replayed.state, index=log.last_index, epoch=_highest_term(self.masters))
+        snapshot = _snapshot(cluster, replayed.state, index=log.last_index, epoch=_highest_term(self.masters))
         for daemon in cluster.file.masters:
-            cluster.make_member(daemon.id, cluster.staged(daemon.id), begin)
+            cluster.make_member(daemon.id, cluster.staged(daemon.id), snapshot)
         for worker in sorted(cluster.path.glob("worker-*/directory.json")):
             adopt_directory(str(worker.parent), cluster.cluster_id)
         cluster.write()
@@ -197,13 +199,13 @@ def restore_cluster(
     `file` is the backup's name for error messages. `directory` must be empty or absent. For `addresses`, see
     `create_cluster_dir`. Raises SpecError, CorruptData or LogTooNew.
     """
-    about = backup.about
+    info = backup.about
     state = state_of(backup, file)
-    _check_clock(now_ms, about.made_ms)
+    _check_clock(now_ms, info.made_ms)
     reset_for_new_group(state, now_ms)
 
     def begin(cluster: ClusterDir) -> None:
-        snapshot = _snapshot(cluster, state, index=about.index, epoch=about.epoch)
+        snapshot = _snapshot(cluster, state, index=info.index, epoch=info.epoch)
         for daemon in cluster.file.masters:
             cluster.make_member(daemon.id, cluster.path / f"master-{daemon.id}", snapshot)
             daemon.founded = True
@@ -212,7 +214,7 @@ def restore_cluster(
         directory,
         settings,
         workers=workers,
-        slots=about.slots,
+        slots=info.slots,
         addresses=addresses,
         begin=begin,
     )

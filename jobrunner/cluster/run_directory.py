@@ -40,7 +40,7 @@ TEMPORARY = "temporary"
 _ENDING_S = 10.0  # A killed run's processes briefly outlive the command.
 _POLL_S = 0.05
 # How long to keep the record of a killed job on an object store, so that a later run to the same output can clean up.
-_KEPT_S = 30 * 86_400
+_RECORD_KEPT_S = 30 * 86_400
 
 
 class RunJob(msgspec.Struct, frozen=True):
@@ -175,7 +175,7 @@ def delete_killed_run(path: Path, *, keep_record: bool = False) -> bool:
                 _discard_staged(job)
             elif job is not None and keep_record:
                 age_s = time.time() - (path / TEMPORARY).stat().st_mtime
-                if age_s < _KEPT_S:
+                if age_s < _RECORD_KEPT_S:
                     return False
             remove_tree(str(path))
     return not path.exists()
@@ -205,10 +205,10 @@ def _locked_if_killed(path: Path) -> Iterator[bool]:
 def _is_of_another_machine(path: Path) -> bool:
     """Return whether the run was on another machine, whose locks may not be visible on a shared file system."""
     job = job_of_run(path)
-    here = this_host()
-    if job is None or (here.boot_id and job.host.boot_id == here.boot_id):
+    host = this_host()
+    if job is None or (host.boot_id and job.host.boot_id == host.boot_id):
         return False
-    return job.host.hostname != here.hostname
+    return job.host.hostname != host.hostname
 
 
 def _is_killed(descriptor: int) -> bool:
@@ -222,7 +222,7 @@ def _is_killed(descriptor: int) -> bool:
 
 
 def is_temporary_output(url: str) -> bool:
-    """Return whether `url` is a temporary output: from a `temporary_output` that is still open, or on a cluster."""
+    """Return whether `url` is a temporary output, either on a cluster or from a `temporary_output` that is open."""
     return bool(temporary_name(url)) or os.path.exists(os.path.join(os.path.dirname(url), TEMPORARY))
 
 

@@ -153,7 +153,7 @@ class DaemonStatus(msgspec.Struct, frozen=True):
 
 
 class _DaemonProcess:
-    """A child process that is restarted until its exit status `is_final`. `ended` then resolves to the reason."""
+    """A child process that is restarted until `is_final(exit status)` is true. `ended` then resolves to the reason."""
 
     def __init__(self, role: str, home: Path, number: int, is_final: Callable[[int], bool]) -> None:
         self.ended: Future[str] = Future()
@@ -199,11 +199,11 @@ class _DaemonProcess:
         quick_exits = 0
         try:
             while not self._stopping.is_set():
-                began = time.monotonic()
+                began_at = time.monotonic()
                 self._status = self._run(directory, environment)
                 if self._is_final(self._status):
                     break
-                quick_exits = quick_exits + 1 if time.monotonic() - began < _BACKOFF.max_s else 0
+                quick_exits = quick_exits + 1 if time.monotonic() - began_at < _BACKOFF.max_s else 0
                 self._stopping.wait(_BACKOFF.pause_s(quick_exits))
             _, _, last_line = self.log.read_text(errors="replace").strip().rpartition("\n")
             self.ended.set_result(f"it exited with status {self._status}: {last_line}")
@@ -237,19 +237,19 @@ class WorkerSpec(msgspec.Struct, frozen=True):
 
 
 class WorkerActor:
-    """An elastic worker. It is restarted with its map output if it is killed, and replaced if it exits."""
+    """An elastic worker. If a signal kills it, it restarts with its map output. If it exits, the scaler replaces it."""
 
     def __init__(self, files: ClusterFiles, spec: WorkerSpec) -> None:
         self._spec = spec
-        self._home = temporary_home(files, "worker")
+        self._directory = temporary_home(files, "worker")
         files.file.reserved = spec.slot
-        files.write(self._home)
-        directory = self._home
+        files.write(self._directory)
+        working_directory = self._directory
         if "working_dir" in import_ray().get_runtime_context().runtime_env:
-            directory = Path.cwd()  # Tasks expect the files of the runtime environment there.
+            working_directory = Path.cwd()  # Tasks expect the files of the runtime environment there.
         variables = {"CUDA_VISIBLE_DEVICES": ",".join(spec.grant.gpus), "OMP_NUM_THREADS": spec.grant.threads}
-        self._daemon = _DaemonProcess("worker", self._home, spec.number, is_final=lambda status: status >= 0)
-        self._daemon.start("--host", listening_host(files.settings), directory=directory, variables=variables)
+        self._daemon = _DaemonProcess("worker", self._directory, spec.number, is_final=lambda status: status >= 0)
+        self._daemon.start("--host", listening_host(files.settings), directory=working_directory, variables=variables)
 
     async def describe(self) -> WorkerSpec:
         return self._spec
@@ -266,11 +266,11 @@ class WorkerActor:
         self._daemon.stop()
         logs = {}
         bytes_left = _LOG_BYTES_MAX if wants_logs else 0
-        for path in (self._daemon.log, *self._home.glob("jobs/**/*")):
+        for path in (self._daemon.log, *self._directory.glob("jobs/**/*")):
             if path.is_file() and path.stat().st_size < bytes_left:
-                content = logs[str(path.relative_to(self._home))] = path.read_bytes()
+                content = logs[str(path.relative_to(self._directory))] = path.read_bytes()
                 bytes_left -= len(content)
-        remove_tree(str(self._home))
+        remove_tree(str(self._directory))
         return logs
 
 
@@ -282,9 +282,9 @@ class MasterActor:
         self._number = number
         self._member = member
         self._address = ""
-        self._home = master_home(settings.ray.directory, member)
-        self._daemon = _DaemonProcess("master", self._home, number, is_final=_FINAL_STATUSES.__contains__)
-        if (self._home / CLUSTER_FILE).exists():
+        self._directory = master_home(settings.ray.directory, member)
+        self._daemon = _DaemonProcess("master", self._directory, number, is_final=_FINAL_STATUSES.__contains__)
+        if (self._directory / CLUSTER_FILE).exists():
             self._start()
 
     def choose_address(self) -> str:
@@ -294,7 +294,7 @@ class MasterActor:
 
     def create(self, files: ClusterFiles) -> None:
         """Create the new member that `files` describe, and start it."""
-        cluster = files.write(self._home)
+        cluster = files.write(self._directory)
         make_directory(cluster, cluster.master(self._number))
         self._start()
 
@@ -304,9 +304,9 @@ class MasterActor:
     def stop(self, deletes: bool = False) -> None:
         self._daemon.stop()
         if deletes:
-            remove_tree(str(self._home))
+            remove_tree(str(self._directory))
 
     def _start(self) -> None:
-        check_home(self._home)
-        self._address = ClusterDir.read(self._home).master(self._number).address
-        self._daemon.start(directory=self._home, variables={})
+        check_home(self._directory)
+        self._address = ClusterDir.read(self._directory).master(self._number).address
+        self._daemon.start(directory=self._directory, variables={})

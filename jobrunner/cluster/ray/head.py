@@ -29,9 +29,9 @@ UV_HOOK_VARIABLE = "RAY_ENABLE_UV_RUN_RUNTIME_ENV"
 _HEAD_S_MIN = 120.0  # Shortest startup timeout for a new Ray head, allowing for a busy machine.
 _STOP_S = 20.0
 _POLL_S = 0.05
-_HELLO = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n" + bytes(3) + b"\x04" + bytes(5)  # HTTP/2: preface, empty SETTINGS.
+_HTTP2_PREFACE = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n" + bytes(3) + b"\x04" + bytes(5)  # With an empty SETTINGS frame.
 _SETTINGS_FRAME = 4
-_own_nodes: set[str] = set()  # The node ids of the Ray instances that `connect_for_job` has started.
+_started_node_ids: set[str] = set()  # The node ids of the Ray instances that `connect_for_job` has started.
 
 
 def import_ray() -> Any:
@@ -125,10 +125,10 @@ def connect_for_job(address: str, settings: Settings) -> bool:
                     _init("local", settings, num_cpus=_cpus_of_new_ray(settings), include_dashboard=False)
             except Exception as error:  # Ray also raises plain Exception.
                 raise Unavailable(f"Ray did not start: {first_line(error)}") from error
-            _own_nodes.add(ray.get_runtime_context().get_node_id())
+            _started_node_ids.add(ray.get_runtime_context().get_node_id())
     elif ray.util.client.ray.is_connected():
         raise SpecError("jobs need a driver on a Ray node, not a Ray Client (ray://); use `ray job submit`")
-    return ray.get_runtime_context().get_node_id() in _own_nodes
+    return ray.get_runtime_context().get_node_id() in _started_node_ids
 
 
 def is_connected_elsewhere(address: str) -> bool:
@@ -145,14 +145,14 @@ def is_connected_elsewhere(address: str) -> bool:
         hosts = {socket.gethostbyname(name) for name in (host, own_host)}
     except (OSError, UnicodeError):
         return host != own_host or port != own_port
-    is_here = all(is_loopback(ip) or ip == ray.util.get_node_ip_address() for ip in hosts)
-    return port != own_port or (len(hosts) > 1 and not is_here)
+    are_on_this_machine = all(is_loopback(ip) or ip == ray.util.get_node_ip_address() for ip in hosts)
+    return port != own_port or (len(hosts) > 1 and not are_on_this_machine)
 
 
 def find_or_start(directory: Path, address: str, settings: Settings) -> tuple[str, int]:
     """Connect to a running Ray instance or start one. Return its address and the new head's pid, or 0."""
-    if running := _join(address, settings):
-        return running, 0
+    if running_address := _join(address, settings):
+        return running_address, 0
     with _without_uv_hook():
         return _start_head(directory, settings, _cpus_of_new_ray(settings))
 
@@ -215,7 +215,7 @@ def is_reachable(address: str, settings: Settings) -> bool:
             if os.environ.get("RAY_USE_TLS", "0").lower() in ("1", "true"):
                 return True
             connection.settimeout(settings.limits.call_timeout_ms / 1000)
-            connection.sendall(_HELLO)
+            connection.sendall(_HTTP2_PREFACE)
             head = connection.recv(9, socket.MSG_WAITALL)
     except OSError:
         return False
@@ -262,23 +262,25 @@ def _without_uv_hook() -> Iterator[None]:
     dependencies are missing. Ray reads its environment variable for this only when it is imported.
     """
     constants = vars(importlib.import_module("ray._private.ray_constants"))
-    before = constants.get(UV_HOOK_VARIABLE)
+    previous = constants.get(UV_HOOK_VARIABLE)
     constants[UV_HOOK_VARIABLE] = False
     try:
         yield
     finally:
-        constants[UV_HOOK_VARIABLE] = before
+        constants[UV_HOOK_VARIABLE] = previous
 
 
 def _local_address() -> str:
     """Return the address of the local Ray instance, which may have exited, or "" if this user has started none."""
     import_ray()
     utils = importlib.import_module("ray._private.utils")
-    given = os.environ.get("RAY_ADDRESS", "")
-    if given == "auto" or given.startswith(("http://", "https://")):  # HTTP addresses are for `ray job`.
-        given = ""
-    if given or other_writers(utils.get_ray_address_file(None)):  # Any user can create that file in /tmp.
-        return given
+    from_environment = os.environ.get("RAY_ADDRESS", "")
+    if from_environment == "auto" or from_environment.startswith(
+        ("http://", "https://")
+    ):  # HTTP addresses are for `ray job`.
+        from_environment = ""
+    if from_environment or other_writers(utils.get_ray_address_file(None)):  # Any user can create that file in /tmp.
+        return from_environment
     return utils.read_ray_address(None) or ""
 
 

@@ -1,7 +1,8 @@
 """Cleanup after a process that Ray has killed: an actor, or a driver shortly after `ray job stop`.
 
-A shell waits on a pipe from that process. If the pipe closes without a line, the shell runs a command. Run as a
-command, this module deletes the cluster directory of a killed driver and the files that its job has staged.
+A shell reads a pipe from that process. If the pipe closes before a line was written, the process was killed, and the
+shell runs a cleanup command. This module is one such command: it deletes the cluster directory of a killed driver and
+the files that the driver's job has staged.
 """
 
 import os

@@ -44,7 +44,7 @@ class RayWorkers:
     """The elastic workers of a cluster whose masters run beside this process. Call `join_ray` first."""
 
     def __init__(self, cluster: ClusterDir, address: str) -> None:
-        self.scaler = _ScalerInChild(cluster, address) if is_connected_elsewhere(address) else _OwnScaler(cluster)
+        self.scaler = _ScalerInChild(cluster, address) if is_connected_elsewhere(address) else _ScalerInProcess(cluster)
         self._janitor = janitor.run_after_exit([sys.executable, "-P", "-m", janitor.__name__, str(cluster.path)])
 
     def stop(self) -> None:
@@ -58,12 +58,12 @@ class RayWorkers:
         os.close(self._janitor)
 
 
-class _OwnScaler:
+class _ScalerInProcess:
     def __init__(self, cluster: ClusterDir) -> None:
         from jobrunner.cluster.ray.scaler import ScalerActor  # Lazy, because it imports Ray.
 
         self._cluster = cluster
-        self._connection = _connection()
+        self._connection_id = _connection_id()
         node = import_ray().get_runtime_context().get_node_id()
         files = ClusterFiles.read(cluster)
         self._actor = create_actor(cluster, ScalerActor, files, "", node=node, max_restarts=-1, max_task_retries=3)
@@ -71,7 +71,7 @@ class _OwnScaler:
     @property
     def is_alive(self) -> bool:
         """False once the program has called `ray.shutdown()`."""
-        return _connection() == self._connection
+        return _connection_id() == self._connection_id
 
     def planned_slots(self) -> int:
         from jobrunner.cluster.ray.scaler import planned_slots
@@ -95,7 +95,7 @@ class _OwnScaler:
                 (path / name).write_bytes(content)
 
 
-def _connection() -> str:
+def _connection_id() -> str:
     """Return an id that changes with each `ray.init()`, or "" without a connection."""
     ray = import_ray()
     if not ray.is_initialized():
@@ -105,7 +105,7 @@ def _connection() -> str:
 
 
 class _ScalerInChild:
-    """An _OwnScaler in a child process, which prints the planned slots or an error, and stops at a newline or EOF."""
+    """A scaler driven by a child process, which prints the planned slots or an error and stops at a newline or EOF."""
 
     def __init__(self, cluster: ClusterDir, address: str) -> None:
         self._child = subprocess.Popen(
@@ -138,17 +138,17 @@ class _ScalerInChild:
 
 
 def _serve_as_driver(directory: str, address: str) -> None:
-    response = os.dup(1)
+    response_fd = os.dup(1)
     os.dup2(2, 1)
     try:
         cluster = ClusterDir.read(Path(directory))
         connect(address, cluster.settings())
-        scaler = _OwnScaler(cluster)
+        scaler = _ScalerInProcess(cluster)
         scaler.wait_until_started()
     except JobrunnerError as error:
-        os.write(response, f"{type(error).__name__} {error}\n".encode())
+        os.write(response_fd, f"{type(error).__name__} {error}\n".encode())
         return
-    os.write(response, f"{scaler.planned_slots()}\n".encode())
+    os.write(response_fd, f"{scaler.planned_slots()}\n".encode())
     sys.stdin.readline()
     scaler.stop()
 

@@ -36,25 +36,25 @@ _PAUSE = Backoff(first_s=1.0, max_s=30.0)
 _NODE_CHARS = 12
 
 
-def choose_node(nodes: Mapping[str, RayNode], taken: Sequence[str]) -> str | None:
-    """Return the best node for another master, or None if all are draining. `taken` has the other masters' nodes."""
+def choose_node(nodes: Mapping[str, RayNode], occupied: Sequence[str]) -> str | None:
+    """Return the best node for another master, or None if all are draining. `occupied` has the other masters' nodes."""
 
     def rank(id: str) -> tuple[bool, bool, int, bool, float]:
         node = nodes[id]
         free_cpus = node.free.get("CPU", 0)
         # A master keeps its node from being scaled down, so avoid the expensive GPU nodes.
-        return "CPU" not in node.total, not free_cpus, taken.count(id), "GPU" in node.total, -free_cpus
+        return "CPU" not in node.total, not free_cpus, occupied.count(id), "GPU" in node.total, -free_cpus
 
     return min((id for id, node in nodes.items() if node.notice_s is None), key=rank, default=None)
 
 
-def better_node(nodes: Mapping[str, RayNode], current: str | None, taken: Sequence[str]) -> str | None:
+def better_node(nodes: Mapping[str, RayNode], current: str | None, occupied: Sequence[str]) -> str | None:
     """Return the node of a master's replacement, or None if it needs none. `current` is None for a lost master."""
-    best = choose_node(nodes, taken)
+    best = choose_node(nodes, occupied)
     if best is None or current is None or nodes[current].notice_s is not None:
         return best
     # Masters on a head without CPUs stay there, so that Ray can scale to zero.
-    is_crowded = "CPU" in nodes[current].total and taken.count(best) < taken.count(current)
+    is_crowded = "CPU" in nodes[current].total and occupied.count(best) < occupied.count(current)
     if is_crowded and nodes[best].free.get("CPU") and "GPU" not in nodes[best].total:
         return best
     return None
@@ -70,24 +70,25 @@ def start_masters(cluster: ClusterDir) -> None:
     if not missing:
         return
     pattern = cluster.settings().ray.directory
-    find = import_ray().remote(num_cpus=0)(_stored_members)
+    find_members = import_ray().remote(num_cpus=0)(_stored_members)
     nodes = list(ray_nodes())
     members = [daemon.member for daemon in missing]
-    stored = results_of([find.options(scheduling_strategy=on_node(node)).remote(pattern, members) for node in nodes])
-    taken: list[str] = []
-    lost = []
+    calls = [find_members.options(scheduling_strategy=on_node(node)).remote(pattern, members) for node in nodes]
+    members_by_node = dict(zip(nodes, results_of(calls), strict=True))
+    occupied: list[str] = []
+    lost_ids = []
     for daemon in missing:
-        homes = [node for node, node_members in zip(nodes, stored, strict=True) if daemon.member in node_members]
-        if homes:
-            taken.append(min(homes, key=taken.count))  # Nodes on one machine may share the directory.
-            _create_master(cluster, daemon, taken[-1])
+        nodes_with_log = [node for node in nodes if daemon.member in members_by_node[node]]
+        if nodes_with_log:
+            occupied.append(min(nodes_with_log, key=occupied.count))  # Nodes on one machine may share the directory.
+            _create_master(cluster, daemon, occupied[-1])
         else:
-            lost.append(str(daemon.id))
+            lost_ids.append(str(daemon.id))
     count = len(cluster.file.masters)
     quorum = cluster.file.quorums(count).election
-    if count - len(lost) < quorum:
+    if count - len(lost_ids) < quorum:
         raise Unavailable(
-            f"no node of this Ray has the directory of master {', '.join(lost)} in {pattern}: bring the nodes back "
+            f"no node of this Ray has the directory of master {', '.join(lost_ids)} in {pattern}: bring the nodes back "
             f"that had them; the cluster cannot continue without {quorum} of its {count} masters"
         )
 
@@ -101,13 +102,13 @@ def _start_first_masters(cluster: ClusterDir) -> None:
     for actor in actors_of(cluster, "master").values():
         _retire(actor, deletes=True)
     nodes = ray_nodes()
-    taken: list[str] = []
+    occupied: list[str] = []
     actors = []
     for number in range(cluster.settings().cluster.masters):
-        node = choose_node(nodes, taken)
+        node = choose_node(nodes, occupied)
         if node is None:
             raise Unavailable("Ray is draining all its nodes")
-        taken.append(node)
+        occupied.append(node)
         daemon = Daemon(number, "", [], member=uuid.uuid4().hex)
         cluster.file.masters.append(daemon)
         actors.append(_create_master(cluster, daemon, node))
@@ -148,7 +149,7 @@ def record_masters(cluster: ClusterDir, statuses: Mapping[str, DaemonStatus]) ->
 
 
 class MasterKeeper:
-    """Replaces masters that are lost or damaged, are on a draining node, or share a node although another is free.
+    """Replaces masters that are lost or damaged, are on a draining node, or share a node while another node is free.
 
     It decides from the actors and the group's members alone, so it can be interrupted at any point.
     """
@@ -181,25 +182,27 @@ class MasterKeeper:
         async with group_of(self._cluster, 2 * _CALL_S) as group:
             members = await group.members()
             voters = [member for member in members if member.votes and member.member in node_of]
+            # Of several voters with one id, the last is kept, so those on draining nodes are sorted first.
             voters.sort(key=lambda member: nodes[node_of[member.member]].notice_s is None)
-            best = {member.id: member.member for member in voters}
+            member_by_id = {member.id: member.member for member in voters}
             # Lost masters come first, because the group refuses changes that would leave it without a quorum.
-            for number in sorted(range(len(self._cluster.file.masters)), key=best.__contains__):
+            for number in sorted(range(len(self._cluster.file.masters)), key=member_by_id.__contains__):
                 names = [name for name in actors if _number_of(name) == number]
                 if any(now - self._silent_since.get(name, -math.inf) < _RESTART_S for name in names):
                     continue
-                kept = best.get(number, "")
-                with_id = [member for member in members if member.id == number]
-                surplus = [member for member in with_id if member.member != kept and (kept or not member.votes)]
+                kept_member = member_by_id.get(number, "")
+                same_id = [member for member in members if member.id == number]
+                others = [member for member in same_id if member.member != kept_member]
+                surplus = [member for member in others if kept_member or not member.votes]
                 await _remove(group, surplus)
                 for name in names:
                     status = statuses.get(name)
-                    if status is None or status.member != kept:
+                    if status is None or status.member != kept_member:
                         _retire(actors[name], deletes=False)  # A damaged log may still be needed for a recovery.
-                taken = [node_of[member] for other, member in best.items() if other != number]
-                if node := better_node(nodes, node_of.get(kept), taken):
+                occupied = [node_of[member] for other, member in member_by_id.items() if other != number]
+                if node := better_node(nodes, node_of.get(kept_member), occupied):
                     await self._add(group, number, node)
-                    await _remove(group, with_id)
+                    await _remove(group, same_id)
                     for name in names:
                         _retire(actors[name], deletes=True)
                     return
@@ -233,9 +236,8 @@ class MasterKeeper:
         with contextlib.suppress(OSError, JobrunnerError):
             operator_copy = ClusterDir.read(self._operator_directory)
             addresses = self._cluster.addresses
-            if operator_copy.cluster_id == self._cluster.cluster_id and not set(addresses) <= set(
-                operator_copy.addresses
-            ):
+            has_new_address = not set(addresses) <= set(operator_copy.addresses)
+            if operator_copy.cluster_id == self._cluster.cluster_id and has_new_address:
                 write_private(operator_copy.path / SEEDS_FILE, "\n".join(addresses).encode())
 
 

@@ -105,15 +105,15 @@ class WorkerPool:
             return
         candidates = [
             worker
-            for worker in self._staying(reservation.request)
+            for worker in self._staying_workers(reservation.request)
             if worker.grant == grant and len(worker.reservations) < (self.limits.slots or math.inf)
         ]
         if candidates:
-            # After a restart of the scaler, a worker has slots whose reservations it must get back first.
+            # After a restart of the scaler, prefer a worker that has more slots than reservations.
             worker = max(candidates, key=lambda other: (other.slots > len(other.reservations), len(other.reservations)))
         else:
-            taken = self._taken_numbers | {worker.number for worker in self.workers}
-            number = next(number for number in count() if number not in taken)
+            taken_numbers = self._taken_numbers | {worker.number for worker in self.workers}
+            number = next(number for number in count() if number not in taken_numbers)
             worker = PoolWorker(number, reservation.request, grant, seen_at=now)
             self.workers.append(worker)
         reservation.used_at = now
@@ -147,7 +147,7 @@ class WorkerPool:
             is_draining = worker.usage is not None and worker.usage.is_draining
             worker.is_leaving = is_draining or _notice_s(worker, nodes) is not None
         held = Counter[ResourceRequest]()
-        for worker in self._staying():
+        for worker in self._staying_workers():
             held[worker.request] += len(worker.reservations)
         self._shrink(held - wanted, now, is_urgent=bool(wanted - held))
         self._request(wanted - held, held, nodes)
@@ -165,11 +165,11 @@ class WorkerPool:
                 worker.slots = max(worker.slots, worker.wanted_slots)
         return changes
 
-    def _staying(self, request: ResourceRequest | None = None) -> list[PoolWorker]:
+    def _staying_workers(self, request: ResourceRequest | None = None) -> list[PoolWorker]:
         return [worker for worker in self.workers if not worker.is_leaving and request in (None, worker.request)]
 
     def _shrink(self, surplus: Counter[ResourceRequest], now: float, *, is_urgent: bool) -> None:
-        """Give up idle slots. `is_urgent` means that other tasks of ours may be waiting for their resources."""
+        """Give up idle slots. `is_urgent` means that tasks with other requests may be waiting for those resources."""
         for worker in reversed(self.workers):
             idle_s = self.limits.idle_s
             if is_urgent:
@@ -178,10 +178,10 @@ class WorkerPool:
                 idle_s = min(idle_s, _GPU_IDLE_S)
             worker.wanted_slots = 0
             if not worker.is_leaving:
-                idle = sum(now - reservation.used_at > idle_s for reservation in worker.reservations)
-                spare = min(idle, surplus[worker.request])
-                surplus[worker.request] -= spare
-                worker.wanted_slots = len(worker.reservations) - spare
+                idle_count = sum(now - reservation.used_at > idle_s for reservation in worker.reservations)
+                spare_count = min(idle_count, surplus[worker.request])
+                surplus[worker.request] -= spare_count
+                worker.wanted_slots = len(worker.reservations) - spare_count
             del worker.reservations[max(worker.wanted_slots, worker.slots) :]
 
     def _request(
@@ -190,32 +190,33 @@ class WorkerPool:
         """Make `pending` match the missing slots. The oldest reservations stay, since they are first in Ray's queue."""
         wanted = Counter[tuple[ResourceRequest, str]]()
         for request, tasks in missing.items():
-            left = min(tasks, max(_PENDING_MIN, held[request]))
-            for node, room in self._room(request, nodes).items():
-                wanted[request, node] = int(max(0, min(left, room)))
-                left -= wanted[request, node]
-        kept = []
+            to_request = min(tasks, max(_PENDING_MIN, held[request]))
+            for node, allowed in self._slots_allowed(request, nodes).items():
+                wanted[request, node] = int(max(0, min(to_request, allowed)))
+                to_request -= wanted[request, node]
+        still_pending = []
         for reservation in self.pending:
             if wanted[reservation.request, reservation.node]:
                 wanted[reservation.request, reservation.node] -= 1
-                kept.append(reservation)
-        self.pending = kept + [SlotReservation(request, node) for request, node in wanted.elements()]
+                still_pending.append(reservation)
+        self.pending = still_pending + [SlotReservation(request, node) for request, node in wanted.elements()]
 
-    def _room(self, request: ResourceRequest, nodes: Mapping[str, RayNode]) -> dict[str, float]:
+    def _slots_allowed(self, request: ResourceRequest, nodes: Mapping[str, RayNode]) -> dict[str, float]:
         """Return how many slots the limits allow on new workers, and on the nodes of the existing ones."""
         by_node = self._slots_by_node()
         slots = self.limits.slots
-        room = {ANY_NODE: self._workers_left(by_node) * (slots or 1)}
-        for node, reserved in by_node.items():
+        allowed = {ANY_NODE: self._workers_left(by_node) * (slots or 1)}
+        for node, reserved_slots in by_node.items():
             if node in nodes:
-                same = sum(len(worker.reservations) for worker in self._staying(request) if worker.grant.node == node)
-                room[node] = nodes[node].capacity_for(self.limits.bundle(request)) - same
+                workers = [worker for worker in self._staying_workers(request) if worker.grant.node == node]
+                same_request_slots = sum(len(worker.reservations) for worker in workers)
+                allowed[node] = nodes[node].capacity_for(self.limits.bundle(request)) - same_request_slots
                 if slots:
-                    room[node] = min(room[node], -reserved % slots)
-        return room
+                    allowed[node] = min(allowed[node], -reserved_slots % slots)  # Enough to fill the last worker.
+        return allowed
 
     def _slots_by_node(self) -> Counter[str]:
-        return Counter(worker.grant.node for worker in self._staying() for _ in worker.reservations)
+        return Counter(worker.grant.node for worker in self._staying_workers() for _ in worker.reservations)
 
     def _workers_left(self, slots_by_node: Counter[str]) -> float:
         """Return how many more workers the limit allows, if each node's slots are packed into the fewest workers."""

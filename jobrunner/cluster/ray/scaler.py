@@ -1,7 +1,7 @@
 """The actor that connects a cluster's masters with Ray, by the rules of pool.py.
 
 In an embedded cluster, the driver owns the scaler, which owns all other actors, so they all exit with the driver.
-In a long-running cluster the actors are detached, and a restarted scaler adopts them. Jobs lose no slots.
+In a long-running cluster the actors are detached. A restarted scaler adopts them, so jobs lose no slots.
 """
 
 import asyncio
@@ -261,11 +261,11 @@ class Scaler:
 
     def _fail(self, member: PoolMember, reason: str, now: float) -> None:
         self._pool.lost(member)
-        earlier = self._failures.get(member.request, _StartFailure())
-        if now >= earlier.retry_at:  # Count simultaneous failures of several actors as one failure.
+        previous_failure = self._failures.get(member.request, _StartFailure())
+        if now >= previous_failure.retry_at:  # Count simultaneous failures of several actors as one failure.
             logger.warning("a worker on Ray has failed: %s", reason)
-            retry_at = now + _RETRY.pause_s(earlier.count)
-            self._failures[member.request] = _StartFailure(reason, earlier.count + 1, retry_at)
+            retry_at = now + _RETRY.pause_s(previous_failure.count)
+            self._failures[member.request] = _StartFailure(reason, previous_failure.count + 1, retry_at)
 
     def _update_actors(self, now: float) -> None:
         members = self._pool.members()
@@ -345,8 +345,8 @@ async def _send_ignoring_refusal(masters: MasterClient, message: msgspec.Struct)
 
 
 async def _kill_jobs(masters: MasterClient, reason: str) -> None:
-    listed = await masters.call(ListJobs(), deadline_s=_CALL_S)
-    assert isinstance(listed, JobList), listed
-    for job in listed.jobs:
+    job_list = await masters.call(ListJobs(), deadline_s=_CALL_S)
+    assert isinstance(job_list, JobList), job_list
+    for job in job_list.jobs:
         if job.finished_at is None:
             await masters.call(KillJob(job.id, reason), deadline_s=_CALL_S)

@@ -75,7 +75,7 @@ class Authorizer:
         if site is not None:
             if site not in _OWN_SITES:
                 raise Denied("cross-origin requests are not allowed")
-        elif origin is not None and not self._is_own(origin, headers.get("Host", "")):
+        elif origin is not None and not self._is_own_origin(origin, headers.get("Host", "")):
             raise Denied(f"cross-origin requests are not allowed; if {origin} is this cluster, add it to web.hosts")
         if method not in READS and headers.get("Content-Type", "").partition(";")[0].strip().lower() != JSON:
             raise Denied(f"{method} needs the header Content-Type: {JSON}")
@@ -85,8 +85,8 @@ class Authorizer:
 
         Raises Denied for an invalid token. An invalid or expired cookie is ignored.
         """
-        if given := headers.get("Authorization", ""):
-            return await self.caller_of_token(given.removeprefix(_BEARER).strip())
+        if authorization := headers.get("Authorization", ""):
+            return await self.caller_of_token(authorization.removeprefix(_BEARER).strip())
         for name in (f"__Host-{self.cookie}", self.cookie):
             if name in cookies:
                 try:
@@ -105,8 +105,7 @@ class Authorizer:
         grant.check_generation(await self.generation(grant.user))
         return Caller(grant.role, grant.user)
 
-    def _is_own(self, origin: str, host: str) -> bool:
-        """Return whether `origin` is one of this server's own addresses."""
+    def _is_own_origin(self, origin: str, host: str) -> bool:
         parts = urlsplit(origin)
         return bool(parts.netloc) and (parts.netloc.lower() == host.lower() or parts.hostname in self.host_names)
 

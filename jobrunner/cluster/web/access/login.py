@@ -74,12 +74,12 @@ class Login:
         """Handle POST /tickets. Raises Denied or SpecError."""
         if caller != Caller(AccessRole.OPERATE):  # Anyone else could impersonate a user or outlive their token.
             raise Denied("tickets require the cluster token")
-        params = await _read(request, TicketBody)
+        params = await _read_body(request, TicketBody)
         roles = [role.name.lower() for role in AccessRole if role is not AccessRole.NONE]
         if params.role not in roles:
             raise SpecError(f"role must be one of {', '.join(roles)}, not {params.role!r}")
         holder = Caller(AccessRole[params.role.upper()], check_user(params.user))
-        return _json(TicketView(self.make_ticket(holder, params.seconds)))
+        return _json_response(TicketView(self.make_ticket(holder, params.seconds)))
 
     async def handle_login(self, request: web.Request) -> web.Response:
         """Handle a request to LOGIN, which has passed the origin check but is not authenticated.
@@ -88,12 +88,12 @@ class Login:
         """
         authorizer = self._authorizer
         if request.method in ("GET", "HEAD"):
-            return _show(await authorizer.caller(request.headers, request.cookies))
+            return _caller_response(await authorizer.caller(request.headers, request.cookies))
         if request.method == "DELETE":
-            return self._set_cookie(request, _show(ANONYMOUS), "", 0)
+            return self._set_cookie(request, _caller_response(ANONYMOUS), "", 0)
         if request.method != "POST":
             raise SpecError(f"the method must be GET, POST or DELETE, not {request.method}")
-        proof = await _read(request, LoginProof)
+        proof = await _read_body(request, LoginProof)
         caller, expires_s = await self._check(proof)
         grant = Grant(
             kind=GrantKind.COOKIE,
@@ -102,9 +102,8 @@ class Login:
             generation=await authorizer.generation(caller.user),
             expires_s=int(expires_s),
         )
-        return self._set_cookie(
-            request, _show(caller), authorizer.signer.sign(grant), int(expires_s - authorizer.wall())
-        )
+        life_s = int(expires_s - authorizer.wall())
+        return self._set_cookie(request, _caller_response(caller), authorizer.signer.sign(grant), life_s)
 
     async def _check(self, proof: LoginProof) -> tuple[Caller, float]:
         """Return the caller and the cookie's expiry, which is no later than the token's. Raises Denied."""
@@ -131,15 +130,15 @@ class Login:
         return response
 
 
-def _show(caller: Caller) -> web.Response:
-    return _json(LoginView(caller.role.name.lower(), caller.user))
+def _caller_response(caller: Caller) -> web.Response:
+    return _json_response(LoginView(caller.role.name.lower(), caller.user))
 
 
-def _json(view: msgspec.Struct) -> web.Response:
+def _json_response(view: msgspec.Struct) -> web.Response:
     return web.Response(body=msgspec.json.encode(view), content_type="application/json")
 
 
-async def _read(request: web.Request, body_type: type[_Body]) -> _Body:
+async def _read_body(request: web.Request, body_type: type[_Body]) -> _Body:
     try:
         return msgspec.json.decode(await request.read(), type=body_type)
     except msgspec.MsgspecError as error:

@@ -77,8 +77,8 @@ class App:
     def __init__(self, source: ApiBackend) -> None:
         self._source = source
         self.times: dict[tuple[str, str], DurationCounts] = {}  # By route and status, excluding streams.
-        self._busy = asyncio.Semaphore(BUSY_MAX)
-        self._shared = ResponseCache(source.index)
+        self._permits = asyncio.Semaphore(BUSY_MAX)
+        self._cache = ResponseCache(source.index)
 
     async def handle(self, request: web.Request, caller: Caller) -> web.StreamResponse:
         """Handle a request, converting errors to problem responses."""
@@ -93,14 +93,14 @@ class App:
             result = problem(405, "UnknownMethod", f"this path accepts {allowed}, not {request.method}")
             result.headers["Allow"] = allowed
             return result
-        began = time.perf_counter()
+        began_at = time.perf_counter()
         try:
             response = await self._call(request, route, values, caller)
         except JobrunnerError as error:
             response = problem_of(error)
         if not response.prepared:
             times = self.times.setdefault((route.path, str(response.status)), DurationCounts())
-            times.add(time.perf_counter() - began)
+            times.add(time.perf_counter() - began_at)
         return response
 
     async def _call(
@@ -152,7 +152,7 @@ class App:
             return EncodedResponse(body, headers)
 
         if route.method == "GET" and min_index.isdecimal():  # Responses do not depend on the caller's identity.
-            encoded = await self._shared.get(f"{accepts_gzip} {request.path_qs}", int(min_index[:19]), make)
+            encoded = await self._cache.get(f"{accepts_gzip} {request.path_qs}", int(min_index[:19]), make)
         else:
             encoded = await make()
         headers = {"Cache-Control": "no-store", **encoded.headers}
@@ -163,13 +163,13 @@ class App:
         """Acquire a permit under the concurrency limit. Raises Unavailable on timeout."""
         try:
             async with asyncio.timeout(_BUSY_S):
-                await self._busy.acquire()
+                await self._permits.acquire()
         except TimeoutError:
             raise Unavailable(f"{BUSY_MAX} other requests are in progress: retry later") from None
         try:
             yield
         finally:
-            self._busy.release()
+            self._permits.release()
 
 
 def _text_response(media_type: str, result: TextResponse) -> web.Response:

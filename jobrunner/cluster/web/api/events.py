@@ -27,7 +27,7 @@ logger = logging.getLogger(__name__)
 
 STREAMS_MAX = 64
 _INTERVAL_S = 0.25
-_LAST = re.compile(r"(\d{1,18})(?:-(\d{1,18}))?")  # An event id; see EventBatch.id.
+_EVENT_ID = re.compile(r"(\d{1,18})(?:-(\d{1,18}))?")  # See EventBatch.id.
 _SEND_S = 30.0  # A client that reads nothing for this long is disconnected.
 
 
@@ -59,7 +59,7 @@ class EventStreams:
     def __init__(self) -> None:
         self.count = 0
         self._tick = 0
-        self._next: dict[tuple[JobId | None, str], asyncio.Task[EventBatch]] = {}
+        self._next_batches: dict[tuple[JobId | None, str], asyncio.Task[EventBatch]] = {}
 
     async def serve(self, request: web.Request, source: ApiBackend, job: JobId | None) -> web.StreamResponse:
         """Send events, optionally for one `job`, until the client disconnects or loses its access.
@@ -69,7 +69,7 @@ class EventStreams:
         if self.count >= STREAMS_MAX:
             raise Unavailable(f"{STREAMS_MAX} event streams are open: poll for the data instead")
         received = EventBatch([], -1)
-        if last := _LAST.fullmatch(request.headers.get("Last-Event-ID", "")):
+        if last := _EVENT_ID.fullmatch(request.headers.get("Last-Event-ID", "")):
             index, seen = last.groups("0")
             received = EventBatch([], int(index), int(seen))
         batch = await self._after(source, job, received)
@@ -97,11 +97,11 @@ class EventStreams:
         tick = int(asyncio.get_running_loop().time() / _INTERVAL_S)
         if tick != self._tick:
             self._tick = tick
-            self._next = {}
+            self._next_batches = {}
         key = (job, last.id)
-        if key not in self._next:
-            self._next[key] = asyncio.create_task(batch_after(source, job, last))
-        return await asyncio.shield(self._next[key])
+        if key not in self._next_batches:
+            self._next_batches[key] = asyncio.create_task(batch_after(source, job, last))
+        return await asyncio.shield(self._next_batches[key])
 
 
 STREAMS = EventStreams()
@@ -131,8 +131,8 @@ def _json(data: object) -> str:
 def events_of(changes: Changes, job: JobId | None = None) -> Iterator[tuple[str, object]]:
     """Yield each event's kind and data.
 
-    Clients use the last event's id as the minimum index for responses, so `jobs`, which every page listens to, comes
-    last.
+    A client sends the id of its latest event as the minimum log index of its requests. Only the last event of a batch
+    has an id, so `jobs`, to which every page listens, comes last.
     """
     if changes.reset:
         yield "reset", {}

@@ -90,7 +90,7 @@ class RouteTable:
 def from_query(kind: type[Parameters], path: Mapping[str, str], query: Mapping[str, list[str]]) -> Parameters:
     """Parse path and query parameters. Raises SpecError naming the invalid one."""
     fields = {field.encode_name: field for field in msgspec.structs.fields(kind)}
-    given: dict[str, object] = dict(path)
+    arguments: dict[str, object] = dict(path)
     for name, values in query.items():
         if name in path or name not in fields:
             allowed = ", ".join(name for name in fields if name not in path)
@@ -98,25 +98,25 @@ def from_query(kind: type[Parameters], path: Mapping[str, str], query: Mapping[s
         is_repeatable = isinstance(fields[name].default, tuple)
         if not is_repeatable and len(values) > 1:
             raise SpecError(f"{name} takes one value, not {len(values)}")
-        given[name] = values if is_repeatable else values[0]
-    return _convert(given, kind)
+        arguments[name] = values if is_repeatable else values[0]
+    return _convert(arguments, kind)
 
 
 def from_body(kind: type[Parameters], path: Mapping[str, str], body: bytes) -> Parameters:
     """Parse path parameters and a JSON body, treating a missing body as `{}`. Raises SpecError."""
     try:
-        given = msgspec.json.decode(body or b"{}", type=dict[str, object])
+        arguments = msgspec.json.decode(body or b"{}", type=dict[str, object])
     except (msgspec.MsgspecError, RecursionError, ValueError) as error:
         raise SpecError(f"body: {error}") from None
     for name in path:
-        if name in given:
+        if name in arguments:
             raise SpecError(f"the body must not have {name}, which is already in the path")
-    return _convert({**given, **path}, kind)
+    return _convert({**arguments, **path}, kind)
 
 
-def _convert(given: dict[str, object], struct_type: type[Parameters]) -> Parameters:
+def _convert(arguments: dict[str, object], struct_type: type[Parameters]) -> Parameters:
     try:
-        return msgspec.convert(given, struct_type, strict=False)  # Numbers in a path or query arrive as strings.
+        return msgspec.convert(arguments, struct_type, strict=False)  # Numbers in a path or query arrive as strings.
     except msgspec.ValidationError as error:
         text, _, location = str(error).partition(" - at `$.")
         if location:

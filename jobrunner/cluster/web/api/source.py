@@ -72,9 +72,9 @@ async def log_of_worker(source: ApiBackend, info: AttemptInfo, stream: str, offs
                 return LogChunk(b"", 0, 0, "worker")
             if response.status != 200:
                 raise Unavailable(f"{info.worker} has no log of {info.attempt}")
-            began, total = (int(response.headers[f"jobrunner-log-{name}"]) for name in ("offset", "size"))
+            start, size = (int(response.headers[f"jobrunner-log-{name}"]) for name in ("offset", "size"))
             origin = "store" if response.headers.get("jobrunner-log-from") == "store" else "worker"
-            return LogChunk(await response.read(), began, total, origin)
+            return LogChunk(await response.read(), start, size, origin)
     except (TimeoutError, aiohttp.ClientError, OSError) as error:
         raise Unavailable(f"{info.worker}: {error}") from error
 
@@ -88,5 +88,5 @@ def retained_log(info: AttemptInfo, stream: str, offset: int) -> LogChunk:
     else:
         text = ""
     data = text.encode()
-    began = start_of(offset, len(data))
-    return LogChunk(data[began:], began, len(data), "tail")
+    start = start_of(offset, len(data))
+    return LogChunk(data[start:], start, len(data), "tail")

@@ -57,13 +57,13 @@ async def _cluster_metrics(parts: MasterParts, controller: Controller) -> Iterab
     state = parts.master.state
     settings = parts.config.settings.web
     totals = state.totals.copy()
-    metrics = [*_workers(parts, controller), *_notifications(state), *_ended(state)]
-    metrics += await _jobs(state, totals, parts.master.wall_ms() - settings.stalled_ms)
-    metrics += await _locks(state)
-    return chain(metrics, _attempts(totals), _names(totals))
+    metrics = [*_worker_metrics(parts, controller), *_notification_metrics(state), *_ended_job_metrics(state)]
+    metrics += await _job_metrics(state, totals, parts.master.wall_ms() - settings.stalled_ms)
+    metrics += await _lock_metrics(state)
+    return chain(metrics, _attempt_metrics(totals), _metrics_by_job_name(totals))
 
 
-async def _jobs(state: MasterState, totals: EndedTotals, stalled_before_ms: int) -> list[Metric]:
+async def _job_metrics(state: MasterState, totals: EndedTotals, stalled_before_ms: int) -> list[Metric]:
     """Return metrics for unfinished jobs, and add the attempts of jobs not yet cleaned up to `totals`."""
     jobs = Counter({(name,): 0 for name in ("queued", "running", "committing")})
     tasks = Counter({(kind, name): 0 for kind in ("map", "reduce") for name in ("open", "running", "done")})
@@ -89,13 +89,13 @@ async def _jobs(state: MasterState, totals: EndedTotals, stalled_before_ms: int)
     ]
 
 
-def _ended(state: MasterState) -> Iterator[Metric]:
+def _ended_job_metrics(state: MasterState) -> Iterator[Metric]:
     ended = {(name,): 0.0 for name in ("committed", "failed", "killed")}
     ended |= {(name,): float(count) for name, count in state.ended_counts.items()}
     yield counter("jobs_ended", "Jobs that have ended.", ended, ("state",))
 
 
-def _notifications(state: MasterState) -> Iterator[Metric]:
+def _notification_metrics(state: MasterState) -> Iterator[Metric]:
     zeros = {(sink,): 0.0 for sink in state.outbox.wanted}
     pending = Counter((event.sink,) for notifications in state.outbox.pending.values() for event in notifications)
     given_up = {(sink,): count for sink, count in state.outbox.given_up.items()}
@@ -103,7 +103,7 @@ def _notifications(state: MasterState) -> Iterator[Metric]:
     yield counter("notifications_failed", "Notifications dropped after failed delivery.", zeros | given_up, ("sink",))
 
 
-def _workers(parts: MasterParts, controller: Controller) -> Iterator[Metric]:
+def _worker_metrics(parts: MasterParts, controller: Controller) -> Iterator[Metric]:
     state = parts.master.state
     suspects = parts.master.suspects()
     workers = Counter({(worker_state.value,): 0 for worker_state in WorkerState if worker_state != WorkerState.LOST})
@@ -125,7 +125,7 @@ def _workers(parts: MasterParts, controller: Controller) -> Iterator[Metric]:
     yield gauge("slots", "Slots of all workers.", slots, ("state",))
 
 
-async def _locks(state: MasterState) -> list[Metric]:
+async def _lock_metrics(state: MasterState) -> list[Metric]:
     modes = Counter({("exclusive",): 0, ("shared",): 0})
     waiters = 0
     locks = iter(list(state.service.names.locks.values()))
@@ -140,7 +140,7 @@ async def _locks(state: MasterState) -> list[Metric]:
     ]
 
 
-def _attempts(totals: EndedTotals) -> Iterator[Metric]:
+def _attempt_metrics(totals: EndedTotals) -> Iterator[Metric]:
     ended = {
         (str(kind), str(cause)): count for kind, tally in totals.attempts.items() for cause, count in tally.ends.items()
     }
@@ -155,25 +155,25 @@ def _attempts(totals: EndedTotals) -> Iterator[Metric]:
     yield histogram("attempt_duration_seconds", "Duration of successful attempts.", times, bounds, ("kind",))
 
 
-def _names(totals: EndedTotals) -> Iterator[Metric]:
+def _metrics_by_job_name(totals: EndedTotals) -> Iterator[Metric]:
     """Yield metrics per job name. Beyond `_NAMES_MAX`, the least recently finished names are merged into "other"."""
     names = list(totals.names.items())
     merged: dict[tuple[str, ...], NameTotals] = {}
     for position, (name, states) in enumerate(names):
         if len(names) - position <= _NAMES_MAX:
-            shown = name
+            label = name
         else:
-            shown = _OTHER
+            label = _OTHER
         for state, runs in states.items():
-            before = merged.get((shown, str(state)), NameTotals())
-            latest = max(before, runs, key=lambda candidate: candidate.ended_ms)
-            merged[shown, str(state)] = NameTotals(before.count + runs.count, latest.ended_ms, latest.ran_ms)
+            previous = merged.get((label, str(state)), NameTotals())
+            latest = max(previous, runs, key=lambda candidate: candidate.ended_ms)
+            merged[label, str(state)] = NameTotals(previous.count + runs.count, latest.ended_ms, latest.ran_ms)
     labels = ("name", "state")
     counts = {key: total.count for key, total in merged.items()}
     ends = {key: total.ended_ms / 1000 for key, total in merged.items()}
-    lengths = {key: total.ran_ms / 1000 for key, total in merged.items()}
+    run_times = {key: total.ran_ms / 1000 for key, total in merged.items()}
     yield counter("job_runs", "Finished jobs by name.", counts, labels)
     yield gauge("job_last_end_timestamp_seconds", "End time of the last job with this name.", ends, labels)
     yield gauge(
-        "job_last_duration_seconds", "Time from submission to end of the last job with this name.", lengths, labels
+        "job_last_duration_seconds", "Time from submission to end of the last job with this name.", run_times, labels
     )

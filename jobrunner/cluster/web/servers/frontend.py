@@ -222,7 +222,7 @@ class SharedUiServer:
             try:
                 if section.tls_cert:
                     context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
-                    _load(context, section)
+                    _load_certificate(context, section)
                 bound = await self._server.start(*address, shared=True, context=context)
                 break
             except SpecError as error:
@@ -231,22 +231,22 @@ class SharedUiServer:
                     logger.error("cannot serve the web UI at web.listen yet: %s", message)
                 await asyncio.sleep(_RETRY_S)
         logger.info("serving the web UI at %s://%s", "https" if context else "http", bound)
-        await self._renew(context)
+        await self._reload_certificate(context)
 
-    async def _renew(self, context: ssl.SSLContext | None) -> None:
-        loaded = _version(self._section)
+    async def _reload_certificate(self, context: ssl.SSLContext | None) -> None:
+        loaded = _certificate_mtimes(self._section)
         while context is not None:
             await asyncio.sleep(_RENEW_S)
-            if (current := _version(self._section)) != loaded:
+            if (current := _certificate_mtimes(self._section)) != loaded:
                 try:
-                    _load(context, self._section)
+                    _load_certificate(context, self._section)
                     loaded = current
                     logger.info("loaded the new certificate %s", self._section.tls_cert)
                 except SpecError as error:  # Perhaps only one of the two files has been replaced so far.
                     logger.warning("keeping the old certificate: %s", error)
 
 
-def _load(context: ssl.SSLContext, section: WebSection) -> None:
+def _load_certificate(context: ssl.SSLContext, section: WebSection) -> None:
     try:
         # A context that fails to load a key has already dropped its certificate, so try a scratch context first.
         ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER).load_cert_chain(section.tls_cert, section.tls_key)
@@ -256,6 +256,6 @@ def _load(context: ssl.SSLContext, section: WebSection) -> None:
         raise SpecError(f"web.tls_cert, web.tls_key: {files} cannot be used: {error.strerror or error}") from None
 
 
-def _version(section: WebSection) -> list[int]:
+def _certificate_mtimes(section: WebSection) -> list[int]:
     files = (Path(section.tls_cert), Path(section.tls_key))
     return [file.stat().st_mtime_ns if file.exists() else 0 for file in files]

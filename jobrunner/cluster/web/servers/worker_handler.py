@@ -23,11 +23,11 @@ async def worker_metrics(parts: WorkerParts) -> Iterable[Metric]:
     busy = sum(1 for _ in parts.core.running())
     free = parts.core.slots_max - busy
     seconds: dict[tuple[str, ...], float] = {}
-    moved: dict[tuple[str, ...], float] = {}
+    sizes: dict[tuple[str, ...], float] = {}
     for kind, phases in totals.phase_us.items():
         seconds |= {(kind.value, phase): us / 1e6 for phase, us in phases.items()}
     for kind, phases in totals.phase_bytes.items():
-        moved |= {(kind.value, phase): count for phase, count in phases.items()}
+        sizes |= {(kind.value, phase): count for phase, count in phases.items()}
     return [
         build_info(),
         gauge("worker_session_start_time_seconds", "Start time of the worker's session with the masters.",
@@ -38,7 +38,7 @@ async def worker_metrics(parts: WorkerParts) -> Iterable[Metric]:
         gauge("worker_disk_free_bytes", "Free space on the map output disk.", load.disk_free_bytes),
         gauge("worker_disk_size_bytes", "Size of the map output disk.", load.disk_total_bytes),
         counter("phase_seconds", "Time that successful attempts spent in each phase.", seconds, ("kind", "phase")),
-        counter("phase_bytes", "Bytes read or written by successful attempts, by phase.", moved, ("kind", "phase")),
+        counter("phase_bytes", "Bytes read or written by successful attempts, by phase.", sizes, ("kind", "phase")),
         counter("shuffle_served_bytes", "Bytes of map output served to other workers.", totals.served_bytes),
         counter("shuffle_fetch_failures", "Times that an attempt could not read map output.",
                 {(kind,): totals.lost_inputs.get(kind, 0) for kind in LossKind}, ("kind",)),

@@ -15,7 +15,7 @@ from aiohttp import web
 from jobrunner.cluster.certificates import make_certificates
 from jobrunner.cluster.web.access.authorization import COOKIE_S, Caller
 from jobrunner.cluster.web.api.rest import TABLE
-from jobrunner.cluster.web.servers.frontend import HEADERS, HealthCheck, HttpFrontEnd, UiServer, _load
+from jobrunner.cluster.web.servers.frontend import HEADERS, HealthCheck, HttpFrontEnd, UiServer, _load_certificate
 from jobrunner.cluster.web.static_files import read_static_files
 from jobrunner.protocol.host import ui_address
 from jobrunner.protocol.rpc.tokens import AccessRole, GrantKind
@@ -170,9 +170,9 @@ def test_half_replaced_certificate_leaves_the_old_one_in_use(tmp_path: Path) -> 
     old = make_certificates(tmp_path / "old")
     new = make_certificates(tmp_path / "new")
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
-    _load(context, WebSection(tls_cert=old.cert, tls_key=old.key))
+    _load_certificate(context, WebSection(tls_cert=old.cert, tls_key=old.key))
     with pytest.raises(SpecError, match="cannot be used"):
-        _load(context, WebSection(tls_cert=new.cert, tls_key=old.key))
+        _load_certificate(context, WebSection(tls_cert=new.cert, tls_key=old.key))
     trusting_old = ssl.create_default_context(cafile=old.ca)
     trusting_old.check_hostname = False
 
