@@ -63,11 +63,11 @@ def advise(status: JobStatus, timeline: Timeline | None = None) -> tuple[Advice,
     """Return the most important advice. Without a `timeline`, as for a short job, it covers only functions."""
     findings = []
     if timeline is not None:
-        rules = (_skewed_partition, _slow_worker, _idle_slots, _tiny_tasks, _repeated_work, _pause, _slow_fetch)
+        rules = (_skewed_partition, _slow_worker, _idle_slots, _tiny_tasks, _repeated_work, _long_pause, _slow_fetch)
         findings = [finding for rule in rules if (finding := rule(status, timeline)) and finding[0] >= _WEIGHT_MIN]
         findings.sort(key=lambda finding: -finding[0])
     advice = [advice for _, advice in findings]
-    if slowest := _installation(status) or _slowest_function(status):
+    if slowest := _installation_advice(status) or _slowest_function(status):
         advice.insert(0, slowest)
     return tuple(advice[:_SHOWN_MAX])
 
@@ -75,7 +75,7 @@ def advise(status: JobStatus, timeline: Timeline | None = None) -> tuple[Advice,
 # --- functions -------------------------------------------------------------------------------------------------------
 
 
-def _installation(status: JobStatus) -> Advice | None:
+def _installation_advice(status: JobStatus) -> Advice | None:
     """Return advice about installing requirements, unless a function took much longer than the installation."""
     install = status.phases.get(TaskKind.MAP, {}).get(INSTALL_PHASE)
     functions_s = [function.seconds + function.setup_seconds for stage in status.stages for function in stage.functions]
@@ -118,10 +118,10 @@ def _task_seconds(status: JobStatus) -> float:
     return sum(phase.seconds for phases in status.phases.values() for phase in phases.values())
 
 
-def _shuffle_remedy(stages: Sequence[StageStatus], reducing: Sequence[StageStatus]) -> str:
-    """Suggest how the `reducing` stages could receive fewer rows, or return "" if there is no suggestion."""
+def _shuffle_remedy(stages: Sequence[StageStatus], reduce_stages: Sequence[StageStatus]) -> str:
+    """Suggest how `reduce_stages` could receive fewer rows, or return "" if there is no suggestion."""
     roles = set[str]()
-    for stage in reducing:
+    for stage in reduce_stages:
         parents = {edge.source for edge in stage.edges}
         own_roles = {function.role for function in stage.functions}
         parent_roles = {function.role for parent in stages if parent.name in parents for function in parent.functions}
@@ -178,12 +178,12 @@ def _slow_fetch(status: JobStatus, timeline: Timeline) -> _Finding | None:
 def _idle_slots(status: JobStatus, timeline: Timeline) -> _Finding | None:
     if not timeline.is_split_by_size or any(stage.resources != TaskResources() for stage in status.stages):
         return None
-    readers = {
+    tasks_by_stage = {
         str(stage.name): stage.tasks for stage in status.stages if stage.kind is TaskKind.MAP and not stage.edges
     }
-    tasks = sum(readers.values())
+    tasks = sum(tasks_by_stage.values())
     slots = min(timeline.slots, status.slots_max or timeline.slots)
-    has_long_task = any(run.ran_ms >= LONG_MS for run in timeline.runs if run.stage in readers)
+    has_long_task = any(run.ran_ms >= LONG_MS for run in timeline.runs if run.stage in tasks_by_stage)
     if 2 * tasks > slots or not has_long_task:
         return None
     finding = f"This job has {counted(tasks, 'map task')} for {slots} slots."
@@ -252,17 +252,16 @@ def _repeated_work(status: JobStatus, timeline: Timeline) -> _Finding | None:
     for stage in status.stages:
         started += stage.attempts["started"]
         lost_outputs = max(0, stage.attempts.get(EndCause.DONE, 0) - stage.done)
-        repeated += lost_outputs + sum(
-            stage.attempts.get(end, 0) for end in (EndCause.LOST_WORKER, EndCause.LOST_INPUT)
-        )
+        lost_attempts = stage.attempts.get(EndCause.LOST_WORKER, 0) + stage.attempts.get(EndCause.LOST_INPUT, 0)
+        repeated += lost_outputs + lost_attempts
     if not repeated:
         return None
-    finding = f"{repeated:,} of {started:,} attempts had to be rerun{_lost(timeline.losses)}."
+    finding = f"{repeated:,} of {started:,} attempts had to be rerun{_describe_losses(timeline.losses)}."
     remedy = "The cluster's event log has the details."
     return repeated / max(1, started), Advice(kind="repeated_work", finding=finding, remedy=remedy)
 
 
-def _pause(status: JobStatus, timeline: Timeline) -> _Finding | None:
+def _long_pause(status: JobStatus, timeline: Timeline) -> _Finding | None:
     if timeline.is_sample or not timeline.runs:
         return None
     spans = sorted((run.began_ms, run.began_ms + run.ran_ms) for run in timeline.runs)
@@ -277,14 +276,14 @@ def _pause(status: JobStatus, timeline: Timeline) -> _Finding | None:
     losses = [loss for loss in timeline.losses if from_ms - 1000 <= loss.at_ms <= from_ms + length_ms]
     advice = Advice(
         kind="pause",
-        finding=f"Nothing ran for {length_ms / 1000:.0f} s{_lost(losses)}.",
+        finding=f"Nothing ran for {length_ms / 1000:.0f} s{_describe_losses(losses)}.",
         remedy="The job's history shows what it waited for.",
         span_s=(from_ms / 1000, (from_ms + length_ms) / 1000),
     )
     return length_ms / busy_until_ms, advice
 
 
-def _lost(losses: Sequence[TimelineLoss]) -> str:
+def _describe_losses(losses: Sequence[TimelineLoss]) -> str:
     if not losses:
         return ""
     return f": {losses[0].worker} was lost ({losses[0].cause})"

@@ -129,13 +129,13 @@ class PartitionSizes(msgspec.Struct):
         """Estimate the size of the median partition. Bytes that no map attributed to a partition are spread evenly."""
         if self.usual is not None:
             return self.usual
-        known = sorted(self.bytes.values())
-        unknown = max(0, partitions - len(known))
-        rest = max(0, self.total_bytes - sum(known)) // partitions
-        middle = (len(known) + unknown - 1) // 2 - unknown  # Unknown partitions count as empty.
-        if middle < 0:
-            return rest
-        return known[middle] + rest
+        known_sizes = sorted(self.bytes.values())
+        unknown_count = max(0, partitions - len(known_sizes))
+        unreported_share = max(0, self.total_bytes - sum(known_sizes)) // partitions
+        median_index = (len(known_sizes) + unknown_count - 1) // 2 - unknown_count  # Unknown partitions count as empty.
+        if median_index < 0:
+            return unreported_share
+        return known_sizes[median_index] + unreported_share
 
     def largest(self, count: int = _PARTITIONS_KEPT) -> list[int]:
         """Return up to `count` of the known partitions, largest first."""
@@ -162,18 +162,18 @@ def choose_slices(
     estimates = _estimates(work, partitions)
     mean_bytes = max(1, divide_up(sum(estimates), tasks))
     hot = _hot_partitions(rule, partitions, work, maps, mean_bytes=mean_bytes)
-    ranges = max(1, tasks - sum(piece.pieces - 1 for piece in hot))
+    range_count = max(1, tasks - sum(piece.pieces - 1 for piece in hot))
 
-    used = [partition for partition, size in enumerate(estimates) if size]
+    non_empty = [partition for partition, size in enumerate(estimates) if size]
     if rule.coalesces:
-        ranges = max(1, min(ranges, len(used)))
-    if ranges == partitions:
+        range_count = max(1, min(range_count, len(non_empty)))
+    if range_count == partitions:
         return []
-    if len(used) < ranges:
-        used = list(range(partitions))
+    if len(non_empty) < range_count:
+        non_empty = list(range(partitions))
     # Cap each size at the mean, because even a very large partition occupies only one range.
-    starts = _even_starts([min(estimates[partition], mean_bytes) for partition in used], ranges)
-    bounds = [0, *(used[start] for start in starts), partitions]
+    starts = _even_starts([min(estimates[partition], mean_bytes) for partition in non_empty], range_count)
+    bounds = [0, *(non_empty[start] for start in starts), partitions]
 
     slices = []
     remaining_hot = hot[::-1]
@@ -200,8 +200,8 @@ def _estimates(sizes: Sequence[PartitionSizes], partitions: int) -> list[int]:
     unreported_bytes = sum(edge_sizes.total_bytes for edge_sizes in sizes) - sum(estimates)
     if partitions <= PARTITIONS_MAX or unreported_bytes <= 0:
         return estimates
-    rest = divide_up(unreported_bytes, partitions)
-    return [size + rest for size in estimates]
+    unreported_share = divide_up(unreported_bytes, partitions)
+    return [size + unreported_share for size in estimates]
 
 
 def _task_count(rule: BalancingRule, partitions: int, total_bytes: int) -> int:
@@ -237,9 +237,9 @@ def _even_starts(sizes: Sequence[int], ranges: int) -> list[int]:
     starts = []
     start = 0
     for remaining in range(ranges, 1, -1):
-        wanted = prefix_sums[start] + (prefix_sums[-1] - prefix_sums[start]) // remaining
-        end = bisect_left(prefix_sums, wanted, start + 1)
-        if end > start + 1 and wanted - prefix_sums[end - 1] < prefix_sums[end] - wanted:
+        target_sum = prefix_sums[start] + (prefix_sums[-1] - prefix_sums[start]) // remaining
+        end = bisect_left(prefix_sums, target_sum, start + 1)
+        if end > start + 1 and target_sum - prefix_sums[end - 1] < prefix_sums[end] - target_sum:
             end -= 1
         start = min(end, len(sizes) - (remaining - 1))
         starts.append(start)
@@ -293,7 +293,7 @@ def _share(task_slice: Slice, first: int, last: int) -> PartitionShare:
 def _piece(task_slice: Slice, position: int, maps: Mapping[int, int]) -> PartitionShare:
     """Return the share of the edge at `position` that a slice reads. `maps` counts the maps of each divided edge."""
     total = sum(maps.values())
-    earlier = sum(count for other, count in maps.items() if other < position)
-    first = total * task_slice.piece // task_slice.pieces - earlier
-    last = total * (task_slice.piece + 1) // task_slice.pieces - earlier
+    maps_before = sum(count for other, count in maps.items() if other < position)
+    first = total * task_slice.piece // task_slice.pieces - maps_before
+    last = total * (task_slice.piece + 1) // task_slice.pieces - maps_before
     return _share(task_slice, min(max(first, 0), maps[position]), min(max(last, 0), maps[position]))

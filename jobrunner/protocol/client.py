@@ -101,16 +101,16 @@ def check_graph(stages: Sequence[StageSpec]) -> None:
 
     The state machine applies this check, so changing its rules needs a new log level.
     """
-    earlier: dict[StageName, StageSpec] = {}
+    earlier_stages: dict[StageName, StageSpec] = {}
     partitions: dict[StageName, int] = {}  # The number of partitions that the consumers of each stage expect.
     consumed: set[StageName] = set()
     splits = 0
     for stage in stages:
-        if stage.name in earlier:
+        if stage.name in earlier_stages:
             raise SpecError(f"two stages have the name {stage.name}")
         _check_node(stage, splits)
         for edge in stage.edges:
-            _check_edge(stage, edge, earlier)
+            _check_edge(stage, edge, earlier_stages)
             consumed.add(edge.source)
             if stage.is_side:  # A side stage reads separate partitions.
                 continue
@@ -122,7 +122,7 @@ def check_graph(stages: Sequence[StageSpec]) -> None:
                 raise SpecError(f"stage {edge.source} has one partitioning, but its consumers expect {counts}")
         if stage.reads_splits:
             splits += stage.tasks
-        earlier[stage.name] = stage
+        earlier_stages[stage.name] = stage
     for stage in stages:
         if stage.balancing is not None:
             _check_balancing(stage, stage.balancing, stages)
@@ -155,10 +155,12 @@ def may_have_fewer_tasks(stages: Sequence[StageSpec], name: StageName) -> bool:
 
 
 def _check_balancing(stage: StageSpec, rule: BalancingRule, stages: Sequence[StageSpec]) -> None:
-    shuffled = {position for position, edge in enumerate(stage.edges) if edge.kind == EdgeKind.SHUFFLE}
+    shuffle_positions = {position for position, edge in enumerate(stage.edges) if edge.kind == EdgeKind.SHUFFLE}
     positions = [position for side in rule.sides for position in side]
-    are_sides_valid = all(rule.sides) and shuffled.issuperset(positions) and len(set(positions)) == len(positions)
-    if not shuffled or stage.is_side or not are_sides_valid:
+    are_sides_valid = (
+        all(rule.sides) and shuffle_positions.issuperset(positions) and len(set(positions)) == len(positions)
+    )
+    if not shuffle_positions or stage.is_side or not are_sides_valid:
         raise SpecError(f"stage {stage.name} has a rule for balancing that does not fit its edges")
     if rule.coalesces and not may_have_fewer_tasks(stages, stage.name):
         raise SpecError(f"stage {stage.name} cannot be coalesced, because other stages depend on its number of tasks")
@@ -181,8 +183,8 @@ def _check_node(stage: StageSpec, splits_before: int) -> None:
         raise SpecError(f"stage {stage.name} writes the output {stage.output[:100]!r}, but names have {OUTPUT_NAMES}")
 
 
-def _check_edge(stage: StageSpec, edge: Edge, earlier: Mapping[StageName, StageSpec]) -> None:
-    source = earlier.get(edge.source)
+def _check_edge(stage: StageSpec, edge: Edge, earlier_stages: Mapping[StageName, StageSpec]) -> None:
+    source = earlier_stages.get(edge.source)
     if source is None or source.final:
         raise SpecError(f"stage {stage.name} has an edge from {edge.source[:100]}, not from an earlier non-final stage")
     if edge.kind == EdgeKind.ONE_TO_ONE and source.tasks != stage.tasks:
@@ -247,7 +249,7 @@ class SubmitJob(Message, frozen=True):
     def blobs(self) -> tuple[Hash, ...]:
         """The blobs in the replicated state."""
         locations = (stage.locations for stage in self.stages if stage.locations)
-        if any(large.hash == self.plan for large in self.large_blobs):
+        if any(blob.hash == self.plan for blob in self.large_blobs):
             return (self.code, *locations)
         return (self.plan, self.code, *locations)
 

@@ -30,8 +30,8 @@ class SplitLocations(Value, frozen=True):
         """Return the hosts of a split, or an empty list if its row is missing or names no host."""
         if (partition + 1) * _ROW.size > len(self.rows):
             return []
-        hosts = self.hosts
-        return [hosts[n - 1] for n in _ROW.unpack_from(self.rows, partition * _ROW.size) if 0 < n <= len(hosts)]
+        numbers = _ROW.unpack_from(self.rows, partition * _ROW.size)
+        return [self.hosts[number - 1] for number in numbers if 0 < number <= len(self.hosts)]
 
 
 class _EncodedLocations(msgspec.Struct):

@@ -99,7 +99,7 @@ class LockConflict(OperationResult, frozen=True):
 
 
 class ReleaseResult(OperationResult, frozen=True):
-    """The result of Release. `held` is False if the ticket was neither holding nor waiting."""
+    """The result of Release. `held` is True if the ticket held the lock, and False if it was waiting or unknown."""
 
     held: bool
 

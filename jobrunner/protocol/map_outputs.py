@@ -87,10 +87,10 @@ class MapOutputsReader:
 
     def request(self, version: int) -> GetMapOutputs:
         """Return the next request of an update to at least `version`."""
-        known = None
+        known_version = None
         if self._table is not None:
-            known = self._table.version
-        return GetMapOutputs(self._job, self._stage, version, known=known, offset=len(self._received))
+            known_version = self._table.version
+        return GetMapOutputs(self._job, self._stage, version, known=known_version, offset=len(self._received))
 
     def add(self, part: MapOutputsPart) -> bool:
         """Process a response. Return True if `outputs` is now as new as the leader's table."""

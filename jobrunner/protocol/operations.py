@@ -17,13 +17,13 @@ def by_operation(status: JobStatus) -> JobStatus:
     groups = defaultdict[str, list[StageStatus]](list)
     for stage in status.stages:
         groups[names[stage.name]].append(stage)
-    stages = [_combined(name, members) for name, members in groups.items()]
-    return replace(status, stages=stages, waiting_for=status.waiting_for and _renamed(status.waiting_for, names))
+    stages = [_merge_stages(name, members) for name, members in groups.items()]
+    return replace(status, stages=stages, waiting_for=status.waiting_for and _rename_stages(status.waiting_for, names))
 
 
-def _combined(name: str, members: Sequence[StageStatus]) -> StageStatus:
+def _merge_stages(name: str, members: Sequence[StageStatus]) -> StageStatus:
     intermediate = {edge.source for stage in members for edge in stage.edges}
-    last = [stage for stage in members if stage.name not in intermediate]
+    last_stages = [stage for stage in members if stage.name not in intermediate]
     return StageStatus(
         name=StageName(name),
         kind=members[-1].kind,
@@ -33,16 +33,16 @@ def _combined(name: str, members: Sequence[StageStatus]) -> StageStatus:
         attempts=sum((Counter(stage.attempts) for stage in members), Counter()),
         reused=sum(stage.reused for stage in members),
         reruns=sum((Counter(stage.reruns) for stage in members), Counter()),
-        label="; ".join(dict.fromkeys(stage.label or "" for stage in last)),
-        rows=sum(stage.rows or 0 for stage in last),
-        bytes=sum(stage.bytes or 0 for stage in last),
+        label="; ".join(dict.fromkeys(stage.label or "" for stage in last_stages)),
+        rows=sum(stage.rows or 0 for stage in last_stages),
+        bytes=sum(stage.bytes or 0 for stage in last_stages),
         input_rows=sum(stage.input_rows or 0 for stage in members),
         input_bytes=sum(stage.input_bytes or 0 for stage in members),
         functions=tuple(function for stage in members for function in stage.functions),
     )
 
 
-def _renamed(waiting_for: str, names: Mapping[str, str]) -> str:
+def _rename_stages(waiting_for: str, names: Mapping[str, str]) -> str:
     """Replace stage names with operation names in a wait reason, and omit stages that only wait for other stages."""
     clauses = []
     for clause in waiting_for.split("; "):

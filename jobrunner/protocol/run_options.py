@@ -113,12 +113,12 @@ def parse_urls(name: str, value: object) -> tuple[str, ...]:
 
 def check_utf8(name: str, strings: Iterable[str]) -> None:
     """Reject strings that cannot be encoded as UTF-8, such as file names in a legacy encoding."""
-    bad = [text for text in strings if text.encode("utf-8", "replace") != text.encode("utf-8", "surrogatepass")]
-    if bad:
+    invalid = [text for text in strings if text.encode("utf-8", "replace") != text.encode("utf-8", "surrogatepass")]
+    if invalid:
         more = ""
-        if len(bad) > 1:
-            more = f" (and {len(bad) - 1} more)"
-        raise SpecError(f"{name}: {bad[0]!r}{more} is not valid UTF-8")
+        if len(invalid) > 1:
+            more = f" (and {len(invalid) - 1} more)"
+        raise SpecError(f"{name}: {invalid[0]!r}{more} is not valid UTF-8")
 
 
 @runtime_checkable
@@ -157,7 +157,7 @@ def _parse_items(name: str, value: object) -> object:
 def _parse_params(name: str, value: object) -> Params:
     if not isinstance(value, Mapping):
         raise _invalid(name, value, "a dict of names and values")
-    params = {str(key): _parameter(given) for key, given in value.items() if given is not None}
+    params = {str(key): _parameter(argument) for key, argument in value.items() if argument is not None}
     if len(params) > _PARAMS_MAX:
         raise SpecError(f"a job can have at most {_PARAMS_MAX} parameters, not {len(params)}")
     for key in params:
@@ -444,7 +444,7 @@ class DefaultOptions(SchedulingOptions, LaunchOptions, TaskOptions):
     """The options of `configure`."""
 
 
-# --- what front ends derive from the declarations ---------------------------------------------------------------------
+# --- looking up and validating options --------------------------------------------------------------------------------
 
 
 @cache

@@ -100,7 +100,7 @@ def describe_idle_run(report: RunReport | None) -> str:
         return f"nothing new: the new files gave no rows to create {report.output} from, so nothing was committed"
     if report.outcome is RunOutcome.NOTHING_NEW:
         return f"nothing new: there are no new files or rows to load into {report.output}, so nothing was committed"
-    by = ""
+    by_job = ""
     if report.committed_by:
-        by = f" by job {report.committed_by}"
-    return f"job_id {report.job_id!r} was already committed to {report.output}{by}, so nothing was changed"
+        by_job = f" by job {report.committed_by}"
+    return f"job_id {report.job_id!r} was already committed to {report.output}{by_job}, so nothing was changed"

@@ -31,13 +31,13 @@ _SECRET_PARTS = re.compile(
     r"secret|passw|passphrase|credential|token|(api|access|private|account|shared)[._-]?key", re.I
 )
 _KEY_OF_ACCOUNT = re.compile(r"(api|access|account|shared|encryption|signing|master|license|ssh)[._-]?key", re.I)
-_HARMLESS_ENDS = frozenset({"file", "path", "dir"})  # `token_file` is the location of a secret, not a secret.
+_HARMLESS_SUFFIXES = frozenset({"file", "path", "dir"})  # `token_file` is the location of a secret, not a secret.
 _SECRET_FORMS = re.compile(
     r"-----BEGIN |\beyJ[\w-]{8,}\.|\b(AKIA|ASIA)[A-Z0-9]{12,}|\b(gh[a-z]_|github_pat_|glpat-|xox[a-z]-|sk-|AIza|hf_|"
     r"npm_|pypi-|dop_v1_|sq0|rk_live_|pk_live_|sk_live_)\w{8,}|\b(bearer|basic)\s+\S{8,}",
     re.IGNORECASE,
 )
-_RANDOM = re.compile(r"[A-Za-z0-9+/=_.~-]{20,}\Z")
+_RANDOM_LOOKING = re.compile(r"[A-Za-z0-9+/=_.~-]{20,}\Z")
 _HEXADECIMAL = re.compile(r"(?<![0-9a-f])[0-9a-f]{32,}(?![0-9a-f])", re.IGNORECASE)
 _CLEARLY_SECRET_NAME = re.compile(
     r"(secrets?|passw(or)?d|passphrase|credentials?|token|signature|authorization|cookie|(?<![a-z])(pwd?|pass|sig)"
@@ -54,7 +54,7 @@ _URL_DELIMITERS = "!#$%&'()*+,/:;=?@[]"  # HTTP libraries leave these unquoted.
 _VALUE_CHARS_MIN = 6  # Masking a shorter secret wherever it occurs would garble the text.
 
 # The leader applies the following patterns to the errors of jobs, so they must take linear time.
-_URL = re.compile(r"(?:://|\?(?=[\w.-]++=))\S++")  # Also matches a query alone, as HTTP libraries report it.
+_URL = re.compile(r"(?:://|\?(?=[\w.-]++=))\S++")  # Also a query without a host, as in HTTP errors.
 # The lookahead distinguishes a password from a port. Unlike `shown_url`, this handles passwords with a slash.
 _URL_PASSWORD = re.compile(r"""(?P<before>://[^/@:\s\[]*+:)(?!\d*+[/?#"',])[^@\s]{1,200}+(?=@)""")
 _URL_TOKEN = re.compile(r"(?P<before>https?://)[\w.~%+=-]++(?=@)")  # In other schemes, this is a user or a container.
@@ -73,11 +73,11 @@ _NAME = re.compile(
     rf"""(?P<operator>{_ANNOTATION}|[ \t]*+(?::|=(?!=))[ \t]*+)"""
     r"""|(?P<option>--?[\w.-]++)(?:["'],)?[ \t]++(?!-))(?P<quote>b?\\?["'])?"""
 )
-_QUOTED = {'"': re.compile(r'(?:\\[^\n]|[^"\n])*+'), "'": re.compile(r"(?:\\[^\n]|[^'\n])*+")}
-_ESCAPED = re.compile(r"""(?:(?!\\["'])[^\n])*+""")  # A quoted value nested in another quoted string.
+_QUOTED_VALUES = {'"': re.compile(r'(?:\\[^\n]|[^"\n])*+'), "'": re.compile(r"(?:\\[^\n]|[^'\n])*+")}
+_ESCAPED_VALUE = re.compile(r"""(?:(?!\\["'])[^\n])*+""")  # A quoted value nested in another quoted string.
 _CALL = re.compile(r"[\w.]{1,100}+[(\[]")
 # A separator ends a bare value only if another name follows it.
-_BARE = re.compile(
+_BARE_VALUE = re.compile(
     r"(?:(?i:bearer|basic|token|api-?key|negotiate|ntlm) )?"
     r"""(?:(?![;&,][\w.-]{1,40}=[^=]|["'`,)\]}]{1,8}(?:[\s;:]|\Z))\S)*+"""
 )
@@ -242,16 +242,16 @@ def _mask_option(option: str, value: str) -> str:
 
 def _is_secret_name(name: str) -> bool:
     words = [word.lower() for word in _WORD.findall(name)]
-    if words and words[-1] in _HARMLESS_ENDS:
+    if words and words[-1] in _HARMLESS_SUFFIXES:
         return False
     return bool(_SECRET_PARTS.search(name)) or not _SECRET_WORDS.isdisjoint(words)
 
 
 def _is_clearly_secret(name: str) -> bool:
-    end = name[-40:]
-    if _CLEARLY_SECRET_NAME.search(end):
+    suffix = name[-40:]
+    if _CLEARLY_SECRET_NAME.search(suffix):
         return True
-    return bool(_CLEARLY_SECRET_VARIABLE.search(end)) and not _HARMLESS_VARIABLE.search(end)
+    return bool(_CLEARLY_SECRET_VARIABLE.search(suffix)) and not _HARMLESS_VARIABLE.search(suffix)
 
 
 def _looks_secret(value: str) -> bool:
@@ -260,7 +260,7 @@ def _looks_secret(value: str) -> bool:
         return True
     character_tests = (str.islower, str.isupper, str.isdigit)
     is_path = value.startswith(("/", "./", "../", "~"))
-    return not is_path and bool(_RANDOM.match(value)) and all(any(map(test, value)) for test in character_tests)
+    return not is_path and bool(_RANDOM_LOOKING.match(value)) and all(any(map(test, value)) for test in character_tests)
 
 
 def _mask_word(word: str) -> str:
@@ -282,36 +282,38 @@ def _mask_named(text: str, is_secret: Callable[[str], bool]) -> str:
     """Redact the values that follow secret names."""
     text = _USER_OPTION.sub(rf"\g<before>{HIDDEN}", text)
     parts = []
-    shown = 0  # The offset up to which `text` has been consumed.
+    consumed = 0  # An offset into `text`.
     for match in _NAME.finditer(text):
         # An option without = may be a flag, such as -k or --sort-keys.
         if match["option"]:
             has_secret = _is_clearly_secret(match["option"])
         else:
             has_secret = is_secret(match["name"])
-        if match.start() >= shown and has_secret and (end := _end_of_value(text, match)) > match.end():
-            parts += [text[shown : match.end()], HIDDEN]
-            shown = end
-    return "".join([*parts, text[shown:]])
+        if match.start() >= consumed and has_secret and (end := _end_of_value(text, match)) > match.end():
+            parts += [text[consumed : match.end()], HIDDEN]
+            consumed = end
+    return "".join([*parts, text[consumed:]])
 
 
 def _end_of_value(text: str, name: re.Match[str]) -> int:
     """Return the offset at which the value after a match of _NAME ends."""
     opening = name["quote"] or ""
     operator = name["operator"] or ""
-    before = text[name.start() - 1 : name.start()]
+    previous_char = text[name.start() - 1 : name.start()]
     if "\\" in opening:
-        pattern = _ESCAPED
+        pattern = _ESCAPED_VALUE
     elif opening:
-        pattern = _QUOTED[opening[-1]]
+        pattern = _QUOTED_VALUES[opening[-1]]
     elif _HEADER.search(name[0][-40:]):
-        pattern = _QUOTED.get(before, _LINE)
+        pattern = _QUOTED_VALUES.get(previous_char, _LINE)
     elif operator.endswith(" = ") and _CALL.match(text, name.end()):  # A line of code in a traceback.
         return name.end()
-    elif before in _QUOTED and before not in name[0] and operator == "=":  # As in '--password=a b'.
-        pattern = _QUOTED[before]
+    elif (
+        previous_char in _QUOTED_VALUES and previous_char not in name[0] and operator == "="
+    ):  # As in '--password=a b'.
+        pattern = _QUOTED_VALUES[previous_char]
     else:
-        pattern = _BARE
+        pattern = _BARE_VALUE
     value = pattern.match(text, name.end())
     assert value is not None  # The patterns also match the empty string.
     return value.end()

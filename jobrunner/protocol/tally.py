@@ -1,8 +1,9 @@
 """The sums of the counters and notes of a job's finished tasks. Masters and inline runs keep the same tally.
 
-A *provisional error* is a mistake that no single task can prove, such as a field name that none of its records has. Any
-task may report one. A task of the same stage or of a parallel stage, such as another branch of a union, may *dismiss*
-it. Once all these stages are complete, a remaining provisional error fails the job. Tasks may also dismiss warnings.
+A *provisional error* is a mistake that no single task can prove, such as a field name that none of the task's records
+has. Any task may report one. Another task *dismisses* it if its own records disprove it. That task must be in the same
+stage or in a parallel one, such as another branch of a union. Once all these stages are complete, a provisional error
+that was not dismissed fails the job. Tasks may also dismiss warnings.
 
 A function's error rate is also checked only once these stages are complete, because a function in the branches of a
 union runs in several parallel stages.
@@ -38,7 +39,7 @@ from jobrunner.support.spec.notes import INSTALL_PHASE, AttemptNotes, CallCounts
 
 LEDGER_BYTES_MAX = 64 << 20
 _ENTRY_SPAN = struct.Struct("<II")  # The start and end of a ledger entry.
-_NOT_REPLACED = (
+_LEDGER_FULL_WARNING = (
     "the job has too many counters to keep for each task, so tasks that ran again count as in an earlier run"
 )
 
@@ -103,8 +104,8 @@ class StageTally(msgspec.Struct, array_like=True):
 
     def _add_time(self, added: FunctionTime) -> None:
         key = str(added.label)
-        if before := self.functions.get(key):
-            added = FunctionTime(added.label, us=before.us + added.us, setup_us=before.setup_us + added.setup_us)
+        if previous := self.functions.get(key):
+            added = FunctionTime(added.label, us=previous.us + added.us, setup_us=previous.setup_us + added.setup_us)
         self.functions[key] = added
 
     def count_names(self) -> int:
@@ -191,23 +192,23 @@ class JobTally(msgspec.Struct, array_like=True):
         stage = self.stages.get(report.attempt.stage)
         if stage is None:
             stage = self.stages[report.attempt.stage] = StageTally()
-        names = self._count_names() + stage.count_names()
+        name_count = self._count_names() + stage.count_names()
         if not is_rerun:
             stage.add_first_run(report.notes)
             if install_us := report.notes.install_us:  # Workers install in parallel, so record the longest time.
-                first_us = next(iter(self.stages.values())).phase_us
-                first_us[INSTALL_PHASE] = max(install_us, first_us.get(INSTALL_PHASE, 0))
-        elif earlier := self.ledger.read(report.attempt):
-            self._add_counts(stage, earlier, sign=-1)
+                first_stage_phases = next(iter(self.stages.values())).phase_us
+                first_stage_phases[INSTALL_PHASE] = max(install_us, first_stage_phases.get(INSTALL_PHASE, 0))
+        elif earlier_counts := self.ledger.read(report.attempt):
+            self._add_counts(stage, earlier_counts, sign=-1)
         else:
-            add_counts(self.notes.warnings, {_NOT_REPLACED: 1})
+            add_counts(self.notes.warnings, {_LEDGER_FULL_WARNING: 1})
             return False
         counts = self.ledger.counts_of(report)
         self.ledger.write(report.attempt, counts)
         self._add_counts(stage, counts, sign=1)
         self._add_notes(report.attempt.stage, report.notes, is_rerun=is_rerun)
         stage.add_provisional_errors(report.notes)
-        return self._count_names() + stage.count_names() > names
+        return self._count_names() + stage.count_names() > name_count
 
     def without_ledger(self) -> "JobTally":
         return replace(self, ledger=Ledger())
@@ -320,8 +321,8 @@ class JobTally(msgspec.Struct, array_like=True):
                     return message
         if max_error_rate is None or not all(stage in complete for stage in parents):
             return ""
-        unread = self.counters.get(UNREADABLE, 0)
-        parsing = CallCounts(records=unread + self.counters.get("input.records", 0), failed=unread)
+        unreadable = self.counters.get(UNREADABLE, 0)
+        parsing = CallCounts(records=unreadable + self.counters.get("input.records", 0), failed=unreadable)
         return too_many_failures("parsing the input", parsing, max_error_rate)
 
 
@@ -350,8 +351,10 @@ def _complete_with_parallel(
 def _phases(stages: list[StageTally]) -> dict[str, PhaseTotals]:
     first, *others = stages
     spent_us = dict(first.phase_us)
-    moved = dict(first.phase_bytes)
+    byte_counts = dict(first.phase_bytes)
     for stage in others:
         add_counts(spent_us, stage.phase_us)
-        add_counts(moved, stage.phase_bytes)
-    return {name: PhaseTotals(spent_us.get(name, 0) / 1e6, moved.get(name)) for name in sorted(spent_us | moved)}
+        add_counts(byte_counts, stage.phase_bytes)
+    return {
+        name: PhaseTotals(spent_us.get(name, 0) / 1e6, byte_counts.get(name)) for name in sorted(spent_us | byte_counts)
+    }

@@ -52,7 +52,7 @@ def parse_priority(text: str) -> Priority:
 
 DEFAULT_QUEUE = "default"
 MAIN_OUTPUT = "main"  # The output that every job has.
-FOOTPRINT = "_footprint"  # The reserved output in which the tasks of a merge name the files that they replace.
+FOOTPRINT = "_footprint"  # The reserved output in which a merge's tasks list the files that they replace.
 BAD_RECORDS = "_bad_records"  # The reserved named output for kept bad records. It always has its own subdirectory.
 BAD_RECORDS_NAME = "bad_records"  # The name under which `open_output` reads that output.
 RESERVED_OUTPUTS = (BAD_RECORDS, FOOTPRINT)  # Their rows are lines of JSON, and not part of the job's result.
@@ -255,8 +255,10 @@ class PartitionShare(Value, frozen=True, omit_defaults=True):
 
 def heaviest_partitions(lengths: list[int], rows: list[int]) -> tuple[PartitionWeight, ...]:
     """Return the non-empty partitions of one map output that are the most work to read."""
-    order = sorted((p for p in range(len(rows)) if rows[p]), key=lambda p: -(lengths[p] + ROW_WORK * rows[p]))
-    return tuple(PartitionWeight(p, lengths[p], rows[p]) for p in order[:PARTITIONS_MAX])
+    non_empty = [partition for partition, count in enumerate(rows) if count]
+    non_empty.sort(key=lambda partition: -(lengths[partition] + ROW_WORK * rows[partition]))
+    heaviest = non_empty[:PARTITIONS_MAX]
+    return tuple(PartitionWeight(partition, lengths[partition], rows[partition]) for partition in heaviest)
 
 
 class LogChunk(Value, frozen=True):

@@ -118,7 +118,7 @@ Envelope = Request | Reply | Failure | Push
 # Size limit for frames with several envelopes. A larger frame would delay its first envelope.
 _COALESCE_BYTES = 65_536
 _ENVELOPE_BYTES = 32  # Upper bound on the frame and envelope overhead of a body.
-_RESERVED = frozenset(("self", "message", "args", "fields", "with_traceback", "add_note", "exit_status"))
+_RESERVED_FIELDS = frozenset(("self", "message", "args", "fields", "with_traceback", "add_note", "exit_status"))
 _FAILURE_TEXT_MAX = 8_192  # Characters of the message to keep if an error does not fit in a frame.
 
 
@@ -344,6 +344,6 @@ def remote_error(failure: Failure) -> JobrunnerError:
     fields = {
         name: value
         for name, value in failure.fields.items()
-        if name.isidentifier() and not name.startswith("_") and name not in _RESERVED
+        if name.isidentifier() and not name.startswith("_") and name not in _RESERVED_FIELDS
     }
     return error_from_wire(failure.kind, failure.message, fields)

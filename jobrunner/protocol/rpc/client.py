@@ -59,7 +59,7 @@ class _LeaderSearch:
     def __init__(self, deadline: float) -> None:
         self.deadline = deadline
         self.hint = ""  # The leader's address according to the last response.
-        self.last = ""  # Address of the master that was called last.
+        self.last_address = ""  # Of the master that was called last.
         self.attempts = 0
         self.sent = False  # An attempt was sent and not rejected, so it may have been executed.
         self.failure: Exception | None = None
@@ -117,7 +117,7 @@ class MasterClient:
         self._masters_index = 0
         for address in self.addresses:
             self._keep_connected(address)
-        self._ticker = self._loop.create_task(self._watch())
+        self._ticker = self._loop.create_task(self._detect_silent_masters())
 
     # --- calls ---
 
@@ -178,25 +178,25 @@ class MasterClient:
 
     def _choose_master(self, search: _LeaderSearch) -> Connection | None:
         """Return the hinted master, else the leader if it is responsive, else the next master in round-robin order."""
-        open_ = {address: dialer.connection for address, dialer in self._dialers.items() if dialer.connection}
-        hinted = open_.get(search.hint)
+        connections = {address: dialer.connection for address, dialer in self._dialers.items() if dialer.connection}
+        hinted = connections.get(search.hint)
         search.hint = ""
         if hinted is not None:
             return hinted
-        leader = open_.get(self.leader_address)
+        leader = connections.get(self.leader_address)
         if leader is not None and not self._is_silent(leader):
             return leader
-        others = [address for address in open_ if open_[address] is not leader]
-        if not others:
+        other_addresses = [address for address in connections if connections[address] is not leader]
+        if not other_addresses:
             return leader
-        after = 0
-        if search.last in others:
-            after = others.index(search.last) + 1
-        return open_[others[after % len(others)]]
+        position = 0
+        if search.last_address in other_addresses:
+            position = other_addresses.index(search.last_address) + 1
+        return connections[other_addresses[position % len(other_addresses)]]
 
     async def _pause(self, search: _LeaderSearch, tried: Connection) -> None:
         """Back off before the next attempt. The first few retries are immediate if they go to another master."""
-        search.last = tried.address
+        search.last_address = tried.address
         search.attempts += 1
         if search.attempts <= _QUICK_ATTEMPTS and (search.hint or self.leader_address != tried.address):
             return
@@ -208,7 +208,7 @@ class MasterClient:
     def _make_failure(self, search: _LeaderSearch, deadline_s: float) -> Unavailable:
         failures = [dialer.failure for dialer in self._dialers.values() if dialer.failure]
         reason = search.failure
-        if search.last:
+        if search.last_address:
             expectation = "responded as leader"
         else:
             expectation = "could be reached"
@@ -246,7 +246,7 @@ class MasterClient:
         self._dial_hinted(address)
         if self.connection(address) is not None:
             self._abandon_attempts(lambda attempt: attempt.connection.address != address)
-        self._notify()
+        self._signal_change()
 
     def set_masters(self, index: int, addresses: Sequence[str]) -> None:
         """Connect to added masters and disconnect from removed ones, given the membership at log `index`.
@@ -259,8 +259,8 @@ class MasterClient:
         for address in addresses:
             if address not in self._dialers:
                 self._keep_connected(address)
-        kept = {*addresses, *self.addresses}
-        for address in [address for address in self._dialers if address not in kept]:
+        known_addresses = {*addresses, *self.addresses}
+        for address in [address for address in self._dialers if address not in known_addresses]:
             if address == self.leader_address:
                 self.leader_address = ""
             task = self._loop.create_task(self._drop(self._dialers.pop(address)))
@@ -270,7 +270,7 @@ class MasterClient:
     async def _drop(self, dialer: Dialer) -> None:
         """Close the connection to a removed master. Its outstanding calls are retried on another master."""
         await dialer.stop()
-        self._notify()
+        self._signal_change()
 
     def _process_hint(self, refused_by: Connection, hint: str, epoch: int) -> str:
         """Process the leader hint of a NotLeader error. Return the address to try next, or "".
@@ -292,7 +292,7 @@ class MasterClient:
     def _is_silent(self, connection: Connection) -> bool:
         return self._silent_ticks.get(connection.address, 0) >= self._silent_ticks_max
 
-    async def _watch(self) -> None:
+    async def _detect_silent_masters(self) -> None:
         while True:
             await asyncio.sleep(self._settings.session.beacon_ms / 1000)
             self._tick += 1
@@ -436,7 +436,7 @@ class MasterClient:
         self._closed = True
         self._ticker.cancel()
         await asyncio.gather(*(dialer.stop() for dialer in self._dialers.values()), *self._dropping)
-        self._notify()
+        self._signal_change()
         await self.session.close()
 
     def _dial_hinted(self, address: str) -> None:
@@ -448,20 +448,20 @@ class MasterClient:
             partial(self._connect, address),
             on_up=self._connection_opened,
             on_down=self._connection_lost,
-            on_failure=self._notify,
+            on_failure=self._signal_change,
             backoff=_REDIAL,
         )
 
     def _connection_opened(self, connection: Connection) -> None:
         self._silent_ticks[connection.address] = 0
-        self._notify()
+        self._signal_change()
 
     def _connection_lost(self, connection: Connection) -> None:
         if self.leader_address == connection.address:
             self.leader_address = ""  # If it is still the leader, it will announce that on reconnect.
-        self._notify()
+        self._signal_change()
 
-    def _notify(self) -> None:
+    def _signal_change(self) -> None:
         self._changed.set_result(None)
         self._changed = self._loop.create_future()
 

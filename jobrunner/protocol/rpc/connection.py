@@ -167,7 +167,7 @@ class Connection:
         self._runner: asyncio.Task[None] | None = None
         self._reader: asyncio.Task[None] | None = None
         self._writer: asyncio.Task[None] | None = None
-        self._wake: asyncio.Future[None] | None = None  # Awaited by the writer while it is idle.
+        self._writer_wakeup: asyncio.Future[None] | None = None  # Awaited by the writer while it is idle.
         self._writing_since: float | None = None
         self._timer: asyncio.TimerHandle | None = None
         self._timer_at = inf  # The deadline that `_timer` is set for.
@@ -229,8 +229,8 @@ class Connection:
 
     async def close(self) -> None:
         """Flush the queue and close the connection, waiting only briefly for a peer that does not read."""
-        until = self._clock.now() + _FLUSH_S
-        while self._open and self._clock.now() < until:
+        deadline = self._clock.now() + _FLUSH_S
+        while self._open and self._clock.now() < deadline:
             if not self._channel.queue_bytes and self._writing_since is None:
                 return self._end("closed", linger=True)
             await asyncio.sleep(0.002)
@@ -303,9 +303,8 @@ class Connection:
                     raise
                 self._respond(envelope.id, envelope, Refused(f"{error}: is the client running another version?"))
                 return
-            if self._fast_path is not None and self._fast_path(
-                self, message, partial(self._respond, envelope.id, message)
-            ):
+            respond = partial(self._respond, envelope.id, message)
+            if self._fast_path is not None and self._fast_path(self, message, respond):
                 return
             self._tasks[envelope.id] = self._loop.create_task(self._serve(envelope.id, message))
         else:
@@ -329,8 +328,8 @@ class Connection:
             while True:
                 frame = self._channel.next_frame()
                 if frame is None:
-                    self._wake = self._loop.create_future()
-                    await self._wake
+                    self._writer_wakeup = self._loop.create_future()
+                    await self._writer_wakeup
                     continue
                 self._wire.send(frame)
                 self._writing_since = self._clock.now()
@@ -345,10 +344,10 @@ class Connection:
 
         A master sends log entries and responses just before it blocks on fsync, so they cannot wait for the writer.
         """
-        if self._wake is None or self._wake.done():
+        if self._writer_wakeup is None or self._writer_wakeup.done():
             return  # The writer is busy and will pick up the rest.
         if self._wrote_this_turn or self._channel.queue_bytes > _DIRECT_WRITE_BYTES or not self._is_idle():
-            self._wake.set_result(None)
+            self._writer_wakeup.set_result(None)
         elif frame := self._channel.next_frame():
             self._wrote_this_turn = True
             self._loop.call_soon(self._next_turn)
@@ -419,13 +418,13 @@ class Connection:
         expired = self._channel.expire(self._clock.now())
         for call, sent in expired.calls.items():
             problem = "did not respond in time" if sent else "did not accept the call in time"
-            self._resolve(call, self._lost(sent, problem))
+            self._resolve(call, self._no_response_error(sent, problem))
         for request in expired.requests:
             if task := self._tasks.pop(request, None):
                 task.cancel()
         self._arm_timer()
 
-    def _lost(self, sent: bool, problem: str) -> Unavailable:
+    def _no_response_error(self, sent: bool, problem: str) -> Unavailable:
         text = f"{self.peer} {problem}"
         if sent:
             return Unknown(f"{text}; the request may or may not have been executed")
@@ -442,7 +441,7 @@ class Connection:
         sent = self._channel.close()
         # A call that the channel no longer tracks was sent: its response arrived but will not be processed.
         for call in list(self._futures):
-            self._resolve(call, self._lost(sent.get(call, True), f"is gone ({reason})"))
+            self._resolve(call, self._no_response_error(sent.get(call, True), f"is gone ({reason})"))
         if self._timer is not None:
             self._timer.cancel()
         current = asyncio.current_task(self._loop)

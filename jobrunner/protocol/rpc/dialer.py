@@ -150,7 +150,7 @@ async def open_wire(session: ClusterSession, address: str, path: str = "") -> tu
     host, port = split_address(address)
     try:
         reader, writer = await open_stream(host, port, session.context)
-    except (OSError, ValueError, OverflowError) as error:  # An invalid name or port raises the latter two.
+    except (OSError, ValueError, OverflowError) as error:  # The last two mean an invalid name or port.
         text = f"{address} cannot be reached: {_reason(error)}"
         raise Unavailable(text, address=address, is_unresolved=isinstance(error, sockets.gaierror)) from None
     wire = Wire(reader, writer)
@@ -303,7 +303,7 @@ class Dialer:
             self._redials += 1
 
     async def _serve_until_lost(self, connection: Connection) -> None:
-        since = self._loop.time()
+        connected_at = self._loop.time()
         self.connection = connection
         self.failure = None
         self._call_owner(self._on_up, connection)
@@ -311,7 +311,7 @@ class Dialer:
         self.connection = None
         self.failure = Unavailable(f"the connection to {connection.peer} was lost")
         self._call_owner(self._on_down, connection)
-        if self._loop.time() - since >= self._backoff.max_s:
+        if self._loop.time() - connected_at >= self._backoff.max_s:
             self._redials = 0
 
     def _call_owner(self, callback: Callable[..., object], *arguments: Connection) -> None:

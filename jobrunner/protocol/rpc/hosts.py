@@ -15,7 +15,7 @@ from ssl import SSLContext
 
 from jobrunner.protocol.rpc.address import ip_of
 
-_KEPT_S = 10.0  # How long a DNS result is cached, so that a retry can use a result that arrived after the timeout.
+_CACHE_S = 10.0  # How long a DNS result is cached, so that a retry can use a result that arrived after the timeout.
 _NEXT_ADDRESS_S = 0.25  # Delay before trying the next address, as in RFC 8305.
 
 Stream = tuple[asyncio.StreamReader, asyncio.StreamWriter]
@@ -38,7 +38,7 @@ class _Lookup:
             self.expires_at = 0.0
             self.addresses.set_exception(error)
         else:
-            self.expires_at = time.monotonic() + _KEPT_S
+            self.expires_at = time.monotonic() + _CACHE_S
             self.addresses.set_result(list(dict.fromkeys(addresses)))
 
 

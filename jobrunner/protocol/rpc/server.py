@@ -121,9 +121,9 @@ class RpcServer:
             sock, self._serve, authenticate_s=self._settings.limits.call_timeout_ms / 1000, context=context
         )
         self._listener.start()
-        bound, port = sock.getsockname()[:2]
-        self._host_names.add(bound)
-        self.address = join_address(bound, port)
+        bound_host, port = sock.getsockname()[:2]
+        self._host_names.add(bound_host)
+        self.address = join_address(bound_host, port)
         return self.address
 
     async def stop(self) -> None:
@@ -343,26 +343,26 @@ class RpcServer:
 
     def _refusal_reason(self, hello: Hello, grant: Grant | None) -> str:
         """Return the reason for rejecting this caller, or ""."""
-        own = self._welcome
-        if grant is not None and (hello.role != "client" or hello.identity or own.role != "master"):
+        server = self._welcome
+        if grant is not None and (hello.role != "client" or hello.identity or server.role != "master"):
             return "a personal token is only for clients of the masters; masters and workers need the cluster token"
-        if hello.protocol != own.protocol:
-            return f"the server uses protocol {own.protocol}, the caller uses {hello.protocol}"
+        if hello.protocol != server.protocol:
+            return f"the server uses protocol {server.protocol}, the caller uses {hello.protocol}"
         # A client configured with only addresses and the token has no cluster id. The token is proof enough.
-        if hello.cluster_id != own.cluster_id and (hello.cluster_id or hello.role != "client"):
-            return f"this is cluster {own.cluster_id}, but the caller belongs to {hello.cluster_id or 'none'}"
+        if hello.cluster_id != server.cluster_id and (hello.cluster_id or hello.role != "client"):
+            return f"this is cluster {server.cluster_id}, but the caller belongs to {hello.cluster_id or 'none'}"
         if hello.role not in ROLES:
             return f"no role {hello.role!r} (one of {', '.join(sorted(ROLES))})"
         if hello.role != "client" and not (len(hello.identity) == 32 and _HEX.issuperset(hello.identity)):
             return f"a {hello.role} needs its directory's uuid (32 hex digits), not {hello.identity!r}"
-        if hello.expects and hello.expects != own.identity:
-            return f"this is {own.identity or 'an anonymous server'}, but the caller expects {hello.expects}"
+        if hello.expects and hello.expects != server.identity:
+            return f"this is {server.identity or 'an anonymous server'}, but the caller expects {hello.expects}"
         # Raft and Paxos share their replication messages, so without this check a master could follow a leader that was
         # elected under different rules.
         consensus = self._settings.cluster.consensus, self._settings.cluster.commit_quorum
-        callers = hello.consensus
-        if hello.role in ("master", "bulk") and callers != consensus:
-            return f"cluster.consensus and cluster.commit_quorum are {consensus} here, but {callers} at the caller"
+        if hello.role in ("master", "bulk") and hello.consensus != consensus:
+            names = "cluster.consensus and cluster.commit_quorum"
+            return f"{names} are {consensus} here, but {hello.consensus} at the caller"
         return ""
 
 

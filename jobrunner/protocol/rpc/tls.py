@@ -28,10 +28,10 @@ class Certificates(msgspec.Struct, frozen=True):
 def certificates_of(section: ClusterSection) -> Certificates | None:
     """Return the configured certificates, or None without TLS. Raises SpecError if only some files are set."""
     certificates = Certificates(section.tls_ca, section.tls_cert, section.tls_key)
-    named = [bool(path) for path in (certificates.ca, certificates.cert, certificates.key)]
-    if not any(named):
+    are_set = [bool(path) for path in (certificates.ca, certificates.cert, certificates.key)]
+    if not any(are_set):
         return None
-    if not all(named):
+    if not all(are_set):
         raise SpecError("cluster.tls_ca, cluster.tls_cert, cluster.tls_key: give all three files, or none")
     return certificates
 
@@ -76,9 +76,9 @@ def _load(context: "ssl.SSLContext", certificates: Certificates) -> "ssl.SSLCont
     try:
         context.load_cert_chain(_check_readable(certificates.cert), _check_readable(certificates.key))
     except ssl.SSLError as error:
-        both = f"{certificates.cert} and {certificates.key}"
+        files = f"{certificates.cert} and {certificates.key}"
         raise SpecError(
-            f"cluster.tls_cert, tls_key: {both} are not a certificate and its key: {error.reason}"
+            f"cluster.tls_cert, tls_key: {files} are not a certificate and its key: {error.reason}"
         ) from None
     return context
 

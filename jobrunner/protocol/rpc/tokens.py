@@ -88,8 +88,8 @@ class Signer:
     def read(self, kind: GrantKind, text: str, now_s: float) -> Grant:
         """Verify `text` and return its grant. Raises Denied if it is expired or not signed by this cluster."""
         body, _, signature = text.rpartition("_")
-        given = signature.encode(errors="surrogateescape")
-        if not hmac.compare_digest(given, self._signature(body).encode()) or not body.startswith(f"{kind}_"):
+        presented = signature.encode(errors="surrogateescape")
+        if not hmac.compare_digest(presented, self._signature(body).encode()) or not body.startswith(f"{kind}_"):
             raise Denied("invalid token for this cluster")
         grant = claims_of(text)
         assert grant is not None

@@ -55,7 +55,7 @@ class BlobRequest(msgspec.Struct, frozen=True):
 
 
 @contextlib.contextmanager
-def _temporary(path: str) -> Iterator[str]:
+def _written_atomically(path: str) -> Iterator[str]:
     """Yield a temporary path, and rename that file to `path` unless the block raises."""
     temporary = f"{path}.{uuid.uuid4().hex}{TEMPORARY}"
     try:
@@ -78,7 +78,7 @@ async def receive(read: ReadChunk, size: int, blob: Hash, path: str, *, is_durab
                 file.flush()
                 sync_data(file.fileno())
 
-    with _temporary(path) as temporary, open(temporary, "xb") as file:
+    with _written_atomically(path) as temporary, open(temporary, "xb") as file:
         for offset in range(0, size, _CHUNK_BYTES):
             with _network_errors(f"blob {blob[:12]}"):
                 async with asyncio.timeout(STALL_S):
@@ -159,7 +159,7 @@ async def download(
     request = BlobRequest("get compressed" if is_durable else "get", blob)
     for number, address in enumerate(addresses):
         try:
-            async with _requested(session, address, request) as wire:
+            async with _open_request(session, address, request) as wire:
                 answer = await _read_answer(wire, address)
                 if answer.size > bytes_max:
                     raise Refused(f"{address}: blob {blob.hash[:12]} exceeds limits.job_data_bytes_max")
@@ -178,7 +178,7 @@ async def post(session: ClusterSession, address: str, request: BlobRequest, body
 
     Raises Unavailable, Denied, or Refused with the field `status`.
     """
-    async with _requested(session, address, request) as wire:
+    async with _open_request(session, address, request) as wire:
         answer = await _read_answer(wire, address)
         if answer.status == HTTPStatus.CONTINUE and body is not None:
             with _network_errors(address):
@@ -193,7 +193,7 @@ def link_copy(cluster_dir: str, blob: BlobId, path: str, *, verifies: bool) -> b
     A second copy on the same file system would cost time and space without adding durability.
     """
     for copy in glob.glob(os.path.join(glob.escape(cluster_dir), "master-*", DIRECTORY, blob.job, blob.hash)):
-        with contextlib.suppress(OSError, CorruptData), _temporary(path) as temporary:
+        with contextlib.suppress(OSError, CorruptData), _written_atomically(path) as temporary:
             os.link(copy, temporary)
             with open(temporary, "rb") as file:
                 if verifies and hashlib.file_digest(file, "sha256").hexdigest() != blob.hash:
@@ -204,12 +204,12 @@ def link_copy(cluster_dir: str, blob: BlobId, path: str, *, verifies: bool) -> b
 
 
 @contextlib.asynccontextmanager
-async def _requested(session: ClusterSession, address: str, request: BlobRequest) -> AsyncIterator[Wire]:
+async def _open_request(session: ClusterSession, address: str, request: BlobRequest) -> AsyncIterator[Wire]:
     with _network_errors(address):
         async with asyncio.timeout(STALL_S):
             wire, answer = await open_wire(session, address, PATH)
     try:
-        if answer.status != HTTPStatus.OK:  # A new master that has yet to join its group.
+        if answer.status != HTTPStatus.OK:  # This master is new, and has yet to join its group.
             raise Refused(f"master {address} stores no blobs yet", address=address, status=answer.status)
         with _network_errors(address):
             wire.send(msgspec.msgpack.encode(request))

@@ -19,16 +19,16 @@ class RoundRobin(Generic[T]):
         self._items = items
         self._round: list[T] = []
         self._visited = 0
-        self._began = -math.inf
+        self._began_at = -math.inf
 
     def due(self, now: float, *, interval_s: float) -> list[T]:
         """Return the items to visit now."""
-        if self._visited == len(self._round) and now - self._began >= interval_s:
+        if self._visited == len(self._round) and now - self._began_at >= interval_s:
             self._round = self._items()
             self._visited = 0
-            self._began = now
+            self._began_at = now
         first = self._visited
-        on_schedule = _BURST_ITEMS + int(len(self._round) * (now - self._began) / interval_s)
+        on_schedule = _BURST_ITEMS + int(len(self._round) * (now - self._began_at) / interval_s)
         self._visited = min(len(self._round), max(first, on_schedule))
         return self._round[first : self._visited]
 
@@ -38,13 +38,13 @@ class TurnQuota:
 
     def __init__(self, count: int) -> None:
         self._count = count
-        self._left = count
+        self._remaining = count
         self._waiting: deque[asyncio.Future[None]] = deque()  # At most one for each request in progress.
         self._loop = asyncio.get_running_loop()
 
     async def wait(self) -> None:
         """Return in this turn if the quota allows it, or else in a later one."""
-        if self._left:
+        if self._remaining:
             self._take()
             return
         future = self._loop.create_future()
@@ -52,13 +52,13 @@ class TurnQuota:
         await future
 
     def _take(self) -> None:
-        if self._left == self._count:
+        if self._remaining == self._count:
             self._loop.call_soon(self._next_turn)
-        self._left -= 1
+        self._remaining -= 1
 
     def _next_turn(self) -> None:
-        self._left = self._count
-        while self._waiting and self._left:
+        self._remaining = self._count
+        while self._waiting and self._remaining:
             future = self._waiting.popleft()
             if not future.cancelled():
                 future.set_result(None)

@@ -60,7 +60,7 @@ def test_retries_share_one_slow_lookup(names: NameServer, loop: str) -> None:
 
 
 def test_failed_and_old_lookups_are_repeated(names: NameServer, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(hosts, "_KEPT_S", 0.0)
+    monkeypatch.setattr(hosts, "_CACHE_S", 0.0)
 
     async def main() -> None:
         async with serving(Recorder()) as server:
