@@ -256,12 +256,12 @@ class Driver:
         `on_completed` is called after a cycle that completed proposals, so that the responses can be flushed together.
         """
         self.member = store.identity.member
-        newest = store.snapshot
+        snapshot = store.snapshot
         self._engine = protocol(
-            member=self.member, log=store.log, state=store.state, settings=settings, rng=rng, snapshot=newest
+            member=self.member, log=store.log, state=store.state, settings=settings, rng=rng, snapshot=snapshot
         )
-        if newest is not None:
-            machine.restore(newest.data())
+        if snapshot is not None:
+            machine.restore(snapshot.data())
         self._store = store
         self._machine = machine
         self._transport = transport
@@ -380,8 +380,8 @@ class Driver:
     def receive(self, sender: MemberId, message: bytes) -> None:
         """Process a message from another member. Raises Refused if it is not valid in this protocol."""
         decoded = self._engine.decode(message)
-        commit = self._engine.commit_index
-        self._handle(lambda: self._engine.step(sender, decoded), lambda: self._is_due(sender, decoded, commit))
+        commit_before = self._engine.commit_index
+        self._handle(lambda: self._engine.step(sender, decoded), lambda: self._is_due(sender, decoded, commit_before))
 
     def peer_disconnected(self, member: MemberId) -> None:
         """Handle a closed connection to `member`. If it is the leader, an election starts soon."""
@@ -443,7 +443,7 @@ class Driver:
         except Exception as error:
             self._fatal(error)
 
-    def _is_due(self, sender: MemberId, message: ConsensusMessage, commit: int) -> bool:
+    def _is_due(self, sender: MemberId, message: ConsensusMessage, commit_before: int) -> bool:
         """Return whether a message may have created work for a cycle.
 
         The most frequent message creates none: the last follower's acknowledgement of entries that are already
@@ -453,8 +453,9 @@ class Driver:
         role = self._engine.role
         if not isinstance(message, AppendReply) or message.rejected or not isinstance(role, Leader):
             return True
-        complete = sender in role.progress and role.progress[sender].match == engine.log.last_index
-        return not complete or engine.commit_index != commit or role.transfer is not None or bool(role.leaving)
+        has_whole_log = sender in role.progress and role.progress[sender].match == engine.log.last_index
+        has_committed = engine.commit_index != commit_before
+        return not has_whole_log or has_committed or role.transfer is not None or bool(role.leaving)
 
     def _schedule(self) -> None:
         if self._running and not self._cycle_due:
@@ -521,12 +522,12 @@ class Driver:
     def _apply_page(self) -> bool:
         """Apply committed entries for one time slice. Return whether a proposal completed."""
         engine = self._engine
-        waiting = self._proposals.in_log
+        callbacks = self._proposals.in_log
         completed = False
         first = engine.applied_index + 1
         if first > engine.commit_index or engine.installing:
             return completed
-        until = self._clock.now() + APPLY_SECONDS_MAX
+        deadline = self._clock.now() + APPLY_SECONDS_MAX
         for entry in engine.log.slice(first, engine.commit_index, APPLY_BYTES_MAX):
             result: object = None
             if entry.kind == EntryKind.DATA:
@@ -534,11 +535,11 @@ class Driver:
             engine.applied(entry.index)
             self._applied_bytes += entry.size
             self._applied_entries += 1
-            on_result = waiting.pop(entry.index, None)
+            on_result = callbacks.pop(entry.index, None)
             if on_result is not None:
                 completed = True
                 on_result(result)
-            if self._clock.now() >= until:
+            if self._clock.now() >= deadline:
                 break
         if engine.applied_index < engine.commit_index or engine.transferring is not None:
             self._schedule()
@@ -632,14 +633,14 @@ class Driver:
 
     def _arm_timer(self) -> None:
         """Set the timer for the next deadline, but at most one heartbeat interval ahead so that pauses are detected."""
-        wait = min(max(self._engine.wait_ms(), 1), self._settings.heartbeat_ms) / 1000
-        due = self._clock.now() + wait
+        wait_s = min(max(self._engine.wait_ms(), 1), self._settings.heartbeat_ms) / 1000
+        due_at = self._clock.now() + wait_s
         if self._timer is not None:
-            if self._timer_due <= due + 0.0005:
+            if self._timer_due <= due_at + 0.0005:
                 return
             self._timer.cancel()
-        self._timer_due = due
-        self._timer = self._loop.call_later(wait, self._on_timer, TURNS_BEFORE_TICK)
+        self._timer_due = due_at
+        self._timer = self._loop.call_later(wait_s, self._on_timer, TURNS_BEFORE_TICK)
 
     def _on_timer(self, turns: int) -> None:
         if turns:
@@ -652,18 +653,18 @@ class Driver:
 
     # --- storage ---
 
-    def _save(self, save: SaveRequest, after: tuple[OutgoingMessage, ...], *, apply_follows: bool = False) -> None:
-        """Make `save` durable, then send `after`. Set `apply_follows` if the caller applies committed entries next."""
+    def _save(self, save: SaveRequest, messages: tuple[OutgoingMessage, ...], *, apply_follows: bool = False) -> None:
+        """Make `save` durable, then send `messages`. `apply_follows` means that the caller applies entries next."""
         engine = self._engine
         role = self._engine.role
 
         def make_durable() -> None:
-            if (done := self._writer.save(save, after)) is not None:
+            if (done := self._writer.save(save, messages)) is not None:
                 self._saved(done)
 
         def is_due() -> bool:  # A redundant cycle after every save would cost as much as the save.
-            behind = engine.applied_index < engine.commit_index and not apply_follows
-            return behind or engine.role is not role or engine.log.has_unsaved
+            is_behind = engine.applied_index < engine.commit_index and not apply_follows
+            return is_behind or engine.role is not role or engine.log.has_unsaved
 
         self._handle(make_durable, is_due)
 

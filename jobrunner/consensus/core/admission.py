@@ -48,10 +48,10 @@ def admit_new(directory: str, peer_statuses: Collection[PeerStatus], *, others: 
     if any(not status.new and status.heard != directory for status in peer_statuses):
         return Admission.JOIN
     if wait_for_all:
-        needed = others
+        responses_needed = others
     else:
-        needed = min(others, majority(others + 1))
-    if len(peer_statuses) >= needed:
+        responses_needed = min(others, majority(others + 1))
+    if len(peer_statuses) >= responses_needed:
         return Admission.BOOTSTRAP
     return Admission.WAIT
 

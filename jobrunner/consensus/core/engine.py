@@ -97,12 +97,12 @@ class Engine(MemberState, ABC):
         """Return the time until the next deadline that requires a `tick`."""
         role = self.role
         if isinstance(role, Leader):
-            due = role.heartbeat_due_ms
+            due_ms = role.heartbeat_due_ms
             if role.transfer is not None:
-                due = min(due, role.transfer.deadline_ms)
+                due_ms = min(due_ms, role.transfer.deadline_ms)
         else:
-            due = role.deadline_ms
-        return max(due - self.now_ms, 0)
+            due_ms = role.deadline_ms
+        return max(due_ms - self.now_ms, 0)
 
     def advance(self, elapsed_ms: int) -> None:
         """Advance the clock by `elapsed_ms`. Only `tick` checks deadlines."""
@@ -296,23 +296,23 @@ class Engine(MemberState, ABC):
     def ready(self) -> Ready:
         """Return the pending output. Each item is returned only once."""
         role = self.role
-        after: tuple[OutgoingMessage, ...] = ()
+        after_persist: tuple[OutgoingMessage, ...] = ()
         if isinstance(role, Leader):
             leader.begin_reads(self, role)
             leader.send_all(self, role)
             leader.finish_transfer(self, role)
         save = self._next_save()
         if save is not None:
-            after = tuple(self.after_persist)
+            after_persist = tuple(self.after_persist)
             self.after_persist.clear()
         elif self.saving is None:
             self.send_now += self.after_persist  # The state they depend on is already durable.
             self.after_persist.clear()
-        now = tuple(self.send_now)
+        send_now = tuple(self.send_now)
         self.send_now.clear()
         reads = tuple(self.reads_ready)
         self.reads_ready.clear()
-        return Ready(now, save, after, reads)
+        return Ready(send_now, save, after_persist, reads)
 
     def _next_save(self) -> SaveRequest | None:
         """Return the next save, or None if one is in flight or nothing has changed."""
@@ -331,20 +331,20 @@ class Engine(MemberState, ABC):
     def saved(self) -> None:
         """Mark the in-flight save as durable."""
         assert self.saving is not None
-        install = self.saving.snapshot
+        snapshot = self.saving.snapshot
         self.durable = self.saving.state
         self.saving = None
-        if install is not None:
+        if snapshot is not None:
             self.received_snapshot = self.incoming = None
-            self.log.reset(install.index, install.term)
-            self.log.memberships.start_after_snapshot(install.index, install.membership)
-            self.commit_index = self.applied_index = install.index
+            self.log.reset(snapshot.index, snapshot.term)
+            self.log.memberships.start_after_snapshot(snapshot.index, snapshot.membership)
+            self.commit_index = self.applied_index = snapshot.index
         else:
             self.log.mark_saved()
         if isinstance(self.role, Leader):
             leader.advance_commit(self, self.role)
         else:
-            self.on_saved(installed=install is not None)
+            self.on_saved(installed=snapshot is not None)
 
     def installed(self, snapshot: SnapshotReader) -> None:
         """Mark the in-flight snapshot installation as durable. The state machine must already be restored from it."""

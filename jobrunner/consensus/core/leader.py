@@ -55,8 +55,8 @@ def quorum_timeout_ms(me: MemberState) -> int:
 
 def has_active_quorum(me: MemberState, role: Leader) -> bool:
     since_ms = me.now_ms - quorum_timeout_ms(me)
-    heard = sum(1 for voter in me.voters if voter == me.member or role.progress[voter].heard_ms > since_ms)
-    return heard >= me.quorums.commit
+    active_count = sum(1 for voter in me.voters if voter == me.member or role.progress[voter].heard_ms > since_ms)
+    return active_count >= me.quorums.commit
 
 
 def resign(me: MemberState, role: Leader) -> None:
@@ -145,12 +145,12 @@ def _readiness(me: MemberState, progress: Progress) -> tuple[bool, bool, int]:
 
 def finish_transfer(me: MemberState, role: Leader) -> None:
     """Send TimeoutNow to the target once it has the whole log and every entry is committed and applied."""
-    last = me.log.last_index
+    last_index = me.log.last_index
     # A target that lacks entries would depose this leader with its higher term, and might then lose the election.
-    if role.transfer is None or role.transfer.sent or role.progress[role.transfer.target].match < last:
+    if role.transfer is None or role.transfer.sent or role.progress[role.transfer.target].match < last_index:
         return
     # Wait for pending proposals to commit. After stepping down, this leader could not report their outcome.
-    if me.applied_index == me.commit_index == last:
+    if me.applied_index == me.commit_index == last_index:
         role.transfer.sent = True
         me.send(role.transfer.target, TimeoutNow(me.term))
 
@@ -160,23 +160,23 @@ def finish_transfer(me: MemberState, role: Leader) -> None:
 
 def change_members(me: MemberState, role: Leader, change: Change) -> Entry:
     """Append the configuration that results from `change`. See `Engine.change_members`."""
-    before = me.membership
+    old_membership = me.membership
     if role.transfer is not None:
         raise Unavailable("a leadership transfer is in progress")
     if me.commit_index < role.noop_index:
         raise ChangePending("the new leader's first entry is not yet committed")
-    if before.index > me.commit_index:
+    if old_membership.index > me.commit_index:
         raise ChangePending("the previous membership change is not yet committed")
-    after = apply_change(before, change)
+    new_configuration = apply_change(old_membership, change)
     if isinstance(change, Promote):
         _check_caught_up(me, role, change.member)
     if not isinstance(change, AddLearner):
-        _check_quorum_after(me, role, change.member, after)
-    entry = config_entry(me.log.last_index + 1, me.term, after)
+        _check_quorum_after(me, role, change.member, new_configuration)
+    entry = config_entry(me.log.last_index + 1, me.term, new_configuration)
     me.log.append(entry)
-    for removed in before.members.keys() - me.members.keys():
+    for removed in old_membership.members.keys() - me.members.keys():
         if removed in role.progress:
-            role.leaving[removed] = LeavingMember(before.members[removed], entry.index)
+            role.leaving[removed] = LeavingMember(old_membership.members[removed], entry.index)
     track_all_members(me, role)
     return entry
 
@@ -193,14 +193,14 @@ def _check_caught_up(me: MemberState, role: Leader, member: MemberId) -> None:
         )
 
 
-def _check_quorum_after(me: MemberState, role: Leader, member: MemberId, after: Configuration) -> None:
+def _check_quorum_after(me: MemberState, role: Leader, member: MemberId, configuration: Configuration) -> None:
     """Raise QuorumAtRisk if too few of the new voters are responsive. See `voters_needed_for_change`."""
-    voters = [voter.id for voter in after.voters]
+    voters = [voter.id for voter in configuration.voters]
     commit_quorum = me.settings.commit_quorum
     since_ms = me.now_ms - me.settings.election_ms
-    heard = {me.member, *(peer for peer, progress in role.progress.items() if progress.heard_ms >= since_ms)}
-    responsive = len(heard.intersection(voters))
-    removes_responsive = member in heard and member not in voters
+    heard_from = {me.member, *(peer for peer, progress in role.progress.items() if progress.heard_ms >= since_ms)}
+    responsive = len(heard_from.intersection(voters))
+    removes_responsive = member in heard_from and member not in voters
     needed = voters_needed_for_change(len(me.voters), len(voters), commit_quorum, removes_responsive=removes_responsive)
     if responsive < needed:
         raise QuorumAtRisk(
@@ -265,11 +265,11 @@ def on_snapshot_reply(me: MemberState, role: Leader, sender: MemberId, message: 
 
 def retransmit_timed_out(me: MemberState, progress: Progress) -> None:
     """Retransmit messages that went unacknowledged for an election timeout. Called on every heartbeat."""
-    silent = me.now_ms - progress.advanced_ms >= me.settings.election_ms
-    if progress.snapshot is not None and silent:
+    has_timed_out = me.now_ms - progress.advanced_ms >= me.settings.election_ms
+    if progress.snapshot is not None and has_timed_out:
         progress.paused = False
         progress.advanced_ms = me.now_ms
-    elif progress.inflight and silent:
+    elif progress.inflight and has_timed_out:
         progress.probe()
 
 

@@ -81,9 +81,9 @@ class Log:
                 return index, run_term
             index = first - 1
             position -= 1
-        before = self.first_index - 1
-        if index >= before > 0 and self._before_term is not None and self._before_term <= term:
-            return before, self._before_term
+        before_first = self.first_index - 1
+        if index >= before_first > 0 and self._before_term is not None and self._before_term <= term:
+            return before_first, self._before_term
         return 0, 0
 
     def append(self, entry: Entry) -> None:
@@ -116,9 +116,9 @@ class Log:
         assert self.first_index <= index <= self.last_index, (index, self.last_index)
         while self._runs and self._runs[-1][0] >= index:
             self._runs.pop()
-        keep = max(index - self._cached_first, 0)
-        self._cached_bytes -= sum(entry.size for entry in self._cached[keep:])
-        del self._cached[keep:]
+        kept_count = max(index - self._cached_first, 0)
+        self._cached_bytes -= sum(entry.size for entry in self._cached[kept_count:])
+        del self._cached[kept_count:]
         self._cached_first = min(self._cached_first, index)
         del self._sizes[index - self.first_index :]
         self.last_index = index - 1
@@ -178,13 +178,13 @@ class Log:
         self.memberships.compact(index)
         del self._sizes[: index + 1 - self.first_index]
         self.first_index = index + 1
-        keep = bisect_right(self._runs, self.first_index, key=_first_of_run) - 1
-        del self._runs[: max(keep, 0)]
+        first_run = bisect_right(self._runs, self.first_index, key=_first_of_run) - 1
+        del self._runs[: max(first_run, 0)]
         if self._runs and self.last_index == index:
             self._runs.clear()
-        drop = min(max(self.first_index - self._cached_first, 0), len(self._cached))
-        self._cached_bytes -= sum(entry.size for entry in self._cached[:drop])
-        del self._cached[:drop]
+        dropped_count = min(max(self.first_index - self._cached_first, 0), len(self._cached))
+        self._cached_bytes -= sum(entry.size for entry in self._cached[:dropped_count])
+        del self._cached[:dropped_count]
         self._cached_first = max(self._cached_first, self.first_index)
 
     def reset(self, index: int, term: int | None) -> None:
@@ -209,10 +209,12 @@ class Log:
         if self._cached_bytes <= self._cache_bytes_max:
             return
         index = min(index, self.durable_index)
-        goal = self._cache_bytes_max * 3 // 4  # Evict in batches, because each eviction shifts the whole list.
-        drop = 0
-        while drop < len(self._cached) and self._cached[drop].index <= index and self._cached_bytes > goal:
-            self._cached_bytes -= self._cached[drop].size
-            drop += 1
-        del self._cached[:drop]
-        self._cached_first += drop
+        goal_bytes = self._cache_bytes_max * 3 // 4  # Evict in batches, because each eviction shifts the whole list.
+        dropped_count = 0
+        for entry in self._cached:
+            if entry.index > index or self._cached_bytes <= goal_bytes:
+                break
+            self._cached_bytes -= entry.size
+            dropped_count += 1
+        del self._cached[:dropped_count]
+        self._cached_first += dropped_count

@@ -41,8 +41,8 @@ def quorums_during_change(before: int, after: int, commit_quorum: int = 0) -> Qu
     """
     old = quorums_of(before, commit_quorum)
     new = quorums_of(after, commit_quorum)
-    everyone = max(before, after)
-    return Quorums(max(new.commit, everyone + 1 - old.election), max(new.election, everyone + 1 - old.commit))
+    voters_max = max(before, after)
+    return Quorums(max(new.commit, voters_max + 1 - old.election), max(new.election, voters_max + 1 - old.commit))
 
 
 def voters_needed_for_change(before: int, after: int, commit_quorum: int, *, removes_responsive: bool) -> int:

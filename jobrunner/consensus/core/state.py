@@ -29,8 +29,8 @@ def quorums_in(log: Log, commit_index: int, commit_quorum: int) -> Quorums:
     latest = log.memberships.current
     if not commit_quorum or latest.index <= commit_index:
         return quorums_of(len(latest.voters), commit_quorum)
-    before = log.memberships.at(latest.index - 1).voters or latest.voters
-    return quorums_during_change(len(before), len(latest.voters), commit_quorum)
+    earlier_voters = log.memberships.at(latest.index - 1).voters or latest.voters
+    return quorums_during_change(len(earlier_voters), len(latest.voters), commit_quorum)
 
 
 class MemberState:
@@ -69,8 +69,8 @@ class MemberState:
         self.reads_requested = 0
         self.elections = 0  # Elections started by this process.
         self._acknowledged: dict[MemberId, tuple[int, int]] = {}  # From earlier terms as leader. See `acknowledged_by`.
-        alone = list(self.voters) == [member]
-        self.role: Role = Follower(0 if alone else self.election_deadline())
+        is_only_voter = list(self.voters) == [member]
+        self.role: Role = Follower(0 if is_only_voter else self.election_deadline())
 
     @property
     def membership(self) -> Membership:
@@ -110,13 +110,14 @@ class MemberState:
     def has_live_leader(self) -> bool:
         """Return whether this member knows of a live leader.
 
-        A follower considers the leader live if it heard from it within the minimum election timeout; a member that asks
-        for an election is then probably the only one that lost contact. A leader is live until its quorum check fails.
+        A follower considers the leader live if the leader was heard from within the minimum election timeout. Another
+        member that asks for an election is then probably the only one that lost contact. A leader considers itself live
+        until its quorum check fails.
         """
         role = self.role
         if isinstance(role, Follower):
-            heard = role.leader is not None and self.now_ms - role.heard_ms < self.settings.election_ms
-            return heard and not role.disconnected
+            heard_recently = role.leader is not None and self.now_ms - role.heard_ms < self.settings.election_ms
+            return heard_recently and not role.disconnected
         return isinstance(role, Leader)
 
     def leader_role(self) -> Leader:

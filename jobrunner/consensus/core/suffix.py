@@ -74,10 +74,10 @@ def add_piece(me: MemberState, piece: Append | SnapshotChunk) -> CopyPosition | 
     """
     if isinstance(piece, SnapshotChunk):
         if me.incoming is not None and me.incoming.matches(piece):
-            before = len(me.incoming.data)
+            size_before = len(me.incoming.data)
         else:
-            before = -1
-        if follower.add_chunk(me, piece) or me.incoming is None or len(me.incoming.data) == before:
+            size_before = -1
+        if follower.add_chunk(me, piece) or me.incoming is None or len(me.incoming.data) == size_before:
             return None
         return end_position(me)
     log = me.log

@@ -8,7 +8,7 @@ There are three differences from the paper:
 
 - While a member hears from a leader, it sends no heartbeats and does not count toward another member's quorum. An idle
   group is quieter, and one broken link does not replace a leader that can still commit.
-- A member may have missed membership changes, so it judges by the voters of the most up-to-date log that it hears of.
+- A member may have missed membership changes, so it uses the voters of the most up-to-date log that it hears of.
 - A leader can ask a member to take over. That member first checks that it is quorum-connected, because a failed prepare
   phase would depose a leader that needs only a commit quorum, and nobody might be able to succeed it.
 """
@@ -101,10 +101,10 @@ def _check_leader(me: PaxosState, role: Elector) -> None:
         return
     if role.connected_ms is None:
         role.connected_ms = me.now_ms
-    better = ranked[: ranked.index(me.member)]
-    if any(member in me.replies and me.replies[member][1].quorum_connected for member in better):
+    better_ranked = ranked[: ranked.index(me.member)]
+    if any(member in me.replies and me.replies[member][1].quorum_connected for member in better_ranked):
         wait_ms = me.settings.election_ms  # Bounded, or members with different preferences would deadlock.
-    elif any(member != role.lost_leader for member in better):
+    elif any(member != role.lost_leader for member in better_ranked):
         wait_ms = HEAD_START_HEARTBEATS * me.settings.heartbeat_ms
     else:
         wait_ms = 0

@@ -161,8 +161,8 @@ def has_quorum(me: PaxosState, role: Proposer) -> bool:
     """Return whether an election quorum has promised, counting only members whose logs are not ahead of this log."""
     if me.member not in me.voters or not me.has_durable_own_vote:
         return False
-    covered = sum(member in me.voters and promise.end <= me.log_end for member, promise in role.promises.items())
-    return 1 + covered >= me.quorums.election
+    not_ahead = [member for member, promise in role.promises.items() if promise.end <= me.log_end]
+    return 1 + sum(member in me.voters for member in not_ahead) >= me.quorums.election
 
 
 def _fetch(me: PaxosState, role: Proposer, donor: MemberId, position: suffix.CopyPosition) -> None:

@@ -26,7 +26,7 @@ class RaftState(MemberState):
     def __init__(self, **durable: Any) -> None:
         # (last index, last term) of members whose pre-vote requests showed a more up-to-date log. See `catch_up.py`.
         self.donors: dict[MemberId, tuple[int, int]] = {}
-        self.quick_election_until_ms = 0
+        self.quick_election_until_ms = 0  # Until this time, election timeouts are about one heartbeat interval.
         super().__init__(**durable)
         assert not self.settings.commit_quorum, "Raft uses majorities"
 

@@ -173,11 +173,11 @@ def _is_torn(data: bytes, offset: int, header: SegmentHeader) -> bool:
     length = _head_length(data, offset, header)
     if length is not None and offset + length > len(data):
         return True
-    written = end_of(data, offset)
-    if length is not None and offset + length < written:
+    written_end = end_of(data, offset)
+    if length is not None and offset + length < written_end:
         return False
     start = offset
-    frame_end = max(offset + (length or FRAME_BYTES), written)
+    frame_end = max(offset + (length or FRAME_BYTES), written_end)
     while start < frame_end:
         end = min(start // SECTOR * SECTOR + SECTOR, frame_end)
         if not any(data[start:end]):
@@ -245,19 +245,19 @@ class FrameIndex:
 
     def add(self, first: int, number: int, offset: int, length: int) -> None:
         """Add a frame. Its entries replace all entries from `first` on."""
-        keep = len(self.firsts)
-        while keep and self.firsts[keep - 1] >= first:
-            keep -= 1
+        kept_count = len(self.firsts)
+        while kept_count and self.firsts[kept_count - 1] >= first:
+            kept_count -= 1
         for column, value in zip(self._columns(), (first, number, offset, length), strict=True):
-            del column[keep:]
+            del column[kept_count:]
             column.append(value)
 
     def drop_segment(self, number: int) -> None:
-        keep = 0
-        while keep < len(self.numbers) and self.numbers[keep] <= number:
-            keep += 1
+        dropped_count = 0
+        while dropped_count < len(self.numbers) and self.numbers[dropped_count] <= number:
+            dropped_count += 1
         for column in self._columns():
-            del column[:keep]
+            del column[:dropped_count]
 
     def _columns(self) -> "tuple[array[int], array[int], array[int], array[int]]":
         return self.firsts, self.numbers, self.offsets, self.lengths

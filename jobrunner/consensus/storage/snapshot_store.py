@@ -20,7 +20,7 @@ logger = logging.getLogger(__name__)
 
 SUFFIX = ".snapshot"
 # Smaller snapshots are reread on demand, so they use no memory while the log is loading.
-KEPT_BYTES_MIN = 8_388_608
+CACHED_BYTES_MIN = 8_388_608
 
 
 class StoredSnapshot:
@@ -82,7 +82,7 @@ def newest_snapshot(files: FileSystem, directory: str) -> StoredSnapshot | None:
             continue
         file.sync()
         cached_data = None
-        if file.size() >= KEPT_BYTES_MIN:
+        if file.size() >= CACHED_BYTES_MIN:
             cached_data = snapshot.data
         return StoredSnapshot(
             index=snapshot.index, term=snapshot.term, membership=snapshot.membership, file=file, data=cached_data

@@ -302,7 +302,8 @@ class LogStore:
                 raise CorruptData(f"{_segment_path(self.directory, number - 1)} is missing", path=self.directory)
             self._load_segment(self.log, number, is_last=number == numbers[-1])
         last = self._segments[-1]
-        last.file.write(last.last_frame, last.file.read(last.last_frame, last.size - last.last_frame))
+        last_frame = last.file.read(last.last_frame, last.size - last.last_frame)
+        last.file.write(last.last_frame, last_frame)  # Rewrite it, in case an earlier sync of it failed.
         for segment in self._segments:
             segment.file.sync()
         self._files.sync_dir(self.directory)
@@ -407,7 +408,7 @@ class LogStore:
     def _check_record(self, frame: LogFrame, log: Log, path: str) -> None:
         """Raise CorruptData if a record is inconsistent with the preceding ones."""
         state = frame.save.state
-        before = self.state
+        previous = self.state
         problem = ""
         index = self._next_index - 1
         term = 0
@@ -415,14 +416,14 @@ class LogStore:
             index = min(index, frame.save.entries[0].index - 1)
             term = log.term_at(index) or 0
         for entry in frame.save.entries:
-            if entry.index != index + 1 or entry.index <= before.commit or not term <= entry.term <= state.term:
+            if entry.index != index + 1 or entry.index <= previous.commit or not term <= entry.term <= state.term:
                 problem = f"entry {entry} cannot follow {term}/{index}"
             index = entry.index
             term = entry.term
-        if state.term < before.term or (state.term == before.term and before.vote not in (None, state.vote)):
-            problem = f"term {state.term} vote {state.vote} cannot follow term {before.term} vote {before.vote}"
-        if not before.commit <= state.commit <= index:
-            problem = f"commit {state.commit} cannot follow {before.commit} in a log of {index}"
+        if state.term < previous.term or (state.term == previous.term and previous.vote not in (None, state.vote)):
+            problem = f"term {state.term} vote {state.vote} cannot follow term {previous.term} vote {previous.vote}"
+        if not previous.commit <= state.commit <= index:
+            problem = f"commit {state.commit} cannot follow {previous.commit} in a log of {index}"
         if problem:
             raise CorruptData(f"{path}: record at offset {frame.offset}: {problem}", path=path, offset=frame.offset)
 
@@ -485,22 +486,22 @@ class WriteGuard:
 
     def __init__(self, directory: str) -> None:
         self._directory = directory
-        self._failed: BaseException | None = None
+        self._failure: BaseException | None = None
 
     def __enter__(self) -> None:
-        if self._failed is not None:
-            raise StorageFailed(f"{self._directory}: an earlier write failed: {self._failed}") from self._failed
+        if self._failure is not None:
+            raise StorageFailed(f"{self._directory}: an earlier write failed: {self._failure}") from self._failure
 
     def __exit__(self, kind: object, error: BaseException | None, trace: object) -> None:
         if isinstance(error, OSError):
             error_class = CorruptData if isinstance(error, FileNotFoundError) else StorageFailed
-            self._failed = error_class(f"{self._directory}: {error}", path=self._directory)
-            raise self._failed from error
-        self._failed = self._failed or error
+            self._failure = error_class(f"{self._directory}: {error}", path=self._directory)
+            raise self._failure from error
+        self._failure = self._failure or error
 
     @property
     def has_failed(self) -> bool:
-        return self._failed is not None
+        return self._failure is not None
 
 
 @contextmanager

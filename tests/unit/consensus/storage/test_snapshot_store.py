@@ -12,7 +12,7 @@ from jobrunner.consensus.core.membership import Membership
 from jobrunner.consensus.core.messages import Configuration, Entry, EntryKind, Member
 from jobrunner.consensus.core.ready import HardState, SaveRequest
 from jobrunner.consensus.core.snapshot import IncomingSnapshot, Snapshot, decode_snapshot, encode_head, read_chunk
-from jobrunner.consensus.storage.snapshot_store import KEPT_BYTES_MIN, newest_snapshot, write_snapshot
+from jobrunner.consensus.storage.snapshot_store import CACHED_BYTES_MIN, newest_snapshot, write_snapshot
 from jobrunner.consensus.storage.store import LogStore, init_store
 from jobrunner.support.errors import CorruptData, LogTooNew
 from jobrunner.support.ids import MemberId
@@ -59,7 +59,7 @@ def test_any_changed_or_missing_snapshot_byte_is_detected() -> None:
 
 def test_large_snapshot_is_read_once_at_startup(tmp_path: Path) -> None:
     """Reading it twice would prolong the restart."""
-    large = Snapshot(12, 2, GROUP, bytes(KEPT_BYTES_MIN))
+    large = Snapshot(12, 2, GROUP, bytes(CACHED_BYTES_MIN))
     write_snapshot(RealFileSystem(), str(tmp_path), large)
     found = newest_snapshot(RealFileSystem(), str(tmp_path))
     assert found is not None
