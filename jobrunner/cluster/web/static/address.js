@@ -14,8 +14,8 @@ export function read() {
 
 export function href(route) {
   const { tz } = read();
-  const given = Object.entries({ tz, ...route }).filter(([, value]) => value !== undefined && value !== "");
-  return "?" + new URLSearchParams(given).toString().replaceAll("%2F", "/");
+  const parameters = Object.entries({ tz, ...route }).filter(([, value]) => value !== undefined && value !== "");
+  return "?" + new URLSearchParams(parameters).toString().replaceAll("%2F", "/");
 }
 
 // Navigate to a URL. With `replace`, no browser history entry is added.

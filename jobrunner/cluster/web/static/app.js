@@ -23,7 +23,7 @@ const FAILURES_MAX = 2; // Consecutive requests without a response before failin
 const CACHED_MAX = 20; // Views cached for the browser's back button.
 
 const cache = new Map(); // URL -> data.
-let route, view, data, problem, nextRefreshAt = 0, busy = false, refreshAgain = false, timer, streaming = false, loginError = "", failures = 0, headAt = 0, headTimer = null, frame = null;
+let route, view, data, problem, nextRefreshAt = 0, isLoading = false, refreshAgain = false, timer, streaming = false, loginError = "", failures = 0, headAt = 0, headTimer = null, frame = null;
 let session = { cluster: null, role: "view", user: "" };
 
 // Return a function that updates a view's data, and redraws only if that view is still shown.
@@ -33,25 +33,25 @@ const updaterOf = (target) => (change) => {
 };
 
 function open() {
-  const before = route && href({ ...route, from: "", to: "", tz: "" });
+  const previousAddress = route && href({ ...route, from: "", to: "", tz: "" });
   route = read();
   setUtc(route.tz === "utc");
   const address = href({ ...route, from: "", to: "", tz: "" });
-  if (address === before) return draw(); // Only the timeline or the time zone has changed.
+  if (address === previousAddress) return draw(); // Only the timeline or the time zone has changed.
   view = route.attempt ? attempt : route.job ? job : { cluster, locks }[route.view] ?? jobs;
   data = cache.get(address) ?? {};
   cache.delete(address);
   cache.set(address, data);
   if (cache.size > CACHED_MAX) cache.delete(cache.keys().next().value);
-  [problem, busy] = [null, false];
-  if (before) scrollTo(0, 0);
+  [problem, isLoading] = [null, false];
+  if (previousAddress) scrollTo(0, 0);
   draw();
   return refresh();
 }
 
 async function refresh() {
-  if (busy) { refreshAgain = true; return; }
-  [busy, refreshAgain] = [true, false];
+  if (isLoading) { refreshAgain = true; return; }
+  [isLoading, refreshAgain] = [true, false];
   clearTimeout(timer);
   const target = data;
   const began = Date.now();
@@ -67,7 +67,7 @@ async function refresh() {
     if (target === data) problem = error;
   } finally {
     if (target === data) {
-      busy = false;
+      isLoading = false;
       nextRefreshAt = Date.now() + Math.min(POLL_MS, Math.max(REFRESH_MS_MIN, BACKOFF * (Date.now() - began)));
       draw();
       const wait = refreshAgain || failures ? nextRefreshAt - Date.now() : view.every?.(data) ?? (streaming && !problem ? null : POLL_MS);

@@ -24,10 +24,10 @@ export async function load(route, put, data) {
   put({ job, attempts: page.attempts, selected, number });
   if (!selected) return;
   await Promise.all(STREAMS.map(async (stream) => {
-    const before = data.logs?.[stream] ?? { text: "", next: -FIRST_BYTES };
-    if (before.ended) return;
-    const chunk = await getLog(selected.attempt, stream, before.next).catch((problem) => ({ text: "", problem: problem.message }));
-    const log = { ...before, ...chunk, text: before.text + chunk.text, ended: selected.state !== "running" && !chunk.text };
+    const loaded = data.logs?.[stream] ?? { text: "", next: -FIRST_BYTES };
+    if (loaded.ended) return;
+    const chunk = await getLog(selected.attempt, stream, loaded.next).catch((problem) => ({ text: "", problem: problem.message }));
+    const log = { ...loaded, ...chunk, text: loaded.text + chunk.text, ended: selected.state !== "running" && !chunk.text };
     put({ logs: { ...data.logs, [stream]: log } });
   }));
 }
@@ -77,8 +77,8 @@ const ORIGINS = { worker: "from the worker", store: "from the log archive", tail
 
 function logOrigin(logs) {
   const known = STREAMS.map((stream) => logs[stream]).filter(Boolean);
-  const cut = known.find((log) => log.skipped);
-  return [ORIGINS[known.find((log) => log.text)?.origin], cut && `the last ${bytes(FIRST_BYTES)}`].filter(Boolean).join(", ");
+  const truncated = known.find((log) => log.skipped);
+  return [ORIGINS[known.find((log) => log.text)?.origin], truncated && `the last ${bytes(FIRST_BYTES)}`].filter(Boolean).join(", ");
 }
 
 const others = (job, attempts, selected) => html`

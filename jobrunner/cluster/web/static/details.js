@@ -31,7 +31,7 @@ function memoized(tasks, name, make) {
 }
 
 // The worker to highlight in charts, or undefined.
-const markedOf = ({ job }) => job.advice.find((hint) => hint.worker !== null)?.worker;
+const highlightedWorker = ({ job }) => job.advice.find((hint) => hint.worker !== null)?.worker;
 
 export const advice = ({ job }, route) => job.advice.length ? html`
   <ul class="advice" aria-label="Advice">${job.advice.map((hint) => html`
@@ -49,7 +49,7 @@ export function timeline(data, route, put) {
   const note = view ? html`<a href=${href({ ...route, from: "", to: "" })}>Reset zoom</a>` : "drag to zoom, click an attempt to open it";
   return section("Timeline", html`
     <job-timeline role="img" aria-label="Attempts by worker and time. The table below has the same data."
-      .data=${{ all: tasks, submitted: Date.parse(job.submitted_at), installMs: 1000 * (job.phases.map?.install?.seconds ?? 0), view, onzoom, onopen: attemptOpener(data), marked: markedOf(data) }}></job-timeline>
+      .data=${{ all: tasks, submitted: Date.parse(job.submitted_at), installMs: 1000 * (job.phases.map?.install?.seconds ?? 0), view, onzoom, onopen: attemptOpener(data), marked: highlightedWorker(data) }}></job-timeline>
     <details @toggle=${(event) => put({ listed: event.target.open })}><summary>As a table</summary>
       ${data.listed ? longest(data) : nothing}</details>`, note);
 }
@@ -63,9 +63,9 @@ function longest({ job, tasks }) {
   const took = (index) => tasks.ended[index] - tasks.began[index];
   const shown = memoized(tasks, "longest", () => {
     const times = tasks.ended.map((ended, index) => ended - tasks.began[index]).subarray(0, tasks.count);
-    const least = times.slice().sort().at(-SHOWN_MAX) ?? 0;
+    const threshold = times.slice().sort().at(-SHOWN_MAX) ?? 0;
     const indexes = [];
-    times.forEach((time, index) => { if (time >= least) indexes.push(index); });
+    times.forEach((time, index) => { if (time >= threshold) indexes.push(index); });
     return indexes.sort((a, b) => took(b) - took(a)).slice(0, SHOWN_MAX);
   });
   const submitted = Date.parse(job.submitted_at);
@@ -89,7 +89,7 @@ export function sizes(data, route, put) {
     <button type="button" aria-pressed=${stage === selected[0]} @click=${() => put({ sized: stage.name })}>${stage.name}</button>`)}</span>` : selected[0].name;
   return section("Duration by input size", html`
     <time-size role="img" aria-label="Duration of each task by bytes read. The timeline's table has the same data."
-      .data=${{ all: tasks, stage: selected[1], submitted: Date.parse(job.submitted_at), onopen: attemptOpener(data), marked: markedOf(data) }}></time-size>`, choice);
+      .data=${{ all: tasks, stage: selected[1], submitted: Date.parse(job.submitted_at), onopen: attemptOpener(data), marked: highlightedWorker(data) }}></time-size>`, choice);
 }
 
 export function partitions({ job }) {
@@ -206,8 +206,8 @@ const named = ({ task, attempt }) => (attempt === null ? task : `${task}/${attem
 
 export function history({ job, history: events, historyDropped, whole }, put) {
   if (!events?.length) return nothing;
-  const special = events.filter((event) => !ROUTINE.has(event.what) || !event.task);
-  const shown = whole ? events : special.length > HISTORY_MAX ? grouped(special).slice(-HISTORY_MAX) : special;
+  const notable = events.filter((event) => !ROUTINE.has(event.what) || !event.task);
+  const shown = whole ? events : notable.length > HISTORY_MAX ? grouped(notable).slice(-HISTORY_MAX) : notable;
   return section("History", html`
     ${showAllButton(events, shown, "event", () => put({ whole: true }))}
     <ol class="history">${shown.map((event) => html`

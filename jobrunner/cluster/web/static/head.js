@@ -9,15 +9,15 @@ const BEHIND_MAX = 1000; // Warn about stale data if a master lags by more entri
 const VIEWS = [[undefined, "Jobs"], ["cluster", "Cluster"], ["locks", "Locks"]];
 
 // The theme follows the system unless the user has overridden it.
-const choice = () => { try { return localStorage.getItem("theme"); } catch { return null; } }; // Browsers may block storage.
+const storedTheme = () => { try { return localStorage.getItem("theme"); } catch { return null; } }; // Browsers may block storage.
 
-function paint(theme) {
+function applyTheme(theme) {
   if (theme) document.documentElement.dataset.theme = theme;
   dispatchEvent(new Event("theme"));
 }
 
-paint(choice());
-matchMedia("(prefers-color-scheme: dark)").addEventListener("change", () => paint(choice()));
+applyTheme(storedTheme());
+matchMedia("(prefers-color-scheme: dark)").addEventListener("change", () => applyTheme(storedTheme()));
 
 export const isDark = () => getComputedStyle(document.documentElement).colorScheme === "dark" ||
   (!document.documentElement.dataset.theme && matchMedia("(prefers-color-scheme: dark)").matches);
@@ -25,7 +25,7 @@ export const isDark = () => getComputedStyle(document.documentElement).colorSche
 function switchTheme() {
   const theme = isDark() ? "light" : "dark";
   try { localStorage.setItem("theme", theme); } catch { /* As above. */ }
-  paint(theme);
+  applyTheme(theme);
 }
 
 export const switchZone = (route) => go(href({ ...route, tz: route.tz === "utc" ? "" : "utc" }), { replace: true });

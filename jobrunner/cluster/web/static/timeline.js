@@ -163,8 +163,8 @@ class JobTimeline extends HTMLElement {
       const [factor, center] = [event.deltaY < 0 ? 0.7 : 1 / 0.7, plot.posToVal(plot.cursor.left, "x")];
       this.#zoom(center - (center - min) * factor, center + (max - center) * factor);
     } else if (panPx) {
-      const by = ((max - min) * panPx) / plot.over.clientWidth;
-      this.#zoom(min + by, max + by);
+      const shift = ((max - min) * panPx) / plot.over.clientWidth;
+      this.#zoom(min + shift, max + shift);
     } else return;
     event.preventDefault();
   }

@@ -80,5 +80,5 @@ export const attemptsOn = (attempts) => {
 
 export const task = (attempt) => attempt.split("/").slice(1).join("/");
 
-/** Where a record starts. The offset is negative if its input format does not report attempt. */
+// Where a record starts. The offset is negative if the input format does not report offsets.
 export const recordPlace = (position) => (inFile(position) ? `${inFile(position)} of ${position.url}` : position.url);
