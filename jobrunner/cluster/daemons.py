@@ -321,7 +321,6 @@ def _worker_settings(directory: ClusterDir, number: int | None, options: WorkerO
 
 
 def _restart_worker(directory: ClusterDir, number: int, options: WorkerOptions) -> None:
-    """Replace this process with a new worker."""
     argv = daemon_argv("worker", directory.path, number)
     for name, value in msgspec.structs.asdict(options).items():
         if value is not None:

@@ -370,13 +370,11 @@ def claim_directory(path: Path, settings: Settings, *, own_files: Iterable[str] 
     try:
         path.mkdir(mode=0o700, parents=True, exist_ok=True)
         check_writers(path, is_new=True)
-        foreign_files = [entry.name for entry in path.iterdir() if entry.name not in expected]
+        unknown = [entry.name for entry in path.iterdir() if entry.name not in expected]
     except OSError as error:
         raise SpecError(f"cannot use {path} as a cluster directory: {error.strerror or error}") from None
-    if foreign_files:
-        raise SpecError(
-            f"{path} is not empty and not a cluster directory (it holds {foreign_files[0]!r}): choose another"
-        )
+    if unknown:
+        raise SpecError(f"{path} is not empty and not a cluster directory (it holds {unknown[0]!r}): choose another")
 
 
 def add_worker(directory: ClusterDir, *, port: int) -> None:

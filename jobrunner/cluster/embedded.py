@@ -89,7 +89,7 @@ class EmbeddedCluster:
         self._supervisor = supervisor
         self._pids = pids
         self._directory_lock = directory_lock
-        self._resume_limits: ResumeSection | None = None  # Set once there is a job.
+        self._retention: ResumeSection | None = None  # Set once there is a job.
         self._job_count = 0
         self._watcher: threading.Thread | None = None
         self._on_failure: Callable[[str], None] | None = None
@@ -152,10 +152,8 @@ class EmbeddedCluster:
         self._is_between_jobs = False
         run_directory.record_job(self.directory, job, output)
         self._job_count += 1
-        self._resume_limits = self.settings.resume
-        threading.Thread(
-            target=_delete_killed_runs, args=(self._resume_limits,), name="killed-runs", daemon=True
-        ).start()
+        self._retention = self.settings.resume
+        threading.Thread(target=_delete_killed_runs, args=(self._retention,), name="killed-runs", daemon=True).start()
 
     def wait_for_masters(self) -> None:
         """Wait briefly until the masters listen, which is faster than letting the client fail and back off."""
@@ -206,7 +204,7 @@ class EmbeddedCluster:
         self._save_or_delete_finished_work()
         run_directory.forget_job(self.directory)
         self._committed_lineage = ""
-        self._resume_limits = None
+        self._retention = None
         self._on_failure = None
 
     def close_descriptors(self) -> None:
@@ -239,8 +237,8 @@ class EmbeddedCluster:
             with contextlib.suppress(OSError):
                 for lineage in cache_store().superseded_by(self._committed_lineage):
                     cache_store().delete(lineage)
-        elif self._resume_limits is not None:
-            run_directory.save_finished(self.directory, self._resume_limits)
+        elif self._retention is not None:
+            run_directory.save_finished(self.directory, self._retention)
 
 
 def _is_listening(address: str) -> bool:
@@ -389,7 +387,7 @@ class _Supervisor:
         self._children: list[_Child] = []
         self._fork_server: ForkServerHandle | None = fork_server
         self._path = Path()
-        self._finished_directories: tuple[str, ...] = ()
+        self._work_caches: tuple[str, ...] = ()  # The directories in which workers keep finished work.
         self._wakeup_reader, self._wakeup_writer = socket.socketpair()
 
     def run(self, owner_pid: int) -> int:
@@ -420,7 +418,7 @@ class _Supervisor:
         if len(directory.file.workers) > 1 or settings.notify or settings.web.listen:
             import_http()  # Once for all children. Other clusters rarely get or make an HTTP request.
         if settings.resume.bytes_max:
-            self._finished_directories = run_directory.finished_directories(path)
+            self._work_caches = run_directory.finished_directories(path)
         for daemon in directory.file.masters:
             self._children.append(_Child(f"master-{daemon.id}", partial(self._run_master, directory, daemon.id)))
         for daemon in directory.file.workers:
@@ -464,13 +462,7 @@ class _Supervisor:
             worker = msgspec.structs.replace(settings.worker, grace_ms=0)  # It stops only with the whole cluster.
             settings = msgspec.structs.replace(settings, worker=worker)
             return serve_worker_of(
-                directory,
-                number,
-                settings,
-                address,
-                fork_server,
-                handle_sigint=False,
-                finished=self._finished_directories,
+                directory, number, settings, address, fork_server, handle_sigint=False, finished=self._work_caches
             )
 
         return run_logged(serve)
@@ -498,7 +490,6 @@ class _Supervisor:
         return ready
 
     def _reap_children(self) -> None:
-        """Reap dead children and schedule their restarts."""
         while True:
             try:
                 pid, status = os.waitpid(-1, os.WNOHANG)

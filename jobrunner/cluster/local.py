@@ -145,7 +145,7 @@ def start_daemons(cluster: ClusterDir, daemons: Sequence[tuple[str, Daemon]]) ->
             _prepare_daemon(cluster, role, daemon)
         cluster.write()
         for _, daemon in daemons:
-            process = _STARTED_PROCESSES[daemon.pid]
+            process = _CHILDREN[daemon.pid]
             assert process.stdin is not None
             with contextlib.suppress(BrokenPipeError), process.stdin as pipe:  # `_start_problems` reports exits.
                 pipe.write(b"\n")
@@ -172,16 +172,16 @@ def _prepare_daemon(cluster: ClusterDir, role: str, daemon: Daemon) -> None:
         )
     daemon.pid = process.pid
     daemon.started = process_started(process.pid)
-    _STARTED_PROCESSES[process.pid] = process
+    _CHILDREN[process.pid] = process
 
 
 # Daemons started by this process, by pid. Only the parent can read their exit status.
-_STARTED_PROCESSES: dict[int, "subprocess.Popen[bytes]"] = {}
+_CHILDREN: dict[int, "subprocess.Popen[bytes]"] = {}
 
 
 def _exit_status(daemon: Daemon) -> int | None:
     """Return the exit status of a daemon started by this process, or None if it is running or not a child."""
-    process = _STARTED_PROCESSES.get(daemon.pid)
+    process = _CHILDREN.get(daemon.pid)
     if process is None:
         return None
     return process.poll()
@@ -190,7 +190,7 @@ def _exit_status(daemon: Daemon) -> int | None:
 def _just_died(cluster: ClusterDir) -> bool:
     """Return True if a previously started daemon has exited since `start_missing` saw it alive."""
     daemons = [*cluster.file.masters, *cluster.file.workers]
-    return any(not daemon.alive and daemon.pid not in _STARTED_PROCESSES for daemon in daemons)
+    return any(not daemon.alive and daemon.pid not in _CHILDREN for daemon in daemons)
 
 
 # --- waiting for the cluster -----------------------------------------------------------------------------------------
@@ -220,9 +220,7 @@ def masters_of(cluster: ClusterDir) -> MasterClient:
 async def _wait_accepting(cluster: ClusterDir, timeout_s: float) -> list[JobrunnerError]:
     masters = masters_of(cluster)
     deadline = time.monotonic() + timeout_s
-    request_timeout_s = (
-        cluster.settings().probe_timeout_s / 3
-    )  # Short, because dead daemons are noticed only between requests.
+    call_s = cluster.settings().probe_timeout_s / 3  # Short, because dead daemons are noticed only between requests.
     missing: list[str] | None = None  # None while there is no leader.
     try:
         while time.monotonic() < deadline:
@@ -230,7 +228,7 @@ async def _wait_accepting(cluster: ClusterDir, timeout_s: float) -> list[Jobrunn
             if cluster.file.ray is None and _just_died(cluster):
                 start_missing(cluster)
             try:
-                info = await whole_cluster(lambda request: masters.call(request, deadline_s=request_timeout_s))
+                info = await whole_cluster(lambda request: masters.call(request, deadline_s=call_s))
             except Unavailable:
                 missing = None
                 _start_problems(cluster, has_leader=False)
@@ -257,11 +255,7 @@ def _describe_unjoined(cluster: ClusterDir, info: ClusterInfo) -> list[str]:
     }
     down = {master.member for master in info.masters if master.role == "down"}
     # Do not wait for masters started by an earlier command: they may be down for a long time.
-    late = [
-        ("master", master)
-        for master in cluster.file.masters
-        if master.member in down and master.pid in _STARTED_PROCESSES
-    ]
+    late = [("master", master) for master in cluster.file.masters if master.member in down and master.pid in _CHILDREN]
     late += [("worker", worker) for worker in cluster.file.workers if worker.pid not in joined]
     return [
         f"{role} {daemon.id} (pid {daemon.pid}) has not joined the cluster (see {_log_of(cluster, role, daemon)})"

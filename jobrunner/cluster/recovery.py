@@ -107,10 +107,8 @@ class Recovery:
     @property
     def has_quorum(self) -> bool:
         """True if no acknowledged write can be missing: an election quorum survives, and none has a later log."""
-        survivors = self._surviving_voters()
-        return len(survivors) >= self.best_log.election_quorum and all(
-            log.order <= self.best_log.order for log in survivors
-        )
+        logs = self._surviving_voters()
+        return len(logs) >= self.best_log.election_quorum and all(log.order <= self.best_log.order for log in logs)
 
     def _surviving_voters(self) -> list[LogSummary]:
         """Return the logs of the surviving voters.

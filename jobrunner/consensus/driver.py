@@ -54,7 +54,6 @@ OnResult = Callable[[object], None]  # Receives a proposal's result or error.
 
 
 def _complete_future(future: "asyncio.Future[object]") -> OnResult:
-    """Return a callback that resolves `future`, unless it was cancelled."""
 
     def done(result: object) -> None:
         if future.done():

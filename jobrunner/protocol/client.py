@@ -155,12 +155,10 @@ def may_have_fewer_tasks(stages: Sequence[StageSpec], name: StageName) -> bool:
 
 
 def _check_balancing(stage: StageSpec, rule: BalancingRule, stages: Sequence[StageSpec]) -> None:
-    shuffle_positions = {position for position, edge in enumerate(stage.edges) if edge.kind == EdgeKind.SHUFFLE}
+    shuffles = {position for position, edge in enumerate(stage.edges) if edge.kind == EdgeKind.SHUFFLE}
     positions = [position for side in rule.sides for position in side]
-    are_sides_valid = (
-        all(rule.sides) and shuffle_positions.issuperset(positions) and len(set(positions)) == len(positions)
-    )
-    if not shuffle_positions or stage.is_side or not are_sides_valid:
+    are_sides_valid = all(rule.sides) and shuffles.issuperset(positions) and len(set(positions)) == len(positions)
+    if not shuffles or stage.is_side or not are_sides_valid:
         raise SpecError(f"stage {stage.name} has a rule for balancing that does not fit its edges")
     if rule.coalesces and not may_have_fewer_tasks(stages, stage.name):
         raise SpecError(f"stage {stage.name} cannot be coalesced, because other stages depend on its number of tasks")

@@ -105,14 +105,13 @@ class MapOutputsReader:
             return False
         rows = msgspec.msgpack.decode(self._received, type=EncodedRows)
         self._received = bytearray()
-        self._table = _updated(self._table, rows)
+        self._table = _with_rows(self._table, rows)
         if part.is_newest:
             self.outputs = self._table
         return part.is_newest
 
 
-def _updated(table: MapOutputs | None, rows: EncodedRows) -> MapOutputs:
-    """Return a table that includes `rows`."""
+def _with_rows(table: MapOutputs | None, rows: EncodedRows) -> MapOutputs:
     owners: dict[BlockOwner, int] = {}
     if table is not None and rows.partition is not None:
         if not rows.count:

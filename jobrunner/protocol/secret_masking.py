@@ -229,7 +229,6 @@ def _mask_arguments(arguments: Sequence[str]) -> Iterator[str]:
 
 
 def _mask_option(option: str, value: str) -> str:
-    """Redact an option's value or a positional argument."""
     name, equals, rest = value.partition("=")
     if option in ("--param", "--set") and equals:
         return f"{name}={mask_value(name, rest)}"
@@ -296,7 +295,6 @@ def _mask_named(text: str, is_secret: Callable[[str], bool]) -> str:
 
 
 def _end_of_value(text: str, name: re.Match[str]) -> int:
-    """Return the offset at which the value after a match of _NAME ends."""
     opening = name["quote"] or ""
     operator = name["operator"] or ""
     previous_char = text[name.start() - 1 : name.start()]
@@ -308,9 +306,7 @@ def _end_of_value(text: str, name: re.Match[str]) -> int:
         pattern = _QUOTED_VALUES.get(previous_char, _LINE)
     elif operator.endswith(" = ") and _CALL.match(text, name.end()):  # A line of code in a traceback.
         return name.end()
-    elif (
-        previous_char in _QUOTED_VALUES and previous_char not in name[0] and operator == "="
-    ):  # As in '--password=a b'.
+    elif previous_char in _QUOTED_VALUES and previous_char not in name[0] and operator == "=":  # '--password=a b'
         pattern = _QUOTED_VALUES[previous_char]
     else:
         pattern = _BARE_VALUE

@@ -214,7 +214,6 @@ class JobTally(msgspec.Struct, array_like=True):
         return replace(self, ledger=Ledger())
 
     def _add_counts(self, stage: StageTally, counts: _TaskCounts, *, sign: int) -> None:
-        """Add a task's counts, or subtract them if `sign` is -1."""
         names = self.ledger.names
         counters = {names[number]: sign * count for number, count in counts.counters.items()}
         add_counts(self.counters, counters)
@@ -351,10 +350,8 @@ def _complete_with_parallel(
 def _phases(stages: list[StageTally]) -> dict[str, PhaseTotals]:
     first, *others = stages
     spent_us = dict(first.phase_us)
-    byte_counts = dict(first.phase_bytes)
+    sizes = dict(first.phase_bytes)
     for stage in others:
         add_counts(spent_us, stage.phase_us)
-        add_counts(byte_counts, stage.phase_bytes)
-    return {
-        name: PhaseTotals(spent_us.get(name, 0) / 1e6, byte_counts.get(name)) for name in sorted(spent_us | byte_counts)
-    }
+        add_counts(sizes, stage.phase_bytes)
+    return {name: PhaseTotals(spent_us.get(name, 0) / 1e6, sizes.get(name)) for name in sorted(spent_us | sizes)}

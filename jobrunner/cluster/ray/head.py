@@ -275,9 +275,7 @@ def _local_address() -> str:
     import_ray()
     utils = importlib.import_module("ray._private.utils")
     from_environment = os.environ.get("RAY_ADDRESS", "")
-    if from_environment == "auto" or from_environment.startswith(
-        ("http://", "https://")
-    ):  # HTTP addresses are for `ray job`.
+    if from_environment == "auto" or from_environment.startswith(("http://", "https://")):  # HTTP is for `ray job`.
         from_environment = ""
     if from_environment or other_writers(utils.get_ray_address_file(None)):  # Any user can create that file in /tmp.
         return from_environment

@@ -93,16 +93,10 @@ def ray_up(directory: Path, address: str, settings: Settings) -> tuple[ClusterDi
 def _start_scaler(cluster: ClusterDir) -> None:
     from jobrunner.cluster.ray.scaler import ScalerActor  # Lazy, because it imports Ray.
 
-    prefer_this_node = placement.on_node(import_ray().get_runtime_context().get_node_id(), soft=True)
+    here = placement.on_node(import_ray().get_runtime_context().get_node_id(), soft=True)
     arguments = ClusterFiles.read(cluster), str(cluster.path)
     scaler = placement.create_actor(
-        cluster,
-        ScalerActor,
-        *arguments,
-        name="scaler-0",
-        scheduling_strategy=prefer_this_node,
-        get_if_exists=True,
-        max_restarts=-1,
+        cluster, ScalerActor, *arguments, name="scaler-0", scheduling_strategy=here, get_if_exists=True, max_restarts=-1
     )
     try:
         placement.results_of([scaler.check.remote()])

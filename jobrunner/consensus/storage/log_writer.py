@@ -65,7 +65,7 @@ class LogWriter:
         self._work: queue.SimpleQueue[tuple[SaveRequest, tuple[OutgoingMessage, ...]] | int | None] = (
             queue.SimpleQueue()
         )
-        self._thread = threading.Thread(target=self._write_and_sync, name="log-writer", daemon=True)
+        self._thread = threading.Thread(target=self._run_thread, name="log-writer", daemon=True)
         self._thread.start()
 
     def save(self, save: SaveRequest, after: tuple[OutgoingMessage, ...]) -> DurableSave | None:
@@ -100,8 +100,7 @@ class LogWriter:
             return True
         return sum(entry.size for entry in save.entries) > LOOP_BYTES_MAX
 
-    def _write_and_sync(self) -> None:
-        """Process queued work in the writer thread."""
+    def _run_thread(self) -> None:
         while (work := self._work.get()) is not None:
             try:
                 done = self._perform(work)

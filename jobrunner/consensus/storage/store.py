@@ -267,7 +267,6 @@ class LogStore:
         self._drop_segments(last)
 
     def _drop_segments(self, number: int) -> None:
-        """Delete the segments up to `number`, oldest first."""
         while self._segments[0].number <= number:
             segment = self._segments[0]
             with self._frames_lock:

@@ -412,7 +412,6 @@ def rerun_inputs(state: MasterState, job: JobRecord, stage: StageRecord, partiti
 
 
 def _rerun_lost(state: MasterState, job: JobRecord, source: StageRecord, partitions: Container[int]) -> None:
-    """Reopen the given tasks if their output was on a lost worker."""
     lost_workers = source.outputs.keys() - state.sessions.live.keys()
     lost = [partition for owner in lost_workers for partition in source.outputs_at(owner) if partition in partitions]
     # `lost_workers` is a set, and every master must reopen the tasks in the same order.

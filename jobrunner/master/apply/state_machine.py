@@ -386,7 +386,6 @@ def _speculate(state: MasterState, command: commands.Speculate) -> Result:
 
 
 def _end_attempts(state: MasterState, command: commands.EndAttempts) -> Result:
-    """Apply a worker's report and return one verdict per item."""
     is_live = command.session in state.sessions.live
     verdicts = []
     for item in command.items:

@@ -88,7 +88,6 @@ class ZooKeeperSession:
         return f"{number}:{password.hex()}"
 
     def _call(self, call: str, *args: Any, **options: Any) -> Any:
-        """Call a client method with a timeout of CALL_S."""
         if self._session_id() != self.id:
             raise ExternalSessionEnded
         try:

@@ -51,7 +51,7 @@ class CorruptionMonitor:
         self._undecided = False
 
     def applied(self, index: int, command: AnyCommand, state: MasterState) -> None:
-        """Forward an applied entry to the check. Raises CorruptData if this master must stop."""
+        """Raises CorruptData if this master must stop."""
         # The failpoint corrupts the first part of the state, so trigger it just before that part is hashed.
         if isinstance(command, HashState) and not command.source and not command.row:
             _inject_corruption(state)
@@ -93,21 +93,20 @@ class CorruptionMonitor:
             self._running = None
 
     async def _compare(self, own_hash: StateHash) -> None:
+        index = own_hash.index
         members = list(self._members())
         replies = await asyncio.gather(*(self._fetch_hash(member, own_hash) for member in members))
         hashes = {member.id: reply for member, reply in zip(members, replies, strict=True) if reply is not None}
         comparison = compare_hashes(len(members), hashes, own_hash)
         if comparison.undecided and not self._undecided:
-            logger.error(
-                "the masters' states differ after entry %d, and no majority agrees: %s", own_hash.index, hashes
-            )
+            logger.error("the masters' states differ after entry %d, and no majority agrees: %s", index, hashes)
         self._undecided = comparison.undecided
         if comparison.undecided or len(hashes) < len(members):
             self._check.mark_inconclusive()
         for member in comparison.differing:
             reason = f"its hash is {hashes[member].hash[:12]}, a majority of masters has another"
-            logger.critical("master %s must stop: %s (entry %d)", member, reason, own_hash.index)
-            await self._propose(StopMaster(member, own_hash.index, reason))
+            logger.critical("master %s must stop: %s (entry %d)", member, reason, index)
+            await self._propose(StopMaster(member, index, reason))
 
     async def _fetch_hash(self, member: Member, own_hash: StateHash) -> StateHash | None:
         if member.id == self._member:

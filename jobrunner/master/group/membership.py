@@ -197,8 +197,8 @@ class GroupMembership:
         section = self._config.settings.raft
         commit_quorum = self._config.settings.cluster.commit_quorum
         loop = asyncio.get_running_loop()
-        responsive_count = 0
-        needed_count = 0
+        responsive = 0
+        needed = 0
         voters: set[MemberId] = set()
         began_at = loop.time()
         while loop.time() - began_at < section.election_ms / 1000:
@@ -207,23 +207,22 @@ class GroupMembership:
             waited_ms = (loop.time() - began_at) * 1000
             voters = change({voter.id for voter in status.members.voters})
             late_ms = 2 * section.heartbeat_ms  # Allows for in-flight messages and the driver's coarse clock.
-            responsive_count = len(voters & self._responsive(status, within_ms=waited_ms - late_ms))
+            responsive = len(voters & self._responsive(status, within_ms=waited_ms - late_ms))
             may_be_up = member in self._responsive(status, within_ms=section.election_ms)
-            needed_count = voters_needed_for_change(
+            needed = voters_needed_for_change(
                 len(status.members.voters),
                 len(voters),
                 commit_quorum,
                 removes_responsive=may_be_up and member not in voters,
             )
-            if responsive_count >= needed_count:
+            if responsive >= needed:
                 return
         self._leading()
         raise QuorumAtRisk(
-            f"of the {len(voters)} voters after this change, {responsive_count} can be reached, "
-            f"but {needed_count} are needed",
+            f"of the {len(voters)} voters after this change, {responsive} can be reached, but {needed} are needed",
             member=member,
             voters=len(voters),
-            responsive=responsive_count,
+            responsive=responsive,
         )
 
     async def check_election_quorum(self) -> None:
@@ -302,15 +301,15 @@ class GroupMembership:
                     await peers.call(AddMaster(config.master_id, config.member, config.address))
                     group = await peers.call(GetMasters())
                     assert isinstance(group, MasterList), group
-                    same_id_voters = [
+                    predecessors = [
                         master for master in group.masters if master.id == config.master_id and master.votes
                     ]
-                    if not same_id_voters:
+                    if not predecessors:
                         await peers.call(PromoteMaster(config.member))
                         return
-                    if same_id_voters[0].member != config.member:
-                        when = when_replaced(same_id_voters[0], config)
-                        logger.warning("will replace member %s %s", same_id_voters[0].member, when)
+                    if predecessors[0].member != config.member:
+                        when = when_replaced(predecessors[0], config)
+                        logger.warning("will replace member %s %s", predecessors[0].member, when)
                     return
                 except Unavailable as error:
                     logger.warning("has not joined yet: %s", error)

@@ -131,7 +131,6 @@ class Controller:
     # --- inputs -------------------------------------------------------------------------------------------------------
 
     def on_heartbeat(self, heartbeat: WorkerHeartbeat, now: float) -> None:
-        """Process a worker heartbeat."""
         self.leases.renew(heartbeat.session, now)
         worker = self.workers.setdefault(heartbeat.session, WorkerReconciler())
         worker.on_heartbeat(heartbeat, self.epoch)
@@ -336,7 +335,6 @@ class Controller:
                 yield Proposal(f"hand over {session.id}", commands.HandOver(session.id))
 
     def _speculative_attempts(self, state: MasterState, now: float) -> list[commands.Placement]:
-        """Place speculative attempts for stragglers in idle slots."""
         if not self._capacity.free or "speculate" in self._proposed:
             return []
         # A second attempt of a throttled task would only take permits from the first.

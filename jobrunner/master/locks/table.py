@@ -85,7 +85,7 @@ class PackedWinners(Mapping[int, SealedOutput]):
 
     def pack(self) -> msgspec.Raw:
         """Return a msgpack map from partition to output. It is a view, and must be released before the next `add`."""
-        head = _map_head(self._count)
+        head = _msgpack_map_header(self._count)
         first = _HEAD_BYTES_MAX - len(head)
         self._data[first:_HEAD_BYTES_MAX] = head
         return msgspec.Raw(memoryview(self._data)[first:])
@@ -95,7 +95,7 @@ class PackedWinners(Mapping[int, SealedOutput]):
         """Rebuild the result of `pack`. Raises MsgspecError or ValueError if it is damaged."""
         unpacked = cls()
         outputs = _decode_map(data)
-        unpacked._data += memoryview(data)[len(_map_head(len(outputs))) :]
+        unpacked._data += memoryview(data)[len(_msgpack_map_header(len(outputs))) :]
         offset = _HEAD_BYTES_MAX
         for partition, output in outputs.items():
             offset += len(_encode(partition))
@@ -107,8 +107,7 @@ class PackedWinners(Mapping[int, SealedOutput]):
         return unpacked
 
 
-def _map_head(count: int) -> bytes:
-    """Return the msgpack header of a map with `count` items."""
+def _msgpack_map_header(count: int) -> bytes:
     if count < 16:
         return bytes([0x80 | count])
     if count < 1 << 16:

@@ -133,7 +133,7 @@ class NotificationSender:
             secret = ""
             if sink.secret_file:
                 secret = await asyncio.to_thread(Path(sink.secret_file).read_text)
-            body, headers = await self._content(notification, sink, secret.strip())
+            body, headers = await self._body_and_headers(notification, sink, secret.strip())
             async with session.post(sink.url, data=body, headers=headers, allow_redirects=False) as response:
                 if 200 <= response.status < 300:
                     return ""
@@ -154,10 +154,9 @@ class NotificationSender:
             logger.exception("notification %s of %s for %s", notification.event, notification.job, notification.sink)
             return type(error).__name__
 
-    async def _content(
+    async def _body_and_headers(
         self, notification: Notification, sink: SinkSection, secret: str
     ) -> tuple[bytes, dict[str, str]]:
-        """Return the request body and headers."""
         status = await self._execute(GetJob(notification.job, stale=True))
         assert isinstance(status, JobStatus)
         headers = {"Content-Type": "application/json"}

@@ -178,9 +178,8 @@ class Placer:
     def place_all(self) -> list[Placement]:
         """Return the placements of this tick. There must be a schedulable worker."""
         for id, (job, stage) in self._watch.commit_tasks.items():
-            if len(self.placements) < self._placements_max and not self._failures.is_paused(
-                id, stage.spec.name, self._now
-            ):
+            is_paused = self._failures.is_paused(id, stage.spec.name, self._now)
+            if len(self.placements) < self._placements_max and not is_paused:
                 self._place_commit_task(job, stage)
         if self._watch.open:
             self._place_tasks()
@@ -257,7 +256,6 @@ class Placer:
             order.dismiss()
 
     def _needs_extra_resources(self, job: JobRecord) -> bool:
-        """Return whether the job's tasks may need several slots or GPUs."""
         is_wide = self._has_wide_tasks.get(job.submit.job)
         if is_wide is None:
             is_wide = self._has_wide_tasks[job.submit.job] = needs_extra_resources(job, self._state.assigned.shapes)
@@ -330,10 +328,9 @@ class Placer:
             return True
         new_placements = self.placements[self._placements_seen :]
         self._placements_seen = len(self.placements)
-        self._with_short_attempt.update(
-            placed.session
-            for placed in new_placements
-            if placed.session not in self._with_short_attempt and self._is_short(placed)
+        workers = self._with_short_attempt
+        workers.update(
+            placed.session for placed in new_placements if placed.session not in workers and self._is_short(placed)
         )
         waiting = self._state.assigned.waiting.get(id, ())
         assigned = self._state.assigned.by_session[id]
@@ -444,7 +441,6 @@ class Placer:
         return not self._capacity.slots_of.keys() <= barred_workers(job, job.commit_stages[_SETUP], 0)
 
     def _capacity_for_jobs(self) -> int:
-        """Return how many more jobs may be set up now."""
         workers = len(self._capacity.slots_of)
         set_ups = len(self._state.assigned.set_ups)
         starting_count = len(self._watch.fresh) + set_ups

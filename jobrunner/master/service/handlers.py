@@ -324,7 +324,6 @@ class RequestDispatcher:
         return client_protocol.SubmitResponse(message.job, is_existing)
 
     def _check_new_job(self, message: client_protocol.SubmitJob) -> None:
-        """Raise Refused if the cluster cannot accept the job."""
         state = self._master.state
         settings = self._master.settings
         queues = {DEFAULT_QUEUE: None} | settings.queues

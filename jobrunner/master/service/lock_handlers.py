@@ -185,12 +185,10 @@ class LockRequests:
         self._master.leading()
         deadline = self._master.now() + message.timeout_ms / 1000
         while True:
-            changes, next_revision = self._service.keys.changes(
-                message.prefix, message.revision, bytes_max=_PAGE_BYTES_MAX
-            )
+            changes, cursor = self._service.keys.changes(message.prefix, message.revision, bytes_max=_PAGE_BYTES_MAX)
             left_s = deadline - self._master.now()
             if changes or left_s <= 0:
-                return lock_protocol.KeyChanges(changes, next_revision)
+                return lock_protocol.KeyChanges(changes, cursor)
             await self._wait(self._watchers, int(left_s * 1000) + 1)
 
     # --- waiting requests --------------------------------------------------------------------------------------------

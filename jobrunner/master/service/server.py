@@ -280,7 +280,6 @@ class MasterServer:
         return address
 
     def _broadcast(self, message: msgspec.Struct) -> None:
-        """Push a message to all workers and clients."""
         self._push_to("client", message)
         self._push_to("worker", message)
 
@@ -417,7 +416,6 @@ class MasterServer:
             self._requests.not_leading()
 
     def _announce(self, epoch: int, address: str) -> None:
-        """Announce the leader to all workers and clients."""
         self._epoch = epoch
         self._leader_address = address
         self._push_to("client", self._announcement("client"))

@@ -343,12 +343,10 @@ def _restore_job(saved: _JobImage) -> JobRecord:
 
 
 def _restore_stage(saved: _StageImage) -> StageRecord:
-    other_fields: dict[str, Any] = {name: getattr(saved, name) for name in _STAGE_FIELDS}
+    rest: dict[str, Any] = {name: getattr(saved, name) for name in _STAGE_FIELDS}
     running = {assigned.attempt.partition: assigned for assigned in saved.running}
     speculative = {assigned.attempt.partition: assigned for assigned in saved.speculative}
-    stage = StageRecord(
-        saved.spec, state=bytearray(saved.state), running=running, speculative=speculative, **other_fields
-    )
+    stage = StageRecord(saved.spec, state=bytearray(saved.state), running=running, speculative=speculative, **rest)
     for name, data in zip(_COLUMNS, saved.columns, strict=True):
         column = from_little_endian(getattr(stage, name).typecode, data)
         setattr(stage, name, column)

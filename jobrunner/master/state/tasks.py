@@ -199,10 +199,8 @@ class StageRecord(msgspec.Struct):
             is_eligible = self.state[partition] == TaskState.OPEN and partition not in excluded
             if is_eligible and (not reopened or partition != reopened[-1]):
                 reopened.append(partition)
-        never_assigned = (
-            partition for partition in range(len(self.state), self.spec.tasks) if partition not in excluded
-        )
-        return [*reopened, *islice(never_assigned, count - len(reopened))]
+        unassigned = (partition for partition in range(len(self.state), self.spec.tasks) if partition not in excluded)
+        return [*reopened, *islice(unassigned, count - len(reopened))]
 
     def move(self, partition: int, event: TaskEvent) -> None:
         """Apply an event to a task according to TRANSITIONS."""
@@ -223,7 +221,6 @@ class StageRecord(msgspec.Struct):
             heappop(self.reopened)
 
     def _add_rows(self, partition: int) -> None:
-        """Add rows for all tasks up to `partition`."""
         columns = (
             self.last_attempt,
             self.last_token,

@@ -161,7 +161,6 @@ def job_status(
 
 
 def _with_outcome(status: JobStatus, job: JobRecord) -> JobStatus:
-    """Add the end time and the error of a job that has ended."""
     assert job.finished_ms is not None
     status = replace(status, finished_at=rfc3339(job.finished_ms), error=job.error)
     if job.state is client_protocol.JobState.COMMITTED:

@@ -164,7 +164,6 @@ def _commit_task_reason(state: MasterState, job: JobRecord, due: TaskKind, since
 
 
 def _describe_failures(job: JobRecord, stage: StageRecord) -> str:
-    """Describe a commit task's failure count and most recent error."""
     count = sum(stage.faults.values())
     if not count:
         return ""

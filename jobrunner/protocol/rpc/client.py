@@ -466,5 +466,4 @@ class MasterClient:
         self._changed = self._loop.create_future()
 
     async def _wait_for_change(self, timeout_s: float) -> None:
-        """Wait up to `timeout_s` for a connection or the leader to change."""
         await asyncio.wait((self._changed,), timeout=timeout_s)

@@ -151,7 +151,7 @@ async def open_wire(session: ClusterSession, address: str, path: str = "") -> tu
     try:
         reader, writer = await open_stream(host, port, session.context)
     except (OSError, ValueError, OverflowError) as error:  # The last two mean an invalid name or port.
-        text = f"{address} cannot be reached: {_reason(error)}"
+        text = f"{address} cannot be reached: {_describe_error(error)}"
         raise Unavailable(text, address=address, is_unresolved=isinstance(error, sockets.gaierror)) from None
     wire = Wire(reader, writer)
     hint = ""
@@ -234,8 +234,7 @@ async def fetch(session: ClusterSession, address: str, path: str, *, bytes_max: 
     return value
 
 
-def _reason(error: Exception) -> str:
-    """Describe a connection error."""
+def _describe_error(error: Exception) -> str:
     if isinstance(error, sockets.gaierror):
         return f"cannot resolve its name: {error.strerror}"
     if isinstance(error, OSError) and error.errno and not isinstance(error, ssl.SSLError):

@@ -342,7 +342,6 @@ class RpcServer:
         return True
 
     def _refusal_reason(self, hello: Hello, grant: Grant | None) -> str:
-        """Return the reason for rejecting this caller, or ""."""
         server = self._welcome
         if grant is not None and (hello.role != "client" or hello.identity or server.role != "master"):
             return "a personal token is only for clients of the masters; masters and workers need the cluster token"

@@ -52,12 +52,11 @@ class MasterBackend:
 
     async def _call_leader(self, message: Message) -> Message:
         timeout_s = 2 * self.settings.probe_timeout_s  # The leader may have to probe other masters in turn.
-        response = await self._connection().call(message, deadline_s=timeout_s, timeout_s=timeout_s)
+        response = await self._leader_client().call(message, deadline_s=timeout_s, timeout_s=timeout_s)
         assert isinstance(response, Message)
         return response
 
-    def _connection(self) -> MasterClient:
-        """Return the client used to forward requests to the leader."""
+    def _leader_client(self) -> MasterClient:
         if self._leader is None:
             config = self._parts.config
             roster = self._parts.roster
