@@ -43,10 +43,10 @@ def test_masters_are_spread_over_the_nodes_with_free_cpus() -> None:
 def test_master_is_replaced_if_it_is_lost_has_notice_or_need_not_share_its_node() -> None:
     nodes = {"head": RayNode({}), "a": node(1), "b": node(8), "leaving": node(8, notice_s=math.inf)}
     for current in (None, "leaving", "a"):
-        assert better_node(nodes, current, taken=["a"]) == "b"
-    assert better_node(nodes, "a", taken=[]) is None
-    assert better_node(nodes, "a", taken=["a", "b"]) is None, "it would move back and forth"
-    assert better_node(nodes, "head", taken=["head"]) is None, "Ray could no longer scale to zero"
+        assert better_node(nodes, current, occupied=["a"]) == "b"
+    assert better_node(nodes, "a", occupied=[]) is None
+    assert better_node(nodes, "a", occupied=["a", "b"]) is None, "it would move back and forth"
+    assert better_node(nodes, "head", occupied=["head"]) is None, "Ray could no longer scale to zero"
 
 
 def test_inputs_in_rays_working_directory_are_compared_by_content(tmp_path: Path) -> None:
