@@ -76,7 +76,7 @@ def seaweed(directory: Path) -> Iterator[StoreServer]:
 def moto(directory: Path) -> Iterator[StoreServer]:
     directory.mkdir(parents=True)
     (port,) = free_ports("127.0.0.1", 1)
-    argv = [sys.executable, "-m", "moto.server", "-H", "127.0.0.1", "-p", str(port)]
+    argv = [sys.executable, "-P", str(Path(__file__).with_name("atomic_moto.py")), str(port)]
     server = _s3_server(directory, port)
     with _running(argv, directory, server, lambda: _make_s3_bucket(server)):
         yield server
