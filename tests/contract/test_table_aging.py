@@ -136,6 +136,8 @@ def test_merge_of_compacted_files_fails(lake: Lake, monkeypatch: pytest.MonkeyPa
     with pytest.raises(jr.JobrunnerError, match="run the job again"):
         merge(lake, {"day": "c", "n": 0})
     assert lake.rows() == in_order(ROWS)
+    merge(lake, {"day": "c", "n": 0})
+    assert lake.rows() == in_order([*ROWS[1:], {"day": "c", "n": 0}])
 
 
 def test_compaction_survives_a_lost_response(lake: Lake, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -439,6 +439,8 @@ def test_deleting_the_row_that_has_won_fails_the_job(lake: Lake) -> None:
     append(lake, pa.table({"id": [1], "seq": [9]}))
     with pytest.raises(JobrunnerError, match="another writer changed rows"):
         merge_during(lake, lambda: delete(lake, 1), [{"id": 1, "seq": 1}], sequence_by="seq")
+    merge(lake, [{"id": 1, "seq": 1}], sequence_by="seq")
+    assert lake.rows() == [{"id": 1, "seq": 1}]
 
 
 def test_table_that_appears_meanwhile_fails_the_job(lake: Lake) -> None:

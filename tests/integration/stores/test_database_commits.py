@@ -302,6 +302,8 @@ def test_part_that_differs_from_its_report_is_refused(db: Db, wrong: dict[str, o
     with pytest.raises(CommitRefused, match="partition 1 are lost or damaged"):
         Committer(plan).publish(Winners([first, last], {}))
     assert db.lines() == whole(1)
+    run_job(db.plan(3, "overwrite"))
+    assert db.lines() == whole(3)
 
 
 # --- keys and resuming -----------------------------------------------------------------------------------------------

@@ -93,6 +93,23 @@ def test_subscriber_follows_overwrites_and_gets_no_new_table(db: Db, server: Pos
     run_job(db.plan(5, table="new"))  # No subscriber is left.
 
 
+@pytest.mark.extended
+def test_advice_for_a_new_table_takes_its_rows_to_the_subscriber(db: Db, server: Postgres) -> None:
+    replica = Db(server.new_database())
+    for one in (replica, db):
+        run_job(one.plan(1, table="old"))
+    replica.run("TRUNCATE old, _jobrunner_jobs")
+    with subscribed(replica, to=db, scope="ALL TABLES"):
+        with pytest.raises(SpecError, match="create it on each subscriber and on the publisher"):
+            db.plan(2)
+        for one in (replica, db):
+            one.run("CREATE TABLE t (line text)")
+        replica.run(REFRESH)
+        run_job(db.plan(3, "append"))
+        assert len(db.lines()) == 2
+        wait_until(lambda: replica.lines() == db.lines(), what="the subscriber")
+
+
 @pytest.mark.parametrize("scope", ["TABLE part", "TABLE t", "TABLE t WITH (publish_via_partition_root)"])
 def test_overwrite_without_replica_identity_is_refused_before_the_job(db: Db, scope: str) -> None:
     db.run("CREATE TABLE t (line text) PARTITION BY LIST (line)", "CREATE TABLE part PARTITION OF t DEFAULT")
@@ -103,6 +120,7 @@ def test_overwrite_without_replica_identity_is_refused_before_the_job(db: Db, sc
         db.plan(2, "overwrite")
     db.run(*re.findall("ALTER TABLE .*;", refusal.value.message))
     run_job(db.plan(3, "overwrite"), parts=1)
+    assert len(db.lines()) == 1
 
 
 def test_attempt_needs_no_connection_while_its_task_reads(db: Db, server: Postgres) -> None:

@@ -285,6 +285,9 @@ def test_overwrite_never_changes_another_table(db: Db) -> None:
     with pytest.raises(SpecError, match="would delete or change the rows of dependent"):
         write(db, [{"n": 1}], "overwrite")
     assert db.run("SELECT * FROM t") == [(1,), (2,)]
+    db.run("DROP TABLE dependent", "CREATE TABLE dependent (n integer REFERENCES t ON DELETE NO ACTION)")
+    write(db, [{"n": 1}], "overwrite")
+    assert db.run("SELECT * FROM t") == [(1,)]
 
 
 @only_postgresql
@@ -303,6 +306,9 @@ def test_overwrite_fails_if_old_rows_stay(db: Db) -> None:
     with pytest.raises(TaskError, match="has kept rows"):
         write(db, [{"n": 2}], "overwrite")
     assert db.run("SELECT * FROM t") == [(1,)] and db.leftovers() == []
+    db.run("DROP TRIGGER keep" if db.is_sqlite else "ALTER TABLE t DISABLE RULE keep")
+    write(db, [{"n": 2}], "overwrite")
+    assert db.run("SELECT * FROM t") == [(2,)]
 
 
 @pytest.mark.ci_cases("sqlite")

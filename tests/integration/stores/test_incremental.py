@@ -231,6 +231,7 @@ def test_late_run_fails_without_commit(site: Site) -> None:
         late.publish()
     assert late.abort() == "withdrawn"
     assert site.lake.version() == 0
+    assert site.load() == "nothing new" and site.numbers() == [1]
 
 
 def test_reader_follows_record_that_another_job_has_merged(site: Site) -> None:

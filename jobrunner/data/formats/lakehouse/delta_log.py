@@ -232,7 +232,7 @@ class _DeltaSnapshot(TableSnapshot):
             if isinstance(value, bytes) and _ESCAPED_BYTES.fullmatch(value):
                 raise SpecError(
                     f"{self._address} is partitioned by the binary column {name}, whose values deltalake does not "
-                    "read as it wrote them: partition the table by a string instead"
+                    "read as it wrote them: write the table again from its original data, partitioned by a string"
                 )
         records = action["num_records"] or 0
         return ScanFile(

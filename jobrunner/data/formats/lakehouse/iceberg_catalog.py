@@ -386,8 +386,8 @@ class _IcebergSnapshot(TableSnapshot):
                 unsupported = f"deletes in {file.file_format.name.title()} files"
             if unsupported:
                 raise SpecError(
-                    f"{self._address} has {unsupported}, which jobrunner cannot apply: compact the table first, and "
-                    "remove its dangling delete files"
+                    f"{self._address} has {unsupported}, which jobrunner cannot apply: compact the table with another "
+                    "engine, and remove its dangling delete files"
                 )
             index.add_delete_file(entry, _partition_key(file))
         # A file may still hold a superseded vector. The current vector deletes more rows, so it sorts last.
@@ -456,7 +456,7 @@ class _IcebergSnapshot(TableSnapshot):
             if isinstance(schema.find_type(name), DoubleType) and self._table.name_mapping() is not None:
                 raise SpecError(
                     f"{self._address} may have imported files that lack its partition column {name}, a double, whose "
-                    "values pyiceberg rounds to 32 bits: partition the table by a decimal or a string instead"
+                    "values pyiceberg rounds to 32 bits: in Spark, drop that partition field and rewrite all data files"
                 )
         return ScanFile(
             url=url_of(file.file_path),
