@@ -28,21 +28,23 @@ _TYPES = {
 }
 
 
-class KeptRecords(Output, frozen=True, kw_only=True):
-    """The kept records of the jobs in `manifests`, oldest job first. In Arrow, `record` is JSON text."""
+class KeptRecords(Output):
+    """The kept records of one or more jobs, oldest job first. In Arrow, `record` is JSON text."""
 
-    manifests: Sequence[Manifest]
+    def __init__(self, url: str, manifests: Sequence[Manifest]) -> None:
+        super().__init__(url, manifests[-1], BAD_RECORDS_NAME)
+        self._manifests = manifests
 
     @property
     def parts(self) -> list[Part]:
-        return [part for manifest in self.manifests for part in manifest.bad_records]
+        return [part for manifest in self._manifests for part in manifest.bad_records]
 
     @property
     def columns(self) -> list[str]:
         return list(_TYPES)
 
     def __iter__(self) -> Iterator[dict[str, Any]]:
-        for manifest in self.manifests:
+        for manifest in self._manifests:
             # The files do not contain the job's id, because a resumed run copies files from an earlier run.
             job_id = text_of(manifest.key) or manifest.job
             defaults = dict.fromkeys(_TYPES) | {"job_id": job_id, "is_cut": False}
@@ -64,8 +66,3 @@ class KeptRecords(Output, frozen=True, kw_only=True):
         import pyarrow.dataset
 
         return pyarrow.dataset.dataset(self._batch_reader().read_all(), **options)
-
-
-def kept_records(url: str, manifests: Sequence[Manifest]) -> KeptRecords:
-    """Return the records that these jobs have kept at an output. There must be at least one manifest."""
-    return KeptRecords(url, manifests[-1], BAD_RECORDS_NAME, manifests=manifests)

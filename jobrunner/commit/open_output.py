@@ -4,7 +4,7 @@ import os
 import sys
 
 from jobrunner.commit import reader
-from jobrunner.commit.bad_records import kept_records
+from jobrunner.commit.bad_records import KeptRecords
 from jobrunner.commit.reader import NoOutput, Output
 from jobrunner.data.formats.database.address import is_database_url
 from jobrunner.data.formats.outputs import OutputFormat
@@ -68,7 +68,7 @@ def _open_directory(url: str, name: str, format: OutputFormat | str | None) -> O
     if name != BAD_RECORDS_NAME:
         return reader.open_output(url, name=name, format=format)
     output = reader.open_output(url)
-    return kept_records(output.url, [output.manifest])
+    return KeptRecords(output.url, [output._manifest])
 
 
 def _open_table(url: str, name: str, format: OutputFormat | str | None) -> Output | None:

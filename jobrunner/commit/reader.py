@@ -46,42 +46,47 @@ class NoOutput(SpecError):
     """There is no _SUCCESS file."""
 
 
-class Output(msgspec.Struct, frozen=True):
+class Output:
     """A committed output, returned by `open_output`. Iterate over it to get (key, value) pairs, or rows as dicts.
 
     If the output is replaced after it was opened, reading records or lines raises CorruptData.
 
     Attributes:
         url: The absolute path or URL of the output's directory.
-        manifest: The content of its _SUCCESS file.
         name: "main", or the named output that was opened.
-        format: The format that was passed to `open_output`, or None to use the manifest's.
+        format: The format that was passed to `open_output`, or None for the one that the job used.
     """
 
-    url: str
-    manifest: Manifest
-    name: str = MAIN_OUTPUT
-    format: OutputFormat | None = None
+    def __init__(
+        self, url: str, manifest: Manifest, name: str = MAIN_OUTPUT, format: OutputFormat | None = None
+    ) -> None:
+        self.url = url
+        self.name = name
+        self.format = format
+        self._manifest = manifest
+
+    def __repr__(self) -> str:
+        return f"<Output {self.name} of {shown_url(self.url)}>"
 
     @property
     def job(self) -> JobId:
         """The id of the job that wrote the output."""
-        return self.manifest.job
+        return self._manifest.job
 
     @property
     def counters(self) -> dict[str, int]:
         """The final values of that job's counters, by name."""
-        return dict(self.manifest.counters)
+        return dict(self._manifest.counters)
 
     @property
     def parts(self) -> list[Part]:
         """The output's files, in partition order."""
-        return [part for part in self.manifest.all_parts if part.output == self.name]
+        return [part for part in self._manifest.all_parts if part.output == self.name]
 
     @property
     def columns(self) -> list[str] | None:
         """The names of the fields in order, including partition columns, or None unless the output has rows."""
-        types = self.manifest.columns_of(self.name)
+        types = self._manifest.columns_of(self.name)
         if types is not None:
             return list(types)
         schema = self._planned_schema()  # Partitions without rows have no parts.
@@ -91,7 +96,7 @@ class Output(msgspec.Struct, frozen=True):
 
     def _planned_schema(self) -> "pa.Schema | None":
         """Return the schema of the rows if it was known before the job ran."""
-        entry = self.manifest.format_of(self.name)
+        entry = self._manifest.format_of(self.name)
         if entry is None or not entry.schema:
             return None
         return row_values.decode_arrow_schema(entry.schema)
@@ -101,7 +106,7 @@ class Output(msgspec.Struct, frozen=True):
         if planned is not None:
             return planned
         names = self.columns
-        entry = self.manifest.format_of(self.name)
+        entry = self._manifest.format_of(self.name)
         if names is None and (entry is None or entry.expects_pairs):
             names = ["key", "value"]
         return pa.schema([(name, pa.string()) for name in names or ()])
@@ -161,7 +166,7 @@ class Output(msgspec.Struct, frozen=True):
         `lines` or `arrow` in that case. Raises CorruptData if a part is missing or does not match the manifest.
         """
         format = self._format()
-        columns = self.manifest.columns_of(self.name)
+        columns = self._manifest.columns_of(self.name)
         if columns is not None:
             return chain.from_iterable(self._rows(format, part, columns) for part in self.parts)
         return chain.from_iterable([self._records(format, part) for part in self.parts])
@@ -172,8 +177,8 @@ class Output(msgspec.Struct, frozen=True):
         if not parts:
             return self.format or output_format("text")
         format = self.format
-        if format is None or _is_recorded_text(format, self.manifest, parts[0]):
-            format = _format_of(self.manifest, parts[0])
+        if format is None or _is_recorded_text(format, self._manifest, parts[0]):
+            format = _format_of(self._manifest, parts[0])
         is_printed = self.columns is not None and not format._writes_rows()  # See `OutputPlan.is_printed`.
         if is_printed:
             return output_format("jsonl")
@@ -211,7 +216,7 @@ class Output(msgspec.Struct, frozen=True):
 
     def _batch_reader(self) -> "pa.RecordBatchReader":
         format = self._format()
-        columns = self.manifest.columns_of(self.name)
+        columns = self._manifest.columns_of(self.name)
         schema = self._planned_schema()
         if schema is None:
             schema = format.row_schema()
@@ -256,7 +261,7 @@ class Output(msgspec.Struct, frozen=True):
         import pyarrow.dataset
 
         parts = [part for part in self.parts if part.records]  # An empty part may have no columns.
-        columns = self.manifest.columns_of(self.name)
+        columns = self._manifest.columns_of(self.name)
         if columns and not self._format().is_text:
             parts = parts or self.parts
         if not parts:

@@ -72,7 +72,7 @@ def _output_at(url: str) -> Output | None:
 
 
 def _format_name(output: Output) -> str:
-    entry = output.manifest.format_of(output.name)
+    entry = output._manifest.format_of(output.name)
     if entry is None:
         return ""
     return entry.type
@@ -80,7 +80,7 @@ def _format_name(output: Output) -> str:
 
 def _table_of_output(output: Output, count: int) -> pa.Table:
     """Read the first rows of a job's output, with the schema in its manifest if there is one and the values fit it."""
-    entry = output.manifest.format_of(output.name)
+    entry = output._manifest.format_of(output.name)
     if entry is not None and entry.schema:
         with suppress(ColumnTypeError):
             batch = batch_of_rows(list(islice(output, count)), decode_arrow_schema(entry.schema))

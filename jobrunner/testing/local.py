@@ -112,22 +112,22 @@ class LocalCluster:
         info = self.status()
         if info.leader is None:
             raise Unavailable("there is no leader")
-        return self.cluster.master(info.leader)
+        return self._cluster.master(info.leader)
 
     @property
-    def cluster(self) -> ClusterDir:
+    def _cluster(self) -> ClusterDir:
         """The parsed cluster directory."""
         return ClusterDir.read(self.directory)
 
     @property
     def masters(self) -> list[Daemon]:
         """The master processes, including stopped ones. Each has an `id`, a `pid` and the property `alive`."""
-        return self.cluster.file.masters
+        return self._cluster.file.masters
 
     @property
     def workers(self) -> list[Daemon]:
         """The worker processes, including stopped ones. Each has an `id`, a `pid` and the property `alive`."""
-        return self.cluster.file.workers
+        return self._cluster.file.workers
 
     def logs(self) -> str:
         """Return the tail of each master and worker log."""
@@ -139,7 +139,7 @@ class LocalCluster:
 
     def kill_master(self, master_id: int) -> int:
         """Kill the master with the id `master_id` with SIGKILL. Return its pid."""
-        return self._signal_daemon(self.cluster.master(master_id), signal.SIGKILL)
+        return self._signal_daemon(self._cluster.master(master_id), signal.SIGKILL)
 
     def kill_leader(self) -> int:
         """Kill the leader with SIGKILL. Return its master id."""
@@ -175,7 +175,7 @@ class LocalCluster:
             self._workers = max(self._workers, workers)
             self.up()
             return
-        cluster = self.cluster
+        cluster = self._cluster
         with _environment(self._env):
             start_missing(cluster)
         if wait:

@@ -393,7 +393,7 @@ def sorted_rows(rows: Iterable[dict[str, Any]]) -> list[dict[str, Any]]:
 def test_rows_of_all_reducers_share_one_file_per_partition(tmp_path: Path, format: Any) -> None:
     job = jr.Job(map=by_day_and_shop, reduce=daily, output_format=format(partition_by="day"), on_error="keep")
     output = run_locally(job, tmp_path, ["x", "bad"], reducers=4)
-    assert (len(output.parts), len(output.manifest.bad_records)) == (3, 1)
+    assert (len(output.parts), len(output._manifest.bad_records)) == (3, 1)
     assert sorted_rows(output) == DAILY and verify_output(output.url).ok
 
 
@@ -505,7 +505,7 @@ def test_named_outputs_together_with_bad_records(tmp_path: Path, reduce: Any) ->
 def test_bad_records_need_one_side_task_and_leave_the_layout(tmp_path: Path) -> None:
     job = jr.Job(map=by_day_and_shop, reduce=daily, output_format="jsonl", on_error="keep")
     result = job.run(items=["bad", "x", "bad"], output=tmp_path / "out", inline=True, mappers=3, reducers=2)
-    manifest = jr.open_output(result.output).manifest
+    manifest = jr.open_output(result.output)._manifest
     assert sorted(os.listdir(result.output)) == ["_SUCCESS", "_bad_records", "part-00000.jsonl", "part-00001.jsonl"]
     assert [(part.name, part.records) for part in manifest.bad_records] == [("_bad_records/part-00002.jsonl", 2)]
     assert [schema.output for schema in manifest.row_schemas] == ["main"] and verify_output(result.output).ok

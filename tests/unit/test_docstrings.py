@@ -4,6 +4,7 @@ import doctest
 import inspect
 import pydoc
 import re
+import typing
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Any, get_args
@@ -23,8 +24,15 @@ NEEDED_MODULES = {"delta": "deltalake", "iceberg": "pyiceberg", "pandas": "panda
 RETURNED_CLASSES = (AsyncKv, Counter, JobStatus, Kv, NamedOutput, TaskContext)
 # Users receive objects of these classes, and never call their constructors.
 NOT_CONSTRUCTED = re.compile(
-    r"(Grouped)?Dataset|(Async)?(Lock|Kv)|File|JobHandle|Counter|NamedOutput|"
+    r"(Grouped)?Dataset|(Async)?(Lock|Kv)|File|JobHandle|Counter|Output|NamedOutput|"
     r"TaskContext|\w+Methods|WhenClause|CaseExpression"
+)
+
+# Classes that are not exported, but that users get from public calls, or pass to them without naming the class.
+UNEXPORTED_TYPES = re.compile(
+    r"\w+(Info|Status|History|Options)|Job(Definition|Keywords|State)|Lock(List|Owner)|"
+    r"Daemon|Field(Expression|Reducer)|FileStats|InputFile|LeaseState|MasterMember|"
+    r"Part|RecordPosition|RunOutcome|Settings|TaskId"
 )
 
 
@@ -85,6 +93,25 @@ def test_everything_public_has_a_docstring_and_no_private_parameter() -> None:
     assert not [name for name, value in PUBLIC.items() if not inspect.getdoc(value)]
     exported = [name for name in PUBLIC if name in jr.__all__ or "." in name]
     assert not [name for name in exported for parameter in parameters_of(PUBLIC[name]) if parameter.startswith("_")]
+
+
+def annotations_of(value: Any) -> list[object]:
+    """Return the annotations of a function, a property, or the public attributes of a class."""
+    annotations = inspect.get_annotations(getattr(value, "fget", value))
+    return [annotation for name, annotation in annotations.items() if not name.startswith("_")]
+
+
+def test_no_public_annotation_names_an_internal_class() -> None:
+    sources = [path.read_text() for path in Path(jr.__file__).parent.rglob("*.py")]
+    classes = {name for source in sources for name in re.findall(r"^class (\w+)", source, re.MULTILINE)}
+    internal = {name for name in classes - {*PUBLIC, *typing.__all__} if not UNEXPORTED_TYPES.fullmatch(name)}
+    exposed = []
+    for name, value in PUBLIC.items():
+        is_exported = name.partition(".")[0] in (*jr.__all__, *testing.__all__)
+        if is_exported and value is not jr.RunOptions:  # Its annotations also hold each option's parser.
+            words = re.findall(r"\w+", str(annotations_of(value)))
+            exposed += [f"{name}: {word}" for word in words if word in internal]
+    assert not exposed
 
 
 def test_every_argument_is_explained() -> None:

@@ -147,7 +147,7 @@ def reading_hint(url: str, format: OutputFormat) -> str:
     except JobrunnerError:  # The output may be readable only from the workers.
         return hint
     parts = url
-    if len(output.manifest.outputs) > 1:
+    if len(output._manifest.outputs) > 1:
         parts += "/main"
     parts += "/*" * len(format.partitioning()) + "/part-*"
     return format._reading_hint(parts, has_rows=output.columns is not None)

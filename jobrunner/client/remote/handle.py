@@ -457,7 +457,7 @@ def output_lines(status: JobStatus) -> Iterator[str]:
     writer = status.id
     if status.report is not None and status.report.committed_by is not None:
         writer = status.report.committed_by
-    if output.job != writer and output.manifest.commit != "table":  # For a table, `lines` raises a clearer error.
+    if output.job != writer and output._manifest.commit != "table":  # For a table, `lines` raises a clearer error.
         message = f"{status.output} is now the output of job {output.job}: that of job {writer} was replaced"
         raise CorruptData(message, url=status.output)
     return output.lines()

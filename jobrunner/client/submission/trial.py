@@ -24,7 +24,7 @@ def check_trial_output(request: JobRequest, target: OutputTarget) -> None:
     if request.file_mode == "error":  # This includes tables, whose committer lets a trial only create a new table.
         return
     try:
-        is_trial = bool(open_output(target.url).manifest.limit)
+        is_trial = bool(open_output(target.url)._manifest.limit)
     except NoOutput:
         return
     if not is_trial:

@@ -8,7 +8,7 @@ import re
 from collections.abc import Iterator
 from typing import TYPE_CHECKING, Any, cast
 
-from jobrunner.commit.bad_records import KeptRecords, kept_records
+from jobrunner.commit.bad_records import KeptRecords
 from jobrunner.commit.lakehouse.directory import TableDirectory, open_directory
 from jobrunner.commit.lakehouse.keys import check_key, key_name, key_number
 from jobrunner.commit.lakehouse.loaded_files import check_not_loaded, read_loaded_files
@@ -257,19 +257,21 @@ def _why_unpublishable(job: TableJob, stored: TableRecord | None) -> str:
     return ""
 
 
-class TableOutput(Output, frozen=True, kw_only=True):
-    """The rows of a table's snapshot, whichever jobs wrote them. `manifest` is that of the last job, if any."""
+class TableOutput(Output):
+    """The rows of a table's snapshot, whichever jobs wrote them. The manifest is that of the last job, if any."""
 
-    scan: "SnapshotScan"
+    def __init__(self, url: str, manifest: Manifest, scan: "SnapshotScan") -> None:
+        super().__init__(url, manifest)
+        self._scan = scan
 
     @property
     def columns(self) -> list[str] | None:
-        return list(self.scan.schema.names)
+        return list(self._scan.schema.names)
 
     def __iter__(self) -> Iterator[Any]:
         from jobrunner.data.formats.lakehouse.scan import read_scan
 
-        return (row for batch in read_scan(self.scan) for row in rows_of(batch))
+        return (row for batch in read_scan(self._scan) for row in rows_of(batch))
 
     def lines(self) -> Iterator[str]:
         raise SpecError(f"{shown_url(self.url)} is a table, which has no lines: iterate over open_output(url)")
@@ -277,7 +279,7 @@ class TableOutput(Output, frozen=True, kw_only=True):
     def _batch_reader(self) -> "pa.RecordBatchReader":
         from jobrunner.data.formats.lakehouse.scan import read_scan
 
-        return pa.RecordBatchReader.from_batches(self.scan.schema, read_scan(self.scan))
+        return pa.RecordBatchReader.from_batches(self._scan.schema, read_scan(self._scan))
 
     def arrow(self, **options: Any) -> "ds.Dataset":
         """Return a pyarrow.dataset.Dataset that holds all rows in memory."""
@@ -314,7 +316,7 @@ def open_kept_records(url: str, given_format: object = None) -> KeptRecords | No
     names = filter(_JOB_ID.fullmatch, directory.names(KEPT))
     stored = (TableJob(directory, address, JobId(name), OutputSection()).committed_manifest() for name in names)
     in_order = sorted(filter(None, stored), key=lambda commit: commit.committed_ms)
-    return kept_records(directory.url, [commit.manifest for commit in in_order] or [_NO_JOB])
+    return KeptRecords(directory.url, [commit.manifest for commit in in_order] or [_NO_JOB])
 
 
 def _address_of(url: str, format: LakehouseFormat | None) -> TableAddress | None:
@@ -378,7 +380,7 @@ def verify_table(url: str) -> VerifyReport:
     except SpecError as error:
         return VerifyReport(url, problems=[error.message])
     assert output is not None
-    scan = output.scan
+    scan = output._scan
     problems = file_problems(output.url, scan) + _record_problems(url)
     records = sum(file.records for file in scan.files)
     size = sum(file.bytes for file in scan.files)

@@ -96,7 +96,7 @@ def _declared_schema(urls: Sequence[str]) -> pa.Schema | None:
     for url in urls:
         with suppress(NoOutput, CorruptData):
             output = open_output(url)
-            entry = output.manifest.format_of(output.name)
+            entry = output._manifest.format_of(output.name)
             if entry is None:
                 continue
             if entry.schema:

@@ -54,7 +54,7 @@ def new_client(running: World, *slots: int, past_proxy: bool = False) -> Iterato
     masters = [running.cluster.masters[master_id] for master_id in slots or (0, 1, 2)]
     addresses = [daemon.listen if past_proxy else daemon.address for daemon in masters]
     settings = {"limits.connect_timeout_ms": 60_000, "limits.call_timeout_ms": 30_000}
-    with Client(addresses, token=running.cluster.cluster.token, settings=settings) as client:
+    with Client(addresses, token=running.cluster._cluster.token, settings=settings) as client:
         yield client
 
 
@@ -206,7 +206,7 @@ with Client(sys.argv[1], token=sys.argv[2]) as client:
 def test_paused_holder_knows_its_lock_is_lost(running: World, tmp_path: Path) -> None:
     """A waiter has the lock by then, so the old holder must not consider it held even briefly after resuming."""
     addresses = ",".join(daemon.address for daemon in running.cluster.masters)
-    command = [sys.executable, "-c", BELIEVER, addresses, running.cluster.cluster.token]
+    command = [sys.executable, "-c", BELIEVER, addresses, running.cluster._cluster.token]
     with open(tmp_path / "lines", "wb") as lines, new_client(running) as client:
         holder = subprocess.Popen(command, stdout=lines)
         try:
@@ -271,7 +271,7 @@ def test_request_without_response_reports_unknown_outcome(running: World) -> Non
     """A request that may still be applied must never be reported as failed."""
     settings = {"limits.connect_timeout_ms": 600, "limits.call_timeout_ms": 300}
     addresses = [daemon.address for daemon in running.cluster.masters]
-    with Client(addresses, token=running.cluster.cluster.token, settings=settings) as client:
+    with Client(addresses, token=running.cluster._cluster.token, settings=settings) as client:
 
         def is_answered() -> bool:
             try:
@@ -295,7 +295,7 @@ def test_request_without_response_reports_unknown_outcome(running: World) -> Non
 def test_malformed_frames_close_only_their_connection(running: World, tmp_path: Path) -> None:
     """An unknown, incompatible or corrupt peer must not be able to stop a master or execute code."""
     leader, epoch = running.leader(), max(info.epoch for info in running.infos())
-    daemon, token = running.cluster.masters[leader], running.cluster.cluster.token
+    daemon, token = running.cluster.masters[leader], running.cluster._cluster.token
     log = running.cluster.directory / f"master-{leader}" / "master.log"
     bomb, before, resident = tmp_path / "bomb", len(log.read_text()), resident_bytes(daemon.pid)
     with new_client(running) as client:
@@ -305,7 +305,7 @@ def test_malformed_frames_close_only_their_connection(running: World, tmp_path: 
         assert not logged_since(log, before), "an unauthenticated client could fill the disk with log messages"
         other = running.cluster.masters[(leader + 1) % 3].member
         limit = FRAME_BYTES_MAX
-        frames = hostile.authenticated_frames(running.cluster.cluster.file, other, bomb, limit)
+        frames = hostile.authenticated_frames(running.cluster._cluster.file, other, bomb, limit)
         for each in frames:
             asyncio.run(hostile.send_frames(daemon.listen, token, each))
         assert put(client, "hostile", "after")

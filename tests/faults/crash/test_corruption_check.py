@@ -27,7 +27,7 @@ def test_diverged_master_stops_and_stays_stopped(leads: bool, tmp_path: Path) ->
         try:
             leader = cluster.leader().id
             master_id = leader if leads else (leader + 1) % 3
-            faults.arm("master.state.altered", "error", pid=cluster.cluster.master(master_id).pid)
+            faults.arm("master.state.altered", "error", pid=cluster._cluster.master(master_id).pid)
             handle = cluster.client.submit(
                 slow_reduce, input=[text.directory], output=tmp_path / "out", reducers=2,
                 params={"reduce_gate": str(gate)},

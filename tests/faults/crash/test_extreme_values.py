@@ -79,7 +79,7 @@ async def send_extreme_requests(cluster: LocalCluster, *, rounds: int) -> int:
     """Send fuzzed requests that use live values from backups of the real state. Return the number of responses."""
     rng, mirror, answered = Random(1), FuzzedMaster(), 0
     peers, values = HonestPeers(mirror, rng), ExtremeValues(rng, lambda: live_values(mirror.state))
-    masters = masters_of(cluster.cluster)
+    masters = masters_of(cluster._cluster)
 
     async def send(message: msgspec.Struct) -> bool:
         try:

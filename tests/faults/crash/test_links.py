@@ -27,7 +27,7 @@ def test_only_master_reaching_majority_catches_up_and_leads(tmp_path: Path, prot
         leader = running.leader()
         hub, *leaves = [master_id for master_id in range(5) if master_id != leader]
         addresses = [daemon.address for daemon in running.cluster.masters]
-        with Client(addresses, token=running.cluster.cluster.token) as client:
+        with Client(addresses, token=running.cluster._cluster.token) as client:
             session = [worker.id for worker in client.cluster().workers]
             running.network.cut((leader, hub), (hub, leader))
             for number in range(100):
@@ -44,7 +44,7 @@ def test_only_master_reaching_majority_catches_up_and_leads(tmp_path: Path, prot
 
 
 def add_behind_proxy(running: World, master_id: int) -> None:
-    cluster = running.cluster.cluster
+    cluster = running.cluster._cluster
     daemon = add_master_entry(cluster, master_id)
     daemon.listen = daemon.address
     daemon.address = running.network.listen(master_id, daemon.bound)
@@ -66,14 +66,14 @@ def test_hub_that_missed_membership_change_becomes_leader(tmp_path: Path, protoc
         running.network.cut(*(flow for other in (*old, *new) for flow in ((hub, other), (other, hub))))
         for master_id in new:
             add_behind_proxy(running, master_id)
-        with Client([daemon.address for daemon in cluster.masters], token=cluster.cluster.token) as client:
+        with Client([daemon.address for daemon in cluster.masters], token=cluster._cluster.token) as client:
             for number in range(50):  # The hub will need a snapshot.
                 client.kv.put("x", str(number))
             for master_id in (hub, *old):  # With the hub down, traffic buffered in the proxy cannot reach it.
                 cluster.kill_master(master_id)
             running.network.heal(drop=True)
             running.network.cut(new, new[::-1])
-            directory = cluster.cluster
+            directory = cluster._cluster
             start_daemons(directory, [("master", directory.master(hub))])
             wait_until(
                 lambda: any(info.id == hub and info.role == "leader" for info in running.infos()), what="the hub"

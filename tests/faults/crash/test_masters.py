@@ -199,7 +199,7 @@ def commit_index(cluster: LocalCluster, master_id: int) -> int:
     """Return the commit index that one master reports, whether or not it is the leader."""
     request = urllib.request.Request(
         f"http://{cluster.masters[master_id].address}/member",
-        headers={"Authorization": f"Bearer {cluster.cluster.token}"},
+        headers={"Authorization": f"Bearer {cluster._cluster.token}"},
     )
     with urllib.request.urlopen(request, timeout=30) as answer:
         return msgspec.json.decode(answer.read(), type=MasterInfo).commit_index
@@ -308,7 +308,7 @@ def embedded_run(field: Testbed, **params: float) -> Iterator[Embedded]:
     temporary.mkdir()
     words = ["run", f"{JOBS}:slow_reduce", str(field.text.directory), "--output", str(output), "--slots", "2",
              "--set", "input.split_files_max=1", "--set", f"session.ttl_ms={int(1000 * TTL_S)}",
-             "--set", f"cluster.consensus={field.cluster.cluster.file.consensus}",
+             "--set", f"cluster.consensus={field.cluster._cluster.file.consensus}",
              "--param", f"reduce_gate={gate}"]  # fmt: skip
     for name, value in params.items():
         words += ["--param", f"{name}={value}"]

@@ -94,7 +94,7 @@ def test_corrupt_log_is_rejected_and_master_is_replaced(field: Testbed) -> None:
 def test_resumed_removed_master_does_not_disrupt_group(field: Testbed) -> None:
     """It was paused during its removal and still considers itself one of three."""
     cluster, info = field.cluster, a_follower(field.cluster)
-    daemon = cluster.cluster.master(info.id)
+    daemon = cluster._cluster.master(info.id)
     pids = cluster.pause(daemon)
     cluster.client.remove_master(info.member)
     cluster.client.remove_master(info.member)  # A retry, as after a lost response.

@@ -96,7 +96,7 @@ def test_three_of_five_masters_elect_no_leader_with_commit_quorum_of_two(tmp_pat
         cluster.client.kv.put("x", "on two disks")
         for master_id in (leader, follower):
             cluster.kill_master(master_id)
-        directory = cluster.cluster
+        directory = cluster._cluster
         start_daemons(directory, [("master", directory.master(master_id)) for master_id in others])
         with Client.from_dir(cluster.directory, settings={"limits.connect_timeout_ms": 15_000}) as client:
             with pytest.raises(Unavailable):
@@ -117,7 +117,7 @@ def test_protocol_changes_only_by_restoring_a_backup(
         epoch = cluster.status().epoch
         jobrunner(cluster.directory, "masters", "backup", str(file))
         cluster.kill_master(0)
-        directory = cluster.cluster
+        directory = cluster._cluster
         directory.file.consensus = str(name)  # Only member.json still has the old protocol.
         settings = directory.path / "cluster.toml"
         before = settings.read_text()

@@ -50,7 +50,7 @@ def test_level_is_raised_once_every_master_supports_it(tmp_path: Path) -> None:
         cluster.client.kv.put("key", b"after")
 
         stop(cluster, 2)
-        downgraded = subprocess.run(cluster.cluster.master(2).argv, capture_output=True, text=True, check=False)
+        downgraded = subprocess.run(cluster._cluster.master(2).argv, capture_output=True, text=True, check=False)
         assert downgraded.returncode == LogTooNew.exit_status, downgraded.stderr
         assert "upgrade" in downgraded.stderr
         assert cluster.client.kv.get("key").value == b"after"

@@ -45,7 +45,7 @@ class Near:
 
     def __init__(self, running: World, master_id: int) -> None:
         self._loop = LoopThread("near")
-        address, token = running.cluster.masters[master_id].listen, running.cluster.cluster.token
+        address, token = running.cluster.masters[master_id].listen, running.cluster._cluster.token
         self._connection: Connection = self._loop.run(
             connect(
                 address, cluster_id="", cluster_token=token, role="client", decode=message_decoder().decode,
@@ -93,7 +93,7 @@ def replace_while_stopped(running: World, values: tuple[str, str]) -> list[Opera
     leader = running.leader()
     others = [master_id for master_id in range(3) if master_id != leader]
     addresses = [daemon.address for daemon in running.cluster.masters]
-    with Client(addresses, token=running.cluster.cluster.token) as far, near(running, leader) as caller:
+    with Client(addresses, token=running.cluster._cluster.token) as far, near(running, leader) as caller:
         operations = [put(far, values[0]), *(future.result(CALL_S) for future in caller.ask(1))]
         running.network.cut(*((leader, each) for each in others), *((each, leader) for each in others))
         pids = running.cluster.pause(running.cluster.masters[leader])

@@ -50,7 +50,7 @@ class World:
         found = []
         for daemon in self.cluster.masters:
             url = f"http://{daemon.listen}/member"
-            request = urllib.request.Request(url, headers={"Authorization": f"Bearer {self.cluster.cluster.token}"})
+            request = urllib.request.Request(url, headers={"Authorization": f"Bearer {self.cluster._cluster.token}"})
             try:
                 with urllib.request.urlopen(request, timeout=0.5) as answer:
                     found.append(msgspec.json.decode(answer.read(), type=MasterInfo))
@@ -80,7 +80,7 @@ class World:
     def replace_disk(self, master_id: int) -> None:
         """Restart a master whose directory is gone, and wait until it replaces the lost member."""
         directory = self.cluster.directory
-        lost = self.cluster.cluster.master(master_id)
+        lost = self.cluster._cluster.master(master_id)
         with (directory / f"new-{master_id}.log").open("ab") as log:
             process = subprocess.Popen([*lost.argv, "--init"], stdout=log, stderr=log, start_new_session=True)
 
@@ -91,12 +91,12 @@ class World:
             return is_whole and lost.member not in {one.member for one in info.masters}
 
         wait_until(
-            lambda: self.cluster.cluster.master(master_id).member != lost.member, what="a new member's directory"
+            lambda: self.cluster._cluster.master(master_id).member != lost.member, what="a new member's directory"
         )
-        self.network.know(self.cluster.cluster.master(master_id).member, master_id)
+        self.network.know(self.cluster._cluster.master(master_id).member, master_id)
         wait_until(has_joined, what="a replacement for the lost member")
         with locked(directory, wait_s=10):
-            cluster = self.cluster.cluster
+            cluster = self.cluster._cluster
             daemon = cluster.master(master_id)
             daemon.pid, daemon.started = process.pid, process_started(process.pid)
             cluster.write()

@@ -182,7 +182,7 @@ def test_ui_serves_locally_if_client_certificate_is_required(browser: Browser, c
 @pytest.mark.extended
 def test_shared_address_responds_while_any_master_is_alive(browser: Browser, closed_cluster: LocalCluster) -> None:
     """Users have a single bookmark and do not know which process serves it."""
-    address = closed_cluster.cluster.settings().web.listen
+    address = closed_cluster._cluster.settings().web.listen
     context: BrowserContext = browser.new_context(ignore_https_errors=True)
     page = context.new_page()
     page.set_default_timeout(WAIT_MS)

@@ -33,7 +33,7 @@ def cluster() -> Iterator[LocalCluster]:
 def kept_in(output: Path) -> list[dict[str, Any]]:
     files = sorted((output / "_bad_records").iterdir())
     assert [f"_bad_records/{file.name}" for file in files] == [
-        part.name for part in open_output(str(output)).manifest.bad_records
+        part.name for part in open_output(str(output))._manifest.bad_records
     ]
     return [json.loads(line) for file in files for line in file.read_text().splitlines()]
 

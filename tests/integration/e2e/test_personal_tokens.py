@@ -52,7 +52,7 @@ class Team:
         self.settings = checked_settings({"cluster.tls_ca": home / "tls/ca.pem"})
 
     def token(self, user: str, role: AccessRole = AccessRole.SUBMIT) -> str:
-        return Signer(self.cluster.cluster.token).sign(Grant(GrantKind.TOKEN, role, user, 0, int(time.time()) + 3600))
+        return Signer(self.cluster._cluster.token).sign(Grant(GrantKind.TOKEN, role, user, 0, int(time.time()) + 3600))
 
     def client(self, user: str, role: AccessRole = AccessRole.SUBMIT) -> jr.Client:
         return jr.Client(self.master, token=self.token(user, role), settings=self.settings)
@@ -68,7 +68,7 @@ class Team:
     async def connect(self, token: str, role: Any = "client", identity: str = "") -> Connection:
         return await connect(
             self.master,
-            cluster_id=self.cluster.cluster.cluster_id,
+            cluster_id=self.cluster._cluster.cluster_id,
             cluster_token=token,
             role=role,
             identity=identity,
@@ -162,7 +162,7 @@ def test_personal_token_cannot_act_as_a_daemon(team: Team) -> None:
 
 def test_cluster_token_needs_the_private_key(team: Team) -> None:
     async def check() -> None:
-        token = team.cluster.cluster.token
+        token = team.cluster._cluster.token
         with pytest.raises(Denied, match="only a personal token"):
             await team.connect(token)
         for path in ("/backup", "/api/v1/cluster", "/"):

@@ -67,7 +67,7 @@ def test_small_copy_writes_one_file_to_each_partition(proxy: Proxy, url: str, tm
     for dataset, files in ((sales, DAYS), (sales.map(dict), 2 * DAYS)):  # A function may not be deterministic.
         dataset.write_parquet(f"{url}-{files}", partition_by=["day"], **options)
         output = jr.open_output(f"{url}-{files}")
-        assert (len(output.manifest.parts), len(list(output))) == (files, 2 * DAYS)
+        assert (len(output._manifest.parts), len(list(output))) == (files, 2 * DAYS)
 
 
 def test_delta_log_is_loaded_once_to_plan_and_once_to_commit(proxy: Proxy, url: str) -> None:

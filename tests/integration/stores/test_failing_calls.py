@@ -121,7 +121,7 @@ def reader(url: str) -> Run:
             if "no committed output" not in str(error):
                 raise
             return None
-        return output.manifest.commit, sorted(map(repr, output))
+        return output._manifest.commit, sorted(map(repr, output))
 
     return read
 

@@ -53,7 +53,7 @@ def test_partitions_and_named_outputs(root: str, tmp_path: Path) -> None:
     assert committer_at(url).verify(url).problems == [] and committer_at(url).open_location(url).leftovers() == []
     with pytest.raises(jr.SpecError, match=f"is inside .*/out, the output of {output.job}"):
         run_locally(copy, tmp_path, str(tmp_path / "copy"), f"{url}/main/day=2026-01-04")
-    if any("cannot be replaced" in text for text in output.manifest.not_promised):
+    if any("cannot be replaced" in text for text in output._manifest.not_promised):
         return
     with pytest.raises(CommitRefused, match="would drop the partition"):
         run_locally(job, tmp_path, ["0"], url, mode="overwrite")

@@ -61,7 +61,7 @@ def test_workers_delete_the_result_of_a_killed_client_after_its_job(root: str, t
             wait_until(cluster.client.jobs, what="the submission")
             client.kill()
         cluster.start_missing()
-        later = f"{new_temporary_url('', cluster.cluster.cluster_id, time.time_ns() // 1_000_000)[1:]}/part"
+        later = f"{new_temporary_url('', cluster._cluster.cluster_id, time.time_ns() // 1_000_000)[1:]}/part"
         directory.put(later, b"left")
         wait_until(lambda: not directory.exists(later), what="a sweep while the job runs")
         (tmp_path / "go").touch()

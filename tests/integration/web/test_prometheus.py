@@ -35,7 +35,7 @@ class Server:
     def __init__(self, cluster: LocalCluster, directory: Path) -> None:
         token = directory / "token"
         grant = Grant(GrantKind.TOKEN, AccessRole.VIEW, "prometheus", 0, int(time.time()) + 3600)
-        token.write_text(Signer(cluster.cluster.token).sign(grant))
+        token.write_text(Signer(cluster._cluster.token).sign(grant))
         authorization = f"authorization: {{credentials_file: {token}}}"
         url = f"http://{cluster.masters[1].address}/api/v1/targets"
         config = directory / "prometheus.yml"
@@ -102,7 +102,7 @@ def test_prometheus_discovers_all_processes_and_has_data_for_alerts_and_panels(t
         urllib.request.urlopen(
             urllib.request.Request(
                 f"http://{cluster.masters[0].address}/api/v1/jobs",
-                headers={"Authorization": f"Bearer {cluster.cluster.token}"},
+                headers={"Authorization": f"Bearer {cluster._cluster.token}"},
             )
         ).close()
         wait_until(lambda: prometheus.query('jobrunner_job_runs_total{name="daily"} == 2'), what="the second job")

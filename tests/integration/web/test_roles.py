@@ -78,14 +78,14 @@ def test_event_stream_ends_when_its_token_or_cookie_is_revoked(cluster: WebClust
 
 
 def signed(cluster: LocalCluster, kind: GrantKind, user: str) -> str:
-    return Signer(cluster.cluster.token).sign(Grant(kind, AccessRole.VIEW, user, 0, int(time.time()) + 3600))
+    return Signer(cluster._cluster.token).sign(Grant(kind, AccessRole.VIEW, user, 0, int(time.time()) + 3600))
 
 
 def test_master_without_leader_refuses_personal_credentials() -> None:
     """It may have missed a revocation, also while it was down."""
     with LocalCluster(masters=3, workers=0) as cluster:
         address = cluster.masters[2].address
-        name = f"jobrunner-{cluster.cluster.cluster_id[:8]}"
+        name = f"jobrunner-{cluster._cluster.cluster_id[:8]}"
         token = {"Authorization": f"Bearer {signed(cluster, GrantKind.TOKEN, 'ann')}"}
         cookie = {"Cookie": f"{name}={signed(cluster, GrantKind.COOKIE, 'ann')}"}
 
@@ -102,7 +102,7 @@ def test_master_without_leader_refuses_personal_credentials() -> None:
         def check_refusal() -> None:
             for path in ("metrics", "api/v1/jobs", "login"):
                 assert status(path, token) == status(path, cookie) == 503
-                assert status(path, {"Authorization": f"Bearer {cluster.cluster.token}"}) == 200
+                assert status(path, {"Authorization": f"Bearer {cluster._cluster.token}"}) == 200
                 assert status(path, {"Cookie": f"{name}={signed(cluster, GrantKind.COOKIE, '')}"}) == 200
 
         wait_until(lambda: status("metrics", token) == 200, what="a current master")

@@ -82,7 +82,7 @@ class RegisteredOutput(Output):
         return Workers(lambda: committer_for(plan))
 
     def manifest(self) -> Manifest:
-        return open_output(self.url).manifest
+        return open_output(self.url)._manifest
 
     def lines(self) -> list[str] | None:
         report = committer_at(self.url).verify(self.url)

@@ -98,7 +98,7 @@ class ColumnFormat(SeekingFormat):
                     return None
         return TableSize(rows=rows, bytes=size)
 
-    def with_columns(self, schema: pa.Schema) -> SeekingFormat:
+    def with_columns(self, schema: pa.Schema) -> InputFormat:
         without_selection = msgspec.structs.replace(cast(Any, self), columns=())
         return _ColumnSubset(without_selection, bytes(schema.serialize()))
 
