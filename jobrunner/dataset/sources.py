@@ -284,7 +284,7 @@ def read_delta(
 
 @public_call
 def read_iceberg(
-    name: str,
+    table: str,
     *,
     catalog: str | PathLike[str] | Mapping[str, str] | None = None,
     snapshot: int | None = None,
@@ -295,7 +295,7 @@ def read_iceberg(
     """Return a dataset of the rows of an Iceberg table. It needs the extra `iceberg`.
 
     Args:
-        name: An identifier such as "shop.sales".
+        table: An identifier such as "shop.sales".
         catalog: A catalog's name in pyiceberg's configuration, its URI or properties, or a local directory. By default,
             pyiceberg's default catalog, or else the directory "./warehouse".
         snapshot: The id of the snapshot to read. By default, the latest one when the job is submitted.
@@ -313,7 +313,7 @@ def read_iceberg(
         [{'id': 1}]
     """
     format = Iceberg(catalog=catalog, snapshot=snapshot, columns=cast(tuple[str, ...], columns))
-    return _read("read_iceberg", name, format, incremental=incremental, on_changed=on_changed)
+    return _read("read_iceberg", table, format, incremental=incremental, on_changed=on_changed)
 
 
 @public_call

@@ -45,9 +45,9 @@ def lock(
             "--ttl", metavar="S", help="Kill COMMAND if the masters are unreachable for S seconds.  [default: 10]"
         ),
     ] = None,
-    wait: Annotated[
+    timeout: Annotated[
         float | None,
-        typer.Option("--wait", metavar="S", help="Wait at most S seconds for the lock.  [default: no limit]"),
+        typer.Option("--timeout", metavar="S", help="Wait at most S seconds for the lock.  [default: no limit]"),
     ] = None,
     shared: Annotated[bool, typer.Option("--shared", help="Share the lock with other --shared holders.")] = False,
     delay: Annotated[
@@ -67,10 +67,10 @@ def lock(
 
     \b
     Example:
-      jobrunner lock warehouse/orders --wait 60 -- ./load_orders.sh
+      jobrunner lock warehouse/orders --timeout 60 -- ./load_orders.sh
     """
     with open_client(where) as client:
-        held_lock = client.lock(name, ttl=ttl, wait=wait, shared=shared, delay=delay)
+        held_lock = client.lock(name, ttl=ttl, timeout=timeout, shared=shared, delay=delay)
         held_lock.acquire()
         try:
             status = run_while_locked(held_lock, command)

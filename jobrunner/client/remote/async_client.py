@@ -61,21 +61,21 @@ class AsyncClient:
         name: str,
         *,
         ttl: float | None = None,
-        wait: float | None = None,
+        timeout: float | None = None,
         shared: bool = False,
         delay: float | None = None,
         interrupt: bool = True,
     ) -> AsyncLock:
         """Return an async context manager for the lock `name`. See `Client.lock` for defaults and errors.
 
-        `ttl` is the lease, `wait` the longest wait for the lock, and `delay` how long it stays unavailable if this
+        `ttl` is the lease, `timeout` the longest wait for the lock, and `delay` how long it stays unavailable if this
         process dies, all in seconds. A `shared` lock excludes only exclusive holders.
         With `interrupt`, the task is cancelled when the lock is in doubt or lost, and `async with` raises LockInDoubt
         or LockLost.
         """
         sessions = self.client._sessions
         handle = make_lock_handle(
-            sessions, self.client.settings.locks, name, ttl=ttl, wait=wait, shared=shared, delay=delay
+            sessions, self.client.settings.locks, name, ttl=ttl, timeout=timeout, shared=shared, delay=delay
         )
         return AsyncLock(sessions.connection, handle, interrupt=interrupt)
 

@@ -14,7 +14,7 @@ import msgspec
 from jobrunner.client.remote.cluster_connection import TOKEN_FILE, ClusterConnection, default_token, with_ca_beside
 from jobrunner.client.remote.handle import JobHandle
 from jobrunner.client.remote.kv import Kv
-from jobrunner.client.remote.locks import Lock, OnDoubt, make_lock_handle
+from jobrunner.client.remote.locks import Lock, OnInDoubt, make_lock_handle
 from jobrunner.client.remote.sessions import Sessions
 from jobrunner.client.remote.upload import submit
 from jobrunner.client.submission.preparation import make_request
@@ -331,35 +331,35 @@ class Client:
         name: str,
         *,
         ttl: float | None = None,
-        wait: float | None = None,
+        timeout: float | None = None,
         shared: bool = False,
         delay: float | None = None,
-        on_doubt: "OnDoubt | None" = None,
+        on_in_doubt: "OnInDoubt | None" = None,
         interrupt: bool = False,
     ) -> "Lock":
         """Return a context manager that acquires and releases a lock.
 
-            with client.lock("warehouse/orders", ttl=10, wait=60) as lock:
+            with client.lock("warehouse/orders", ttl=10, timeout=60) as lock:
                 load_orders(token=lock.token)
 
         Args:
             name: The lock's name. A running job holds "output:URL", where URL is the canonical URL of its output.
             ttl: Lease duration in seconds: without a response from the masters for this long, the lock is no longer
                 safely held. Defaults to `locks.ttl_ms`.
-            wait: Seconds to wait for the lock before raising LockBusy. None waits indefinitely; 0 does not wait.
+            timeout: Seconds to wait for the lock before raising LockBusy. None waits indefinitely; 0 does not wait.
             shared: Acquire in shared mode, which excludes only exclusive holders.
             delay: Seconds for which the lock stays unavailable if this process dies. Does not apply after a release.
-            on_doubt: Called with the lock, in another thread, when it is lost or in doubt, which means that no master
-                has confirmed it within `ttl`. Must not use this client.
+            on_in_doubt: Called with the lock, in another thread, when it is lost or in doubt, which means that no
+                master has confirmed it within `ttl`. Must not use this client.
             interrupt: Also raise LockInDoubt or LockLost in the `with` body at that point. Main thread only.
 
         Raises:
-            SpecError: `ttl`, `wait` or `delay` is out of range.
+            SpecError: `ttl`, `timeout` or `delay` is out of range.
         """
         handle = make_lock_handle(
-            self._sessions, self.settings.locks, name, ttl=ttl, wait=wait, shared=shared, delay=delay
+            self._sessions, self.settings.locks, name, ttl=ttl, timeout=timeout, shared=shared, delay=delay
         )
-        return Lock(self._connection, handle, on_doubt=on_doubt, interrupt=interrupt)
+        return Lock(self._connection, handle, on_in_doubt=on_in_doubt, interrupt=interrupt)
 
     def locks(self, prefix: str = "") -> "LockList":
         """List the locks whose names start with `prefix` and that are held, awaited, or within their lock delay.

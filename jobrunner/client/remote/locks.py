@@ -44,7 +44,7 @@ from jobrunner.support.spelling import option
 
 logger = logging.getLogger(__name__)
 
-OnDoubt = Callable[["Lock"], None]
+OnInDoubt = Callable[["Lock"], None]
 
 _LONG_POLL_MS = 5_000
 _POLL_S = 0.02
@@ -211,7 +211,7 @@ def make_lock_handle(
     name: str,
     *,
     ttl: float | None,
-    wait: float | None,
+    timeout: float | None,
     shared: bool,
     delay: float | None,
 ) -> LockHandle:
@@ -230,9 +230,9 @@ def make_lock_handle(
         raise SpecError(f"{option('ttl')} must be from {low:g} to {high:g} seconds, not {ttl_ms / 1000:g}")
     if not 0 <= delay_ms <= DELAY_MS_MAX:
         raise SpecError(f"{option('delay')} must be from 0 to {DELAY_MS_MAX / 1000:g} seconds, not {delay_ms / 1000:g}")
-    if wait is not None and not wait >= 0:
-        raise SpecError(f"{option('wait')} must be at least 0 seconds, not {wait!r}")
-    return LockHandle(sessions, name, ttl_ms=ttl_ms, shared=shared, wait_s=wait, delay_ms=delay_ms)
+    if timeout is not None and not timeout >= 0:
+        raise SpecError(f"{option('timeout')} must be at least 0 seconds, not {timeout!r}")
+    return LockHandle(sessions, name, ttl_ms=ttl_ms, shared=shared, wait_s=timeout, delay_ms=delay_ms)
 
 
 class _LockBase:
@@ -263,23 +263,23 @@ class _LockBase:
 class Lock(_LockBase):
     """A named lock, created by `Client.lock`. Use it as a context manager.
 
-        with client.lock("warehouse/orders", ttl=10, wait=60) as lock:
+        with client.lock("warehouse/orders", ttl=10, timeout=60) as lock:
             load_orders(token=lock.token)
 
     A Lock object represents one holder, so competing threads must each create their own.
     """
 
     def __init__(
-        self, connection: ClusterConnection, handle: LockHandle, *, on_doubt: OnDoubt | None, interrupt: bool
+        self, connection: ClusterConnection, handle: LockHandle, *, on_in_doubt: OnInDoubt | None, interrupt: bool
     ) -> None:
         super().__init__(connection, handle)
-        self._on_doubt = on_doubt
+        self._on_in_doubt = on_in_doubt
         self._interrupter: _Interrupter | None = None
         if interrupt:
             self._interrupter = _Interrupter(handle)
 
     def acquire(self) -> None:
-        """Acquire the lock, blocking for up to the `wait` seconds given to `Client.lock`.
+        """Acquire the lock, blocking for up to the `timeout` seconds given to `Client.lock`.
 
         Raises:
             LockBusy: The wait timed out.
@@ -304,11 +304,11 @@ class Lock(_LockBase):
             return
         if self._interrupter is not None:
             self._interrupter.interrupt()
-        if self._on_doubt is not None:
+        if self._on_in_doubt is not None:
             try:
-                self._on_doubt(self)
+                self._on_in_doubt(self)
             except Exception:
-                logger.exception("on_doubt of lock %s", self.name)
+                logger.exception("on_in_doubt of lock %s", self.name)
 
     def __enter__(self) -> Self:
         if self._interrupter is not None:

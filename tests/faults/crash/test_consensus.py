@@ -212,7 +212,7 @@ def test_paused_holder_knows_its_lock_is_lost(running: World, tmp_path: Path) ->
         try:
             wait_until(lambda: b"held" in (tmp_path / "lines").read_bytes(), what="the holder's grant")
             holder.send_signal(signal.SIGSTOP)
-            with client.lock("believed", ttl=5, wait=30) as lock:
+            with client.lock("believed", ttl=5, timeout=30) as lock:
                 granted_at = time.monotonic()
                 holder.send_signal(signal.SIGCONT)
                 wait_until(lambda: b"lost" in (tmp_path / "lines").read_bytes(), what="the holder to detect the loss")

@@ -70,7 +70,7 @@ def test_lock_of_killed_holder_is_regranted_after_ttl_and_delay(cluster: LocalCl
         time.sleep(0.5)
         killed_at = time.monotonic()
         holder.kill()
-        with client.lock("x", wait=60) as lock:
+        with client.lock("x", timeout=60) as lock:
             waited_s = time.monotonic() - killed_at
             assert lock.token > token
         assert waited_s >= 6 * 0.4 + 1  # Keepalives are sent every quarter TTL, later on a busy machine.
@@ -86,7 +86,7 @@ def test_lock_stays_held_across_leader_failure(cluster: LocalCluster, client: Cl
     with Client.from_dir(cluster.directory) as other, client.lock("leader", ttl=8) as lock:
         cluster.kill_leader()
         with pytest.raises(LockBusy):
-            other.lock("leader", wait=0).acquire()
+            other.lock("leader", timeout=0).acquire()
         end = time.monotonic() + 9  # Longer than the TTL.
         while time.monotonic() < end:
             lock.check()
@@ -105,7 +105,7 @@ def test_mutual_exclusion_holds_while_leaders_are_killed(cluster: LocalCluster) 
         with Client.from_dir(cluster.directory) as own:
             while not stop.is_set():
                 try:
-                    with own.lock("contended", ttl=8, wait=30) as lock:
+                    with own.lock("contended", ttl=8, timeout=30) as lock:
                         inside.append(name)
                         grants.append(lock.token)
                         if len(inside) != 1:
@@ -164,7 +164,7 @@ def test_command_under_lock_is_killed_when_masters_are_unresponsive(cluster: Loc
 def test_lock_is_in_doubt_during_master_pause_and_recovers(cluster: LocalCluster, client: Client) -> None:
     """The holder must not act while in doubt, but keeps the lock because the pause expires no session."""
     turns: list[LeaseState] = []
-    lock = client.lock("pause", ttl=2, on_doubt=lambda lock: turns.append(lock.state))
+    lock = client.lock("pause", ttl=2, on_in_doubt=lambda lock: turns.append(lock.state))
     lock.acquire()
     stopped = [pid for master in cluster.masters for pid in cluster.pause(master)]
     try:
@@ -216,7 +216,7 @@ def test_output_lock_excludes_both_jobs_and_clients(cluster: LocalCluster, clien
     handle = client.submit(wordcount, input=[text.directory], output=output)
     assert handle.ended(120, cleanup=True).output == str(output)
     check_no_temporary_files(output)
-    with client.lock(f"output:{output}", wait=0):
+    with client.lock(f"output:{output}", timeout=0):
         pass
 
 

@@ -224,7 +224,7 @@ def test_restored_backup_keeps_jobs_locks_and_keys_with_higher_tokens(
     with cluster_of(tmp_path, SETTINGS | protocol, directory=new) as restored:
         found = restored.client.kv.get("rate")
         assert found is not None and found.value == b"7"
-        with restored.client.lock("orders", wait=30) as lock:
+        with restored.client.lock("orders", timeout=30) as lock:
             assert lock.token > token + (1 << 40)
         gate.touch()
         status = restored.client.job(handle.id).ended(120, cleanup=True)
@@ -254,7 +254,7 @@ def test_group_recovers_from_one_of_three_masters(tmp_path: Path, protocol: dict
         jobrunner(cluster.directory, "masters", "recover", "--yes")
         cluster.reopen()
         assert sorted(master.role for master in cluster.status().masters) == ["follower", "follower", "leader"]
-        with cluster.client.lock("orders", wait=30) as lock:
+        with cluster.client.lock("orders", timeout=30) as lock:
             assert lock.token > token + (1 << 40)
         gate.touch()
         status = cluster.client.job(handle.id).ended(120, cleanup=True)

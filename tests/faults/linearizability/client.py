@@ -111,7 +111,7 @@ class Worker:
         """Acquire a lock, hold it briefly while it is confirmed, and release it."""
         name = f"{_epoch()}/l{self.rng.randrange(LOCKS_AT_ONCE)}"
         shared = self.rng.random() < SHARED
-        lock = self.client.lock(name, ttl=LOCK_TTL_S, wait=self.rng.choice([0, 0.5, 3]), delay=0.1, shared=shared)
+        lock = self.client.lock(name, ttl=LOCK_TTL_S, timeout=self.rng.choice([0, 0.5, 3]), delay=0.1, shared=shared)
 
         def acquire() -> int:
             lock.acquire()

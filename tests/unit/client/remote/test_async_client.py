@@ -52,7 +52,7 @@ def test_async_lock_is_held_in_body_and_released_on_exit(masters: FakeMasters) -
             lock.check()
             assert [info.holders[0].token for info in (await client.locks()).locks] == [lock.token]
             with pytest.raises(LockBusy):
-                await asyncio.to_thread(client.client.lock("x", wait=0).acquire)
+                await asyncio.to_thread(client.client.lock("x", timeout=0).acquire)
         assert not (await client.locks()).locks
         assert await lock.release() is False
 

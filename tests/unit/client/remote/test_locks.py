@@ -71,7 +71,7 @@ def test_lock_is_held_in_body_and_released_on_exit(masters: FakeMasters, client:
 def test_duplicate_requests_are_applied_once(masters: FakeMasters, client: Client) -> None:
     """A lost response causes the request to be resent."""
     masters.doubled = True
-    with client.lock("x", wait=0):
+    with client.lock("x", timeout=0):
         assert len(masters.state.service.names.locks["x"].holders) == 1
     assert client.kv.put("k", "v")
     assert masters.state.service.keys.revision == 1
@@ -117,7 +117,7 @@ def test_acquire_arriving_after_its_release_has_no_effect(masters: FakeMasters) 
             client.lock("x").acquire()
         delayed.arrive()
         assert not masters.state.service.names.locks
-        with client.lock("x", wait=0):
+        with client.lock("x", timeout=0):
             pass
 
 
@@ -182,19 +182,19 @@ def test_waiter_leaves_queue_despite_interrupt(masters: FakeMasters, client: Cli
     with client.lock("x"):
         interrupt_the_next_release(masters)
         with pytest.raises(KeyboardInterrupt):
-            client.lock("x", wait=0.01).acquire()
+            client.lock("x", timeout=0.01).acquire()
         wait_for(lambda: not masters.state.service.names.locks["x"].waiters)
 
 
 def test_nonblocking_acquire_fails_immediately_without_queueing(masters: FakeMasters, client: Client) -> None:
-    """`wait=0` must cost one request."""
+    """`timeout=0` must cost one request."""
     with client.lock("x"):
         with pytest.raises(LockBusy, match="not free") as caught:
-            client.lock("x", wait=0).acquire()
+            client.lock("x", timeout=0).acquire()
         assert caught.value.fields["owner"]
         assert not masters.sent(Release)
         with pytest.raises(LockBusy, match=r"after 0\.01 s"):
-            client.lock("x", wait=0.01).acquire()
+            client.lock("x", timeout=0.01).acquire()
         assert not masters.state.service.names.locks["x"].waiters
 
 
@@ -208,16 +208,16 @@ def test_lock_object_allows_only_one_holder(client: Client) -> None:
 
 
 def test_shared_lock_allows_multiple_holders(client: Client) -> None:
-    with client.lock("x", shared=True), client.lock("x", shared=True, wait=0):
+    with client.lock("x", shared=True), client.lock("x", shared=True, timeout=0):
         with pytest.raises(LockBusy):
-            client.lock("x", wait=0).acquire()
+            client.lock("x", timeout=0).acquire()
 
 
 @pytest.mark.long
 def test_unresponsive_masters_cause_doubt_then_loss(masters: FakeMasters, client: Client) -> None:
     """A disconnected holder must stop before the masters reassign the lock."""
     seen: list[LeaseState] = []
-    lock = client.lock("x", ttl=TTL, delay=0, on_doubt=lambda lock: seen.append(lock.state))
+    lock = client.lock("x", ttl=TTL, delay=0, on_in_doubt=lambda lock: seen.append(lock.state))
     with pytest.raises(LockLost, match="lost while in use"), lock:  # noqa: PT012
         masters.silent = True
         wait_for(lambda: lock.state is LeaseState.IN_DOUBT)
@@ -270,7 +270,7 @@ def test_holder_detects_force_release(masters: FakeMasters, client: Client) -> N
     """The holder's other locks are unaffected."""
     calls: list[str] = []
     with client.lock("other", ttl=TTL) as other:
-        lock = client.lock("x", ttl=TTL, on_doubt=lambda lock: calls.append(lock.name))
+        lock = client.lock("x", ttl=TTL, on_in_doubt=lambda lock: calls.append(lock.name))
         lock.acquire()
         assert [holder.token for holder in client.release_lock("x", reason="stuck")] == [lock.token]
         wait_for(lambda: calls == ["x"])
@@ -338,7 +338,7 @@ def test_each_request_acknowledges_earlier_ones(masters: FakeMasters, client: Cl
     assert all(each.lowest == each.sequence for each in masters.asked if isinstance(each, OperationRequest))
 
 
-@pytest.mark.parametrize("options", [{"ttl": 0.1}, {"ttl": 1e9}, {"delay": -1}, {"delay": 1e9}, {"wait": -1.0}])
+@pytest.mark.parametrize("options", [{"ttl": 0.1}, {"ttl": 1e9}, {"delay": -1}, {"delay": 1e9}, {"timeout": -1.0}])
 def test_invalid_durations_are_rejected_before_sending(
     masters: FakeMasters, client: Client, options: dict[str, float]
 ) -> None:
