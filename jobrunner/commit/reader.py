@@ -23,6 +23,7 @@ from jobrunner.data.formats.lazy_imports import arrow, conversion, pa, row_value
 from jobrunner.data.formats.outputs import OutputFormat, StoredPart
 from jobrunner.data.formats.registry import BUILT_IN, is_built_in, manifest_entry, output_format, stored_format
 from jobrunner.data.formats.textual.lines import split_lines
+from jobrunner.data.storage.capabilities import open_store
 from jobrunner.data.storage.compression import decompressed_blocks
 from jobrunner.data.storage.filesystem import open_filesystem, open_input, storage_errors
 from jobrunner.data.storage.partition_columns import partition_types, path_columns, typed_values
@@ -367,8 +368,6 @@ def _check_files_exist(output: str, manifest: Manifest) -> None:
     listed = {part.path for part in manifest.files if part.path}
     if not listed or is_local(output):
         return
-    from jobrunner.data.storage.capabilities import open_store
-
     store, path = open_store(output)
     with storage_errors(f"{output} cannot be read", brief=True):
         files = store.list_files(f"{path}/{ROOT}/{manifest.job}")

@@ -37,6 +37,7 @@ from jobrunner.dataset.planning.schemas import ResolvedPlan, resolve
 from jobrunner.dataset.scans.factory import may_know_columns
 from jobrunner.dataset.scans.interface import UnreadableSourceError
 from jobrunner.dataset.small_queries import SMALL_BYTES_MAX, looks_large, needs_cluster, scanned_bytes, unscanned_bytes
+from jobrunner.engine.functions.pickling import load_rows, order_classes, register_classes
 from jobrunner.engine.runtime.user_code import describe_failure
 from jobrunner.engine.shipping.bundle import MAIN_ALIAS
 from jobrunner.protocol.client import NO_ACCESS_ERROR
@@ -305,7 +306,6 @@ def _scan_in_process(plan: ResolvedPlan) -> pa.Table:
 @exclusive()
 def _unpickle(job: Job, writer_job_id: str | None, lines: list[str]) -> list[Any]:
     """Decode the lines of ToPickles. A resumed job's `class_order()` also applies to the parts that it reused."""
-    from jobrunner.engine.functions.pickling import load_rows, order_classes, register_classes
     from jobrunner.engine.shipping.packing.pickling import snapshot_of
 
     if not lines:

@@ -28,6 +28,7 @@ from jobrunner.protocol.status import JobStatus, WorkerState
 from jobrunner.protocol.values import ResourceRequest
 from jobrunner.support.errors import JobrunnerError, SpecError, Unavailable
 from jobrunner.support.settings.structs import Settings
+from jobrunner.worker.resources import worker_capacity
 
 if TYPE_CHECKING:
     from jobrunner.cluster.embedded import EmbeddedCluster
@@ -71,7 +72,6 @@ def _check_fits(built: "BuiltJob", settings: Settings, *, workers: int, slots: i
     if not requests:
         return
     from jobrunner.master.state.resources import describe_workers, fits_any
-    from jobrunner.worker.resources import worker_capacity
 
     worker_sizes = []
     for number in range(workers):

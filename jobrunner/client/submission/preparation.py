@@ -32,7 +32,7 @@ from jobrunner.client.submission.trial import check_trial_output, trial_division
 from jobrunner.commit.committer import OutputCommitter, OutputRequest
 from jobrunner.commit.directory.paths import SUCCESS
 from jobrunner.commit.manifest import decode_manifest, describe_dropped, partitions_of
-from jobrunner.commit.registry import DATABASE, TABLE, choose_committer, committer_named
+from jobrunner.commit.registry import DATABASE, TABLE, choose_committer, committer_for, committer_named
 from jobrunner.data.formats.database.address import is_database_url
 from jobrunner.data.formats.inputs import FileInputFormat, InputFormat
 from jobrunner.data.formats.registry import is_database, is_table, is_transactional, require_extras
@@ -394,8 +394,6 @@ def sentinel(plan: "JobPlan") -> Iterator[None]:
     If the block raises an error that proves the job was not accepted, the sentinel is deleted here. Otherwise the job's
     cleanup deletes it. Raises SpecError if writing fails.
     """
-    from jobrunner.commit.registry import committer_for
-
     committer = committer_for(plan)
     with storage_errors(f"output: cannot write to {plan.output.url}", brief=True):
         committer.write_sentinel()
