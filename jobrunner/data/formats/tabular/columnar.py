@@ -12,6 +12,7 @@ import msgspec
 from jobrunner.data.formats.detection import HEAD_BYTES
 from jobrunner.data.formats.inputs import (
     ByteRange,
+    FileInputFormat,
     InputFormat,
     ReadContext,
     RecordReader,
@@ -98,7 +99,7 @@ class ColumnFormat(SeekingFormat):
                     return None
         return TableSize(rows=rows, bytes=size)
 
-    def with_columns(self, schema: pa.Schema) -> InputFormat:
+    def with_columns(self, schema: pa.Schema) -> FileInputFormat:
         without_selection = msgspec.structs.replace(cast(Any, self), columns=())
         return _ColumnSubset(without_selection, bytes(schema.serialize()))
 
