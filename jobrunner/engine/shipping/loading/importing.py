@@ -225,9 +225,9 @@ def _advise_main_guard(error: BaseException, code: CodeType) -> None:
             error.add_note(f"{where} {_ON_IMPORT}; if only the submitter needs to run it, {FIX}")
 
 
-def warn(message: str, detail: str = "") -> None:
+def warn(message: str) -> None:
     """Log a warning about the import. The submitter gets `message` through the notes of each task."""
-    print(f"jobrunner: {message}" + (f": {detail}" if detail else ""), file=sys.stderr)
+    print(f"jobrunner: {message}", file=sys.stderr)
     if len(import_warnings) < _WARNINGS_MAX:
         import_warnings.add(message[:TEXT_CHARS_MAX])
 
