@@ -292,9 +292,7 @@ class EmbeddedLauncher:
 
     def discard(self) -> None:
         """Terminate the supervisor and the fork server without starting a cluster."""
-        for pid in self._pids:
-            with contextlib.suppress(ProcessLookupError):
-                os.kill(pid, signal.SIGKILL)
+        portability.send_signal(self._pids, signal.SIGKILL)
         _end_supervisor(self._supervisor, self._pids)
 
 

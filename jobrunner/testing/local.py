@@ -5,7 +5,7 @@ import signal
 import tempfile
 import time
 from collections.abc import Callable, Iterator, Mapping
-from contextlib import contextmanager, suppress
+from contextlib import contextmanager
 from pathlib import Path
 from typing import Self
 
@@ -18,7 +18,7 @@ from jobrunner.support.settings.cluster_file import dump_toml
 from jobrunner.support.settings.loader import checked_settings, load_settings_text
 from jobrunner.support.settings.structs import Settings
 from jobrunner.support.system.files import remove_tree
-from jobrunner.support.system.portability import descendants
+from jobrunner.support.system.portability import descendants, send_signal
 
 _LOGS_BYTES_MAX = 8_000  # Total for all daemons, since many tools truncate the output of failed tests.
 
@@ -150,14 +150,12 @@ class LocalCluster:
     def pause(self, daemon: Daemon) -> list[int]:
         """Suspend `daemon`, a master or worker, and its descendants with SIGSTOP. Return their pids, for `resume`."""
         pids = [daemon.pid, *descendants(daemon.pid)]
-        for pid in pids:
-            _kill(pid, signal.SIGSTOP)
+        send_signal(pids, signal.SIGSTOP)
         return pids
 
     def resume(self, pids: list[int]) -> None:
         """Resume the processes `pids`, as returned by `pause`."""
-        for pid in pids:
-            _kill(pid, signal.SIGCONT)
+        send_signal(pids, signal.SIGCONT)
 
     def start_missing(
         self, *, wait: bool = True, workers: int | None = None, env: Mapping[str, str] | None = None
@@ -184,7 +182,7 @@ class LocalCluster:
 
     def _signal_daemon(self, daemon: Daemon, number: signal.Signals) -> int:
         if daemon.alive:
-            _kill(daemon.pid, number)
+            send_signal([daemon.pid], number)
         if number == signal.SIGKILL:  # Wait for the exit, so that `start_missing` sees the process as dead.
             wait_until(lambda: not daemon.alive, what=f"the exit of pid {daemon.pid}")
         return daemon.pid
@@ -210,11 +208,6 @@ def wait_until(condition: Callable[[], object], *, timeout_s: float = 60.0, what
             raise TimeoutError(f"{what} did not happen within {timeout_s:g} s")
         time.sleep(pause_s)
         pause_s = min(1.1 * pause_s, 0.2)  # A condition often asks the masters, which takes CPU time from the job.
-
-
-def _kill(pid: int, number: signal.Signals) -> None:
-    with suppress(ProcessLookupError):
-        os.kill(pid, number)
 
 
 @contextmanager

@@ -43,8 +43,7 @@ class Forker:
         pids = [pid]
         for parent in pids:
             pids += portability.recent_children(parent)
-            with contextlib.suppress(ProcessLookupError):
-                os.kill(parent, signal.SIGKILL)
+            portability.send_signal([parent], signal.SIGKILL)
         self._control.send((pid, 0))
         self._control.recv()
 

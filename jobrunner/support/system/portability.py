@@ -223,6 +223,13 @@ def kill_group(pid: int) -> None:
             os.kill(victim, signal.SIGKILL)
 
 
+def send_signal(pids: Iterable[int], number: signal.Signals) -> None:
+    """Send a signal to each of these processes that still exists."""
+    for pid in pids:
+        with contextlib.suppress(ProcessLookupError):
+            os.kill(pid, number)
+
+
 def adopt_orphans() -> None:
     """Become the subreaper for orphaned descendants. A no-op in the fallback."""
     if LINUX:

@@ -21,7 +21,7 @@ import socket
 import sys
 import time
 import warnings
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Sequence
 from functools import partial
 from importlib import import_module
 from importlib.util import find_spec
@@ -224,7 +224,8 @@ class ForkServer:
                 with contextlib.suppress(OSError):  # The agent has exited, which the loop will detect.
                     self.agent.send(ipc.ChildExited(child, exit_.status, exit_.signal))
         if exits and not self._orphan_sources:
-            _kill(set(portability.children()) - self._helpers - set(self._pids.values()))
+            orphans = set(portability.children()) - self._helpers - set(self._pids.values())
+            portability.send_signal(orphans, signal.SIGKILL)
 
     def _kill_all(self) -> None:
         for pid in self._pids.values():
@@ -234,14 +235,8 @@ class ForkServer:
             survivors = portability.children()
             if not survivors:
                 return
-            _kill(survivors)
+            portability.send_signal(survivors, signal.SIGKILL)
             portability.wait_for_child()
-
-
-def _kill(pids: Iterable[int]) -> None:
-    for pid in pids:
-        with contextlib.suppress(ProcessLookupError):
-            os.kill(pid, signal.SIGKILL)
 
 
 # --- the base fork server ---------------------------------------------------------------------------------------------
