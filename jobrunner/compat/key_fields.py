@@ -15,7 +15,7 @@ from typing import TYPE_CHECKING
 
 import msgspec
 
-from jobrunner.compat.lines import cells, column_of, contents, find_separator, joined, spans, trailing_numbers
+from jobrunner.compat.lines import cells, find_separator, joined, trailing_numbers
 from jobrunner.data.formats.lazy_imports import arrow, np, pa, pc
 from jobrunner.engine.functions.traits import stage_function
 from jobrunner.support.errors import SpecError
@@ -114,7 +114,7 @@ class KeyPartitioner(msgspec.Struct, frozen=True):
         """Encode a non-empty column of keys for the shuffle."""
         if not self.compared:
             return keys
-        data, offsets = contents(keys)
+        data, offsets = arrow.binary_contents(keys)
         encoded = []
         for part in self.compared:
             starts, ends, is_present = part.locate(data, offsets, self.separator)
@@ -122,7 +122,7 @@ class KeyPartitioner(msgspec.Struct, frozen=True):
                 encode = _encode_numbers
             else:
                 encode = _encode_strings
-            column = joined(cells(is_present.astype(np.uint8)), encode(spans(data, starts, ends)))
+            column = joined(cells(is_present.astype(np.uint8)), encode(arrow.binary_spans(data, starts, ends)))
             if "r" in part.flags:
                 column = _inverted(column, np.ones(len(keys), bool))
             encoded.append(column)
@@ -131,19 +131,19 @@ class KeyPartitioner(msgspec.Struct, frozen=True):
     def _hashes(self, keys: pa.Array) -> np.ndarray:
         """Return Java's hash of each key without the sign bit."""
         if self.hashed is None:  # Text.hashCode()
-            data, offsets = contents(keys)
+            data, offsets = arrow.binary_contents(keys)
             hashes = _extend_hashes(np.ones(len(keys), np.uint32), data.view(np.int8), offsets[:-1], offsets[1:])
         elif not self.hashed:  # String.hashCode(), which hashes UTF-16.
-            data, offsets = contents(keys)
+            data, offsets = arrow.binary_contents(keys)
             if (data > 127).any():
-                data, offsets = contents(_recoded(keys, "utf-16-le"))
+                data, offsets = arrow.binary_contents(_recoded(keys, "utf-16-le"))
                 data = data.view("<u2")
                 offsets = offsets // 2
             hashes = _extend_hashes(np.zeros(len(keys), np.uint32), data, offsets[:-1], offsets[1:])
         else:
             if not _is_utf8(keys):
                 keys = _recoded(keys, "utf-8")
-            data, offsets = contents(keys)
+            data, offsets = arrow.binary_contents(keys)
             hashes = np.zeros(len(keys), np.uint32)
             for part in self.hashed:
                 starts, ends, _ = part.locate(data, offsets, self.separator)
@@ -187,9 +187,9 @@ def _recoded(keys: pa.Array, encoding: str) -> pa.Array:
 
 def _inverted(column: pa.Array, rows: np.ndarray) -> pa.Array:
     """Invert the bits of the selected rows, which reverses their order if none is a prefix of another."""
-    data, offsets = contents(column)
+    data, offsets = arrow.binary_contents(column)
     masks = rows.astype(np.uint8) * np.uint8(255)
-    return column_of(data ^ np.repeat(masks, np.diff(offsets)), offsets)
+    return arrow.wrap_binary(data ^ np.repeat(masks, np.diff(offsets)), offsets)
 
 
 def _encode_strings(strings: pa.Array) -> pa.Array:
@@ -207,5 +207,5 @@ def _encode_numbers(strings: pa.Array) -> pa.Array:
 
 
 def _lengths(column: pa.Array) -> Integers:
-    _, offsets = contents(column)
+    _, offsets = arrow.binary_contents(column)
     return np.diff(offsets)

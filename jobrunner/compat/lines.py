@@ -81,57 +81,37 @@ def with_newlines(block: bytes) -> bytes:
     return block
 
 
-def column_of(data: bytes | Bytes, offsets: list[int] | Integers) -> pa.Array:
-    """Return the column whose row i is data[offsets[i]:offsets[i + 1]], without copying `data`."""
-    buffers = [None, pa.py_buffer(np.ascontiguousarray(offsets, np.int32)), pa.py_buffer(data)]
-    return pa.Array.from_buffers(pa.binary(), len(offsets) - 1, buffers)
-
-
 def split_lines(block: bytes) -> pa.Array:
     """Return the lines of a block as a column."""
     ends = np.flatnonzero(np.frombuffer(block, np.uint8) == ord("\n"))
     offsets = np.zeros(len(ends) + 1, np.int32)
     np.add(ends, 1, out=offsets[1:], casting="unsafe")
-    return column_of(block, offsets)
-
-
-def contents(column: pa.Array) -> tuple[Bytes, Integers]:
-    """Return the bytes of a column as a uint8 array, and the offsets of its rows in that array, including the end."""
-    _, ends, data = column.buffers()
-    offsets = np.frombuffer(ends, np.int32, len(column) + 1, 4 * column.offset)
-    return np.frombuffer(data or b"", np.uint8)[offsets[0] : offsets[-1]], offsets - offsets[0]
+    return arrow.wrap_binary(block, offsets)
 
 
 def block_of(column: pa.Array) -> bytes:
-    data, _ = contents(column)
+    """Concatenate the rows of a column."""
+    data, _ = arrow.binary_contents(column)
     return data.tobytes()
 
 
 def cells(numbers: np.ndarray) -> pa.Array:
     """Return the bytes of each number in a numpy array as a column."""
-    return column_of(numbers.view(np.uint8), np.arange(len(numbers) + 1) * numbers.itemsize)
+    return arrow.wrap_binary(numbers.view(np.uint8), np.arange(len(numbers) + 1) * numbers.itemsize)
 
 
 def trailing_numbers(column: pa.Array) -> np.ndarray:
     """Return the last four bytes of each row as a big-endian number."""
-    data, offsets = contents(column)
+    data, offsets = arrow.binary_contents(column)
     last_bytes = data[offsets[1:, None] + np.arange(-4, 0)]
     numbers: np.ndarray = last_bytes.view(">u4")[:, 0]
     return numbers
 
 
-def spans(data: Bytes, starts: Integers, ends: Integers) -> pa.Array:
-    """Return the column whose row i is data[starts[i]:ends[i]]. The spans must be in order, and must not overlap."""
-    cuts = np.empty(2 * len(starts), np.int32)
-    cuts[0::2] = starts
-    cuts[1::2] = ends
-    return column_of(data, cuts).take(arrow.number_column(np.arange(0, len(cuts), 2, dtype=np.int32)))
-
-
 def unterminated(lines: pa.Array) -> pa.Array:
     """Return a column of lines without their terminators."""
-    data, offsets = contents(lines)
-    return spans(data, offsets[:-1], offsets[1:] - 1)
+    data, offsets = arrow.binary_contents(lines)
+    return arrow.binary_spans(data, offsets[:-1], offsets[1:] - 1)
 
 
 def joined(*parts: pa.Array | bytes) -> pa.Array:
@@ -167,12 +147,12 @@ class FieldSplit(msgspec.Struct, frozen=True):
 
     def split(self, lines: pa.Array) -> tuple[pa.Array, pa.Array]:
         """Return the keys and the values of a column of lines."""
-        data, offsets = contents(lines)
+        data, offsets = arrow.binary_contents(lines)
         starts = offsets[:-1]
         ends = offsets[1:] - 1
         cuts = find_separator(data, self.separator, starts, ends, self.count)
         value_starts = np.minimum(cuts + len(self.separator), ends)
-        return spans(data, starts, cuts), spans(data, value_starts, ends)
+        return arrow.binary_spans(data, starts, cuts), arrow.binary_spans(data, value_starts, ends)
 
 
 INTERNAL_FIELDS = FieldSplit(INTERNAL_SEPARATOR)

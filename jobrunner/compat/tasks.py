@@ -22,11 +22,8 @@ from jobrunner.compat.lines import (
     FieldSplit,
     block_of,
     cells,
-    column_of,
-    contents,
     joined,
     resized,
-    spans,
     split_lines,
     trailing_numbers,
     unterminated,
@@ -74,17 +71,17 @@ class ShuffleSink(msgspec.Struct, frozen=True):
             packed = key_numbers.astype(np.int64) << 32 | np.arange(len(key_numbers))  # Faster than a stable argsort.
             packed.sort()
             order = packed & 0xFFFFFFFF
-            data, offsets = contents(lines.take(arrow.number_column(line_numbers[order])))
+            data, offsets = arrow.binary_contents(lines.take(arrow.number_column(line_numbers[order])))
             bounds = np.append(0, np.cumsum(np.bincount(key_numbers)))
-            blocks = column_of(data, offsets[bounds])
+            blocks = arrow.wrap_binary(data, offsets[bounds])
             repeats = np.ones(len(blocks), np.int64)
         return self.partitioner.shuffle_keys(keys.dictionary), joined(blocks, cells(repeats.astype(">u4")))
 
 
 def _expand_values(values: pa.Array) -> Iterator[bytes]:
     """Yield the lines in a column of shuffle values, in blocks of limited size."""
-    data, offsets = contents(values)
-    blocks = spans(data, offsets[:-1], offsets[1:] - 4)
+    data, offsets = arrow.binary_contents(values)
+    blocks = arrow.binary_spans(data, offsets[:-1], offsets[1:] - 4)
     repeats = trailing_numbers(values).astype(np.int64)
     totals = np.cumsum((np.diff(offsets) - 4) * repeats)
     ends = np.flatnonzero(np.diff(totals // BLOCK_BYTES)) + 1
@@ -146,7 +143,7 @@ def next_step(blocks: Iterator[bytes], workspace: Workspace) -> Iterator[pa.Reco
     """A sink for the input of the next step. All keys are equal, so the lines keep their order."""
     limit = workspace.task.plan.stage(workspace.task.stage).shuffle.record_bytes_max
     for block in resized(blocks, min(BLOCK_BYTES, limit // 2)):
-        yield _pairs(column_of(b"", [0, 0]), column_of(block, [0, len(block)]))
+        yield _pairs(arrow.wrap_binary(b"", [0, 0]), arrow.wrap_binary(block, [0, len(block)]))
 
 
 def _apply_filters(blocks: Iterator[bytes], filters: tuple[Filter, ...], workspace: Workspace) -> Iterator[bytes]:

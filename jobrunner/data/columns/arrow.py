@@ -458,6 +458,30 @@ def binary_column(values: Sequence[bytes], data_type: pa.DataType = _BINARY) -> 
     return pa.Array.from_buffers(data_type, len(values), [None, pa.py_buffer(ends), pa.py_buffer(b"".join(values))])
 
 
+def wrap_binary(data: bytes | bytearray | Bytes, offsets: list[int] | Integers) -> pa.Array:
+    """Return the binary column whose row i is data[offsets[i]:offsets[i + 1]], without copying `data`."""
+    buffers = [None, pa.py_buffer(np.ascontiguousarray(offsets, np.int32)), pa.py_buffer(data)]
+    return pa.Array.from_buffers(_BINARY, len(offsets) - 1, buffers)
+
+
+def binary_contents(column: pa.Array) -> tuple[Bytes, Integers]:
+    """View the bytes of a pa.binary() or pa.string() column, and the offsets of its rows in them, including the end."""
+    _, ends, data = column.buffers()
+    offsets = np.frombuffer(ends, np.int32, len(column) + 1, 4 * column.offset)
+    contents = np.frombuffer(data or b"", np.uint8)[offsets[0] : offsets[-1]]
+    if offsets[0]:
+        offsets = offsets - offsets[0]
+    return contents, offsets
+
+
+def binary_spans(data: bytes | bytearray | Bytes, starts: Integers, ends: Integers) -> pa.Array:
+    """Return the binary column whose row i is data[starts[i]:ends[i]]. The spans must be in order and not overlap."""
+    cuts = np.zeros(2 * len(starts) + 1, np.int32)  # The offsets of alternating gaps and spans.
+    cuts[1::2] = starts
+    cuts[2::2] = ends
+    return wrap_binary(data, cuts).take(number_column(np.arange(1, len(cuts), 2, dtype=np.int32)))
+
+
 def binary_scalar(value: bytes, data_type: pa.DataType = _BINARY) -> pa.Scalar:
     """Convert bytes to an Arrow scalar for use in compute functions."""
     return binary_column([value], data_type)[0]

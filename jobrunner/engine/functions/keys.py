@@ -45,9 +45,11 @@ from jobrunner.data.columns.arrow import (
     Integers,
     NoPythonValue,
     binary_column,
+    binary_contents,
     binary_scalar,
+    binary_spans,
     from_numpy,
-    number_column,
+    wrap_binary,
 )
 from jobrunner.support.encoding.missing_values import is_missing
 from jobrunner.support.errors import TaskError
@@ -480,7 +482,7 @@ def joined_keys(joined: bytes, count: int) -> pa.Array:
     offsets = np.empty(count + 1, np.int32)
     offsets[:-1] = np.flatnonzero(raw == _STR[0])
     offsets[-1] = len(raw)
-    return pa.Array.from_buffers(pa.binary(), count, [None, pa.py_buffer(offsets), pa.py_buffer(raw)])
+    return wrap_binary(raw, offsets)
 
 
 def _encode_strs(keys: Sequence[str], nested: bool) -> pa.Array | None:
@@ -535,18 +537,13 @@ def fixed_width(cells: Bytes) -> pa.Array:
     """Convert a byte matrix to a binary column with one value per matrix row."""
     count, width = cells.shape
     offsets = np.arange(0, (count + 1) * width, width, dtype=np.int32)
-    return pa.Array.from_buffers(pa.binary(), count, [None, pa.py_buffer(offsets), pa.py_buffer(cells)])
+    return wrap_binary(cells, offsets)
 
 
 def without_tags(column: pa.Array) -> pa.Array:
     """Remove the first byte of each row of a binary column. Arrow's binary_slice fails on some slices."""
-    count = len(column)
-    offsets = np.frombuffer(column.buffers()[1], np.int32)[column.offset : column.offset + count + 1]
-    cuts = np.empty(2 * count + 1, np.int32)  # Splits each row into its first byte and the rest.
-    cuts[0::2] = offsets
-    cuts[1::2] = offsets[:-1] + 1
-    parts = pa.Array.from_buffers(pa.binary(), 2 * count, [None, pa.py_buffer(cuts), column.buffers()[2]])
-    return parts.take(number_column(np.arange(1, 2 * count, 2)))
+    raw, offsets = binary_contents(column)
+    return binary_spans(raw, offsets[:-1] + 1, offsets[1:])
 
 
 def decode_keys(column: pa.Array) -> list[Any]:
@@ -554,9 +551,8 @@ def decode_keys(column: pa.Array) -> list[Any]:
     count = len(column)
     if count < _FEW_KEYS:
         return list(map(decode_key, column.to_pylist()))
-    offsets = np.frombuffer(column.buffers()[1], np.int32, count + 1, 4 * column.offset)
-    raw = np.frombuffer(column.buffers()[2], np.uint8)[offsets[0] : offsets[-1]]
-    tags = raw[offsets[:-1] - offsets[0]]
+    raw, offsets = binary_contents(column)
+    tags = raw[offsets[:-1]]
     tag = b""
     if (tags == tags[0]).all():
         tag = tags[:1].tobytes()

@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Any, BinaryIO
 import msgspec
 
 from jobrunner.data.formats.inputs import ByteRange, RecordReader, SeekingFormat
-from jobrunner.data.formats.lazy_imports import np, pa
+from jobrunner.data.formats.lazy_imports import arrow, np, pa
 from jobrunner.data.formats.outputs import BadOutput, ChunkedWriter, OutputFormat, RecordWriter, StoredPart
 from jobrunner.data.formats.textual.text import as_binary, as_bytes
 from jobrunner.data.storage.filesystem import changed
@@ -158,9 +158,8 @@ def _as_byte_matrix(column: pa.Array) -> npt.NDArray[np.uint8] | None:
     column = as_binary(column)
     if column is None or not len(column):
         return None
-    offsets = np.frombuffer(column.buffers()[1], np.int32)[column.offset : column.offset + len(column) + 1]
-    width = int(offsets[1] - offsets[0])
+    raw, offsets = arrow.binary_contents(column)
+    width = int(offsets[1])
     if not (np.diff(offsets) == width).all():
         return None
-    raw = np.frombuffer(column.buffers()[2] or b"", np.uint8)
-    return raw[offsets[0] : offsets[0] + width * len(column)].reshape(len(column), width)
+    return raw.reshape(len(column), width)

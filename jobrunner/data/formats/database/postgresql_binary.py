@@ -19,7 +19,7 @@ import numpy as np
 import numpy.typing as npt
 import pyarrow as pa
 
-from jobrunner.data.columns.arrow import Bytes, Integers, Mask, number_column, numpy_type
+from jobrunner.data.columns.arrow import Bytes, Integers, Mask, binary_spans, numpy_type
 from jobrunner.data.formats.database.source import InexactValueError
 from jobrunner.data.formats.values import text_types
 
@@ -120,16 +120,10 @@ def _array(cells: Cells, values: npt.NDArray[np.generic], data_type: pa.DataType
 
 
 def _bytes(cells: Cells) -> pa.Array:
-    """Copy the cells to a binary array, by viewing the buffer as alternating values and gaps and taking the values."""
-    count = len(cells.starts)
-    if not count:
-        return pa.nulls(0, pa.binary())
+    """Copy the cells to a binary array."""
     ends = cells.starts + np.maximum(cells.lengths, 0)
-    offsets = np.column_stack([cells.starts, ends]).astype(np.int32)
-    buffers = [None, pa.py_buffer(offsets.tobytes()), pa.py_buffer(cells.data)]
-    with_gaps = pa.Array.from_buffers(pa.binary(), 2 * count - 1, buffers)
-    values = with_gaps.take(number_column(np.arange(0, 2 * count, 2)))
-    return pa.Array.from_buffers(pa.binary(), count, [_validity(cells), *values.buffers()[1:]])
+    values = binary_spans(cells.data, cells.starts, ends)
+    return pa.Array.from_buffers(pa.binary(), len(values), [_validity(cells), *values.buffers()[1:]])
 
 
 def _decimals(numbers: pa.Array, data_type: pa.DataType) -> pa.Array:

@@ -27,6 +27,7 @@ from jobrunner.data.columns.arrow import (
     Integers,
     binary_column,
     binary_scalar,
+    binary_spans,
     number_column,
     numbers_of,
     pieces,
@@ -443,17 +444,13 @@ def compose(keys: pa.Array, values: pa.Array | pa.Scalar) -> pa.Array:
 
 def key_prefixes(column: pa.Array) -> pa.Array:
     """Return the encoded keys of a column of composite keys."""
-    count = len(column)
-    if count == 0:
+    if len(column) == 0:
         return column
     offsets = column_offsets(column)
     raw = np.frombuffer(column.buffers()[2], np.uint8)[: offsets[-1]]
     zeros = np.flatnonzero(raw == 0)
     # A zero byte within the key is followed by ff. The terminating zero is followed by a tag, which is less than ff.
     zeros = zeros[raw[np.minimum(zeros + 1, len(raw) - 1)] != 0xFF]
-    cuts = np.empty(2 * count + 1, np.int32)  # Splits each row into its key and the rest.
-    cuts[0::2] = offsets
-    cuts[1::2] = zeros[np.searchsorted(zeros, offsets[:-1])]
-    parts = pa.Array.from_buffers(pa.binary(), 2 * count, [None, pa.py_buffer(cuts), column.buffers()[2]])
-    nested = parts.take(number_column(np.arange(0, 2 * count, 2)))
+    starts = offsets[:-1]
+    nested = binary_spans(raw, starts, zeros[np.searchsorted(zeros, starts)])
     return pc.replace_substring(nested, b"\x00\xff", _END)

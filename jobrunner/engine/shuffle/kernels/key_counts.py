@@ -17,7 +17,17 @@ from collections.abc import Sequence
 import numpy as np
 import pyarrow as pa
 
-from jobrunner.data.columns.arrow import Bytes, Integers, Words, aggregate, binary_column, binary_scalar, number_column
+from jobrunner.data.columns.arrow import (
+    Bytes,
+    Integers,
+    Words,
+    aggregate,
+    binary_column,
+    binary_contents,
+    binary_scalar,
+    number_column,
+    wrap_binary,
+)
 from jobrunner.engine.functions.keys import without_tags
 from jobrunner.engine.shuffle.kernels.columns import concat_rows, make_rows
 from jobrunner.support.system.imports import pc
@@ -30,21 +40,10 @@ _ONES = np.uint64(0x0101010101010101)
 
 def common_first_byte(column: pa.Array) -> bytes:
     """Return the first byte shared by all strings of a non-empty pa.BinaryArray, or b"" if there is none."""
-    raw, offsets = text_bytes(column)
+    raw, offsets = binary_contents(column)
     if np.diff(offsets).all() and (raw[offsets[:-1]] == raw[0]).all():
         return bytes(raw[:1])
     return b""
-
-
-def text_bytes(column: pa.Array) -> tuple[Bytes, Integers]:
-    """Return the data of a non-empty pa.BinaryArray, and the offsets of its strings in that data."""
-    offsets = np.frombuffer(column.buffers()[1], np.int32)[column.offset : column.offset + len(column) + 1]
-    start = int(offsets[0])
-    end = int(offsets[-1])
-    raw = np.frombuffer(column.buffers()[2] or b"", np.uint8)[start:end]
-    if start:
-        offsets = offsets - start
-    return raw, offsets
 
 
 def load_strings(raw: Bytes, offsets: Integers, out: Words, skip: int) -> Integers:
@@ -103,7 +102,7 @@ def decode_strings(words: Words, head: bytes) -> pa.Array:
     np.cumsum(cuts, out=cuts)
     letters = cells.reshape(-1)
     data = letters.compress(letters != 0)
-    return pa.Array.from_buffers(pa.binary(), count, [None, pa.py_buffer(cuts), pa.py_buffer(data)])
+    return wrap_binary(data, cuts)
 
 
 def add_prefix(column: pa.Array, head: bytes) -> pa.Array:
@@ -158,7 +157,7 @@ class TextCounter:
 
         Otherwise, count nothing and return False.
         """
-        raw, offsets = text_bytes(strings)
+        raw, offsets = binary_contents(strings)
         sizes = np.diff(offsets)
         are_mostly_long = np.count_nonzero(sizes > skip + SHORT) * 2 > len(sizes)
         if are_mostly_long or not raw.all():  # Integers cannot represent zero bytes.
