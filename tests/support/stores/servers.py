@@ -4,14 +4,11 @@ S3: SeaweedFS from PATH and moto from PyPI, which have different defects. GCS: f
 from npm. Servers are terminated by pid and leave only their directory behind.
 """
 
-import contextlib
 import http.client
 import json
-import os
 import shutil
 import subprocess
 import sys
-import tempfile
 import time
 import urllib.request
 from collections.abc import Callable, Iterator
@@ -22,6 +19,7 @@ from pathlib import Path
 import pytest
 
 from jobrunner.cluster.directory import free_ports
+from tests.support.programs.downloads import built
 
 KEY, SECRET = "AKIATESTKEY", "sEcReTtEsTkEy"
 # Azurite's built-in account. The tests use neither its database backend nor its telemetry.
@@ -33,7 +31,6 @@ AZURITE = {
     "overrides": {"applicationinsights": "1.8.10", "mysql2": "npm:isarray@2.0.5", "tedious": "npm:isarray@2.0.5"},
 }
 _START_S = 60.0
-_INSTALL_S = 240.0  # Below the test timeout.
 
 
 @dataclass(frozen=True)
@@ -105,7 +102,7 @@ def fake_gcs(directory: Path) -> Iterator[StoreServer]:
 
 @contextmanager
 def azurite(directory: Path) -> Iterator[StoreServer]:
-    """Run Microsoft's Azure Blob Storage emulator. Skips the test if npm cannot install it."""
+    """Run Microsoft's Azure Blob Storage emulator. Skips the test if npm is not installed."""
     from azure.core.exceptions import AzureError, ResourceExistsError
     from azure.storage.blob import ContainerClient
 
@@ -134,27 +131,11 @@ def azurite(directory: Path) -> Iterator[StoreServer]:
 
 def install_azurite() -> Path:
     """Install azurite into the user's cache with npm, once, and return its entry point. It is not on PyPI."""
-    cache = Path(os.environ.get("XDG_CACHE_HOME") or Path.home() / ".cache") / "jobrunner-tests"
-    place = cache / f"azurite-{AZURITE['dependencies']['azurite']}"
-    program = place / "node_modules/azurite/dist/src/blob/main.js"
-    if program.exists():
-        return program
     if not shutil.which("node") or not shutil.which("npm"):
         pytest.skip("azurite needs node and npm, which are not installed")
-    cache.mkdir(parents=True, exist_ok=True)
-    with tempfile.TemporaryDirectory(dir=cache) as draft:
-        (Path(draft) / "package.json").write_text(json.dumps(AZURITE))
-        argv = ["npm", "install", "--no-audit", "--no-fund", "--ignore-scripts", "--no-package-lock"]
-        try:
-            subprocess.run(argv, cwd=draft, capture_output=True, text=True, check=True, timeout=_INSTALL_S)
-        except subprocess.CalledProcessError as error:
-            pytest.skip(f"npm cannot install azurite: {error.stderr[-300:]}")
-        except subprocess.TimeoutExpired:
-            pytest.skip(f"npm did not install azurite within {_INSTALL_S} s")
-        with contextlib.suppress(OSError):  # Another test process won the race.
-            Path(draft).rename(place)
-            Path(draft).mkdir()  # The context manager expects to delete it.
-    return program
+    command = ["npm", "install", "--no-audit", "--no-fund", "--ignore-scripts", "--no-package-lock"]
+    directory = built("azurite", {"package.json": json.dumps(AZURITE)}, command)
+    return directory / "node_modules/azurite/dist/src/blob/main.js"
 
 
 @contextmanager
