@@ -14,6 +14,6 @@ def tables(tmp_path_factory: pytest.TempPathFactory) -> Tables:
 
 
 @pytest.mark.parametrize("seed", SEEDS)
-@pytest.mark.ci_cases("?")
+@pytest.mark.ci_cases("[0-3]")
 def test_pipeline_agrees_with_duckdb_on_batches_and_on_python_values(seed: int, tables: Tables) -> None:
     compare(seed, tables)

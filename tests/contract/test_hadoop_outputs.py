@@ -33,6 +33,7 @@ def written(format: Any, pairs: list[tuple[Any, Any]], schema: str = "") -> byte
     return file.getvalue()
 
 
+@pytest.mark.ci_cases("decimal", "nested")
 @pytest.mark.parametrize(
     "values",
     [

@@ -230,6 +230,7 @@ def test_iceberg_column_added_during_the_commit_is_noticed(tmp_path: Path, monke
     assert columns(lake) == ["day", "n", "other"]
 
 
+@pytest.mark.ci_cases("overwrite-kill", "overwrite_partitions-pause")
 @pytest.mark.parametrize("action", ["kill", "pause"])
 @pytest.mark.parametrize("mode", ["overwrite", "overwrite_partitions"])
 def test_delta_publisher_that_stops_between_its_commits(tmp_path: Path, mode: str, action: str) -> None:

@@ -22,6 +22,7 @@ def data(tmp_path_factory: pytest.TempPathFactory) -> Path:
     return directory
 
 
+@pytest.mark.ci_cases("q1", "q3", "q9", "q13", "q17", "q21")
 @pytest.mark.parametrize("query", TPCH)
 def test_query_gives_the_rows_of_duckdb_in_their_order(query: str, data: Path) -> None:
     expected = connect_duckdb(query, data).sql(SQL[query])

@@ -91,9 +91,7 @@ PRINTED = {
 
 @pytest.mark.parametrize("example", sorted((ROOT / "examples").glob("*.py")), ids=lambda example: example.name)
 @pytest.mark.long
-@pytest.mark.ci_cases(
-    "access_log.py", "daily_sales.py", "fails_on_purpose.py", "join.py", "nightly_load.py", "pagerank.py"
-)
+@pytest.mark.ci_cases("access_log.py", "fails_on_purpose.py", "nightly_load.py")
 def test_commands_in_example_header_work(
     example: Path, cluster: LocalCluster, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

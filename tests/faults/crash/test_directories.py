@@ -156,6 +156,7 @@ def test_run_fails_promptly_after_its_directory_is_deleted(tmp_path: Path) -> No
     assert not directory.exists()
 
 
+@pytest.mark.extended
 def test_moved_cluster_starts_and_copy_is_rejected(home: Path) -> None:
     """Regression test: a moved cluster did not start, and a copy's daemons wrote to the original directory."""
     small = ("--masters", "1", "--workers", "0")

@@ -64,6 +64,7 @@ def test_tabs_share_one_event_stream(cluster: LocalCluster, tmp_path: Path, visi
     assert len(streams) == 1
 
 
+@pytest.mark.extended
 def test_viewer_sees_no_buttons_and_cannot_kill(cluster: LocalCluster, tmp_path: Path, visit: Visit) -> None:
     gate = tmp_path / "gate"
     handle = cluster.client.submit(

@@ -39,6 +39,7 @@ def test_failure_cause_is_visible_without_clicking(cluster: LocalCluster, failed
     expect(row).to_contain_text("1.txt byte 0")
 
 
+@pytest.mark.extended
 def test_job_page_shows_bad_record_and_replay_command(failed: str, visit: Visit) -> None:
     page = visit(master=1).open(f"?job={failed}")
     cause = page.get_by_role("region", name="ValueError")

@@ -155,6 +155,7 @@ job = jr.Job(map=Scale, reduce=total, files=["shipped"])
 """
 
 
+@pytest.mark.extended
 def test_file_read_once_for_a_slot_counts_for_all_its_tasks(home: Home) -> None:
     for name, text in {"job.py": MODEL, "factor": "1", "shipped": "0" + " " * 100_000}.items():
         (home.path / name).write_text(text)
@@ -212,6 +213,7 @@ def test_task_whose_python_child_may_have_read_a_file_runs_again(home: Home, use
     assert home.totals == [(key, total * 2) for key, total in TOTALS]
 
 
+@pytest.mark.extended
 def test_job_whose_tasks_fetch_their_own_splits_is_replayed_resumed_and_published(home: Home) -> None:
     (home.path / "job.py").write_text(JOB.replace("sum(number", "smu(number"))
     with LocalCluster(masters=1, workers=2, slots=1, directory=home.path / ".jobrunner") as cluster:

@@ -111,6 +111,7 @@ def test_job_keeps_lock_across_leader_and_lock_service_crashes(
     assert not lock_service.names(life.lock)
 
 
+@pytest.mark.ci_cases("etcd")
 def test_output_written_by_interim_lock_holder_is_not_overwritten(
     cluster: LocalCluster, lock_service: LockServer, tmp_path: Path
 ) -> None:

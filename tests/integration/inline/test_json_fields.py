@@ -34,7 +34,7 @@ def read(path: Path, *rows: Any) -> jr.Dataset:
     return jr.read_json(path)
 
 
-@pytest.mark.ci_cases("expression-*", "limit-True", "top-False", "distinct-True", "shared-False", "inner-True")
+@pytest.mark.ci_cases("expression-True", "limit-True", "inner-True")
 @pytest.mark.parametrize("broadcast", [True, False])
 @pytest.mark.parametrize("drop", DROPS)
 def test_field_outlives_its_records(tmp_path: Path, drop: str, broadcast: bool) -> None:

@@ -60,7 +60,7 @@ def test_stages_grow_linearly_with_rounds_of_split_and_union() -> None:
 @pytest.mark.parametrize(
     "rows", [jr.from_arrow(pa.table({"n": [0]})), jr.from_items([{"n": 0}])], ids=["table", "items"]
 )
-@pytest.mark.ci_cases("table")
+@pytest.mark.extended
 def test_long_chain_does_not_overflow_the_stack(rows: jr.Dataset[Any]) -> None:
     for _ in range(1_000):
         rows = rows.with_columns(n=c("n") + 1)

@@ -201,6 +201,7 @@ def test_environment_variable_and_package_version_are_compared(
     assert "map package tokenizer changed" in rejections(project.resume())
 
 
+@pytest.mark.ci_cases("open('add').read()", "numpy.fromfile*", "open('link')*", "concurrent*", "*'r+'*", "os.read*")
 @pytest.mark.parametrize(
     "use",
     [
@@ -423,6 +424,7 @@ def write_lookup_tables(number: int) -> None:
         database.execute(f"pragma user_version = {number}")
 
 
+@pytest.mark.ci_cases("*jr.pa*", "*file:n.db*", "*pathlib.Path*", "*getoutput*")
 @pytest.mark.parametrize(
     ("setup", "use"),
     [

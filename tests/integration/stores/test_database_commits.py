@@ -177,6 +177,7 @@ def test_outcome_stays_open_while_a_paused_publisher_locks_sqlite(db: Db) -> Non
     assert Committer(plan).retract() == "published" and db.lines() == whole(1)
 
 
+@pytest.mark.ci_cases("postgresql-append-night", "postgresql-overwrite-", "sqlite-append-night", "sqlite-error-")
 @pytest.mark.parametrize(("mode", "key"), [("append", ""), ("append", "night"), ("overwrite", ""), ("error", "")])
 def test_racing_publishers_of_racing_jobs(db: Db, mode: str, key: str) -> None:
     """The table is new, so they also race to create it and the bookkeeping table."""
@@ -403,7 +404,7 @@ def _submit(field: Testbed, db: Db, table: str = "t") -> jr.JobHandle:
     return field.cluster.client.submit(job, items=range(10), mappers=2, output=table)
 
 
-@pytest.mark.ci_cases("postgresql")
+@pytest.mark.extended
 def test_two_jobs_survive_a_kill_at_every_step(cluster: Testbed, db: Db) -> None:
     field = cluster.ready(workers=2)
     points = ["database.attempt.written", "database.publish.inserting", "database.publish.after"]

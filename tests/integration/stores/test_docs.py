@@ -9,6 +9,7 @@ from tests.support.docs.documentation import ROOT, read
 from tests.support.stores.servers import StoreServer
 
 
+@pytest.mark.extended
 def test_documented_examples_run(
     seaweed_server: StoreServer, no_credentials: None, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -347,6 +347,7 @@ def test_killed_steps_are_finished_by_other_processes(
 RESTARTS = ["commit.replace.moved", "commit.move.one"]
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize(
     ("scheme", "point"), [*cases(RESTARTS, ("hdfs", 0)), cases(["commit.attempt.mkdir"], ("", 0))[0]]
 )

@@ -169,7 +169,7 @@ def test_file_has_one_identity(site: Site, tmp_path: Path, monkeypatch: pytest.M
     ],
     indirect=["site"],
 )
-@pytest.mark.ci_cases("*-disk-table.publish.before-*", "*-disk-table.publish.after-*")
+@pytest.mark.ci_cases("delta-disk-table.publish.after-True", "iceberg-disk-table.publish.before-False")
 def test_run_after_lost_cluster_loads_once(site: Site, step: str, has_table: bool) -> None:
     site.deliver(1)
     if has_table:

@@ -157,6 +157,7 @@ def test_deleted_partition_can_be_skipped(chain: Chain, caplog: pytest.LogCaptur
     assert "the output keeps them" in caplog.text
 
 
+@pytest.mark.ci_cases("delta-update", "delta-own merge", "iceberg-delete", "iceberg-own overwrite")
 @pytest.mark.parametrize("change", ["delete", "overwrite", "update", "own overwrite", "own merge"])
 def test_rewritten_rows_cannot_be_skipped(chain: Chain, change: str) -> None:
     table = chain.raw.table()

@@ -54,6 +54,7 @@ def check_at_random_points(entries: list[bytes], rng: Random) -> None:
         assert encode_state(state) == data, f"the restored state shares objects with the original at {point}"
 
 
+@pytest.mark.ci_cases("1", "2")
 @pytest.mark.parametrize("seed", range(1, SEEDS + 1))
 def test_job_state_restored_at_any_point_matches_replay(seed: int) -> None:
     """An omitted field would surface only much later, on the one master that was restored."""

@@ -12,6 +12,7 @@ from tests.simulation.consensus.world import MS
 VARIANTS = {"raft": RAFT, "paxos": PAXOS, "two of five": TWO_OF_FIVE}
 
 
+@pytest.mark.ci_cases("quorum loss-raft", "constrained election-paxos", "chained links-raft")
 @pytest.mark.parametrize("variant", VARIANTS.values(), ids=VARIANTS.keys())
 @pytest.mark.parametrize("case", CASES)
 def test_writes_resume_within_one_second(case: str, variant: Variant) -> None:
@@ -29,6 +30,7 @@ def test_writes_resume_in_any_network_with_hub() -> None:
         play_links(seed)
 
 
+@pytest.mark.ci_cases("2-4", "3-6")
 @pytest.mark.parametrize(("commit_quorum", "voters"), FLEXIBLE)
 def test_leader_keeps_writing_with_only_a_commit_quorum(commit_quorum: int, voters: int) -> None:
     """The other side may be a majority, but it is no election quorum, and it must not disrupt when it returns."""

@@ -212,6 +212,17 @@ LARGE = {f"site-packages/lib/{number}.txt": "" for number in range(200)} | {
 }
 
 
+@pytest.mark.ci_cases(
+    "string annotation",
+    "pydantic validator",
+    "msgspec default",
+    "setting of another package",
+    "class in a pickle",
+    "setattr",
+    "registration",
+    "file in a handle",
+    "package data",
+)
 @pytest.mark.parametrize(
     ("setup", "use", "files"),
     [
