@@ -63,6 +63,13 @@ def test_hash_is_independent_of_row_position() -> None:
     assert hash_column(column.cast(pa.large_binary())).tolist() == hash_column(column).tolist()
 
 
+def test_hash_is_independent_of_other_rows() -> None:
+    """The shortest row of a batch selects the code path. If the paths disagreed, a key would reach two reducers."""
+    column = pa.array([b"x" * length for length in (0, 1, 7, 8, 9, 16, 255, 256, 257)])
+    alone = [hash_column(column.slice(row, 1)).item() for row in range(len(column))]
+    assert hash_column(column).tolist() == alone
+
+
 def test_keys_are_spread_evenly_over_reducers() -> None:
     counts = np.bincount(partition_of(hash_column(encode_keys([f"user-{i}" for i in range(10_000)])), 7))
     assert len(counts) == 7
