@@ -65,7 +65,7 @@ class Daemon(msgspec.Struct):
     listen: str = ""  # The host:port that a master binds, if it differs from `address` (for example behind NAT).
 
     @property
-    def home(self) -> Path:
+    def cluster_directory(self) -> Path:
         """The cluster directory from which the daemon was last started."""
         return Path(self.argv[self.argv.index("--config") + 1]).parent
 
@@ -180,7 +180,7 @@ class ClusterDir(msgspec.Struct, frozen=True):
         for daemon in (*self.file.masters, *self.file.workers):
             if not daemon.pid:  # Never started from this directory.
                 continue
-            source = daemon.home
+            source = daemon.cluster_directory
             if not (source / CLUSTER_FILE).exists() or source.samefile(self.path):
                 continue
             if ClusterDir.read(source).cluster_id == self.cluster_id:

@@ -85,7 +85,8 @@ class TextLines(msgspec.Struct, LineFormat, frozen=True, kw_only=True):
     def _split_starts(self, file: InputFile, context: ReadContext) -> Sequence[int]:
         if not self.lines_per_task:
             return _equal_starts(file, context.split_bytes, self.split_bytes_min)
-        if file.bytes < 0 or recognise(read_head(file.url, HEAD_BYTES), file.url, encoding=context.encoding).whole:
+        head = read_head(file.url, HEAD_BYTES) if file.bytes >= 0 else None
+        if head is None or not recognise(head, file.url, encoding=context.encoding).is_splittable:
             raise SpecError(f"NLineInputFormat cannot read {shown_url(file.url)}, which is not uncompressed UTF-8")
         starts = [0]
         position = 0

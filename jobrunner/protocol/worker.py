@@ -428,7 +428,7 @@ class Instruct(Message, frozen=True):
     session: SessionId
     sequence: int
     items: list[Instruction]
-    void: int = 0  # The worker must ignore instructions up to this sequence number that arrive later.
+    abandoned_up_to: int = 0  # The worker must ignore instructions up to this sequence number that arrive later.
     wants_heartbeat: bool = False  # Send a heartbeat at once, because the leader needs the list of held attempts.
 
 

@@ -66,9 +66,9 @@ def replay(
     if output is not None and output.exists():
         raise SpecError(f"--output: {output} already exists")
     with tempfile.TemporaryDirectory(prefix="jobrunner-replay-") as scratch:
-        home = Path(scratch, "home")
-        home.mkdir()
-        prepared = _prepare(where, attempt, target, home)
+        work_directory = Path(scratch, "work")
+        work_directory.mkdir()
+        prepared = _prepare(where, attempt, target, work_directory)
         if output is not None:
             output = output.absolute()  # The job may change the current directory.
         began = time.monotonic()
@@ -79,7 +79,7 @@ def replay(
             assert isinstance(result, OutputResult), result
             output.mkdir(parents=True)
             for file in result.files:
-                move_part(file.file, home=home, output=output)
+                move_part(file.file, work_directory=work_directory, output=output)
                 print(f"{output / file.file}: {file.records} records, {file.bytes} bytes", file=sys.stderr)
 
 
@@ -103,7 +103,7 @@ def _find_path(where: ClusterOptions, id_text: str) -> JobId | TaskId | AttemptI
         raise SpecError(str(error)) from None
 
 
-def _prepare(where: ClusterOptions, attempt: AttemptId, target: str | None, home: Path) -> "Replay":
+def _prepare(where: ClusterOptions, attempt: AttemptId, target: str | None, work_directory: Path) -> "Replay":
     from jobrunner.cli.target import load_target
     from jobrunner.client.launch.replay_files import download_source, find_source
 
@@ -111,9 +111,9 @@ def _prepare(where: ClusterOptions, attempt: AttemptId, target: str | None, home
     source = find_source(located.directory, attempt.job) if located.directory else None
     if source is None:
         with open_client(where) as client:
-            source = download_source(client, located.token, attempt, home.parent)
+            source = download_source(client, located.token, attempt, work_directory.parent)
     corrected = load_target(target).job._graph if target else None
-    return source.prepare(attempt, corrected, home=home, token=located.token)
+    return source.prepare(attempt, corrected, work_directory=work_directory, token=located.token)
 
 
 def _run(attempt: AttemptId, prepared: "Replay", *, final: bool, debug: bool) -> MapResult | OutputResult:

@@ -294,5 +294,5 @@ def _explain_failure(error: JobrunnerError, outcome: Outcome) -> None:
     add_failure_notes(error, status, outcome.cluster_options)
     if outcome.is_resumable:
         add_resume_note(error, status.command)
-    if outcome.kept:
-        error.add_note(f"the logs of masters and workers are kept in {outcome.kept}")
+    if outcome.kept_directory:
+        error.add_note(f"the logs of masters and workers are kept in {outcome.kept_directory}")

@@ -22,7 +22,7 @@ from jobrunner.cluster.run_directory import save_killed_runs
 from jobrunner.commit.registry import committer_for
 from jobrunner.engine.planner.request import JobRequest
 from jobrunner.engine.resume.retention import cache_store, expire
-from jobrunner.engine.resume.submitter.resumption import KeptWork
+from jobrunner.engine.resume.submitter.resumption import ClusterStores
 from jobrunner.protocol.client import JobState, WorkRetention
 from jobrunner.protocol.status import JobStatus, WorkerState
 from jobrunner.protocol.values import ResourceRequest
@@ -44,9 +44,11 @@ _TOO_LATE = "too late"
 
 def prepare_embedded(request: JobRequest, settings: Settings, *, workers: int, slots: int) -> "BuiltJob":
     """Delete the leftovers of killed runs, and plan a job for an embedded cluster. Raises SpecError or IdleRun."""
-    kept = partial(_cached_work, settings)
+    find_work = partial(_cached_work, settings)
     with unless_repeated(request, settings):
-        built = prepare(request, settings, slots=lambda: slots * workers, one_host=True, in_place=True, kept=kept)
+        built = prepare(
+            request, settings, slots=lambda: slots * workers, one_host=True, in_place=True, find_work=find_work
+        )
     _check_fits(built, settings, workers=workers, slots=slots)
     return built
 
@@ -59,11 +61,11 @@ def prepare_on_ray(request: JobRequest, settings: Settings, workers: "RayWorkers
     return built
 
 
-def _cached_work(settings: Settings, user: str, output: str) -> KeptWork:
+def _cached_work(settings: Settings, user: str, output: str) -> ClusterStores:
     """Return the finished work of this user's embedded runs, including those that were killed."""
     save_killed_runs(settings.resume)
     expire(cache_store().url, settings.resume)
-    return KeptWork([cache_store()])
+    return ClusterStores([cache_store()])
 
 
 def _check_fits(built: "BuiltJob", settings: Settings, *, workers: int, slots: int) -> None:
@@ -151,7 +153,7 @@ def _outcome(cluster: "EmbeddedCluster", built: "BuiltJob", status: JobStatus) -
         status,
         cluster_options=f"--dir {shlex.quote(str(cluster.directory))}",
         is_resumable=_is_resumable(cluster, built),
-        kept=cluster.directory,
+        kept_directory=cluster.directory,
     )
 
 

@@ -28,7 +28,7 @@ class Outcome(msgspec.Struct, frozen=True):
     output_format: "OutputFormat | None" = None
     cluster_options: str = ""  # The options with which a command finds the job's cluster, such as "--dir .jobrunner".
     is_resumable: bool = False  # Whether the job's finished work is kept.
-    kept: Path | None = None  # The directory of the job's own cluster, which is kept if the job did not commit.
+    kept_directory: Path | None = None  # The directory of the job's own cluster, if the job did not commit.
 
 
 OnStatus = Callable[["JobStatus"], None]

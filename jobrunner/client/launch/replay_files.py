@@ -33,19 +33,19 @@ class ReplaySource(msgspec.Struct, frozen=True):
     stores: Sequence[WorkStore]
     certificates: Certificates | None = None
 
-    def prepare(self, attempt: AttemptId, corrected: JobGraph | None, *, home: Path, token: str) -> Replay:
-        """Write the plan and the code for a replay next to its directory `home`."""
+    def prepare(self, attempt: AttemptId, corrected: JobGraph | None, *, work_directory: Path, token: str) -> Replay:
+        """Write the plan and the code for a replay next to its `work_directory`."""
         plan, _ = plan_of(str(self.plan), attempt)
         plan, code = plan_replay(plan, self.code.read_bytes(), attempt, self.stores, corrected)
-        home.with_name("plan").write_bytes(encode_plan(plan))
-        home.with_name("code").write_bytes(code)
+        work_directory.with_name("plan").write_bytes(encode_plan(plan))
+        work_directory.with_name("code").write_bytes(code)
         for blob in plan.replay_blobs:  # Tasks look for blobs next to the plan.
-            if not home.with_name(blob).exists():
-                home.with_name(blob).symlink_to(self.plan.absolute().with_name(blob))
+            if not work_directory.with_name(blob).exists():
+                work_directory.with_name(blob).symlink_to(self.plan.absolute().with_name(blob))
         return Replay(
-            plan_file=str(home.with_name("plan")),
-            code_file=str(home.with_name("code")),
-            home=home,
+            plan_file=str(work_directory.with_name("plan")),
+            code_file=str(work_directory.with_name("code")),
+            work_directory=work_directory,
             log=lambda text: print(text, file=sys.stderr),
             cluster_token=token,
             certificates=self.certificates,
@@ -70,7 +70,7 @@ def download_source(client: Client, token: str, attempt: AttemptId, scratch: Pat
     failures = client.job(attempt.job).attempts(failed_only=True)
     if not failures:
         raise SpecError(f"{attempt}: no attempt of this job has failed. Only the code of failed attempts is kept")
-    stores = client._kept_work("", "").stores
+    stores = client._work_stores("", "").stores
     certificates = client_certificates(client.settings.cluster)
     for worker in dict.fromkeys(info.worker for info in failures):
         with suppress(OSError):
@@ -93,7 +93,7 @@ def _download(files: WorkerFiles, worker: str, job: JobId, scratch: Path) -> Non
                 raise OSError(f"blob {blob} is damaged")
 
 
-def move_part(name: str, *, home: Path, output: Path) -> None:
-    """Move a part that a replay has staged below `home` into `output`, which may be on another file system."""
+def move_part(name: str, *, work_directory: Path, output: Path) -> None:
+    """Move a part that a replay has staged below `work_directory` into `output`, even across file systems."""
     (output / name).parent.mkdir(parents=True, exist_ok=True)
-    shutil.move(next(home.rglob(hidden_name(name))), output / name)
+    shutil.move(next(work_directory.rglob(hidden_name(name))), output / name)

@@ -63,7 +63,7 @@ from jobrunner.support.settings.structs import Settings
 from jobrunner.support.system.clock import parse_rfc3339
 
 if TYPE_CHECKING:
-    from jobrunner.engine.resume.submitter.resumption import KeptWork
+    from jobrunner.engine.resume.submitter.resumption import ClusterStores
     from jobrunner.protocol.rpc.client import MasterClient
 
 
@@ -237,9 +237,9 @@ class Client:
         pages = whole_cluster(lambda request: self._connection.request(request, ClusterInfo), stale=stale)
         return self._connection.run(pages)
 
-    def _kept_work(self, user: str, output: str) -> "KeptWork":
+    def _work_stores(self, user: str, output: str) -> "ClusterStores":
         """Return the workers' stores of finished work, for resuming a job of this user and output."""
-        from jobrunner.engine.resume.submitter.resumption import KeptWork
+        from jobrunner.engine.resume.submitter.resumption import ClusterStores
 
         certificates = client_certificates(self.settings.cluster)
         workers = self.cluster().workers
@@ -252,7 +252,7 @@ class Client:
         # Ignore runs that had nothing to do, and runs that were limited to the first records of each source.
         full_runs = (job for job in jobs if job.stages and not limit_note_of(job))
         committed = (job for job in full_runs if job.output == output)
-        return KeptWork(stores, max((parse_rfc3339(job.submitted_at) for job in committed), default=-1))
+        return ClusterStores(stores, max((parse_rfc3339(job.submitted_at) for job in committed), default=-1))
 
     def cluster_history(self) -> ClusterHistory:
         """Return the cluster event log: the retained worker and master events, oldest first."""

@@ -39,7 +39,7 @@ from jobrunner.support.settings.structs import Settings
 
 if TYPE_CHECKING:
     from jobrunner.engine.planner.build import BuiltJob
-    from jobrunner.engine.resume.submitter.resumption import KeptWork
+    from jobrunner.engine.resume.submitter.resumption import ClusterStores
 
 logger = logging.getLogger(__name__)
 
@@ -57,7 +57,7 @@ class Destination(Protocol):
     grant: Grant | None
 
     def slots(self) -> int: ...
-    def _kept_work(self, user: str, output: str) -> "KeptWork": ...
+    def _work_stores(self, user: str, output: str) -> "ClusterStores": ...
 
 
 def submit(cluster: Destination, request: JobRequest) -> JobHandle:
@@ -77,7 +77,9 @@ def submit(cluster: Destination, request: JobRequest) -> JobHandle:
         return running
     try:
         with unless_repeated(request, cluster.settings, is_active):
-            built = prepare(request, cluster.settings, slots=cluster.slots, one_host=one_host, kept=cluster._kept_work)
+            built = prepare(
+                request, cluster.settings, slots=cluster.slots, one_host=one_host, find_work=cluster._work_stores
+            )
     except IdleRun as idle:
         cluster._connection.call(idle.submission(), SubmitResponse)
         return JobHandle(cluster._connection, request.job)

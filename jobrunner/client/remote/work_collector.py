@@ -35,7 +35,7 @@ class WorkCollector:
             client.grant.require(AccessRole.SUBMIT)
             self._users.add(client.grant.user)
         self._running = running_jobs(client)
-        self._stores += client._kept_work(this_user(), "").stores
+        self._stores += client._work_stores(this_user(), "").stores
 
     def add_stopped_cluster(self, directory: Path) -> None:
         self._stores += stores_in_cluster_directory(directory)

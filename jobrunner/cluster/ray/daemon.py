@@ -81,22 +81,22 @@ class ClusterFiles(msgspec.Struct, frozen=True):
     def __repr__(self) -> str:
         return f"ClusterFiles({self.file.cluster_id})"  # Ray shows the arguments of calls in some errors.
 
-    def write(self, home: Path) -> ClusterDir:
+    def write(self, directory: Path) -> ClusterDir:
         """Create a copy that only this user can read. Raises SpecError."""
         try:
-            check_home(home)
-            make_directories(home, levels=len(home.parts))
-            check_home(home)  # Another user may have created the directory first.
+            check_daemon_directory(directory)
+            make_directories(directory, levels=len(directory.parts))
+            check_daemon_directory(directory)  # Another user may have created the directory first.
         except OSError as error:
-            raise SpecError(f"ray.directory: cannot create {home}: {error.strerror}") from None
+            raise SpecError(f"ray.directory: cannot create {directory}: {error.strerror}") from None
         settings = self.settings
         if certificates_of(settings.cluster) is not None:
-            settings = with_certificates_in(settings, home)
+            settings = with_certificates_in(settings, directory)
         for name, content in self.secrets.items():
-            write_private(home / name, content)
-        write_private(home / SETTINGS_FILE, dump_toml(settings).encode())
-        write_private(home / CLUSTER_FILE, msgspec.json.encode(self.file))
-        return ClusterDir.read(home)
+            write_private(directory / name, content)
+        write_private(directory / SETTINGS_FILE, dump_toml(settings).encode())
+        write_private(directory / CLUSTER_FILE, msgspec.json.encode(self.file))
+        return ClusterDir.read(directory)
 
 
 def with_certificates_in(settings: Settings, directory: Path) -> Settings:
@@ -105,9 +105,9 @@ def with_certificates_in(settings: Settings, directory: Path) -> Settings:
     return msgspec.structs.replace(settings, cluster=section)
 
 
-def check_home(home: Path) -> None:
+def check_daemon_directory(directory: Path) -> None:
     """Raise SpecError if another user could replace a daemon's directory, with its token, settings and code."""
-    if reason := other_writers_along(home):
+    if reason := other_writers_along(directory):
         raise SpecError(f"ray.directory: {reason}; choose a directory that only you and root can change")
 
 
@@ -117,15 +117,15 @@ def node_directory(pattern: str, node: str = "") -> Path:
     return Path(pattern.format(node=node, uid=os.geteuid()))
 
 
-def master_home(pattern: str, member: str) -> Path:
+def master_cluster_directory(pattern: str, member: str) -> Path:
     return node_directory(pattern) / f"master-{member}"
 
 
 def temporary_home(files: ClusterFiles, role: str) -> Path:
     """Return a new path on this node, which is deleted when this process ends."""
-    home = node_directory(files.settings.ray.directory) / f"{role}-{uuid.uuid4().hex}"
-    delete_after_exit(home)
-    return home
+    directory = node_directory(files.settings.ray.directory) / f"{role}-{uuid.uuid4().hex}"
+    delete_after_exit(directory)
+    return directory
 
 
 def listening_host(settings: Settings) -> str:
@@ -155,10 +155,10 @@ class DaemonStatus(msgspec.Struct, frozen=True):
 class _DaemonProcess:
     """A child process that is restarted until `is_final(exit status)` is true. `ended` then resolves to the reason."""
 
-    def __init__(self, role: str, home: Path, number: int, is_final: Callable[[int], bool]) -> None:
+    def __init__(self, role: str, cluster_directory: Path, number: int, is_final: Callable[[int], bool]) -> None:
         self.ended: Future[str] = Future()
-        self.log = home / f"{role}-{number}" / f"{role}.log"
-        self._argv = daemon_argv(role, home, number)
+        self.log = cluster_directory / f"{role}-{number}" / f"{role}.log"
+        self._argv = daemon_argv(role, cluster_directory, number)
         self._is_final = is_final
         self._process: subprocess.Popen[bytes] | None = None
         self._starts = 0
@@ -282,7 +282,7 @@ class MasterActor:
         self._number = number
         self._member = member
         self._address = ""
-        self._directory = master_home(settings.ray.directory, member)
+        self._directory = master_cluster_directory(settings.ray.directory, member)
         self._daemon = _DaemonProcess("master", self._directory, number, is_final=_FINAL_STATUSES.__contains__)
         if (self._directory / CLUSTER_FILE).exists():
             self._start()
@@ -307,6 +307,6 @@ class MasterActor:
             remove_tree(str(self._directory))
 
     def _start(self) -> None:
-        check_home(self._directory)
+        check_daemon_directory(self._directory)
         self._address = ClusterDir.read(self._directory).master(self._number).address
         self._daemon.start(directory=self._directory, variables={})

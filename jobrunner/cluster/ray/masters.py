@@ -20,7 +20,7 @@ import msgspec
 
 from jobrunner.cluster.directory import CLUSTER_FILE, SEEDS_FILE, ClusterDir, Daemon, write_private
 from jobrunner.cluster.members import MasterGroup, group_of, promote
-from jobrunner.cluster.ray.daemon import ClusterFiles, DaemonStatus, MasterActor, master_home
+from jobrunner.cluster.ray.daemon import ClusterFiles, DaemonStatus, MasterActor, master_cluster_directory
 from jobrunner.cluster.ray.head import import_ray, ray_nodes
 from jobrunner.cluster.ray.placement import Actor, actors_of, ask_all, create_actor, on_node, results_of
 from jobrunner.cluster.ray.pool import RayNode
@@ -94,7 +94,7 @@ def start_masters(cluster: ClusterDir) -> None:
 
 
 def _stored_members(pattern: str, members: Collection[str]) -> list[str]:
-    return [member for member in members if (master_home(pattern, member) / CLUSTER_FILE).exists()]
+    return [member for member in members if (master_cluster_directory(pattern, member) / CLUSTER_FILE).exists()]
 
 
 def _start_first_masters(cluster: ClusterDir) -> None:

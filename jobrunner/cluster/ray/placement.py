@@ -12,7 +12,7 @@ import msgspec
 
 from jobrunner.cluster.certificates import make_certificates
 from jobrunner.cluster.directory import ClusterDir, RayClusterRef
-from jobrunner.cluster.ray.daemon import check_home, node_directory, with_certificates_in
+from jobrunner.cluster.ray.daemon import check_daemon_directory, node_directory, with_certificates_in
 from jobrunner.cluster.ray.head import UV_HOOK_VARIABLE, import_ray, last_error
 from jobrunner.protocol.rpc.tls import certificates_of
 from jobrunner.support.errors import SpecError, Unavailable
@@ -44,7 +44,7 @@ def check_section(section: RaySection) -> None:
     if not node_directory(section.directory, "node").is_absolute():
         raise SpecError(f"ray.directory must be an absolute path, not {section.directory!r}")
     with contextlib.suppress(OSError):  # Each node checks its own directory too.
-        check_home(node_directory(section.directory, "node") / "daemon")
+        check_daemon_directory(node_directory(section.directory, "node") / "daemon")
     _check_packages(json_setting(section, "runtime_env"))
 
 

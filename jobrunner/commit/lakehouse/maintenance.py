@@ -13,8 +13,8 @@ from jobrunner.commit.lakehouse.directory import TableDirectory, open_directory
 from jobrunner.commit.lakehouse.keys import check_key, key_name, key_number
 from jobrunner.commit.lakehouse.loaded_files import check_not_loaded, read_loaded_files
 from jobrunner.commit.lakehouse.protocol import (
+    BAD_RECORDS_ROOT,
     COMMITS,
-    KEPT,
     STAGING,
     TableJob,
     TableManifest,
@@ -313,7 +313,7 @@ def open_kept_records(url: str, given_format: object = None) -> KeptRecords | No
         return None
     with table_errors("read", address):
         directory = open_directory(load_snapshot(address, None).location)
-    names = filter(_JOB_ID.fullmatch, directory.names(KEPT))
+    names = filter(_JOB_ID.fullmatch, directory.names(BAD_RECORDS_ROOT))
     stored = (TableJob(directory, address, JobId(name), OutputSection()).committed_manifest() for name in names)
     in_order = sorted(filter(None, stored), key=lambda commit: commit.committed_ms)
     return KeptRecords(directory.url, [commit.manifest for commit in in_order] or [_NO_JOB])

@@ -67,7 +67,7 @@ def combine_footprints(files: Iterable[bytes]) -> Footprint:
     """Combine the content of the tasks' files, in which each line is a Footprint. Raises CorruptData."""
     keys = None
     replaced = []
-    kept = []
+    unchanged = []
     for data in files:
         try:
             footprints = msgspec.json.Decoder(Footprint).decode_lines(data)
@@ -75,10 +75,10 @@ def combine_footprints(files: Iterable[bytes]) -> Footprint:
             raise CorruptData(f"the list of the files that a merge replaces is damaged: {error}") from error
         for footprint in footprints:
             replaced += footprint.replaced
-            kept += footprint.kept
+            unchanged += footprint.unchanged
             if footprint.keys is not None:  # Only one task reports the keys.
                 keys = footprint.keys
-    return Footprint(keys, replaced, kept)
+    return Footprint(keys, replaced, unchanged)
 
 
 def check_merge(target: LakehouseTarget, footprint: Footprint, snapshot: TableSnapshot) -> None:
@@ -95,7 +95,7 @@ def check_merge(target: LakehouseTarget, footprint: Footprint, snapshot: TableSn
     message_suffix = "while the job ran, and merging would lose that change: run the job again"
     # If another writer has deleted rows from a file that we replace, our copy would bring them back. A file that we
     # keep matters too: a new row was dropped in favor of a row in that file, which may now be gone.
-    for url in (*footprint.replaced, *footprint.kept):
+    for url in (*footprint.replaced, *footprint.unchanged):
         if new_deletions.get(url) != old_deletions[url]:
             raise SpecError(f"another writer changed rows of {target.address} in {shown_url(url)} {message_suffix}")
     # The tasks never searched a file that was added since. If it holds one of our keys, the table would get it twice.

@@ -78,7 +78,7 @@ _Loading = BackgroundCall[tuple[TableSnapshot | None, JobOutcome | None]]
 
 STAGING = f"{ROOT}/table/staging"
 COMMITS = f"{ROOT}/table/commits"
-KEPT = f"{ROOT}/table/bad_records"  # Vacuuming and the removal of orphan files leave hidden directories alone.
+BAD_RECORDS_ROOT = f"{ROOT}/table/bad_records"  # Vacuuming and orphan file removal skip hidden directories.
 
 _CONFLICTS_MAX = 200  # A job gives up after this many conflicts with other writers.
 _BACKOFF = Backoff(first_s=0.02, max_s=2.0)
@@ -140,7 +140,7 @@ class TableJob:
             self.data = f"data/{job}"
         else:
             self.data = job
-        self.kept = f"{KEPT}/{job}"
+        self.bad_records = f"{BAD_RECORDS_ROOT}/{job}"
         # This sentinel detects a host that has a different SQLite catalog at the same path.
         self._catalog_sentinel = address.catalog_file and f"{address.catalog_file}.{job}"
 
@@ -148,19 +148,21 @@ class TableJob:
         """Return the path of an attempt's file, given its name in an output directory."""
         stem, extension = os.path.splitext(name)
         if name.startswith(f"{BAD_RECORDS}/"):
-            return f"{self.kept}/{os.path.basename(stem)}-{token}{extension}"
+            return f"{self.bad_records}/{os.path.basename(stem)}-{token}{extension}"
         if name.startswith(f"{FOOTPRINT}/"):
             return f"{self.staging}/attempts/{token}.footprint"
         return f"{self.data}/{name.removesuffix('.parquet')}-{token}.parquet"
 
     def written_files(self) -> list[str]:
         """Return the files of all attempts."""
-        data_files, bad_record_files = map_urls(self.directory.files, (self.data, self.kept), urls=[self.directory.url])
+        paths = self.data, self.bad_records
+        data_files, bad_record_files = map_urls(self.directory.files, paths, urls=[self.directory.url])
         return data_files + bad_record_files
 
     def prune(self) -> None:
         """Remove the empty directories and unfinished uploads of all attempts."""
-        concurrently(self.directory.url, *(partial(self.directory.prune, path) for path in (self.data, self.kept)))
+        paths = self.data, self.bad_records
+        concurrently(self.directory.url, *(partial(self.directory.prune, path) for path in paths))
 
     def listing_path(self, token: int) -> str:
         return f"{self.staging}/attempts/{token}.files"

@@ -28,7 +28,7 @@ class PeerStatus(msgspec.Struct, frozen=True):
     """A master's response to the status query of a starting peer."""
 
     new: str = ""  # The responder's directory id, if that directory is also new.
-    heard: str = ""  # The requester's directory id, if it was seen as new when the group was bootstrapped.
+    seen_at_bootstrap: str = ""  # The requester's directory id, if that directory was new at bootstrap.
     term: int = 0  # The highest term in which the requester acknowledged entries to this master.
     index: int = 0  # The latest committed entry that the requester acknowledged to this master.
 
@@ -45,7 +45,7 @@ def admit_new(directory: str, peer_statuses: Collection[PeerStatus], *, others: 
     `others` is the number of other masters. With `wait_for_all`, used when all are expected to start soon, all of them
     must respond. Otherwise a majority, not counting the new directory itself, is enough.
     """
-    if any(not status.new and status.heard != directory for status in peer_statuses):
+    if any(not status.new and status.seen_at_bootstrap != directory for status in peer_statuses):
         return Admission.JOIN
     if wait_for_all:
         responses_needed = others

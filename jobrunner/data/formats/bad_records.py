@@ -20,7 +20,7 @@ from jobrunner.data.storage.urls import shown_url
 from jobrunner.support.errors import Fatal
 from jobrunner.support.ids import RecordPosition
 from jobrunner.support.spec.error_policy import ErrorPolicy
-from jobrunner.support.spec.file_counts import BAD_RECORDS, KEPT, UNREADABLE, count_file
+from jobrunner.support.spec.file_counts import BAD_RECORDS, BAD_RECORDS_KEPT, UNREADABLE, count_file
 from jobrunner.support.spec.notes import TEXT_CHARS_MAX, CallCounts, add_counts
 from jobrunner.support.spec.plan_values import InputPlan
 
@@ -98,7 +98,7 @@ class BadRecords:
         )
         self._buffer.append(entry)
         self._buffer_bytes += len(encoded) + len(reason) + _ENTRY_OVERHEAD_BYTES
-        add_counts(self.counters, {KEPT: 1})
+        add_counts(self.counters, {BAD_RECORDS_KEPT: 1})
         if self._buffer_bytes >= _BUFFER_BYTES_MAX:
             self.flush()
 

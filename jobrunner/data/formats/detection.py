@@ -71,14 +71,13 @@ _BINARY_IF_NUL = ((b"ORC", "an ORC file", 'input_format = "orc" reads it'), (b"%
 
 class DetectedContent(msgspec.Struct, frozen=True):
     compression: str = ""  # "" if the file is not compressed.
-    mark: int = 0  # Length of the byte order mark in bytes.
+    bom_bytes: int = 0  # The length of the byte order mark.
     encoding: str = ""  # From the byte order mark or the user's setting; "" means UTF-8.
-    foreign: str = ""  # For a file that is not readable as text: its format and a hint.
+    other_format: str = ""  # If the file is not readable as text: a description of its format, with advice.
 
     @property
-    def whole(self) -> bool:
-        """True if the file is not splittable."""
-        return bool(self.compression) or not is_splittable(self.encoding or "utf-8")
+    def is_splittable(self) -> bool:
+        return not self.compression and is_splittable(self.encoding or "utf-8")
 
 
 _PLAIN = DetectedContent()
@@ -106,23 +105,23 @@ def recognise_text(head: bytes, *, encoding: str = "") -> DetectedContent:
     """Detect the format of uncompressed data. A byte order mark overrides `encoding`."""
     for magic, description, advice in _BINARY_MAGIC:
         if head.startswith(magic):
-            return DetectedContent(foreign=f"{description}: {advice}")
+            return DetectedContent(other_format=f"{description}: {advice}")
     if head[257:262] == b"ustar":
-        return DetectedContent(foreign=f"a tar archive: {UNPACK}")
+        return DetectedContent(other_format=f"a tar archive: {UNPACK}")
     for mark, name in _BYTE_ORDER_MARKS:
         if head.startswith(mark):
-            return DetectedContent(mark=len(mark), encoding=name)
+            return DetectedContent(bom_bytes=len(mark), encoding=name)
     if not encoding and _WARC.match(head):
         return DetectedContent(
-            foreign='a WARC file: input_format = "warc" reads it, or input.encoding = utf-8 its lines'
+            other_format='a WARC file: input_format = "warc" reads it, or input.encoding = utf-8 its lines'
         )
     if not encoding and b"\x00" in head:
         for magic, description, advice in _BINARY_IF_NUL:
             if head.startswith(magic):
-                return DetectedContent(foreign=f"{description}: {advice}")
+                return DetectedContent(other_format=f"{description}: {advice}")
         if name := _guess_utf16(head):
             return DetectedContent(
-                foreign=f"{name.upper()} without a byte order mark: input.encoding = {name} reads it"
+                other_format=f"{name.upper()} without a byte order mark: input.encoding = {name} reads it"
             )
     return DetectedContent(encoding=encoding)
 
@@ -157,7 +156,7 @@ def require_magic(head: bytes, magic: bytes | tuple[bytes, ...], *, what: str) -
     """Raise ValueError unless a file starts with a magic number. The message names the file's format if it is known."""
     if head.startswith(magic):
         return
-    detected_format = recognise_text(decompress_head(head, "")).foreign
+    detected_format = recognise_text(decompress_head(head, "")).other_format
     may_hold_format = not detected_format or detected_format.startswith(what)
     if may_hold_format and detect_compression(head, ""):
         raise ValueError("compressed: unpack it")
@@ -269,16 +268,16 @@ class TextFile(msgspec.Struct, frozen=True):
     ahead: bytes = b""  # Text that was already read; `file` is positioned after it.
     encoding: str = "utf-8"
     first: int = 0  # File offset of the text, after any byte order mark.
-    whole: bool = False  # The file is not splittable.
-    foreign: str = ""  # For a file that is not readable as text: its format and a hint.
+    is_splittable: bool = True
+    other_format: str = ""  # If the file is not readable as text: a description of its format, with advice.
     recoded: bool = False  # `file` yields UTF-8 with lone surrogates, regardless of the original encoding.
 
-    def keep(self, data: bytes) -> tuple[str, int]:
+    def decode_losslessly(self, data: bytes) -> tuple[str, int]:
         """Decode complete lines, mapping undecodable bytes to lone surrogates. Also count the affected lines."""
         text = data.decode(self.encoding, "surrogatepass" if self.recoded else _KEEP_BYTES_HANDLER)
         return text, len(_SURROGATE_LINE.findall(text))
 
-    def replace(self, data: bytes) -> str:
+    def decode_with_replacement(self, data: bytes) -> str:
         """Decode complete lines, replacing undecodable bytes with U+FFFD."""
         if self.recoded:
             return _SURROGATE.sub("\ufffd", data.decode(self.encoding, "surrogatepass"))
@@ -299,16 +298,20 @@ def open_text(file: BinaryIO, url: str, *, encoding: str = "", ahead_bytes: int 
         file = cast(BinaryIO, compression.DecompressedFile(file, url, content.compression))
         head = read_exactly(file, HEAD_BYTES)
         content = recognise_text(head, encoding=encoding)
-    if content.foreign:
-        return TextFile(file, foreign=content.foreign)
-    ahead = head[content.mark :]
+    if content.other_format:
+        return TextFile(file, other_format=content.other_format)
+    ahead = head[content.bom_bytes :]
     encoding = "utf-8"
     if content.encoding:
         encoding = codecs.lookup(content.encoding).name.replace("utf-8-sig", "utf-8")
     if encoding == "utf-8" or is_splittable(encoding):
-        return TextFile(file=file, ahead=ahead, encoding=encoding, first=content.mark, whole=is_compressed)
+        return TextFile(
+            file=file, ahead=ahead, encoding=encoding, first=content.bom_bytes, is_splittable=not is_compressed
+        )
     recoded = cast(BinaryIO, BlockStream(_transcoded(ahead, file, encoding)))
-    return TextFile(recoded, ahead=read_exactly(recoded, HEAD_BYTES), first=content.mark, whole=True, recoded=True)
+    return TextFile(
+        recoded, ahead=read_exactly(recoded, HEAD_BYTES), first=content.bom_bytes, is_splittable=False, recoded=True
+    )
 
 
 def _transcoded(ahead: bytes, file: BinaryIO, encoding: str) -> Iterator[bytes]:

@@ -542,11 +542,11 @@ class Rewrite(Operator, frozen=True):
 
     def _remaining_rows(self, decided: StoredBatches) -> Iterator[pa.RecordBatch]:
         scan = _table_files().scan
-        footprint = Footprint(keys=_key_ranges(decided), replaced=[], kept=[])
+        footprint = Footprint(keys=_key_ranges(decided), replaced=[], unchanged=[])
         for file, rows in _rows_by_file(_batches_with(_FILE, decided)):
             file_index = file // task().stage_tasks
             if not len(rows):
-                footprint.kept.append(scan.files[file_index].url)
+                footprint.unchanged.append(scan.files[file_index].url)
                 continue
             footprint.replaced.append(scan.files[file_index].url)
             for first_row, batch in _read_file(scan, file_index):

@@ -24,7 +24,7 @@ from jobrunner.support.encoding.big_integers import MSGPACK_INTEGERS
 from jobrunner.support.errors import Fatal, JobrunnerError, SpecError
 from jobrunner.support.ids import AttemptId, JobId
 from jobrunner.support.spec.notes import AttemptNotes
-from jobrunner.support.spec.params import MISSING, TASK_COUNT, TASK_NUMBER, Params, TaskParams, asked, read_outside
+from jobrunner.support.spec.params import MISSING, TASK_COUNT, TASK_NUMBER, Params, TaskParams, names_read, read_outside
 from jobrunner.support.spec.scan_hints import ScanHints
 from jobrunner.support.system.files import make_directories
 
@@ -240,7 +240,7 @@ class Task:
 
     @property
     def partition(self) -> int:
-        asked.add(TASK_NUMBER)
+        names_read.add(TASK_NUMBER)
         return self.attempt_id.partition
 
     @property
@@ -251,7 +251,7 @@ class Task:
     @property
     def stage_tasks(self) -> int:
         """The planned number of tasks of the stage. This property and the next four are internal."""
-        asked.add(TASK_COUNT)
+        names_read.add(TASK_COUNT)
         return int(self.plan.stage(self.stage).tasks)
 
     @property

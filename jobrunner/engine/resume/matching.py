@@ -42,7 +42,7 @@ from jobrunner.protocol.client import EdgeKind
 from jobrunner.protocol.values import OutputFile, TaskKind
 from jobrunner.protocol.worker import OutputResult
 from jobrunner.support.error_text import first_few
-from jobrunner.support.spec.file_counts import KEPT
+from jobrunner.support.spec.file_counts import BAD_RECORDS_KEPT
 from jobrunner.support.spec.plan_values import (
     UNSIZED,
     FileRange,
@@ -60,8 +60,8 @@ _OPENED_FILES_MAX = 1_000  # The limit on files opened by a stage's ancestors, b
 _START = attrgetter("start")
 
 
-class KeptTask(msgspec.Struct, frozen=True):
-    """A record and its location."""
+class StoredTask(msgspec.Struct, frozen=True):
+    """The record of a finished task, and its location in the journal of a store."""
 
     record: FinishedTask
     store: str
@@ -77,7 +77,7 @@ class History(msgspec.Struct):
     lineage: str
     runs: dict[str, RunRecord] = {}
     environments: dict[str, dict[str, str]] = {}
-    tasks: list[KeptTask] = []
+    tasks: list[StoredTask] = []
     damaged: int = 0  # Unreadable lines.
 
     @property
@@ -104,7 +104,7 @@ class History(msgspec.Struct):
                 case Environment():
                     self.environments[record.id] = record.values
                 case FinishedTask():
-                    task = KeptTask(
+                    task = StoredTask(
                         record=record,
                         store=store,
                         journal=journal,
@@ -116,7 +116,7 @@ class History(msgspec.Struct):
                 case None:
                     self.damaged += 1
 
-    def known_tasks(self) -> Iterator[tuple[RunRecord, KeptTask]]:
+    def known_tasks(self) -> Iterator[tuple[RunRecord, StoredTask]]:
         """Yield the tasks whose run and environment are known, each with its run."""
         for task in self.tasks:
             if task.record.run in self.runs and task.record.environment in self.environments:
@@ -206,7 +206,7 @@ def task_keys(run: RunRecord, *, ignores_code: bool = False) -> dict[str, list[s
 class StageMatch(msgspec.Struct):
     """The reusable tasks of a stage by partition, and a count of the reasons why the other tasks must run."""
 
-    reusable: dict[int, KeptTask] = {}
+    reusable: dict[int, StoredTask] = {}
     reasons: Counter[str] = msgspec.field(default_factory=Counter)
     opened: set[tuple[str, str]] = set()  # The files that the stage's ancestors have opened in any run.
     authors: dict[int, str] = {}  # For each partition that earlier code produced, the id of that job.
@@ -239,14 +239,16 @@ class _Matcher:
             for code in earlier.earlier_code:
                 self._producing_jobs |= {(id, code.stage, partition): code.job for partition in code.tasks}
         self._after_earlier_code = {id: _stages_after_earlier_code(past) for id, past in history.runs.items()}
-        self._finished_tasks: dict[str, dict[str, list[KeptTask]]] = {}  # By stage and key.
+        self._finished_tasks: dict[str, dict[str, list[StoredTask]]] = {}  # By stage and key.
         for earlier, task in history.known_tasks():
             attempt = task.record.report.attempt
             key = self._earlier_keys[earlier.run][attempt.stage][attempt.partition]
             by_key = self._finished_tasks.setdefault(attempt.stage, {})
             by_key.setdefault(key, []).append(task)
         reports = (task.record.report for _, task in history.known_tasks())
-        self._stages_with_kept_records = {report.attempt.stage for report in reports if KEPT in report.counters}
+        self._stages_with_kept_records = {
+            report.attempt.stage for report in reports if BAD_RECORDS_KEPT in report.counters
+        }
         self._reads: dict[str, set[str]] = {}  # The values that each stage or its ancestors may have read.
         self._opened: dict[str, set[tuple[str, str]]] = {}  # Likewise for files.
         self._unobserved: set[str] = set()  # Stages whose file reads are unknown, and their descendants.
@@ -314,7 +316,7 @@ class _Matcher:
                 keys.update(self._earlier_keys[run][name][tasks:])
         return keys
 
-    def _job_of_earlier_code(self, task: KeptTask, partition: int) -> str | None:
+    def _job_of_earlier_code(self, task: StoredTask, partition: int) -> str | None:
         """Return the job whose code produced a record or its input, or None if that code is the current one."""
         run = task.record.run
         attempt = task.record.report.attempt
@@ -326,7 +328,7 @@ class _Matcher:
             return None
         return self._history.runs[run].job
 
-    def _reason_to_rerun(self, task: KeptTask, partition: int, ancestor_reads: set[str]) -> str:
+    def _reason_to_rerun(self, task: StoredTask, partition: int, ancestor_reads: set[str]) -> str:
         """Return why a record with the right key cannot be reused, or "".
 
         `ancestor_reads` names the values that ancestors read. These can change the order of rows, which digests ignore.
@@ -416,13 +418,13 @@ def _stages_after_earlier_code(run: RunRecord) -> set[str]:
     return descendants
 
 
-def _files(task: KeptTask) -> list[OutputFile]:
+def _files(task: StoredTask) -> list[OutputFile]:
     if not isinstance(task.record.report, OutputResult):
         return []
     return task.record.report.files
 
 
-def _widened_schemas(task: KeptTask) -> set[tuple[str, str]]:
+def _widened_schemas(task: StoredTask) -> set[tuple[str, str]]:
     """Return the outputs whose schema a task has set or widened, each with the new schema."""
     return {(file.output, file.schema) for file in _files(task) if file.schema} - task.record.schemas.items()
 

@@ -480,7 +480,7 @@ def _is_narrow(schema: str, files: list[OutputFile]) -> bool:
 
 def _values_read(done: Done, *, has_side_partitions: bool) -> tuple[str, ...]:
     """Return the `FinishedTask.reads` of the attempt that has just run in this process."""
-    params_read = params.asked
+    params_read = params.names_read
     drawn = drawn_generators()
     reads = [seed for seed, is_drawn in zip(records.SEEDS, drawn, strict=False) if is_drawn]
     # The task number selects the side partition, so an attempt with side partitions depends on it too.

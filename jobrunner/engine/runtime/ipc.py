@@ -228,13 +228,13 @@ class CallsWanted(IpcMessage, frozen=True):
 class AttemptFinished(IpcMessage, frozen=True):
     """The attempt has finished, and the slot has flushed its stdout and stderr.
 
-    A `spent` slot must not be reused, because the attempt may have left state in the process.
+    With `needs_new_process`, the slot must not be reused, because the attempt may have left state in it.
     """
 
     report: Ended
     kind: TaskKind
     run_us: int = 0
-    spent: bool = False
+    needs_new_process: bool = False
 
 
 ToForkServer = AgentHello | StartForkServer | ImportModules | ForkSlot | KillChild | WarnChild

@@ -70,7 +70,7 @@ class _Dependencies(msgspec.Struct, frozen=True):
     """What a child's results depend on, for `resume`."""
 
     files: ReadSet
-    asked: set[str]
+    params_read: set[str]
     drawn: tuple[bool, bool, bool]
 
 
@@ -266,7 +266,7 @@ class _FunctionProxy:
             named_output(name).write(row)
         if response.dependencies is not None:
             observer.add(response.dependencies.files)
-            self._task.parameters.note_reads(response.dependencies.asked)
+            self._task.parameters.note_reads(response.dependencies.params_read)
             random_numbers.note_drawn(response.dependencies.drawn)
         if response.failure is not None:
             raise IsolatedError(response.failure, is_record_error=response.is_record_error)
@@ -379,6 +379,6 @@ class _FunctionServer:
         self._reported_counts = totals
         while self._named_rows:
             response.named_rows.append(self._named_rows.popleft())
-        dependencies = _Dependencies(observer.reads, set(params.asked), random_numbers.peek_drawn())
+        dependencies = _Dependencies(observer.reads, set(params.names_read), random_numbers.peek_drawn())
         if dependencies != self._dependencies:
             response.dependencies = self._dependencies = dependencies

@@ -41,11 +41,11 @@ def plan_of(plan_file: str, attempt: AttemptId) -> tuple[JobPlan, StageSpec]:
 
 
 class Replay(msgspec.Struct):
-    """A replay that writes only to the empty directory `home`. `log` receives one line per upstream task."""
+    """A replay that writes only to `work_directory`, which must be empty. `log` gets a line per upstream task."""
 
     plan_file: str
     code_file: str
-    home: Path
+    work_directory: Path
     log: Callable[[str], None]
     cluster_token: str = ""  # This field and the next give access to the finished work on workers.
     certificates: Certificates | None = None
@@ -55,7 +55,7 @@ class Replay(msgspec.Struct):
 
         Propagates errors from user code, imports and I/O.
         """
-        output = msgspec.structs.replace(plan.output, url=str(self.home / "output"), commit="directory")
+        output = msgspec.structs.replace(plan.output, url=str(self.work_directory / "output"), commit="directory")
         plan = msgspec.structs.replace(plan, output=output)
         if plan.has_requirements:
             from jobrunner.engine.shipping.loading.environment import enter_environment
@@ -67,18 +67,18 @@ class Replay(msgspec.Struct):
             committer = committer_for(plan)
             committer.write_sentinel()
             committer.set_up()
-        attempts = LocalAttempts(code, self.home, log=self.log)
+        attempts = LocalAttempts(code, self.work_directory, log=self.log)
         attempts.cluster_token = self.cluster_token
         attempts.certificates = self.certificates
         return attempts.run(attempt)
 
 
 class LocalAttempts:
-    """An in-process substitute for a slot, for one job. Map output is stored in the directory `home`."""
+    """An in-process substitute for a slot, for one job. Map output is stored in `work_directory`."""
 
-    def __init__(self, code: JobCode, home: Path, *, log: Callable[[str], None] = lambda text: None) -> None:
+    def __init__(self, code: JobCode, work_directory: Path, *, log: Callable[[str], None] = lambda text: None) -> None:
         self.plan_file = code.plan_file
-        self.home = home
+        self.work_directory = work_directory
         self.log = log
         self.finished: tuple[str, ...] = ()  # This attribute and the next two are as in ExecuteAttempt.
         self.cluster_token = ""
@@ -90,7 +90,7 @@ class LocalAttempts:
         self._done: dict[AttemptId, MapResult] = {}
         self._job = code.plan.job
         self._slices: dict[StageName, list[Slice]] = {}
-        (home / "blocks").mkdir()
+        (work_directory / "blocks").mkdir()
 
     def run(self, attempt: AttemptId, *, schemas: Mapping[str, str] | None = None) -> MapResult | OutputResult:
         """Run an attempt after its upstream tasks. `schemas` are those of the tables written so far, by output."""
@@ -110,8 +110,8 @@ class LocalAttempts:
         run = ipc.ExecuteAttempt(
             start,
             plan=self.plan_file,
-            directory=str(self.home),
-            scratch=str(self.home / "scratch"),
+            directory=str(self.work_directory),
+            scratch=str(self.work_directory / "scratch"),
             directory_id=_DIRECTORY_ID,
             cluster_token=self.cluster_token,
             certificates=self.certificates,

@@ -318,7 +318,8 @@ def evacuate_unreachable(state: MasterState, job: JobRecord) -> None:
 def movable_outputs(state: MasterState, session: SessionId) -> Iterator[tuple[JobRecord, StageRecord, list[int]]]:
     """Yield the needed outputs that a draining worker can hand over. Checkpointed outputs need no handover."""
     for job in state.active.values():
-        if job.submit.keeps is not WorkRetention.WORKERS or job.phase != JobPhase.RUNNING or not _can_move(state, job):
+        is_kept_on_workers = job.submit.keeps is WorkRetention.WORKERS
+        if not is_kept_on_workers or job.phase != JobPhase.RUNNING or not _can_move(state, job):
             continue
         for stage in job.stages.values():
             if needed := job.needed_outputs(stage.spec.name, stage.outputs_at(session)):

@@ -43,7 +43,7 @@ class BootstrapRecord(msgspec.Struct, frozen=True):
     """The content of founding.json."""
 
     directory: str
-    heard: dict[MemberId, str] = {}  # The ids of the other new directories at bootstrap.
+    seen_at_bootstrap: dict[MemberId, str] = {}  # The ids of the other new directories.
 
     @classmethod
     def read(cls, directory: Path) -> "BootstrapRecord":
@@ -110,7 +110,8 @@ class PeerStatusHandler:
         new_id = ""
         if self._driver.status().last_index == 0:
             new_id = self._config.member
-        status = PeerStatus(new=new_id, heard=self._record.heard.get(member, ""), term=term, index=index)
+        seen_id = self._record.seen_at_bootstrap.get(member, "")
+        status = PeerStatus(new=new_id, seen_at_bootstrap=seen_id, term=term, index=index)
         return msgspec.json.encode(status)
 
 
@@ -124,7 +125,7 @@ async def wait_admission(config: MasterConfig, host: str, port: int) -> Admissio
     if not record.directory:
         record = BootstrapRecord(uuid.uuid4().hex)
         record.write(config.directory)
-    if record.heard:  # A previous run decided to bootstrap, but exited before writing its first log record.
+    if record.seen_at_bootstrap:  # A previous run decided to bootstrap, but exited before writing its log.
         return Admission.BOOTSTRAP
     others = {member: address for member, (_, address) in config.members.items() if member != config.member}
     peers: dict[MemberId, PeerStatus] = {}
@@ -143,8 +144,8 @@ async def wait_admission(config: MasterConfig, host: str, port: int) -> Admissio
         )
 
     async def read_status(member: str) -> bytes:
-        heard_id = record.heard.get(MemberId(member), "")
-        return msgspec.json.encode(PeerStatus(new=record.directory, heard=heard_id))
+        seen_id = record.seen_at_bootstrap.get(MemberId(member), "")
+        return msgspec.json.encode(PeerStatus(new=record.directory, seen_at_bootstrap=seen_id))
 
     server = RpcServer(
         cluster_id=config.cluster_id,
@@ -167,8 +168,8 @@ async def wait_admission(config: MasterConfig, host: str, port: int) -> Admissio
             wait_for_all = time.monotonic() - began_at < _WAIT_FOR_ALL_PROBES * timeout_s
             admission = admit_new(record.directory, peers.values(), others=len(others), wait_for_all=wait_for_all)
             if admission is Admission.BOOTSTRAP:
-                heard = {member: response.new for member, response in peers.items()}
-                BootstrapRecord(record.directory, heard).write(config.directory)
+                seen_at_bootstrap = {member: response.new for member, response in peers.items()}
+                BootstrapRecord(record.directory, seen_at_bootstrap).write(config.directory)
             if admission is not Admission.WAIT:
                 return admission
             if time.monotonic() - reminded_at >= _REMIND_S:

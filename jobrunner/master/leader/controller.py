@@ -82,8 +82,8 @@ def _drop_key(cause: EndCause) -> str:
 class Controller:
     """The decision logic for one leadership term.
 
-    The caller proposes the commands that `tick` returns, sends the instructions, and calls `settled` when a proposal
-    completes.
+    The caller proposes the commands that `tick` returns, sends the instructions, and calls `proposal_completed` when
+    a proposal has been applied or has failed.
 
     A tick must not scan every worker, so the controller caches what it needs:
 
@@ -196,7 +196,7 @@ class Controller:
             if hash in self._blob_seen:
                 self._blob_seen[hash] = now
 
-    def settled(self, key: str) -> None:
+    def proposal_completed(self, key: str) -> None:
         """Mark a proposal as applied or failed, which allows a new one with the same key."""
         self._proposed.discard(key)
 
@@ -243,11 +243,11 @@ class Controller:
         session_settings = self._limits.settings.session
         heartbeat_ms = heartbeat_ms_of(session_settings, len(live))
         self.leases.ttl_s = self._limits.ttl_s * heartbeat_ms / session_settings.heartbeat_ms
-        self.leases.follow(live, now)
+        self.leases.track_only(live, now)
         self.workers = {id: self.workers.get(id) or WorkerReconciler() for id in live}
-        self._stragglers.follow(live)
-        self._lending.follow(live)
-        self.health.follow(live)
+        self._stragglers.retain_workers(live)
+        self._lending.retain_workers(live)
+        self.health.retain_workers(live)
         self.loads = {id: load for id, load in self.loads.items() if id in live}
         for cache in (self._with_queue, self._changed):
             for id in [id for id in cache if id not in live]:
@@ -265,7 +265,7 @@ class Controller:
         instructs = []
         for id in due:
             worker = self.workers.get(id)
-            if worker is None or not worker.heard:
+            if worker is None or not worker.has_sent_heartbeat:
                 continue
             worker.drops(state, id, drops)
             instruct = worker.instruct(state, id, self.epoch, self._limits.instructions_max)

@@ -39,7 +39,7 @@ class Deadlines(Generic[K]):
         self.at: dict[K, float] = {}
         self._earliest = inf  # A lower bound on the deadlines, so that most calls of `due` return immediately.
 
-    def follow(self, durations_ms: Mapping[K, float], now: float) -> None:
+    def track_only(self, durations_ms: Mapping[K, float], now: float) -> None:
         """Track exactly these keys. New ones get their full duration."""
         self.at = {key: self.at.get(key, now + duration / 1000) for key, duration in durations_ms.items()}
         self._earliest = min(self.at.values(), default=inf)
@@ -67,9 +67,9 @@ class Leases:
         self._deadlines: Deadlines[SessionId] = Deadlines()
         self._exited: dict[SessionId, str] = {}
 
-    def follow(self, sessions: Iterable[SessionId], now: float) -> None:
+    def track_only(self, sessions: Iterable[SessionId], now: float) -> None:
         """Track exactly these sessions. New ones get a full lease."""
-        self._deadlines.follow(dict.fromkeys(sessions, 1000 * self.ttl_s), now)
+        self._deadlines.track_only(dict.fromkeys(sessions, 1000 * self.ttl_s), now)
         self._exited = {id: reason for id, reason in self._exited.items() if id in self._deadlines.at}
 
     def renew(self, session: SessionId, now: float) -> None:
@@ -140,9 +140,9 @@ class LockTimers:
         if self._version != service.clients.version:
             self._version = service.clients.version
             live = service.clients.live
-            self._clients.follow({id: session.ttl_ms for id, session in live.items()}, now)
+            self._clients.track_only({id: session.ttl_ms for id, session in live.items()}, now)
             self._ending = {id for id in self._ending if id in live}
         if self._delayed != service.names.delayed:
             self._delayed = dict(service.names.delayed)
             delays = {token: service.names.locks[name].delays[token].delay_ms for token, name in self._delayed.items()}
-            self._delays.follow(delays, now)
+            self._delays.track_only(delays, now)

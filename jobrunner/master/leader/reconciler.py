@@ -50,10 +50,10 @@ STUCK_HEARTBEATS = 2  # An attempt that stays queued for this many heartbeats ma
 
 
 class WorkerReconciler(msgspec.Struct):
-    heard: bool = False  # The worker has sent a heartbeat in this epoch. Until then, `held` is unknown.
+    has_sent_heartbeat: bool = False  # In this epoch. Until then, `held` is unknown.
     sequence: int = 0
     received: int = 0
-    void: int = 0  # Undelivered instructions up to this sequence number are abandoned; their content is resent.
+    abandoned_up_to: int = 0  # Undelivered instructions up to this sequence number are replaced by new ones.
     held: dict[Token, HeldAttempt] = msgspec.field(default_factory=dict)
     waiting: dict[Token, HeldAttempt] = msgspec.field(default_factory=dict)  # The held attempts that wait for input.
     sent: dict[Token, int] = msgspec.field(default_factory=dict)
@@ -72,7 +72,7 @@ class WorkerReconciler(msgspec.Struct):
     unreachable: dict[Token, dict[SessionId, int]] = msgspec.field(default_factory=dict)
 
     def on_heartbeat(self, heartbeat: WorkerHeartbeat, epoch: Epoch) -> None:
-        self.heard = True
+        self.has_sent_heartbeat = True
         self.heartbeats += 1
         received = 0
         if heartbeat.epoch == epoch:
@@ -91,7 +91,7 @@ class WorkerReconciler(msgspec.Struct):
             _drop_unacknowledged(self.forgotten, received)
             _drop_unacknowledged(self.reclaimed, received)
             _drop_unacknowledged(self.resized, received)
-            self.void = self.sequence
+            self.abandoned_up_to = self.sequence
             self.unacked_heartbeats = 0
 
     def reported(self, items: list[Ended]) -> None:
@@ -174,7 +174,7 @@ class WorkerReconciler(msgspec.Struct):
             session=session,
             sequence=sequence,
             items=items,
-            void=self.void,
+            abandoned_up_to=self.abandoned_up_to,
             wants_heartbeat=bool(reclaims),
         )
 

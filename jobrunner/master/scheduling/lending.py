@@ -64,7 +64,7 @@ class SlotLending:
         else:
             self._lenders.pop(session, None)
 
-    def follow(self, sessions: Container[SessionId]) -> None:
+    def retain_workers(self, sessions: Container[SessionId]) -> None:
         """Drop the records of workers that are not in `sessions`."""
         self._lenders = {id: lender for id, lender in self._lenders.items() if id in sessions}
 

@@ -40,7 +40,7 @@ class InputLocator:
 
     def hosts(self, state: MasterState) -> "HostDirectory":
         """Return the workers and the open maps of each host."""
-        self._hosts.follow(state)
+        self._hosts.refresh(state)
         return self._hosts
 
     def nearest(self, job: JobRecord, stage: StageRecord, partition: int) -> SessionId:
@@ -128,7 +128,7 @@ class HostDirectory:
         self._workers: dict[str, list[SessionId]] = {}  # By host key.
         self._windows: dict[tuple[JobId, StageName], MapWindow] = {}
 
-    def follow(self, state: MasterState) -> None:
+    def refresh(self, state: MasterState) -> None:
         """Refresh the index if sessions have started or ended."""
         if self._version == state.assigned.sessions_version:
             return

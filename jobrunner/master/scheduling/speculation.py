@@ -176,7 +176,7 @@ class StragglerFinder:
         self._run_ms = {key: times for key, times in self._run_ms.items() if key[0] in jobs}
         self._medians.clear()
 
-    def follow(self, sessions: Container[SessionId]) -> None:
+    def retain_workers(self, sessions: Container[SessionId]) -> None:
         """Drop the records of workers that are not in `sessions`."""
         for id in [id for id in self._long_running if id not in sessions]:
             self.on_heartbeat(id, ())

@@ -79,7 +79,7 @@ class WorkerHealth:
         self._changed = {}
         return changed
 
-    def follow(self, sessions: Collection[SessionId]) -> None:
+    def retain_workers(self, sessions: Collection[SessionId]) -> None:
         """Drop the records of workers that are not in `sessions`, and lift exclusions that now exceed the limit."""
         self._worker_count = len(sessions)
         self._records = {id: record for id, record in self._records.items() if id in sessions}

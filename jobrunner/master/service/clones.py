@@ -26,7 +26,7 @@ class CloneWatch:
         self._waiting: dict[SessionId, set[asyncio.Future[Connection]]] = {}
         self._last_number = 0  # Last worker id offered to a clone. Several clones may start concurrently.
 
-    def heard(self, session: SessionId, connection: Connection) -> None:
+    def on_request(self, session: SessionId, connection: Connection) -> None:
         """Record a request from a session."""
         for future in self._waiting.get(session, ()):
             if not future.done():

@@ -522,7 +522,7 @@ class MasterServer:
         def done(result: object) -> None:
             if isinstance(result, JobrunnerError):
                 logger.info("%s: %s", proposal.key, result)
-            controller.settled(proposal.key)
+            controller.proposal_completed(proposal.key)
             self.wake()
 
         self._driver.submit(self._encode_entry(proposal.command), done)
@@ -586,7 +586,7 @@ class MasterServer:
             if isinstance(message, worker_protocol.RegisterWorker):
                 await self._refuse_clone(message, peer)
             elif isinstance(message, worker_protocol.WorkerHeartbeat | worker_protocol.OfferBlocks):
-                self._clones.heard(message.session, peer)
+                self._clones.on_request(message.session, peer)
             self._workers[peer.peer.identity] = peer
         if isinstance(message, NewTemporaryUrl):
             root = self.settings.output.temporary_url
@@ -637,7 +637,7 @@ class MasterServer:
         for pause_s in _PROBES_S:
             await asyncio.sleep(pause_s)
             if not process_alive(session.pid) and self._controller is not None:
-                self._controller.leases.follow(self.state.sessions.live, self.now())
+                self._controller.leases.track_only(self.state.sessions.live, self.now())
                 self._controller.leases.give_up(session.id, "its process exited")
                 self.wake()
                 return

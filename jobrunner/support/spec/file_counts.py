@@ -12,7 +12,7 @@ _FILES_SHOWN_MAX = 3
 UNDECODABLE = "input.undecodable_lines"
 BAD_RECORDS = "input.bad_records"
 UNREADABLE = "input.unreadable_records"  # The bad records that cannot be parsed, and so are not in "input.records".
-KEPT = "input.bad_records_kept"
+BAD_RECORDS_KEPT = "input.bad_records_kept"
 FILTERED = "join.filtered_rows"
 TO_WRITE = "output.rows_to_write"  # Set only for `min_rows`.
 # Only a merge sets the following counters, which the run report reads.
@@ -76,7 +76,7 @@ def closing_lines(
         yield f"{summary} ({_format_file_counts(undecodable_lines, lines)}): {remedy}"
     if records := counters.get(BAD_RECORDS, 0):
         summary = f"{records} bad record{'s' * (records != 1)} skipped"
-        kept_count = counters.get(KEPT, 0)
+        kept_count = counters.get(BAD_RECORDS_KEPT, 0)
         advice = "to keep them, pass on_error='keep' to the source or function, or set input.bad_records = keep"
         if kept_count and not output_stays:
             advice = "they are kept only with an output (--output, or output= in Python)"

@@ -30,11 +30,11 @@ _BOOLS = dict.fromkeys(("1", "true", "yes", "on"), True) | dict.fromkeys(("0", "
 
 # The parameters that tasks in this process have asked for, whether they were set or not. Finished work depends on all
 # of them, because a process that is reused can remember a value from an earlier task.
-asked: set[str] = set()
-ALL = "*"  # ALL, TASK_NUMBER and TASK_COUNT are special entries of `asked`, and not valid parameter names.
+names_read: set[str] = set()
+ALL = "*"  # ALL, TASK_NUMBER and TASK_COUNT are special entries of `names_read`, not parameter names.
 TASK_NUMBER = "#"
 TASK_COUNT = "##"
-_ASKED_MAX = 2_000
+_NAMES_READ_MAX = 2_000
 
 # The parameters whose default this process has read outside a task, each with the file and line of the call.
 read_outside: dict[str, str] = {}
@@ -53,7 +53,7 @@ def refuse_read_outside(names: Iterable[str]) -> None:
 
 @cache
 def _watch_forks() -> None:
-    os.register_at_fork(before=lambda: asked.add(ALL))  # Assume that a forked child reads every parameter.
+    os.register_at_fork(before=lambda: names_read.add(ALL))  # Assume that a forked child reads every parameter.
 
 
 class TaskParams:
@@ -68,8 +68,8 @@ class TaskParams:
 
     def read(self, name: str, default: Any = MISSING) -> Any:
         """Return a parameter, converted to the type of `default`. Raises SpecError."""
-        if name not in asked:
-            asked.add(name if isinstance(name, str) and len(asked) < _ASKED_MAX else ALL)
+        if name not in names_read:
+            names_read.add(name if isinstance(name, str) and len(names_read) < _NAMES_READ_MAX else ALL)
         if name not in self._params:
             if default is MISSING:
                 names = ", ".join(sorted(self._params)) or "none"
@@ -96,7 +96,7 @@ class TaskParams:
 
     def read_all(self) -> Params:
         """Return all parameters without conversion, and mark them as read."""
-        asked.add(ALL)
+        names_read.add(ALL)
         self._read.update(self._params)
         return self._params
 

@@ -102,7 +102,7 @@ class AttemptTable:
         if message.sequence <= self._last_sequence:
             return [RefuseAttempt(f"duplicate instruction {message.sequence}, last was {self._last_sequence}")]
         self._last_sequence = message.sequence
-        self.sequence = max(self.sequence, message.void)
+        self.sequence = max(self.sequence, message.abandoned_up_to)
         if message.sequence == self.sequence + 1:
             self.sequence = message.sequence
         actions: list[Action] = []
@@ -210,8 +210,8 @@ class AttemptTable:
         heappush(self._ready[True], (Token(self.token_peak + 1), token))
         return self._fill_slots()
 
-    def ended(self, report: worker_protocol.Ended, run_us: int = 0, *, spent: bool = False) -> list[Action]:
-        """Handle an attempt that finished or could not be prepared. If `spent`, its slot must not be reused."""
+    def ended(self, report: worker_protocol.Ended, run_us: int = 0, *, needs_new_process: bool = False) -> list[Action]:
+        """Handle an attempt that finished or could not be prepared. With `needs_new_process`, replace its slot."""
         attempt = self._attempts.get(report.token)
         if attempt is None or attempt.phase is AttemptPhase.ENDED:
             return []
@@ -219,9 +219,10 @@ class AttemptTable:
         slot = self._slots.get(attempt.slot)
         if slot is not None:
             slot.vacate()
+            has_failed = isinstance(report, worker_protocol.AttemptFailure)
             if slot.is_dying:
                 slot.end = None  # The attempt finished just before its slot was killed.
-            elif spent or isinstance(report, worker_protocol.AttemptFailure) or slot.sent >= self.slot_attempts_max:
+            elif needs_new_process or has_failed or slot.sent >= self.slot_attempts_max:
                 actions.append(self._kill(attempt.slot, "the next attempt needs a fresh process"))
         attempt.run_us = run_us
         self._end(attempt, report)

@@ -557,7 +557,7 @@ class Agent:
         elif isinstance(ended, MapResult | OutputResult) and (install_us := self._pool.install_us(ended.attempt.job)):
             notes = msgspec.structs.replace(ended.notes, install_us=install_us)
             ended = msgspec.structs.replace(ended, notes=notes)
-        self.perform(self._core.ended(ended, message.run_us, spent=message.spent))
+        self.perform(self._core.ended(ended, message.run_us, needs_new_process=message.needs_new_process))
 
     def _on_input_missing(self, slot: int, wanted: ipc.InputStalled | ipc.InputWanted) -> None:
         start = self._core.running_on(slot)

@@ -88,7 +88,7 @@ class SlotProcess:
         self._threads = 1
         self._resize_pools: Callable[[], None] | None = None
         self._children: FunctionProcesses | None = None
-        self._is_spent = False  # The attempt may have left state in this process, which must not be reused.
+        self._needs_new_process = False  # The attempt may have left state in this process, which must not be reused.
         self._returned_memory_at = -GRACE_S
         self._ticker: ProgressTicker | None = None
         self._plan: JobPlan | None = None  # The current attempt's plan, once loaded.
@@ -110,7 +110,7 @@ class SlotProcess:
                 ended = msgspec.structs.replace(ended, report=report)
             flush_stdio()
             self._agent.send(ended)
-            if isinstance(ended.report, AttemptFailure) or ended.spent:
+            if isinstance(ended.report, AttemptFailure) or ended.needs_new_process:
                 while self._agent.receive() is not None:  # Discard late rate limit grants for cancelled calls.
                     pass
                 return
@@ -175,7 +175,7 @@ class SlotProcess:
             run_us = int((time.perf_counter() - started) * 1_000_000)
             work_us = run_us - int(self._waited_s * 1_000_000)  # The leader uses this time to find stragglers.
             return ipc.AttemptFinished(
-                _with_measurements(report, run_us), run.start.kind, max(work_us, 0), self._is_spent
+                _with_measurements(report, run_us), run.start.kind, max(work_us, 0), self._needs_new_process
             )
         except LostOutput as error:
             failed = AttemptFailure(run.start.attempt, run.start.token, EndCause.LOST_INPUT, str(error))
@@ -215,7 +215,7 @@ class SlotProcess:
         if refusal := self._check_access(start, self._plan):
             return refusal
         stage = self._stages[start.attempt.stage]
-        self._is_spent = stage.stateful or start.is_isolated
+        self._needs_new_process = stage.stateful or start.is_isolated
         threads = max(1, self._plan.stage(start.attempt.stage).resources.milli_cpus // 1000)
         if threads != self._threads:
             self._threads = threads

@@ -104,7 +104,7 @@ class FuzzedMaster:
     def _settle(self, proposals: Sequence[Proposal]) -> None:
         for proposal in proposals:
             self.apply(proposal.command)
-            self.controller.settled(proposal.key)
+            self.controller.proposal_completed(proposal.key)
 
     def check_replica(self) -> None:
         """Check that both masters have the same snapshot and hash, and that the snapshot restores the state."""

@@ -176,9 +176,9 @@ def eviction_by_local_clock(patch: Patch) -> None:
 
 def new_leader_gives_clients_no_full_lease(patch: Patch) -> None:
     """Every failover revokes the locks of clients that sent a keepalive recently."""
-    right = Deadlines.follow
+    right = Deadlines.track_only
 
-    def follow(self: Deadlines[Hashable], durations_ms: Mapping[Hashable, int], now: float) -> None:
+    def track_only(self: Deadlines[Hashable], durations_ms: Mapping[Hashable, int], now: float) -> None:
         fresh = not self.at
         right(self, durations_ms, now)
         if fresh:
@@ -190,7 +190,7 @@ def new_leader_gives_clients_no_full_lease(patch: Patch) -> None:
     def init(self: Any, limits: LockLimits | None = None) -> None:
         right_init(self, limits)
         for deadlines in (self._clients, self._delays):  # The workers' leases stay correct.
-            deadlines.follow = partial(follow, deadlines)
+            deadlines.track_only = partial(track_only, deadlines)
 
     patch.setattr(LockTimers, "__init__", init)
 

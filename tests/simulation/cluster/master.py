@@ -392,13 +392,13 @@ class Master(Node):
 
     def _propose_for(self, leader: Controller, proposal: Proposal) -> None:
         def settle(result: object) -> None:
-            leader.settled(proposal.key)
+            leader.proposal_completed(proposal.key)
             self.wake_tick()
 
         try:
             self.enter(proposal.command).resume = settle
         except JobrunnerError:
-            leader.settled(proposal.key)  # The next timer tick retries.
+            leader.proposal_completed(proposal.key)  # The next timer tick retries.
 
     def _compare(self) -> None:
         """Hash a part on all masters and collect the results, like `corruption_monitor.py`."""
@@ -470,7 +470,7 @@ class Master(Node):
                 return
             session, worker = self.state.sessions.live[id], self.world.worker_of(directory)
             if not (worker.running and worker.life == session.pid):
-                self.leader.leases.follow(self.state.sessions.live, self.now())
+                self.leader.leases.track_only(self.state.sessions.live, self.now())
                 self.leader.leases.give_up(id, "its process exited")
                 self.wake_tick()
 

@@ -257,8 +257,8 @@ def new_leader_gives_no_full_lease(patch: Patch) -> None:
 
     def init(self: Controller, epoch: Epoch, now: float, limits: LeaderLimits) -> None:
         right(self, epoch, now, limits)
-        follow = self.leases.follow
-        self.leases.follow = lambda sessions, at: follow(sessions, min(at, now - limits.ttl_s * 0.7))  # type: ignore[method-assign]
+        track_only = self.leases.track_only
+        self.leases.track_only = lambda sessions, at: track_only(sessions, min(at, now - limits.ttl_s * 0.7))  # type: ignore[method-assign]
 
     patch.setattr(Controller, "__init__", init)
 

@@ -140,7 +140,7 @@ class TeamDay:
         proposals, instructs = self.leader.tick(self.state, self.now)
         for proposal in proposals:
             self._apply(proposal.command)
-            self.leader.settled(proposal.key)
+            self.leader.proposal_completed(proposal.key)
         for instruct in instructs:
             self._follow(instruct)
 

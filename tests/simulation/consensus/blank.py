@@ -18,13 +18,13 @@ PATIENCE_US = 300 * MS
 
 
 class BlankStart:
-    """The admission of one new directory. `heard` is persisted before it bootstraps."""
+    """The admission of one new directory. `seen_at_bootstrap` is persisted before it bootstraps."""
 
     def __init__(self, world: "ConsensusWorld", node: "Node") -> None:
         assert node.wiped and not node.running, node.member
         self._world, self._node = world, node
         self.directory = f"d{world.rng.getrandbits(32):08x}"
-        self.heard: dict[MemberId, str] = {}
+        self.seen_at_bootstrap: dict[MemberId, str] = {}
         self._said: dict[MemberId, PeerStatus] = {}
         self._others = [one.id for one in world.members if one.id != node.member]
         self._began_us = world.now_us
@@ -53,7 +53,7 @@ class BlankStart:
         world.note(f"{node.member} has a new disk: {admission.name}")
         if admission is Admission.BOOTSTRAP:
             world.mark("group bootstrapped by a new directory")
-            node.heard = {other: said.new for other, said in self._said.items()}
+            node.seen_at_bootstrap = {other: said.new for other, said in self._said.items()}
             node.found(world.members)
         else:
             world.mark("rejoined with an empty disk")
@@ -70,4 +70,4 @@ def peer_status(node: "Node", requester: MemberId) -> PeerStatus | None:
         return None
     term, index = node.engine.acknowledged_by(requester)
     new = node.member if node.engine.log.last_index == 0 else ""
-    return PeerStatus(new=new, heard=node.heard.get(requester, ""), term=term, index=index)
+    return PeerStatus(new=new, seen_at_bootstrap=node.seen_at_bootstrap.get(requester, ""), term=term, index=index)

@@ -53,7 +53,7 @@ class Node:
         self.reads_term = 0
         self.wiped = True  # It has no directory.
         self.blank: BlankStart | None = None  # Admission in progress.
-        self.heard: dict[MemberId, str] = {}  # See `PeerStatus.heard`.
+        self.seen_at_bootstrap: dict[MemberId, str] = {}  # See `PeerStatus.seen_at_bootstrap`.
         self.successor: Node | None = None  # The node that took over its address after a disk loss.
         self.clock_rate = 1.0
         self.clock_ahead_us = 0
@@ -162,7 +162,7 @@ class Node:
     def lose_disk(self) -> None:
         if self.running:
             self.crash(power=True)
-        self.wiped, self.blank, self.heard = True, None, {}
+        self.wiped, self.blank, self.seen_at_bootstrap = True, None, {}
         self.disk = FaultyDisk(self.world.rng, lose_all=self.world.faults.lose_all)
         self.world.note(f"{self.member} loses its disk")
         self.world.mark("disk lost")

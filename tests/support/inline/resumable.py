@@ -23,7 +23,7 @@ from jobrunner.engine.functions import random_numbers
 from jobrunner.engine.functions.pickling import register_classes
 from jobrunner.engine.planner.plan import JobPlan, decode_plan
 from jobrunner.engine.resume.stores import DirectoryStore
-from jobrunner.engine.resume.submitter.resumption import KeptWork
+from jobrunner.engine.resume.submitter.resumption import ClusterStores
 from jobrunner.engine.resume.task import opened_files
 from jobrunner.engine.runtime.finished_work import environment_of
 from jobrunner.engine.runtime.job_code import JobCode
@@ -56,7 +56,7 @@ class _Attempts(LocalAttempts):
 
     def run(self, attempt: AttemptId, **options: Any) -> MapResult | OutputResult:
         done = self.reports[attempt.stage, attempt.partition] = super().run(attempt, **options)
-        params.asked.clear()  # As in a new process.
+        params.names_read.clear()  # As in a new process.
         return done
 
     def run_final_stages(self, plan: JobPlan) -> list[Winner]:
@@ -103,7 +103,7 @@ class Project:
         importlib.invalidate_caches()
         linecache.clearcache()
         environment_of.cache_clear()
-        params.asked.clear()
+        params.names_read.clear()
         opened_files.observer.reset()
         random_numbers._generators.clear()
 
@@ -118,7 +118,7 @@ class Project:
             make_request(job, **given),
             checked_settings({"input.split_files_max": 1} | (settings or {})),
         )
-        built = prepare(request, resolved, slots=lambda: slots, kept=lambda *_: KeptWork([self.store]))
+        built = prepare(request, resolved, slots=lambda: slots, find_work=lambda *_: ClusterStores([self.store]))
         self._spools = built.spools  # Tasks read piped input from them.
         return built.graph, decode_plan(built.blobs[built.submit.plan])
 

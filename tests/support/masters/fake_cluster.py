@@ -129,7 +129,7 @@ class FakeCluster:
         proposals, instructs = self.leader.tick(self.state, self.now)
         for proposal in proposals:
             self.propose(proposal.command)
-            self.leader.settled(proposal.key)
+            self.leader.proposal_completed(proposal.key)
         for instruct in instructs:
             self.sequence[instruct.session] = instruct.sequence
             for item in instruct.items:

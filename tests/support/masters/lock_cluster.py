@@ -39,7 +39,7 @@ class LockCluster(FakeCluster):
                 self.leader.lock_timers.renew(self.state.service, heartbeat, self.now)
             for proposal in self.leader.tick(self.state, self.now)[0]:
                 self.propose(proposal.command)
-                self.leader.settled(proposal.key)
+                self.leader.proposal_completed(proposal.key)
 
     def is_live(self, client: ClientId) -> bool:
         return client in self.state.service.clients.live

@@ -10,7 +10,7 @@ from jobrunner.protocol.tally import JobTally, PhaseTotals
 from jobrunner.protocol.values import TaskKind
 from jobrunner.protocol.worker import MapResult
 from jobrunner.support.ids import AttemptId, StageName, Token, job_id_from_number
-from jobrunner.support.spec.file_counts import BAD_RECORDS, JOB_FILES_MAX, KEPT, UNDECODABLE
+from jobrunner.support.spec.file_counts import BAD_RECORDS, BAD_RECORDS_KEPT, JOB_FILES_MAX, UNDECODABLE
 from jobrunner.support.spec.notes import AttemptNotes, CallCounts
 
 
@@ -82,7 +82,7 @@ def test_undecodable_lines_are_attributed_to_their_files(tmp_path: Path) -> None
 
 def calls(stage: str, partition: int, *, failed: int) -> MapResult:
     counts = CallCounts(records=10, failed=failed, are_kept=True)
-    return report(stage, {BAD_RECORDS: failed, KEPT: failed}, partition, calls={"f": counts})
+    return report(stage, {BAD_RECORDS: failed, BAD_RECORDS_KEPT: failed}, partition, calls={"f": counts})
 
 
 def test_share_of_failed_calls_is_judged_over_parallel_stages() -> None:
@@ -104,7 +104,7 @@ def test_rerun_replaces_failed_calls_of_its_task() -> None:
         assert tally.failed_calls_error({"map": []}, {"map"}, None) == ""
         tally.add(calls("map", partition, failed=failed), is_rerun=True)
         assert tally.calls["f"] == CallCounts(records=20, failed=total, are_kept=True)
-        assert tally.counters == {BAD_RECORDS: total, KEPT: total}
+        assert tally.counters == {BAD_RECORDS: total, BAD_RECORDS_KEPT: total}
     assert "no call succeeded" in tally.failed_calls_error({"map": []}, {"map"}, None)
 
 

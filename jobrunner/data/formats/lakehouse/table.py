@@ -111,7 +111,7 @@ class Footprint(msgspec.Struct, frozen=True):
 
     keys: KeyRanges | None = None  # None if there are no new rows.
     replaced: list[str] = []  # The URLs of the files whose remaining rows were written again.
-    kept: list[str] = []  # The URLs of the other files that hold one of the keys.
+    unchanged: list[str] = []  # The URLs of the other files that hold one of the keys.
 
 
 class LakehouseTarget(msgspec.Struct, frozen=True):

@@ -96,7 +96,7 @@ class _CsvReaderBase(LineReader):
 
     def _parse_block(self, data: bytes) -> _csv.Reader:
         """Return a `csv` reader of a block. It neither rejects nor counts undecodable bytes."""
-        text, _ = self._text.keep(data)
+        text, _ = self._text.decode_losslessly(data)
         return csv.reader(io.StringIO(text, newline=""), **self._dialect())
 
     def _whole_lines(self, file: BinaryIO, size: int, start: int, end: int) -> Iterator[bytes]:
@@ -190,13 +190,13 @@ class _CsvReaderBase(LineReader):
         remote = remote_file_of(self._stream)
         with remote.reopen() if remote else open_input(self._range.file) as file:
             text = open_text(file, self.url, encoding=self._encoding)
-            if text.foreign:
-                raise BadInput(f"{shown_url(self.url)} is {text.foreign}", url=self.url, offset=0)
+            if text.other_format:
+                raise BadInput(f"{shown_url(self.url)} is {text.other_format}", url=self.url, offset=0)
             data = text.ahead
             while True:
                 block = read_exactly(text.file, max(_HEADER_BYTES, len(data)))
                 data += block
-                lines = io.StringIO(text.keep(data)[0], newline="")
+                lines = io.StringIO(text.decode_losslessly(data)[0], newline="")
                 rows = csv.reader(lines, **{**self._dialect(), "strict": False})
                 first = next(filter(None, rows), [])
                 if not block or next(lines, None) is not None:
@@ -311,7 +311,7 @@ class _CsvReaderBase(LineReader):
                 raise self._fatal_row_error(self._count_records(rows), reason) from error
             rest = b"".join(_LINE.findall(self._data)[lines_read:])
             self._state.rest = len(rest)
-            _, undecodable = self._text.keep(rest)
+            _, undecodable = self._text.decode_losslessly(rest)
             if undecodable:  # These lines will be counted again with the next block.
                 self._counters[UNDECODABLE] = self._counters.get(UNDECODABLE, 0) - undecodable
         return rows
@@ -348,7 +348,7 @@ class _CsvReaderBase(LineReader):
     def _ends_in_quotes(self, line: bytes) -> bool:
         """Return True for a line such as `5","a`, whose first quote is literal because it does not start a field."""
         try:
-            next(csv.reader([self._text.keep(line)[0]], **self._dialect()))
+            next(csv.reader([self._text.decode_losslessly(line)[0]], **self._dialect()))
         except csv.Error as error:
             return "end of data" in str(error)
         return False

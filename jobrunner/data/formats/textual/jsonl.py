@@ -138,7 +138,7 @@ class JsonLines(_JsonKeywords, ColumnOptions, LineFormat, frozen=True):
 
     def is_splittable(self, file: InputFile, head: bytes) -> bool:
         content = recognise(head, file.url, encoding=self.encoding)
-        return not content.whole and not is_document(head[content.mark :], file.link or file.url)
+        return content.is_splittable and not is_document(head[content.bom_bytes :], file.link or file.url)
 
     def read(self, stream: BinaryIO, byte_range: ByteRange) -> RecordReader:
         if self._has_schema:

@@ -82,15 +82,15 @@ class LineFormat(FileInputFormat):
         return True
 
     def is_splittable(self, file: InputFile, head: bytes) -> bool:
-        return self._allows_splits and not recognise(head, file.url, encoding=self.encoding).whole
+        return self._allows_splits and recognise(head, file.url, encoding=self.encoding).is_splittable
 
     def validate(self, file: InputFile, head: bytes) -> None:
         if is_zip(file.url):
             text_head = _head_of_only_member(file.url)
         else:
             text_head = decompress_head(head, file.url)
-        if foreign := recognise_text(text_head, encoding=self.encoding).foreign:
-            raise ValueError(foreign)
+        if other_format := recognise_text(text_head, encoding=self.encoding).other_format:
+            raise ValueError(other_format)
 
     def check_files(self, files: Sequence[InputFile], context: ReadContext) -> set[int]:
         encoding = self.encoding or context.encoding
@@ -261,9 +261,9 @@ class LineReader(RecordReader):
         if start == 0 and size != UNSIZED:  # One read then serves the detection and the first block.
             ahead_bytes = min(size, max(HEAD_BYTES, self._block_bytes()))
         self._text = open_text(file, self.url, encoding=self._encoding, ahead_bytes=ahead_bytes)
-        if self._text.foreign:
-            raise BadInput(f"{shown_url(self.url)} is {self._text.foreign}", url=self.url, offset=0)
-        if self._text.whole or size == UNSIZED:
+        if self._text.other_format:
+            raise BadInput(f"{shown_url(self.url)} is {self._text.other_format}", url=self.url, offset=0)
+        if not self._text.is_splittable or size == UNSIZED:
             if end - start < size:
                 raise wrongly_split(self.url)
             return self._text.file, ENDLESS, 0, ENDLESS
@@ -397,10 +397,10 @@ class LineReader(RecordReader):
             raise BadRecord(
                 f"{self.url}: {reason} (input.errors = strict)", url=self.url, offset=offset, reason=reason
             ) from error
-        text, lines = self._text.keep(data)
+        text, lines = self._text.decode_losslessly(data)
         self._counters[UNDECODABLE] = self._counters.get(UNDECODABLE, 0) + lines
         if self._errors == "replace":
-            return self._text.replace(data)
+            return self._text.decode_with_replacement(data)
         return text
 
 

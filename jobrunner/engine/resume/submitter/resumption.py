@@ -51,7 +51,7 @@ from jobrunner.support.spec.plan_values import EarlierCode, PlannedInput, is_ext
 from jobrunner.support.spelling import option
 
 if TYPE_CHECKING:  # Only a resumed run needs the module.
-    from jobrunner.engine.resume.matching import History, KeptTask, StageMatch
+    from jobrunner.engine.resume.matching import History, StageMatch, StoredTask
 
 logger = logging.getLogger(__name__)
 
@@ -80,11 +80,11 @@ _INPUT_IGNORED = {
 }  # fmt: skip
 
 
-class KeptWork(msgspec.Struct, frozen=True):
-    """The stores of the cluster that will run a job, and when a job last committed its output there (Unix ms)."""
+class ClusterStores(msgspec.Struct, frozen=True):
+    """The stores of finished work on the cluster that will run a job."""
 
     stores: Sequence[WorkStore] = ()
-    committed_ms: int = 0
+    committed_ms: int = 0  # When the last job that committed the same output there was submitted, in Unix time.
 
 
 def scope_for(user: str, output: str, job_name: str) -> str:
@@ -105,7 +105,7 @@ def check_checkpoint(url: str, output: str) -> str:
     return checkpoint
 
 
-def find_history(scope: str, cluster_work: KeptWork, checkpoint: str = "", key: str = "") -> "History | None":
+def find_history(scope: str, cluster: ClusterStores, checkpoint: str = "", key: str = "") -> "History | None":
     """Return the last lineage of a scope that has a finished task, or None.
 
     An inaccessible worker is skipped with a warning. An unreadable checkpoint raises SpecError or CorruptData.
@@ -129,11 +129,11 @@ def find_history(scope: str, cluster_work: KeptWork, checkpoint: str = "", key: 
         for lineage in store.lineages(scope):
             stores_by_lineage.setdefault(lineage, []).append(store)
 
-    for store in cluster_work.stores:
+    for store in cluster.stores:
         read(store, list_lineages)
     if shared_store is not None:  # Read the checkpoint last, so that its copies are preferred. They outlive workers.
         read(shared_store, list_lineages)
-    uncommitted = [lineage for lineage in stores_by_lineage if started_ms(lineage) > cluster_work.committed_ms]
+    uncommitted = [lineage for lineage in stores_by_lineage if started_ms(lineage) > cluster.committed_ms]
     for lineage in sorted(uncommitted, reverse=True):
         history = History(lineage)
         for store in stores_by_lineage[lineage]:
@@ -191,19 +191,19 @@ class Resumption:
     """Plans how one submission stores and reuses finished work. Call the methods in their order of definition."""
 
     def __init__(
-        self, scope: str, settings: ResumeSection, checkpoint: str, cluster_work: KeptWork | None, *, ignores_code: bool
+        self, scope: str, settings: ResumeSection, checkpoint: str, cluster: ClusterStores | None, *, ignores_code: bool
     ) -> None:
-        """Look for earlier work unless `cluster_work` is None. Raises the errors of `find_history`."""
+        """Look for earlier work unless `cluster` is None. Raises the errors of `find_history`."""
         self._settings = settings
         self._checkpoint = checkpoint
-        self._is_resuming = cluster_work is not None
+        self._is_resuming = cluster is not None
         self._ignores_code = ignores_code
         self._key = ""
         if checkpoint:
             self._key = checkpoint_key(checkpoint, scope, settings)
         self._history = None
-        if cluster_work is not None:
-            self._history = find_history(scope, cluster_work, checkpoint, self._key)
+        if cluster is not None:
+            self._history = find_history(scope, cluster, checkpoint, self._key)
         self._run = new_id()
         if self._history is None:
             self._lineage = scope + self._run
@@ -473,7 +473,7 @@ def with_reusable(
     matches = match(run_of(plan), history, ignores_code=ignores_code)
     journals: dict[tuple[str, str], int] = {}
 
-    def locate(task: "KeptTask | None") -> tuple[int, int, int] | None:
+    def locate(task: "StoredTask | None") -> tuple[int, int, int] | None:
         if task is None:
             return None
         journal = journals.setdefault((task.store, task.journal), len(journals))

@@ -117,7 +117,7 @@ class JobFingerprinter:
         """Return False if the program has certainly not seeded a global random number generator."""
         sources = [module.source for module in self.bundle.modules]
         sources += [text.encode() for text in self.bundle.texts.values()]
-        if self.snapshot.is_own("__main__"):
+        if self.snapshot.is_job_module("__main__"):
             try:
                 with open(vars(sys.modules["__main__"])["__file__"], "rb") as file:
                     sources.append(file.read())
@@ -158,12 +158,12 @@ class _Statement(msgspec.Struct, frozen=True, eq=False):
     # result or looks like a setter.
     affects: frozenset[str]
 
-    def has_effect(self, namespace: dict[str, Any], is_own: Callable[[str], bool]) -> bool:
+    def has_effect(self, namespace: dict[str, Any], is_job_module: Callable[[str], bool]) -> bool:
         """Return whether the statement may change a module, class or function, and so affects every stage."""
         match self.node:
             case ast.Assign(targets=[ast.Attribute(value=ast.Name(id=name))]) if self.affects == {name}:
                 has_call = any(isinstance(node, ast.Call) and _root_name(node) == name for node in ast.walk(self.node))
-                if not has_call and is_own(_package_of(namespace.get(name))):
+                if not has_call and is_job_module(_package_of(namespace.get(name))):
                     return False  # The stages that reach this attribute compare its value.
         values = (namespace[name] for name in self.affects & namespace.keys())
         code = (value for value in values if callable(value) or isinstance(value, ModuleType))
@@ -280,8 +280,8 @@ class _StageSnapshot(JobSnapshot):
         # A class often has both the map and the reduce function as methods.
         self._other_methods = _function_ids(others) - _function_ids(functions.values())
         self._skipped: list[tuple[Any, Place]] = []
-        super().__init__(None, job.snapshot.home)
-        self._is_own_by_module |= job.snapshot._is_own_by_module
+        super().__init__(None, job.snapshot.defining_module)
+        self._is_job_module_by_name |= job.snapshot._is_job_module_by_name
         for role, function in functions.items():
             if function is not None:
                 self._add_value(function, ("", role))
@@ -293,7 +293,7 @@ class _StageSnapshot(JobSnapshot):
 
     def visit(self, value: Any) -> None:
         is_code = isinstance(value, type | ModuleType | FunctionType | BuiltinFunctionType)
-        if is_code and not self.is_own(package := _package_of(value)):
+        if is_code and not self.is_job_module(package := _package_of(value)):
             self._packages.add(package)
         if issubclass(type(value), PurePath):
             self._texts.add(str(value))
@@ -306,12 +306,12 @@ class _StageSnapshot(JobSnapshot):
 
     def _add_function(self, function: FunctionType) -> None:
         super()._add_function(function)
-        if (module := module_of_globals(function)) is None or not self.is_own(module.__name__):
+        if (module := module_of_globals(function)) is None or not self.is_job_module(module.__name__):
             return
         code = function.__code__
         namespace = function.__globals__
         modules = {name: namespace[name] for name in global_names(code) if isinstance(namespace.get(name), ModuleType)}
-        modules = {name: value for name, value in modules.items() if self.is_own(value.__name__)}
+        modules = {name: value for name, value in modules.items() if self.is_job_module(value.__name__)}
         if modules:  # Disassembling is slow.
             for name in modules.keys() & _passed_globals(code):  # The callee may read any attribute.
                 self._add_globals(modules[name].__name__, list(vars(modules[name])))
@@ -323,7 +323,7 @@ class _StageSnapshot(JobSnapshot):
         is_new = id(cls) not in self.class_numbers
         super()._add_class(cls)
         hints = vars(cls).get("__annotations__")
-        if not is_new or not self.is_own(cls.__module__) or not isinstance(hints, dict):
+        if not is_new or not self.is_job_module(cls.__module__) or not isinstance(hints, dict):
             return
         words = re.findall(r"\w+", repr([*hints.values()]))
         namespace = vars(sys.modules[cls.__module__])
@@ -357,7 +357,7 @@ class _StageSnapshot(JobSnapshot):
         self._skipped = []
         for value, (number, name) in skipped:
             cls = self.classes[int(number)]
-            has_own_bases = all(self.is_own(base.__module__) for base in cls.__mro__[:-1])
+            has_own_bases = all(self.is_job_module(base.__module__) for base in cls.__mro__[:-1])
             is_foreign = has_foreign_metaclass(cls) or not has_own_bases
             may_be_called = name in self.names or name in _HOOKS or name.startswith("__")
             if is_dynamic or is_foreign or may_be_called:
@@ -391,7 +391,7 @@ class _StageSnapshot(JobSnapshot):
                 if statement in self._included or module not in sys.modules:
                     continue
                 touches_handle = module_handles & (statement.binds | statement.affects)
-                if touches_handle or statement.has_effect(vars(sys.modules[module]), self.is_own):
+                if touches_handle or statement.has_effect(vars(sys.modules[module]), self.is_job_module):
                     self._include(module, statement)
         return len(self._included) > count
 
@@ -542,7 +542,7 @@ class _StageSnapshot(JobSnapshot):
             if name in shipped and name not in sys.modules:
                 codes, _ = code_of_unimported(name)
                 parts[f"module {name}"] = self.fingerprint(list(codes)[:1]).hex()
-            elif name not in shipped and "." not in name and not self.is_own(name):
+            elif name not in shipped and "." not in name and not self.is_job_module(name):
                 self._packages.add(name)
         parts |= {f"package {name}": value for name, value in sorted(self._job.packages(self._packages).items())}
         settings = read_settings()

@@ -54,7 +54,7 @@ class Fingerprinter:
         self._unpicklable_count = 0
         self._memo: dict[int, tuple[object, object]] = {}  # Keeps the objects alive, so that their ids stay unique.
 
-    def is_own(self, module: str | None) -> bool:
+    def is_job_module(self, module: str | None) -> bool:
         """Return whether this module ships with the job."""
         raise NotImplementedError
 
@@ -105,13 +105,13 @@ class Fingerprinter:
     def is_named(self, value: Any) -> bool:
         """Return whether a function or class can be looked up by name in an installed module."""
         module = getattr(value, "__module__", None)
-        if self.is_own(module) or (isinstance(value, FunctionType) and self.has_own_globals(value)):
+        if self.is_job_module(module) or (isinstance(value, FunctionType) and self.has_own_globals(value)):
             return False
         return look_up(sys.modules.get(module or ""), value.__qualname__) is value
 
     def has_own_globals(self, function: FunctionType) -> bool:
         module = module_of_globals(function)
-        return module is not None and self.is_own(module.__name__)
+        return module is not None and self.is_job_module(module.__name__)
 
     def _represent(self, value: Any) -> Any:
         """Return a small, marshallable representation of `value`."""
@@ -222,7 +222,7 @@ class Fingerprinter:
             module = getattr(value, "__module__", None)
             self.visit(sys.modules.get(module or ""))
             attributes = None
-            if self.is_own(module):
+            if self.is_job_module(module):
                 attributes = alias_value(value) if is_type_alias(value) else getattr(value, "__dict__", None)
             return [_plain_name(module), reduced, attributes]
         make, arguments, state, items, pairs = (*reduced, None, None, None)[:5]

@@ -132,7 +132,7 @@ class _Restorer(Fingerprinter):
         self._values: list[object] = []
         self._matched_objects: dict[int, object] = {}  # Imported objects that matched a SavedValue, by id.
 
-    def is_own(self, module: str | None) -> bool:
+    def is_job_module(self, module: str | None) -> bool:
         return module in self._modules or module == MAIN_ALIAS
 
     def run(self) -> Any:

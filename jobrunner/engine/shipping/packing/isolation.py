@@ -210,8 +210,8 @@ class Isolation(Fingerprinter):
             results = self.fingerprint(gc.get_referents(function))  # A cache has no API to list its results.
         return _Cache(hits=info.hits, misses=info.misses, results=results)
 
-    def is_own(self, module: str | None) -> bool:
-        return self._snapshot.is_own(module)
+    def is_job_module(self, module: str | None) -> bool:
+        return self._snapshot.is_job_module(module)
 
     def visit(self, value: Any) -> None:
         if not self._is_finding_caches:

@@ -104,18 +104,18 @@ class ReachedValue(msgspec.Struct, eq=False):
 
 
 class JobSnapshot(Fingerprinter):
-    """Everything currently reachable from `roots`. `home` is the module that defined the job; workers import it first.
+    """Everything currently reachable from `roots`. `defining_module` defined the job, and workers import it first.
 
     `modules` and `classes` hold the job's reachable modules and classes, and `codes` the code objects of its functions.
     """
 
-    def __init__(self, roots: Any, home: str) -> None:
+    def __init__(self, roots: Any, defining_module: str) -> None:
         super().__init__()
         self.modules: dict[str, restore.SavedModule] = {}
         self.codes: list[CodeType] = []
-        self.used: set[str] = set()  # Modules reachable from the roots, which may exclude `home`.
+        self.used: set[str] = set()  # Modules reachable from the roots, which may exclude `defining_module`.
         self.roots = roots
-        self.home = home
+        self.defining_module = defining_module
         self.given_values: Iterable[object] = ()  # The URLs of the job's input files and output, and its parameters.
         self.given_splits: Iterable[OpaqueSplit] = ()  # The job's input other than files, such as items.
         self.package_roots: tuple[str, ...] = ()  # Paths into these are pickled as paths into a worker's copy.
@@ -124,7 +124,7 @@ class JobSnapshot(Fingerprinter):
         self._holders: dict[int, tuple[object, ReachedValue]] = {}  # Instance id -> first value that contains it.
         self._scanned: set[str] = set()
         self._annotations: list[object] = []  # Pickled with their functions, but not compared.
-        self._is_own_by_module: dict[str | None, bool] = {}
+        self._is_job_module_by_name: dict[str | None, bool] = {}
         self._globals: dict[int, list[Place]] = {}  # Value id -> its locations in `modules`.
         self._values: dict[int, ReachedValue] = {}
         self._unread: list[ReachedValue] = []
@@ -135,21 +135,22 @@ class JobSnapshot(Fingerprinter):
         self._assigned: set[str] = set()
         self._module_values: dict[str, ModuleType] = {}  # Modules whose attributes the functions can read.
         self._libraries: dict[str, None] = {}  # The installed modules that the functions can reach.
-        if self.is_own(home):
-            self._add_module(home)
+        if self.is_job_module(defining_module):
+            self._add_module(defining_module)
             self.used.clear()
         self.fingerprint(roots)
         self._read_all()
 
-    def is_own(self, module: str | None) -> bool:
-        if module not in self._is_own_by_module:
-            is_own = module in sys.modules and (module == "__main__" or is_local_module(module or ""))
-            self._is_own_by_module[module] = is_own
-        return self._is_own_by_module[module]
+    def is_job_module(self, module: str | None) -> bool:
+        if module not in self._is_job_module_by_name:
+            is_job_module = module in sys.modules and (module == "__main__" or is_local_module(module or ""))
+            self._is_job_module_by_name[module] = is_job_module
+        return self._is_job_module_by_name[module]
 
     def installed_modules(self) -> set[str]:
         """Return the installed modules that the roots can reach, directly or through a function or class."""
-        return {name for name, is_own in self._is_own_by_module.items() if name and name in sys.modules and not is_own}
+        others = (name for name, is_job_module in self._is_job_module_by_name.items() if not is_job_module)
+        return {name for name in others if name and name in sys.modules}
 
     def values_named(self, names: set[str]) -> list[object]:
         """Return the values of the reachable variables and attributes that have these names."""
@@ -178,7 +179,7 @@ class JobSnapshot(Fingerprinter):
             self._add_class(value)
             return
         if issubclass(cls, ModuleType):
-            if self.is_own(value.__name__) and sys.modules[value.__name__] is value:
+            if self.is_job_module(value.__name__) and sys.modules[value.__name__] is value:
                 self._add_module(value.__name__)
                 self._module_values[value.__name__] = value
             else:
@@ -197,7 +198,7 @@ class JobSnapshot(Fingerprinter):
 
     def _has_identity(self, cls: type) -> bool:
         """Return whether the job may compare instances by identity, so that shared instances must stay shared."""
-        return cls is object or (self.is_own(cls.__module__) and not issubclass(cls, Enum))
+        return cls is object or (self.is_job_module(cls.__module__) and not issubclass(cls, Enum))
 
     def _read_all(self) -> None:
         while True:
@@ -259,7 +260,7 @@ class JobSnapshot(Fingerprinter):
         self._functions[id(function)] = function
         code = function.__code__
         module = module_of_globals(function)
-        if module is not None and not self.is_own(module.__name__):  # A wrapper from a library's decorator.
+        if module is not None and not self.is_job_module(module.__name__):  # A wrapper from a library's decorator.
             return
         codes = nested_code(code)
         self.codes += codes
@@ -281,7 +282,7 @@ class JobSnapshot(Fingerprinter):
     def _add_imports(self, codes: Iterable[CodeType], package: str) -> None:
         """Add the job's modules that this code imports, including through modules that only tasks will import."""
         for name in imported_names(codes, package):
-            if self.is_own(name):
+            if self.is_job_module(name):
                 self.visit(sys.modules[name])
             elif name not in sys.modules and name not in self._scanned:
                 self._scanned.add(name)
@@ -308,7 +309,7 @@ class JobSnapshot(Fingerprinter):
     def _add_class(self, cls: type) -> None:
         if id(cls) in self.class_numbers or self.is_named(cls):
             return
-        if self.is_own(cls.__module__):
+        if self.is_job_module(cls.__module__):
             self._add_module(cls.__module__)
         elif cls.__module__ in sys.modules and cls.__module__ not in ("types", "abc"):  # Made by make_dataclass.
             return
@@ -367,7 +368,7 @@ class JobSnapshot(Fingerprinter):
             type_name = f"{reached.handle.__module__}.{reached.handle.__qualname__}"
             logger.warning("%s: a %s cannot be sent to workers; tasks use the one created on import", name, type_name)
         is_in_helper_module = all(
-            isinstance(owner, str) and owner not in (self.home, "__main__") for owner, _ in reached.places
+            isinstance(owner, str) and owner not in (self.defining_module, "__main__") for owner, _ in reached.places
         )
         may_differ = is_in_helper_module and not reached.is_too_large
         return restore.SavedValue(

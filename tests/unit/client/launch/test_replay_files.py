@@ -13,5 +13,5 @@ def test_nested_partition_moves_to_another_file_system(tmp_path: Path) -> None:
     name = "year=2026/day=1/part-00000.csv"
     (tmp_path / hidden_name(name)).write_text("row")
     with mock.patch.object(os, "rename", side_effect=OSError(errno.EXDEV, "another device")):
-        move_part(name, home=tmp_path, output=tmp_path / "out")
+        move_part(name, work_directory=tmp_path, output=tmp_path / "out")
     assert (tmp_path / "out" / name).read_text() == "row"

@@ -124,7 +124,7 @@ def test_committed_job_leaves_nothing_behind(masters: FakeMasters, preforked: Fa
     """Leaking a temporary directory per run would eventually fill the disk."""
     seen: list[JobState] = []
     end = run(preforked, built, on_status=lambda status: seen.append(status.state))
-    assert (end.status.state, end.kept, preforked.cluster.kept) == (JobState.COMMITTED, None, False)
+    assert (end.status.state, end.kept_directory, preforked.cluster.kept) == (JobState.COMMITTED, None, False)
     assert preforked.cluster.stopped == 1 and seen[-1] is JobState.COMMITTED
     assert preforked.started == {"masters": 3, "workers": 1, "slots": 2}
 
@@ -135,7 +135,8 @@ def test_failed_job_keeps_and_reports_cluster_directory(
     """The directory contains the logs."""
     masters.states = [JobState.FAILED]
     end = run(preforked, built)
-    assert end.kept == preforked.cluster.directory and preforked.cluster.kept and preforked.cluster.stopped == 1
+    assert end.kept_directory == preforked.cluster.directory
+    assert preforked.cluster.kept and preforked.cluster.stopped == 1
 
 
 def test_cluster_error_keeps_and_reports_cluster_directory(

@@ -6,9 +6,9 @@ from jobrunner.consensus.core.admission import Admission, PeerStatus, admit_new,
 from jobrunner.support.errors import CorruptData
 
 NEW = PeerStatus(new="d2")
-HEARD_ME = PeerStatus(heard="d1")  # Bootstrapped after seeing the requester's directory.
+SAW_ME = PeerStatus(seen_at_bootstrap="d1")  # Bootstrapped after seeing the requester's directory.
 REMEMBERS = PeerStatus()
-HEARD_ANOTHER = PeerStatus(heard="d0")
+SAW_ANOTHER = PeerStatus(seen_at_bootstrap="d0")
 
 
 @pytest.mark.parametrize(
@@ -18,11 +18,11 @@ HEARD_ANOTHER = PeerStatus(heard="d0")
         ([NEW], 2, True, Admission.WAIT),
         ([NEW], 2, False, Admission.WAIT),  # In a group of three, both peers must respond.
         ([NEW, NEW], 2, True, Admission.BOOTSTRAP),
-        ([NEW, HEARD_ME], 2, True, Admission.BOOTSTRAP),
-        ([HEARD_ME, HEARD_ME], 2, True, Admission.BOOTSTRAP),
+        ([NEW, SAW_ME], 2, True, Admission.BOOTSTRAP),
+        ([SAW_ME, SAW_ME], 2, True, Admission.BOOTSTRAP),
         ([REMEMBERS], 2, True, Admission.JOIN),
         ([NEW, REMEMBERS], 2, True, Admission.JOIN),
-        ([NEW, HEARD_ANOTHER], 2, True, Admission.JOIN),  # The requester has lost its disk since.
+        ([NEW, SAW_ANOTHER], 2, True, Admission.JOIN),  # The requester has lost its disk since.
         ([NEW, NEW, NEW], 4, True, Admission.WAIT),
         ([NEW, NEW, NEW], 4, False, Admission.BOOTSTRAP),
         ([NEW, NEW], 4, False, Admission.WAIT),

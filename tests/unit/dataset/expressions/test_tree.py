@@ -113,7 +113,7 @@ def test_parts_of_expression() -> None:
 
 def test_fingerprint_covers_function_and_constants() -> None:
     class Everything(Fingerprinter):
-        def is_own(self, module: str | None) -> bool:
+        def is_job_module(self, module: str | None) -> bool:
             return module == __name__
 
     def fingerprint(function: Callable[..., object], constant: object, kind: str = "int64") -> bytes:

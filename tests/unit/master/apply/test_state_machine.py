@@ -241,7 +241,7 @@ def test_lost_instruction_is_resent_after_later_one_arrives(cluster: FakeCluster
     core, view = AttemptTable(2), cluster.leader.workers[session]
     core.registered(session, Epoch(cluster.epoch))
     view.forgotten.clear()
-    view.sequence = view.void = view.unacked_heartbeats = 0
+    view.sequence = view.abandoned_up_to = view.unacked_heartbeats = 0
     cluster.leader.on_heartbeat(WorkerHeartbeat(session, core.epoch, core.sequence, []), cluster.now)
     _, lost = cluster.leader.tick(cluster.state, cluster.now)
     assert Forget(JOB) in lost[0].items
@@ -576,7 +576,7 @@ def test_lost_instruction_is_resent(cluster: FakeCluster) -> None:
     proposals, _ = cluster.leader.tick(cluster.state, 0.0)
     for proposal in proposals:
         cluster.propose(proposal.command)
-        cluster.leader.settled(proposal.key)
+        cluster.leader.proposal_completed(proposal.key)
     _, lost = cluster.leader.tick(cluster.state, 0.0)
     assert lost and lost[0].items
     cluster.heartbeat(session)

@@ -240,7 +240,7 @@ def test_heartbeat_interval_and_lease_grow_with_cluster_size() -> None:
     times = SessionSection()
     assert (heartbeat_ms_of(times, 10), heartbeat_ms_of(times, 10_000)) == (1_000, 20_000)
     leases = Leases(5.0)
-    leases.follow([SessionId(1)], 0.0)
+    leases.track_only([SessionId(1)], 0.0)
     leases.ttl_s = 25.0
     leases.renew(SessionId(1), 0.0)
     assert not leases.lost(24.0) and leases.lost(25.0)

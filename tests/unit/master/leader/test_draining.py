@@ -69,7 +69,7 @@ def test_assignment_applied_after_drain_is_skipped() -> None:
     drain(cluster, only)
     for proposal in proposals:
         cluster.propose(proposal.command)
-        cluster.leader.settled(proposal.key)
+        cluster.leader.proposal_completed(proposal.key)
     assert not cluster.state.assigned.by_session[only]
     assert waiting_for(cluster.state, cluster.state.jobs[JOB]) == "a worker: all are draining"
     drain(cluster, only, on=False)

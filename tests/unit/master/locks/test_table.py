@@ -92,7 +92,7 @@ def test_ending_session_is_idempotent_and_marks_worker_lost() -> None:
 def test_lease_expires_at_ttl_and_not_before() -> None:
     """Early expiry discards work, and late expiry leaves tasks waiting for a dead worker."""
     leases = Leases(5.0)
-    leases.follow([SessionId(1), SessionId(2)], 0.0)
+    leases.track_only([SessionId(1), SessionId(2)], 0.0)
     leases.renew(SessionId(2), 4.0)
     assert leases.lost(4.9) == []
     assert [id for id, _ in leases.lost(5.0)] == [1]
@@ -102,7 +102,7 @@ def test_lease_expires_at_ttl_and_not_before() -> None:
 def test_leader_pause_extends_every_lease() -> None:
     """Otherwise a paused leader would expire every worker on resuming."""
     leases = Leases(5.0)
-    leases.follow([SessionId(1)], 0.0)
+    leases.track_only([SessionId(1)], 0.0)
     leases.add_gap(60.0)
     assert leases.lost(64.0) == []
     assert leases.lost(65.0)
@@ -111,7 +111,7 @@ def test_leader_pause_extends_every_lease() -> None:
 def test_dead_process_expires_immediately_unless_lease_is_renewed() -> None:
     """Its tasks need not wait for the lease, but a heartbeat must override a false detection."""
     leases = Leases(5.0)
-    leases.follow([SessionId(1)], 0.0)
+    leases.track_only([SessionId(1)], 0.0)
     leases.give_up(SessionId(1), "its process exited")
     assert leases.lost(0.1) == [(1, "its process exited")]
     leases.renew(SessionId(1), 0.2)
@@ -121,6 +121,6 @@ def test_dead_process_expires_immediately_unless_lease_is_renewed() -> None:
 def test_ended_sessions_are_no_longer_tracked() -> None:
     """Otherwise the leader would propose their expiry indefinitely."""
     leases = Leases(5.0)
-    leases.follow([SessionId(1)], 0.0)
-    leases.follow([], 1.0)
+    leases.track_only([SessionId(1)], 0.0)
+    leases.track_only([], 1.0)
     assert leases.lost(100.0) == []

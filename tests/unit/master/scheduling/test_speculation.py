@@ -272,7 +272,7 @@ def test_median_is_computed_once_for_all_heartbeats(monkeypatch: pytest.MonkeyPa
 
 def test_worker_whose_tasks_succeed_elsewhere_is_avoided_for_longer_each_time() -> None:
     health, faulty = WorkerHealth(avoid_s=10), SessionId(1)
-    health.follow([faulty, SessionId(2), SessionId(3)])
+    health.retain_workers([faulty, SessionId(2), SessionId(3)])
     for now, avoided_s in ((0, 10), (10, 20), (1_000, 10)):
         health.changes(now)
         for _ in range(3):

@@ -16,7 +16,7 @@ async def register_again(*, is_heard: bool, is_closed: bool = False) -> None:
     connection = Mock()
     connection.closed.is_set.return_value = is_closed
     if is_heard:
-        asyncio.get_running_loop().call_soon(watch.heard, session, connection)
+        asyncio.get_running_loop().call_soon(watch.on_request, session, connection)
     sessions = cluster.state.sessions
     await watch.refuse_if_alive(sessions, sessions.live[session], wait_s=60 if is_heard else 0)
 

@@ -1,6 +1,13 @@
 """Counts of bad input, which name a bounded number of files."""
 
-from jobrunner.support.spec.file_counts import BAD_RECORDS, KEPT, TASK_FILES_MAX, UNDECODABLE, closing_lines, count_file
+from jobrunner.support.spec.file_counts import (
+    BAD_RECORDS,
+    BAD_RECORDS_KEPT,
+    TASK_FILES_MAX,
+    UNDECODABLE,
+    closing_lines,
+    count_file,
+)
 
 
 def test_task_names_only_its_first_files() -> None:
@@ -24,7 +31,7 @@ def test_summary_reports_location_of_bad_records() -> None:
     files = {"bad_records": {"/in/a.csv": 3}, "undecodable_lines": {}, "failed_calls": {}}
     (skipped,) = closing_lines({BAD_RECORDS: 3}, **files)
     assert "3 in /in/a.csv" in skipped and "on_error='keep'" in skipped
-    (kept,) = closing_lines({BAD_RECORDS: 3, KEPT: 3}, **files)
+    (kept,) = closing_lines({BAD_RECORDS: 3, BAD_RECORDS_KEPT: 3}, **files)
     assert "name='bad_records'" in kept and "on_error" not in kept and "--output" not in kept
-    printed = next(closing_lines({BAD_RECORDS: 3, KEPT: 3}, **files, output_stays=False))
+    printed = next(closing_lines({BAD_RECORDS: 3, BAD_RECORDS_KEPT: 3}, **files, output_stays=False))
     assert "--output" in printed

@@ -105,7 +105,7 @@ def test_spent_slot_is_not_reused() -> None:
     """The next attempt would inherit the previous one's state."""
     worker, first = Worker(slots=1), start(1)
     worker.run(first, start(2))
-    assert kinds(worker.core.ended(map_done(first), spent=True)) == ["KillSlot", "StartSlot", "RunAttempt"]
+    assert kinds(worker.core.ended(map_done(first), needs_new_process=True)) == ["KillSlot", "StartSlot", "RunAttempt"]
 
 
 def test_slot_is_recycled_after_attempt_limit() -> None:
@@ -146,15 +146,15 @@ def test_sequence_gap_shows_in_heartbeats_until_leader_voids_it() -> None:
     """Otherwise a later instruction would acknowledge the lost one, and its Forget or Stop would never be applied."""
     core = Worker().core
 
-    def instruct(sequence: int, void: int = 0) -> int:
-        assert kinds(core.instruct(Instruct(Epoch(3), SessionId(7), sequence, [start(sequence)], void))) == [
+    def instruct(sequence: int, abandoned_up_to: int = 0) -> int:
+        assert kinds(core.instruct(Instruct(Epoch(3), SessionId(7), sequence, [start(sequence)], abandoned_up_to))) == [
             "PrepareAttempt"
         ]
         return core.sequence
 
     assert [instruct(1), instruct(3), instruct(4)] == [1, 1, 1]
     assert kinds(core.instruct(Instruct(Epoch(3), SessionId(7), 2, [start(9)]))) == ["RefuseAttempt"]
-    assert [instruct(5, void=4), instruct(6, void=4)] == [5, 6]
+    assert [instruct(5, abandoned_up_to=4), instruct(6, abandoned_up_to=4)] == [5, 6]
 
 
 def test_stale_token_rejects_only_that_start() -> None:
