@@ -156,7 +156,7 @@ def _ending_on_records(operators: tuple[Operator, ...]) -> tuple[Operator, ...]:
 def _with_copied_rows(operator: Operator) -> Operator:
     """Make a join copy its rows, because a later function may change them."""
     if isinstance(operator, Join | BroadcastJoin):
-        return replace(operator, copies=True)
+        return replace(operator, copies_values=True)
     return operator
 
 

@@ -1,14 +1,18 @@
 """Using the schema of the output table to read the files that are loaded into it.
 
-The files of a single load may lack a column, or have only digits in a text column. So CSV columns and directory names
-take the table's types, unless an operation could observe the difference, and a column that the table has may be absent.
+The files of a single load may lack a column, or have only digits in a text column, so the table is a better guide to
+their schema than inference. The table's columns are therefore traced back through the plan to each source:
+
+- A CSV column or a directory name takes the table's type, unless an operation could observe the difference.
+- A column that the table has may be absent from the new files of an incremental source.
+- A CSV column stays text until it is written, if the writer must handle or report the values that do not fit.
 """
 
 from __future__ import annotations
 
 import dataclasses
 import logging
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
 from contextlib import suppress
 from itertools import chain, islice
 from typing import cast
@@ -35,24 +39,9 @@ from jobrunner.data.formats.textual.csv import Csv
 from jobrunner.data.formats.textual.jsonl import JsonLines
 from jobrunner.data.storage.partition_columns import file_columns
 from jobrunner.data.storage.urls import shown_url
+from jobrunner.dataset import plan as nodes
 from jobrunner.dataset.expressions.tree import columns_in
-from jobrunner.dataset.plan import (
-    AggregateNode,
-    CheckedNode,
-    DistinctNode,
-    ExplodeNode,
-    JoinNode,
-    Node,
-    ProjectNode,
-    ReadNode,
-    UnionNode,
-    is_selection,
-    named_fields,
-    output_of,
-    reads_of,
-    topological,
-    with_reads,
-)
+from jobrunner.dataset.plan import Node, is_selection, named_fields, output_of, reads_of, topological, with_reads
 from jobrunner.dataset.planning.estimates import local_files
 from jobrunner.dataset.planning.schemas import ResolvedPlan, resolve
 from jobrunner.protocol.run_options import parse_urls
@@ -74,56 +63,55 @@ def resolve_for_destination(root: Node, url: str, table: OutputFormat, settings:
     if not has_files or not isinstance(table, LakehouseFormat | Database):
         return resolve(root, settings)
     types = _database_types(url, table) if isinstance(table, Database) else _lakehouse_types(url, table)
+    types_to_parse = {
+        name: data_type for name, data_type in types.items() if data_type != pa.string() and name != table.delete_if
+    }
     if table.delete_if is not None:  # In a load without deletions, this column is empty, and so has no inferred type.
         types[table.delete_if] = pa.bool_()
-    sequence_by = table.sequence_by or ""
-    output = output_of(root)  # A check must not change the types that are written.
-    sequence_names = _sequence_columns(
-        output, sequence_by, is_text=sequence_by in types and types[sequence_by] == pa.string()
-    )
-    targets = carried_columns(output, types)
-    referenced_names = _named_columns(root, settings)
-    table_names = set(types)  # The loop adds the names that these columns have before they are renamed.
-    for node in reversed(topological(root)):
-        if isinstance(node, ProjectNode):
-            table_names |= {node.projection.copied_column(name) or name for name in table_names}
+    root = _with_expected_columns(root, table, types, settings)
+    if table._row_policy():  # The table's `on_error` applies only to values that the writer parses.
+        return _plan_parsing_in_writer(root, types_to_parse, types, settings) or resolve(root, settings)
+    plan = resolve(root, settings)
+    if isinstance(table, Database) or not any(map(_infers_csv_types, reads_of(output_of(root)))):
+        return plan
+    # Parsing in the writer is slower, so use it only to report a row that cannot fit.
+    incompatible = _incompatible_columns(plan, types_to_parse)
+    return _plan_parsing_in_writer(root, incompatible, types, settings) or plan
 
-    def with_expected(node: ReadNode) -> ReadNode:
+
+def _with_expected_columns(
+    root: Node, table: LakehouseFormat | Database, types: dict[str, pa.DataType], settings: Settings | None
+) -> Node:
+    """Return a copy of a plan in which each source has the `ExpectedColumns` that follow from the table's `types`."""
+    output = output_of(root)  # A check must not change the types that are written.
+    sequence_by = table.sequence_by or ""
+    is_text_sequence = sequence_by in types and types[sequence_by] == pa.string()
+    sequence_names = _sequence_columns(output, sequence_by, is_text=is_text_sequence)
+    targets = _trace_targets(output, types)
+    referenced_names = _referenced_columns(root, settings)
+    table_names = _with_earlier_names(root, set(types))
+
+    def with_expected(node: nodes.ReadNode) -> nodes.ReadNode:
         format = node.source.format
         if node.incremental and isinstance(format, ColumnOptions):
             referenced_names[node].update(format.columns)
         expected = ExpectedColumns(
-            types={name: data_type for name, data_type in targets.get(node, {}).items() if data_type is not None},
+            types=_unread_columns(targets.get(node, {})),
             is_lenient=isinstance(table, Database),
             sequences=frozenset(sequence_names.get(node, ())),
             optional=frozenset(table_names & referenced_names[node]),
         )
         if type(format) is JsonLines:
+            _warn_of_absent_fields(node, format, expected)
             format = _json_with_expected(node, format, expected)
         elif type(format) is Csv and isinstance(table, LakehouseFormat) and not table._row_policy():
             format = with_hints(format, table_columns=tuple(expected.types))
         return replace(node, source=dataclasses.replace(node.source, format=format), expected=expected)
 
-    typed_root = with_reads(root, with_expected)
-    types_to_parse = {
-        name: data_type for name, data_type in types.items() if data_type != pa.string() and name != table.delete_if
-    }
-    typed_plan = None
-    if not table._row_policy():  # Parsing in the writer is slower, so use it only to report a row that cannot fit.
-        typed_plan = resolve(typed_root, settings)
-        formats = [node.source.format for node in reads_of(output)]
-        infers_types = any(type(format) is Csv and format.infer_types is not False for format in formats)
-        may_mismatch = infers_types and isinstance(table, LakehouseFormat)
-        types_to_parse = _incompatible_columns(typed_plan, types_to_parse) if may_mismatch else {}
-    if types_to_parse:
-        with suppress(SpecError):  # An unparsed column may conflict with its type in another source.
-            plan = _with_unparsed_columns(typed_root, types_to_parse, settings)
-            if plan and _has_same_new_columns(plan, typed_root, types, settings):
-                return plan
-    return typed_plan or resolve(typed_root, settings)
+    return with_reads(root, with_expected)
 
 
-def checked_columns(root: CheckedNode) -> tuple[str, ...] | None:
+def checked_columns(root: nodes.CheckedNode) -> tuple[str, ...] | None:
     """Return the columns that checks read, including aliases, or None if a check reads whole records."""
     output_nodes = topological(output_of(root))
     names = set[str]()
@@ -131,7 +119,7 @@ def checked_columns(root: CheckedNode) -> tuple[str, ...] | None:
         if node.reads is None:
             return None
         names.update(named_fields(node))
-    for projection in (node.projection for node in output_nodes if isinstance(node, ProjectNode)):
+    for projection in (node.projection for node in output_nodes if isinstance(node, nodes.ProjectNode)):
         new_names = [*projection.computed, *projection.renamed.values()]
         names |= {name for name in new_names if projection.copied_column(name) in names}
     return tuple(sorted(names))
@@ -140,13 +128,17 @@ def checked_columns(root: CheckedNode) -> tuple[str, ...] | None:
 def fixed_columns(plan: ResolvedPlan) -> tuple[str, ...] | None:
     """Return the output's columns whose types were not inferred from CSV, or None if no type was inferred."""
     fixed_names = set(plan.unparsed)
-    infers_types = False
+    has_inferred_type = False
     for node in reads_of(output_of(plan.root)):
-        format = node.source.format
-        if type(format) is Csv and format.infer_types is not False and node in plan.schemas:
-            fixed_names.update(format.types)
-            infers_types = infers_types or not fixed_names.issuperset(plan.schemas[node].names)
-    return tuple(sorted(fixed_names)) if infers_types else None
+        if _infers_csv_types(node) and node in plan.schemas:
+            fixed_names.update(cast(Csv, node.source.format).types)
+            has_inferred_type |= not fixed_names.issuperset(plan.schemas[node].names)
+    return tuple(sorted(fixed_names)) if has_inferred_type else None
+
+
+def _infers_csv_types(node: nodes.ReadNode) -> bool:
+    format = node.source.format
+    return type(format) is Csv and format.infer_types is not False
 
 
 def _incompatible_columns(plan: ResolvedPlan, types: dict[str, pa.DataType]) -> dict[str, pa.DataType]:
@@ -164,41 +156,55 @@ def _incompatible_columns(plan: ResolvedPlan, types: dict[str, pa.DataType]) -> 
     return mismatches
 
 
+def _plan_parsing_in_writer(
+    root: Node, types_to_parse: Targets, table_types: Targets, settings: Settings | None
+) -> ResolvedPlan | None:
+    """Return a plan that leaves these CSV columns as text until they are written, or None if that is not possible."""
+    if not types_to_parse:
+        return None
+    with suppress(SpecError):  # An unparsed column may conflict with its type in another source.
+        plan = _with_unparsed_columns(root, types_to_parse, settings)
+        if plan and _has_same_new_columns(plan, root, table_types, settings):
+            return plan
+    return None
+
+
 def _has_same_new_columns(plan: ResolvedPlan, root: Node, existing: Targets, settings: Settings | None) -> bool:
-    """Return whether new columns have the same types in both plans. A copy of an unparsed column would differ."""
+    """Return whether new columns have the same types in `plan` as in `root`. A copy of an unparsed column is text."""
     new_fields = [field for field in plan.schemas.get(plan.root, ()) if field.name not in existing]
     return not new_fields or set(new_fields).issubset(resolve(root, settings).schemas[root])
 
 
 def _with_unparsed_columns(root: Node, types: Targets, settings: Settings | None) -> ResolvedPlan | None:
-    """Leave CSV columns as text until the write, so that the table's `on_error` applies to unparsable values."""
+    """Resolve a plan whose CSV sources do not parse these columns. Return None if that needs a schema that it lacks."""
     unparsed_by_source = {node: set[str]() for node in reads_of(root) if type(node.source.format) is Csv}
-    carried = carried_columns(root, types)
+    all_targets = _trace_targets(root, types)
     unparsed = {}
     for name, data_type in types.items():
-        traced = carried_columns(root, {name: data_type})
-        names = {}  # The names that the column has at each node.
-        for node, targets in traced.items():
-            names[node] = {
-                alias for alias in targets if targets[alias] is not None and carried[node].get(alias) is not None
-            }
-        if any(names[node].intersection(node.reads or names[node]) for node in names if isinstance(node, DistinctNode)):
+        aliases = {}  # The names that the column has at each node.
+        for node, targets in _trace_targets(root, {name: data_type}).items():
+            aliases[node] = _unread_columns(targets).keys() & _unread_columns(all_targets[node]).keys()
+        if any(_is_compared_by_distinct(node, names) for node, names in aliases.items()):
             continue  # distinct() must compare parsed values, not their text.
         for node, text_columns in unparsed_by_source.items():
-            if undeclared := names[node].difference(cast(Csv, node.source.format).types):
+            if undeclared := aliases[node].difference(cast(Csv, node.source.format).types):
                 text_columns.update(undeclared)
                 unparsed[name] = data_type
 
-    def change(node: ReadNode) -> ReadNode:
+    def with_unparsed(node: nodes.ReadNode) -> nodes.ReadNode:
         assert node.expected is not None
         return replace(node, expected=replace(node.expected, unparsed=frozenset(unparsed_by_source.get(node, ()))))
 
-    plan = resolve(with_reads(root, change), settings)
+    plan = resolve(with_reads(root, with_unparsed), settings)
     schema = plan.schemas.get(plan.root)
     if schema is None:
         return None if unparsed else plan
     text_names = {field.name for field in schema if field.type == pa.string()}
     return replace(plan, unparsed={name: data_type for name, data_type in unparsed.items() if name in text_names})
+
+
+def _is_compared_by_distinct(node: Node, names: set[str]) -> bool:
+    return isinstance(node, nodes.DistinctNode) and not names.isdisjoint(node.reads or names)
 
 
 def _lakehouse_types(url: str, table: LakehouseFormat) -> dict[str, pa.DataType]:
@@ -222,26 +228,30 @@ def _database_types(url: str, database: Database) -> dict[str, pa.DataType]:
         return source_types(address.kind, session.columns() or ())
 
 
-def _json_with_expected(node: ReadNode, format: JsonLines, expected: ExpectedColumns) -> JsonLines:
+def _json_with_expected(node: nodes.ReadNode, format: JsonLines, expected: ExpectedColumns) -> JsonLines:
     """Return a format that applies `expected` itself, since JSON without a schema has no `Scan`. Raises SpecError."""
-    files = node.incremental.files if node.incremental else ()
-    if files and format.schema is None:
-        url = shown_url(parse_urls("input", node.source.urls)[0])
-        for name in _absent_fields(format, files, {*expected.optional, *format.types}):
-            logger.warning("%s: the first new records lack the column %r; it is None where it is missing", url, name)
     if format._has_schema:
         return format
+    new_files = node.incremental.files if node.incremental else ()
     for name in expected.sequences.difference(format.types):
-        untyped = [file for file in files or local_files(node.source, node.incremental) if not file.partition_types]
-        strings = arrow.text_column([file_columns(file).get(name) for file in untyped])
-        expected.choose_type(name, strings, pa.string(), is_lenient=True)
-    return with_hints(
-        format, path_types={name: value_texts.type_name(data_type) for name, data_type in expected.types.items()}
-    )
+        files = new_files or local_files(node.source, node.incremental)
+        path_values = arrow.text_column([file_columns(file).get(name) for file in files if not file.partition_types])
+        expected.choose_type(name, path_values, pa.string(), is_lenient=True)  # Raises if they sort wrongly as text.
+    path_types = {name: value_texts.type_name(data_type) for name, data_type in expected.types.items()}
+    return with_hints(format, path_types=path_types)
+
+
+def _warn_of_absent_fields(node: nodes.ReadNode, format: JsonLines, expected: ExpectedColumns) -> None:
+    """Warn of the expected fields that the first records of an incremental source's new files lack."""
+    if not node.incremental or not node.incremental.files or format.schema is not None:
+        return
+    url = shown_url(parse_urls("input", node.source.urls)[0])
+    for name in _absent_fields(format, node.incremental.files, {*expected.optional, *format.types}):
+        logger.warning("%s: the first new records lack the column %r; it is None where it is missing", url, name)
 
 
 def _absent_fields(format: JsonLines, files: Sequence[InputFile], names: set[str]) -> list[str]:
-    """Return the names that are absent from the first records of sampled files. The result is only for warnings."""
+    """Return the names that are absent from the first records of sampled files."""
     absent = names.intersection(format.columns or names) - {format._hints.path_column}
     context = ReadContext(skip_record=ignore_record)
     plain_format = JsonLines(encoding=format.encoding)
@@ -254,37 +264,57 @@ def _absent_fields(format: JsonLines, files: Sequence[InputFile], names: set[str
     return sorted(absent)
 
 
-def _named_columns(root: Node, settings: Settings | None) -> dict[Node, set[str]]:
-    """Return the columns that later operations refer to, for each node that depends on an incremental source."""
-    named = {node: set[str]() for node in topological(root)}
-    with_new_files = set[Node]()
-    for node in named:
-        if (isinstance(node, ReadNode) and node.incremental) or with_new_files.intersection(node.inputs):
-            with_new_files.add(node)
-    for node in reversed(named):
-        for position, source in enumerate(node.inputs):
-            if source in with_new_files:
-                named[source] |= _named_in_input(node, position, named[node], settings)
-    return named
+def _copied_columns(node: nodes.ProjectNode, names: set[str]) -> set[str]:
+    """Return the input columns of which the result columns `names` are copies."""
+    return set(filter(None, map(node.projection.copied_column, names)))
 
 
-def _named_in_input(node: Node, position: int, later_names: set[str], settings: Settings | None) -> set[str]:
-    names = set(named_fields(node))
-    if isinstance(node, ProjectNode):
-        if not node.projection.unnested:
-            names.update(filter(None, (node.projection.copied_column(name) for name in later_names)))
-    elif isinstance(node, JoinNode):
-        names = set(node.keys[position].columns or ())
-        other = node.inputs[1 - position]
-        if node.spec.filters and not position:
-            names |= later_names
-        elif later_names and not node.spec.filters:
-            with suppress(SpecError, KeyError):  # Without its schema, the other side may have any column.
-                other_names = resolve(other, settings).schemas[other].names
-                names |= later_names.difference(other_names, (f"{name}{node.spec.suffix}" for name in other_names))
-    elif is_selection(node) or isinstance(node, UnionNode | ExplodeNode):
-        names |= later_names
+def _with_earlier_names(root: Node, names: set[str]) -> set[str]:
+    """Return the names of output columns, together with the names that they have before they are renamed."""
+    for node in reversed(topological(root)):
+        if isinstance(node, nodes.ProjectNode):
+            names = names | _copied_columns(node, names)
     return names
+
+
+def _referenced_columns(root: Node, settings: Settings | None) -> dict[Node, set[str]]:
+    """Return the columns that later operations refer to, for each node that depends on an incremental source."""
+    referenced = {node: set[str]() for node in topological(root)}
+    incremental_nodes = set[Node]()
+    for node in referenced:
+        if (isinstance(node, nodes.ReadNode) and node.incremental) or incremental_nodes.intersection(node.inputs):
+            incremental_nodes.add(node)
+    for node, later_names in reversed(referenced.items()):
+        for position, source in enumerate(node.inputs):
+            if source in incremental_nodes:
+                referenced[source] |= _referenced_in_input(node, position, later_names, settings)
+    return referenced
+
+
+def _referenced_in_input(node: Node, position: int, later_names: set[str], settings: Settings | None) -> set[str]:
+    """Return the columns of an input that the node refers to, or that later operations refer to as `later_names`."""
+    if isinstance(node, nodes.JoinNode):
+        key_names = set(node.keys[position].columns or ())
+        return key_names | _from_join_side(node, position, later_names, settings)
+    names = set(named_fields(node))
+    if isinstance(node, nodes.ProjectNode) and not node.projection.unnested:
+        return names | _copied_columns(node, later_names)
+    if is_selection(node) or isinstance(node, nodes.UnionNode | nodes.ExplodeNode):
+        return names | later_names
+    return names
+
+
+def _from_join_side(node: nodes.JoinNode, position: int, names: set[str], settings: Settings | None) -> set[str]:
+    """Return those of a join's result columns `names` that can come only from the input at `position`."""
+    if node.spec.filters:
+        return names if position == 0 else set()
+    other_side = node.inputs[1 - position]
+    if names:
+        with suppress(SpecError, KeyError):  # Without its schema, the other side may have any column.
+            other_names = resolve(other_side, settings).schemas[other_side].names
+            suffixed_names = [f"{name}{node.spec.suffix}" for name in other_names]
+            return names.difference(other_names, suffixed_names)
+    return set()
 
 
 def _sequence_columns(root: Node, name: str, *, is_text: bool) -> dict[Node, set[str]]:
@@ -292,55 +322,63 @@ def _sequence_columns(root: Node, name: str, *, is_text: bool) -> dict[Node, set
     sequences = {node: set[str]() for node in topological(root)}
     sequences[root].add(name)
     for node, names in reversed(sequences.items()):
-        if isinstance(node, ProjectNode):
-            names = set(filter(None, (node.projection.copied_column(column) for column in names)))
+        if isinstance(node, nodes.ProjectNode):
+            names = _copied_columns(node, names)
         if is_text or is_selection(node) or node.reads is not None:
             for source in node.inputs:
                 sequences[source] |= names
     return sequences
 
 
-def carried_columns(root: Node, types: Targets) -> dict[Node, Targets]:
+def _trace_targets(root: Node, types: Targets) -> dict[Node, Targets]:
     """Trace the columns of the output back to each node. No schema is used, so some of the names may not exist."""
     targets: dict[Node, Targets] = {root: dict(types)}
-    whole_record_nodes = set[Node]()  # The nodes whose records reach a function.
+    read_whole = set[Node]()  # The nodes whose whole records are read later, so that any type could be observed.
     output_nodes = set(topological(output_of(root)))
     for node in reversed(topological(root)):
-        if node in whole_record_nodes:
+        is_output_distinct = isinstance(node, nodes.DistinctNode) and node in output_nodes
+        only_compares = is_output_distinct and not node.functions
+        if node in read_whole:
             targets[node] = {}
-        only_compares = isinstance(node, DistinctNode) and node in output_nodes
-        if node in whole_record_nodes or (node.reads is None and (node.functions or not only_compares)):
-            whole_record_nodes.update(node.inputs)
+        if node in read_whole or (node.reads is None and not only_compares):
+            read_whole.update(node.inputs)
         for position, source in enumerate(node.inputs):
             source_targets = targets.setdefault(source, {})
-            for name, target in _input_targets(node, position, targets[node], only_compares=only_compares):
-                if source_targets.setdefault(name, target) != target:
+            for name, target in _carried_targets(node, position, targets[node]):
+                if source_targets.setdefault(name, target) != target:  # It has two uses, which disagree.
                     source_targets[name] = None
+            for name in _columns_read(node, position, is_output_distinct=is_output_distinct):
+                source_targets[name] = None
     return targets
 
 
-def _input_targets(
-    node: Node, position: int, targets: Targets, *, only_compares: bool
-) -> list[tuple[str, pa.DataType | None]]:
-    carried = list(targets.items())
-    reads = node.reads
+def _carried_targets(node: Node, position: int, targets: Targets) -> Iterable[tuple[str, pa.DataType | None]]:
+    """Translate the targets of a node's result to the columns of one input, of which they are unchanged copies."""
     match node:
-        case AggregateNode():
-            carried = []
-        case CheckedNode() if position:
-            carried = []
-        case DistinctNode() if only_compares:  # Duplicates are compared using the output table's types.
-            reads = tuple(name for expression in node.expressions for name in columns_in(expression))
-        case ProjectNode(projection=projection):
-            sources = [(projection.copied_column(name), target) for name, target in carried]
-            carried = [(source, target) for source, target in sources if source is not None]
-        case JoinNode(spec=spec):
-            reads = node.keys[position].columns
-            if position and spec.filters:
-                carried = []
-            elif position and spec.suffix:
-                renamed = {
-                    name.removesuffix(spec.suffix): target for name, target in carried if name.endswith(spec.suffix)
-                }
-                carried = list((targets | renamed).items())
-    return [*carried, *dict.fromkeys(reads or ()).items()]
+        case nodes.AggregateNode():
+            return []
+        case nodes.CheckedNode() if position > 0:
+            return []
+        case nodes.ProjectNode(projection=projection):
+            sources = [(projection.copied_column(name), target) for name, target in targets.items()]
+            return [(source, target) for source, target in sources if source is not None]
+        case nodes.JoinNode(spec=spec) if position > 0 and spec.filters:
+            return []
+        case nodes.JoinNode(spec=spec) if position > 0 and spec.suffix:
+            renamed = {name.removesuffix(spec.suffix): targets[name] for name in targets if name.endswith(spec.suffix)}
+            return (targets | renamed).items()
+    return targets.items()
+
+
+def _columns_read(node: Node, position: int, *, is_output_distinct: bool) -> Sequence[str]:
+    """Return the columns of one input whose types could affect a node's result."""
+    if is_output_distinct:  # Duplicates are compared using the output table's types, so only expressions count.
+        return [name for expression in node.expressions for name in columns_in(expression)]
+    if isinstance(node, nodes.JoinNode):
+        return node.keys[position].columns or ()
+    return node.reads or ()
+
+
+def _unread_columns(targets: Targets) -> dict[str, pa.DataType]:
+    """Return the columns that reach the table without being read by an operation, with their types there."""
+    return {name: data_type for name, data_type in targets.items() if data_type is not None}

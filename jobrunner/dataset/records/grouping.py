@@ -21,7 +21,7 @@ from jobrunner.dataset.fields import blame
 from jobrunner.dataset.keys import CANONICAL_TYPES, as_shuffle_key, canonical, sort_encoder, with_original_zones
 from jobrunner.dataset.plan import Field, Key, parse_field
 from jobrunner.dataset.records.folds import AggregateField, Partials, empty_result, fold_of
-from jobrunner.dataset.records.joins import KeyTypes, Kind, mixed_keys
+from jobrunner.dataset.records.joins import KeyFamily, KeyTypes, mixed_keys
 from jobrunner.dataset.records.key_reader import KeyReader, keyed_records
 from jobrunner.engine.functions.pickling import RowPickler, load_rows
 from jobrunner.engine.functions.reducers import Collect, Count, First, Reducer, first_refused
@@ -77,7 +77,7 @@ class ByOrder(Keyed, frozen=True):
     branch: int = 0
 
     def run(self, items: Iterator[object]) -> Iterator[operators.Pair]:
-        families = set[Kind]()
+        families = set[KeyFamily]()
         yield from self._pairs(KeyTypes(families.update).watch(keyed_records(self.key, items)))
         yield None, sorted(families)
 

@@ -8,8 +8,11 @@ records stream past them. So memory is bounded even if both sides are large for 
 last. A semi or anti join needs only the distinct keys of the right side.
 
 Unmatched rows need the other side's field names, and the check for keys that cannot match needs both sides' types.
-Each map task therefore sends a summary to every reduce task, under the key None, which no record has in this shuffle.
+Each map task therefore sends a `Summary` to every reduce task, under the key None, which no record has in this shuffle.
 It includes the fields of the records that were dropped before the join: see `dataset/fields.py`.
+
+In a broadcast join, each task indexes the whole right side in a `_JoinTable`, and looks up its left records there.
+Both joins build their results with `_Merger`: two rows are merged into one, and other records form a pair.
 """
 
 import tempfile
@@ -35,7 +38,7 @@ from jobrunner.engine.functions.context import dismiss, fail_provisionally, task
 from jobrunner.engine.functions.pickling import RowPickler, load_rows
 from jobrunner.support.errors import Fatal
 
-Kind = tuple[int, str]  # The position in a tuple key (-1 for a scalar key), and the type family of the value there.
+KeyFamily = tuple[int, str]  # The position in a tuple key (-1 for a scalar key), and the `_family_of` the value there.
 Match = tuple[object, Fields | None]  # A right record, and the fields that it adds to a row (None if it is not a row).
 Value = TypeVar("Value")
 
@@ -46,7 +49,7 @@ _FAMILY_NAMES: dict[type, str] = {
     str: "text", bytes: "bytes", Number: "a number", date: "a date", time: "a time of day",
     timedelta: "a duration",
 }  # fmt: skip
-_FOREIGN_FAMILIES = {"datetime64": _NAIVE, "timedelta64": _FAMILY_NAMES[timedelta], "UUID": "a UUID"}  # By class name.
+_FAMILY_BY_CLASS_NAME = {"datetime64": _NAIVE, "timedelta64": _FAMILY_NAMES[timedelta], "UUID": "a UUID"}
 _OTHER = "other"
 _CHUNK_BYTES = 64 << 10  # The bytes of pickled records that are loaded at once.
 _RECENT_KEYS_MAX = 1_024
@@ -57,16 +60,23 @@ class Summary(msgspec.Struct):
     """The field names and key types of some records of one side."""
 
     fields: Fields = {}  # The fields of the rows, in order of appearance. All values are None.
-    kinds: set[Kind] = set()  # The type families of the keys.
-    has_other_records: bool = False  # Some records are not rows.
-    known: KnownFields = {}
+    key_families: set[KeyFamily] = set()
+    has_non_rows: bool = False
+    known: KnownFields = {}  # The fields of the dataset, including those of records that were dropped earlier.
 
     def add_record(self, record: object) -> None:
         row = as_row(record)
         if row is None:
-            self.has_other_records = True
+            self.has_non_rows = True
         elif not row.keys() <= self.fields.keys():
             self.add_fields(row)
+
+    def add_records(self, records: Sequence[Any]) -> None:
+        if {dict}.issuperset(map(type, records)):
+            self.add_fields(chain.from_iterable(records))
+        else:
+            for record in records:
+                self.add_record(record)
 
     def add_fields(self, names: Iterable[object]) -> None:
         self.fields.update(dict.fromkeys(names))
@@ -77,69 +87,64 @@ class Summary(msgspec.Struct):
 
     def packed(self) -> tuple[object, ...]:
         """Return the summary as a tuple whose pickle is deterministic."""
-        return tuple(self.fields), sorted(self.kinds), self.has_other_records, self.known
+        return tuple(self.fields), sorted(self.key_families), self.has_non_rows, self.known
 
     def add_packed(self, packed: Sequence[Any]) -> None:
-        fields, families, has_other_records, known = packed
+        fields, families, has_non_rows, known = packed
         add_known(self.known, known)
         self.add_fields(fields)
-        self.kinds.update(families)
-        self.has_other_records |= has_other_records
+        self.key_families.update(families)
+        self.has_non_rows |= has_non_rows
 
     @property
-    def has_only_other_records(self) -> bool:
-        return self.has_other_records and not self.fields
+    def has_only_non_rows(self) -> bool:
+        return self.has_non_rows and not self.fields
 
     @property
     def is_empty(self) -> bool:
-        return not (self.fields or self.has_other_records)
+        return not (self.fields or self.has_non_rows)
 
     def complete(self, declared_names: Iterable[object] | None) -> None:
         """Add the fields of dropped records. If the side is empty, assume the fields that the user has declared."""
         assumed_names = []
         if self.is_empty:
             assumed_names = list(self.known if declared_names is None else declared_names)
-        certain_names = [] if self.has_only_other_records else [name for name in self.known if self.known[name]]
-        self.known = dict.fromkeys(assumed_names, False) | dict.fromkeys([*self.fields, *certain_names], True)
-        self.has_other_records |= None in assumed_names
+        certain_names = list(self.fields)
+        if not self.has_only_non_rows:
+            certain_names += [name for name, is_certain in self.known.items() if is_certain]
+        self.known = dict.fromkeys(assumed_names, False) | dict.fromkeys(certain_names, True)
+        self.has_non_rows |= None in assumed_names  # The name None stands for records that are not rows.
         self.add_fields(name for name in self.known if name is not None)
 
 
 class KeyTypes:
     """Detects null keys, and reports the type families of each new key type to `on_families`."""
 
-    def __init__(self, on_families: Callable[[set[Kind]], None]) -> None:
+    def __init__(self, on_families: Callable[[set[KeyFamily]], None]) -> None:
         self._on_families = on_families
-        self._are_null: dict[type | tuple[type, ...], bool] = {}  # A cache by key type, except for datetimes.
-        self._reported: set[Kind] = set()
+        self._is_null_by_type: dict[type | tuple[type, ...], bool] = {}  # A cache. It omits datetimes.
+        self._reported: set[KeyFamily] = set()
 
     def watch(self, pairs: Iterator[Pair]) -> Iterator[Pair]:
         """Yield the pairs unchanged, and report the type families of their keys."""
         for pair in pairs:
-            if type(pair[0]) not in self._are_null:
+            if type(pair[0]) not in self._is_null_by_type:
                 self.is_null(pair[0])
             yield pair
 
     def is_null(self, key: object) -> bool:
         """Return whether a canonical key is None, or a tuple that contains None."""
-        types: type | tuple[type, ...]
-        if isinstance(key, tuple):
-            types = tuple(map(type, key))
-        else:
-            types = type(key)
-        if types in self._are_null:
-            return self._are_null[types]
-        if isinstance(key, tuple):
-            elements = dict(enumerate(key))
-        else:
-            elements = {-1: key}
+        types = tuple(map(type, key)) if isinstance(key, tuple) else type(key)
+        if types in self._is_null_by_type:
+            return self._is_null_by_type[types]
+        elements = dict(enumerate(key)) if isinstance(key, tuple) else {-1: key}
         families = {(position, _family_of(value)) for position, value in elements.items() if value is not None}
         if not families <= self._reported:
             self._reported |= families
             self._on_families(families)
         is_null = len(families) < len(elements)
         if not any(isinstance(value, datetime) for value in elements.values()):  # Datetimes may be naive or aware.
-            self._are_null[types] = is_null
+            self._is_null_by_type[types] = is_null
         return is_null
 
 
@@ -149,15 +154,15 @@ def _family_of(value: object) -> str:
         if value.utcoffset() is None:
             return _NAIVE
         return _AWARE
-    if type(value).__name__ in _FOREIGN_FAMILIES:
-        return _FOREIGN_FAMILIES[type(value).__name__]
+    if type(value).__name__ in _FAMILY_BY_CLASS_NAME:
+        return _FAMILY_BY_CLASS_NAME[type(value).__name__]
     for base, name in _FAMILY_NAMES.items():
         if isinstance(value, base):
             return name
     return _OTHER
 
 
-def _type_errors(spec: JoinSpec, left: set[Kind], right: set[Kind]) -> Iterator[tuple[str, bool]]:
+def _type_errors(spec: JoinSpec, left: set[KeyFamily], right: set[KeyFamily]) -> Iterator[tuple[str, bool]]:
     """Yield a message for each possible mismatch of key types, and whether these left keys rule that mismatch out.
 
     The messages do not depend on the left keys, of which each task of a broadcast join sees only some.
@@ -165,40 +170,39 @@ def _type_errors(spec: JoinSpec, left: set[Kind], right: set[Kind]) -> Iterator[
     left_are_tuples = {index >= 0 for index, _ in left}
     right_are_tuples = {index >= 0 for index, _ in right}
     if left and len(right_are_tuples) == 1:
-        if True in right_are_tuples:
-            sides = "on the right but not on the left"
-        else:
-            sides = "on the left but not on the right"
+        sides = "on the right but not on the left" if True in right_are_tuples else "on the left but not on the right"
         message = f"{spec.name}: the key is a tuple {sides}, so nothing would match; a list of fields gives a tuple"
         yield message, right_are_tuples <= left_are_tuples
     for index in sorted({index for index, _ in right}):
         on_left = {family for position, family in left if position == index}
         on_right = {family for position, family in right if position == index}
-        if not on_left or _OTHER in on_right:
-            continue
-        if _FAMILY_NAMES[str] in on_right:  # The fix is for the side that has text.
-            fields = spec.right.fields
-        else:
-            fields = spec.left.fields
-        field: object = "FIELD"
-        name = "the key"
-        if fields and index < len(fields):
-            field = fields[index]
-            name = f"the key {field!r}"
-        problem = f"{name} is {' or '.join(sorted(on_right))} on the right but not on the left, so nothing would match"
-        fix = "convert one side with map()"
-        if not isinstance(field, str):
-            fix = "convert one side with cast()"
-        elif on_right.isdisjoint({_NAIVE, _AWARE}):
-            fix += f', or read a CSV column as numbers with types={{"{field}": "int64"}}'
-        yield f"{spec.name}: {problem}; {fix}", bool(on_left & {*on_right, _OTHER})
+        if on_left and _OTHER not in on_right:
+            may_match = _OTHER in on_left or not on_left.isdisjoint(on_right)
+            yield _family_mismatch_message(spec, index, on_right), may_match
     # A task of a broadcast join may see only strings or only numbers on the left. Checking both sides together detects
     # the mixture anyway.
     for message in mixed_keys(spec.name, (spec.left, left), (spec.right, right)):
         yield message, False
 
 
-def mixed_keys(method: str, *sides: tuple[Key, set[Kind]]) -> Iterator[str]:
+def _family_mismatch_message(spec: JoinSpec, index: int, on_right: set[str]) -> str:
+    """Return the error message for left keys that have none of the families `on_right` at position `index`."""
+    key_to_convert = spec.right if _FAMILY_NAMES[str] in on_right else spec.left  # The side that may have text.
+    field: object = "FIELD"
+    name = "the key"
+    if key_to_convert.fields and index < len(key_to_convert.fields):
+        field = key_to_convert.fields[index]
+        name = f"the key {field!r}"
+    problem = f"{name} is {' or '.join(sorted(on_right))} on the right but not on the left, so nothing would match"
+    fix = "convert one side with map()"
+    if not isinstance(field, str):
+        fix = "convert one side with cast()"
+    elif on_right.isdisjoint({_NAIVE, _AWARE}):
+        fix += f', or read a CSV column as numbers with types={{"{field}": "int64"}}'
+    return f"{spec.name}: {problem}; {fix}"
+
+
+def mixed_keys(method: str, *sides: tuple[Key, set[KeyFamily]]) -> Iterator[str]:
     """Yield an error message for each named field of a key that has both text and numbers."""
     fields = {}
     for key, families in sides:
@@ -213,27 +217,20 @@ def mixed_keys(method: str, *sides: tuple[Key, set[Kind]]) -> Iterator[str]:
 class _Merger:
     """Builds the output records of a join from left and right records. Raises Fatal if field names clash."""
 
-    def __init__(self, spec: JoinSpec, left: Summary, right: Summary, *, copies: bool) -> None:
+    def __init__(self, spec: JoinSpec, left: Summary, right: Summary, *, copies_values: bool) -> None:
         self._name = spec.name
-        self._shared = spec.shared
+        self._shared_keys = spec.shared
         self._left = left
         self._right = right
-        self._copies = copies
+        self._copies_values = copies_values
         self._unknown_sides: set[str] = set()  # The sides whose fields are unknown.
         for name, side, declared_names in (("left", left, spec.left_fields), ("right", right, spec.right_fields)):
             side.complete(declared_names)
             if side.is_empty and declared_names is None:
                 self._unknown_sides.add(name)
-        self._is_right_assumed = not all(right.known.values())
-        clashes = [name for name in right.fields if name in left.fields and name not in self._shared]
-        certain_clashes = [name for name in clashes if left.known[name] and right.known[name]]
-        if certain_clashes and spec.suffix is None:
-            raise Fatal(f"{spec.name}: {describe_clashes(certain_clashes)}")
-        self._renames = {name: f"{name}{spec.suffix}" for name in clashes if spec.suffix}
-        taken = [name for name in self._renames.values() if name in left.fields or name in right.fields]
-        if taken:
-            raise Fatal(f"join: suffix={spec.suffix!r} makes the name {taken[0]!r}, which is taken; choose another")
-        self._right_nulls = self.added_fields(right.fields)
+        self._has_assumed_right_fields = not all(right.known.values())
+        self._renames = _suffixed_names(spec, left, right)
+        self._right_nulls = self.added_fields(right.fields)  # What an unmatched left row gets.
         self.added_names = frozenset(self._right_nulls)
         self.added_known = cast(KnownFields, self.added_fields(dict(right.known)))
 
@@ -243,7 +240,7 @@ class _Merger:
             added = self._renamed(row)
         else:
             added = row.copy()
-        for name in self._shared:
+        for name in self._shared_keys:
             added.pop(name, None)
         return added
 
@@ -254,39 +251,35 @@ class _Merger:
         return right, self.added_fields(row)
 
     def matched(self, left: object, matches: Iterable[Match]) -> Iterator[object]:
+        """Yield the result of a left record with each of its matches."""
         row = as_row(left)
         copy = object_reuse.copy_if_mutable
-        copies_right = self._copies
-        copies_left = copies_right and not (isinstance(matches, list) and len(matches) == 1)
+        copies_right = self._copies_values
+        has_one_match = isinstance(matches, list) and len(matches) == 1
+        copies_left = copies_right and not has_one_match
         for right, added in matches:
             if row is None or added is None:
-                left_result = left
-                if copies_left:
-                    left_result = copy(left)
-                if copies_right:
-                    right = copy(right)
-                yield left_result, right
+                left_result = copy(left) if copies_left else left
+                right_result = copy(right) if copies_right else right
+                yield left_result, right_result
             else:
-                left_fields = row
-                if copies_left:
-                    left_fields = _with_copied_values(row)
-                if copies_right:
-                    added = _with_copied_values(added)
-                yield self.merged(left_fields, added)
+                left_fields = _with_copied_values(row) if copies_left else row
+                right_fields = _with_copied_values(added) if copies_right else added
+                yield self.merged(left_fields, right_fields)
 
     def only_left(self, left: object) -> object:
         row = as_row(left)
-        if row is None or self._right.has_only_other_records:
+        if row is None or self._right.has_only_non_rows:
             return left, None
         if "right" in self._unknown_sides:
             self._warn_of_unknown_fields("right")
-        if self._is_right_assumed:  # Assumed fields must neither fail the job nor replace a value.
-            return row | self._right_nulls | row
+        if self._has_assumed_right_fields:  # Assumed fields must neither fail the job nor replace a value.
+            return row | self._right_nulls | row  # The row's fields come first, and keep their values.
         return self.merged(row, self._right_nulls)
 
     def only_right(self, right: object) -> object:
         row = as_row(right)
-        if row is None or self._left.has_only_other_records:
+        if row is None or self._left.has_only_non_rows:
             return None, right
         if "left" in self._unknown_sides:
             self._warn_of_unknown_fields("left")
@@ -307,12 +300,26 @@ class _Merger:
         return row | added
 
 
-def _is_flat(row: Fields) -> bool:
+def _suffixed_names(spec: JoinSpec, left: Summary, right: Summary) -> dict[object, str]:
+    """Return the new names of the right fields that clash with left fields. Raises Fatal if a clash remains."""
+    shared_keys = spec.shared
+    clashes = [name for name in right.fields if name in left.fields and name not in shared_keys]
+    certain_clashes = [name for name in clashes if left.known[name] and right.known[name]]
+    if certain_clashes and spec.suffix is None:
+        raise Fatal(f"{spec.name}: {describe_clashes(certain_clashes)}")
+    renames = {name: f"{name}{spec.suffix}" for name in clashes if spec.suffix}
+    taken = [name for name in renames.values() if name in left.fields or name in right.fields]
+    if taken:
+        raise Fatal(f"join: suffix={spec.suffix!r} makes the name {taken[0]!r}, which is taken; choose another")
+    return renames
+
+
+def _has_immutable_values(row: Fields) -> bool:
     return object_reuse.IMMUTABLE.issuperset(map(type, row.values()))
 
 
 def _with_copied_values(row: Fields) -> Fields:
-    if _is_flat(row):
+    if _has_immutable_values(row):
         return row
     return {name: object_reuse.copy_if_mutable(value) for name, value in row.items()}
 
@@ -320,7 +327,7 @@ def _with_copied_values(row: Fields) -> Fields:
 # --- shuffle join ----------------------------------------------------------------------------------------------------
 
 
-class _Right(list[object]):
+class _RightRecord(list[object]):
     """A wrapper that marks a right record. Left records are not wrapped, because flat values shuffle fastest."""
 
 
@@ -339,12 +346,12 @@ class JoinSide(Operator, frozen=True):
         summary = Summary()
         is_left = self.is_left
         keeps_unmatched = self.how == "outer" or (is_left and self.how in ("left", "anti"))
-        has_only_keys = not is_left and self.how in ("semi", "anti")
-        is_null = KeyTypes(summary.kinds.update).is_null
+        sends_only_keys = not is_left and self.how in ("semi", "anti")
+        is_null = KeyTypes(summary.key_families.update).is_null
         seen_fields = summary.fields.keys()
         recent_keys = set[object]()  # These are not sent again, which removes most copies of a hot key.
         pairs = keyed_records(self.key, items)
-        if has_only_keys:
+        if sends_only_keys:
             pairs = ((key, None) for key, _ in pairs)
         for key, record in pairs:
             if type(record) is not dict or not record.keys() <= seen_fields:
@@ -357,40 +364,35 @@ class JoinSide(Operator, frozen=True):
                 record = {name: record[name] for name in self.wanted if name in record}
             if is_left:
                 yield key, record
-            elif not has_only_keys:
-                yield key, _Right((record,))
+            elif not sends_only_keys:
+                yield key, _RightRecord((record,))
             elif (lookup_key := _lookup_key(key)) not in recent_keys:
                 if len(recent_keys) == _RECENT_KEYS_MAX:
                     recent_keys.clear()
                 recent_keys.add(lookup_key)
-                yield key, _Right((None,))
+                yield key, _RightRecord((None,))
         summary.known = known_fields(self.steps)
         yield None, (is_left, summary.packed())
 
 
 class Join(Operator, frozen=True):
+    """The reduce side of a shuffle join. Its first group has the summaries, and each other group has one key."""
+
     spec: JoinSpec
     wanted: tuple[str, ...] | None  # As in `JoinSide`.
-    copies: bool = False  # A user's function receives the results and may modify them, so they must share no values.
+    copies_values: bool = False  # A user's function may modify the results, so they must share no mutable values.
 
     has_headers = True
 
     def run(self, items: Iterator[Group]) -> Iterator[object]:
-        left = Summary()
-        right = Summary()
-        key, headers = next(items)
+        key, summaries = next(items)
         assert key is None, key
-        for is_left, packed in headers:
-            side = left if is_left else right
-            side.add_packed(packed)
-        for message, is_disproved in _type_errors(self.spec, left.kinds, right.kinds):
-            if not is_disproved:
-                raise Fatal(message)
+        left, right = self._combine_summaries(summaries)
         if self.spec.filters:
             left.complete(self.spec.left_fields)
             results = self._filter(items)
         else:
-            merger = _Merger(self.spec, left, right, copies=self.copies)
+            merger = _Merger(self.spec, left, right, copies_values=self.copies_values)
             add_known(left.known, merger.added_known)
             results = self._join(merger, items)
         task().noted_fields[0] = left.known.copy
@@ -400,12 +402,24 @@ class Join(Operator, frozen=True):
             results = (null_row | row if type(row) is dict else row for row in results)
         yield from results
 
+    def _combine_summaries(self, summaries: Iterable[Any]) -> tuple[Summary, Summary]:
+        """Return the summaries of the whole left and right sides. Raises Fatal if their keys cannot match."""
+        left = Summary()
+        right = Summary()
+        for is_left, packed in summaries:
+            side = left if is_left else right
+            side.add_packed(packed)
+        for message, is_disproved in _type_errors(self.spec, left.key_families, right.key_families):
+            if not is_disproved:
+                raise Fatal(message)
+        return left, right
+
     def _join(self, merger: _Merger, items: Iterator[Group]) -> Iterator[object]:
         from jobrunner.engine.functions.keys import LastKey
 
         matches = _RecordSpool()
         for key, values in items:
-            if key is LastKey.LAST:
+            if key is LastKey.LAST:  # The records with null keys.
                 yield from _unmatched(merger, values)
             else:
                 yield from self._join_group(merger, values, matches)
@@ -415,7 +429,7 @@ class Join(Operator, frozen=True):
         for _, values in groups:
             is_matched = False
             for record in values:
-                if type(record) is _Right:
+                if type(record) is _RightRecord:
                     is_matched = True
                 elif is_matched == keeps_matched:
                     yield record
@@ -424,14 +438,11 @@ class Join(Operator, frozen=True):
         in_memory = matches.in_memory
         has_left = False
         for record in values:
-            if type(record) is _Right:
+            if type(record) is _RightRecord:
                 matches.add(merger.match_of(*record))
-            elif in_memory:
+            elif in_memory:  # A left record with matches.
                 has_left = True
-                if matches.has_file:
-                    yield from merger.matched(record, matches)
-                else:
-                    yield from merger.matched(record, in_memory)
+                yield from merger.matched(record, matches if matches.has_file else in_memory)
             elif self.spec.how != "inner":
                 yield merger.only_left(record)
         if self.spec.how == "outer" and not has_left:
@@ -441,7 +452,7 @@ class Join(Operator, frozen=True):
 
 def _unmatched(merger: _Merger, records: Iterable[object]) -> Iterator[object]:
     for record in records:
-        if type(record) is _Right:
+        if type(record) is _RightRecord:
             yield merger.only_right(*record)
         else:
             yield merger.only_left(record)
@@ -470,7 +481,7 @@ class _RecordSpool:
         self.has_file = True
         self._unwritten += data
         if len(self._unwritten) >= _CHUNK_BYTES:
-            self._write()
+            self._flush()
 
     def __iter__(self) -> Iterator[Match]:
         return chain.from_iterable(self._chunks())
@@ -479,11 +490,11 @@ class _RecordSpool:
         self.in_memory.clear()
         self._bytes = 0
         if self.has_file:
-            self._write().close()
+            self._flush().close()
             self.has_file = False
             self._file = None
 
-    def _write(self) -> IO[bytes]:
+    def _flush(self) -> IO[bytes]:
         if self._file is None:
             self._file = tempfile.TemporaryFile(dir=task().scratch_directory)  # noqa: SIM115 - see clear()
         if self._unwritten:
@@ -494,7 +505,7 @@ class _RecordSpool:
     def _chunks(self) -> Iterator[list[Match]]:
         yield self.in_memory
         if self.has_file:
-            file = self._write()
+            file = self._flush()
             file.seek(0)
             while size := file.read(8):
                 yield load_rows(file.read(int.from_bytes(size, "little")))
@@ -528,7 +539,7 @@ class BroadcastJoin(Operator, frozen=True):
     step: int  # Its position among the stage's `FieldStep`s.
     edges: tuple[int, ...]
     summary_edges: tuple[int, ...] = ()
-    copies: bool = False  # As in `Join`.
+    copies_values: bool = False  # As in `Join`.
 
     @property
     def functions(self) -> tuple[object, ...]:
@@ -541,14 +552,14 @@ class BroadcastJoin(Operator, frozen=True):
 
     def right_records(self, known: KnownFields) -> Iterator[Any]:
         """Yield the right side, and add its fields to `known`."""
-        yield from without_sent_fields(_broadcast(self.edges), known)
+        yield from without_sent_fields(_broadcast_records(self.edges), known)
         FieldStep(method=self.spec.right.method, reads=self.spec.right.columns or ()).apply(known)
 
     def _filter(self, items: Iterator[object]) -> Iterator[object]:
-        right_families: set[Kind] = set()
-        is_null = KeyTypes(right_families.update).is_null
-        rights = self.right_records({})
-        right_keys = {_lookup_key(key) for key, _ in keyed_records(self.spec.right, rights) if not is_null(key)}
+        right_families: set[KeyFamily] = set()
+        right_types = KeyTypes(right_families.update)
+        right_pairs = keyed_records(self.spec.right, self.right_records({}))
+        right_keys = {_lookup_key(key) for key, _ in right_pairs if not right_types.is_null(key)}
         is_null = KeyTypes(partial(_check_types, self.spec, right=right_families)).is_null
         keeps_matched = self.spec.how == "semi"
         for key, record in keyed_records(self.spec.left, items):
@@ -557,11 +568,12 @@ class BroadcastJoin(Operator, frozen=True):
                 yield record
 
     def _probe(self, items: Iterator[object]) -> Iterator[object]:
+        """Look up each left record. The common cases are inlined for speed, and `table.join` handles the others."""
         table = _JoinTable(self)
         reader = KeyReader(self.spec.left)
         items = reader.prepare(items)
         find = table.rows.get
-        has_seen_match = False
+        has_seen_match = False  # The first match takes the slow path, which checks the type of its key.
         keeps_unmatched = self.spec.how == "left"
         has_no_clash = table.merger.added_names.isdisjoint
         for run in reader.runs(items):
@@ -591,44 +603,40 @@ class _JoinTable:
     """The right side of a broadcast join: its `records` and their `keys`. A key that contains a null is None.
 
     `rows` is a fast path that maps each key to the fields of its right rows. It is empty unless all right records are
-    rows, and no values need copying. If a key of one of the `checked_types` is not in `rows`, it has no match, and its
-    type has already been checked.
+    rows, and no values need copying. A key that is not in `rows` needs no slow path if its type is in `checked_types`:
+    it has no match, and its type has already been compared with the types of the right keys.
     """
 
     def __init__(self, join: BroadcastJoin) -> None:
         self._join = join
         self._right = Summary()
         left = Summary()
-        for packed in _broadcast(join.summary_edges):
+        for packed in _broadcast_records(join.summary_edges):
             left.add_packed(packed)
-        self._left_types = KeyTypes(partial(_check_types, join.spec, right=self._right.kinds))
+        self._left_types = KeyTypes(partial(_check_types, join.spec, right=self._right.key_families))
         self.checked_types: set[type] = set()
-        records = list(join.right_records(self._right.known))
-        keys = self._keys_of(records)
-        if {dict}.issuperset(map(type, records)):
-            self._right.add_fields(chain.from_iterable(records))
-        else:
-            for record in records:
-                self._right.add_record(record)
-        self.merger = _Merger(join.spec, left, self._right, copies=join.copies)
+        self.records = list(join.right_records(self._right.known))
+        self.keys = self._keys_of(self.records)
+        self._right.add_records(self.records)
+        self.merger = _Merger(join.spec, left, self._right, copies_values=join.copies_values)
         task().noted_fields[join.step] = self.merger.added_known.copy
-        self.keys = keys
-        self.records = records
-        self.rows: dict[object, list[Fields]] = {}
-        if not self._right.has_other_records:
-            self.rows = self._by_key(lambda record: self.merger.added_fields(as_row(record) or {}))
-        if join.copies and any(len(rows) > 1 or not _is_flat(rows[0]) for rows in self.rows.values()):
-            self.rows = {}
+        self.rows = self._index_rows()
+
+    def _index_rows(self) -> dict[object, list[Fields]]:
+        if self._right.has_non_rows:
+            return {}
+        index = self._by_key(lambda record: self.merger.added_fields(as_row(record) or {}))
+        may_share_values = (len(rows) > 1 or not _has_immutable_values(rows[0]) for rows in index.values())
+        if self._join.copies_values and any(may_share_values):
+            return {}
+        return index
 
     def join(self, key: object, left: object) -> Iterable[object]:
         """Return the join results for one left record. This is the slow path, which handles all cases."""
         if type(key) in _PLAIN_KEY_TYPES and (self.rows or not self.records):
             self.checked_types.add(type(key))
         key = canonical(key)
-        if self._left_types.is_null(key):
-            key = None
-        else:
-            key = _lookup_key(key)
+        key = None if self._left_types.is_null(key) else _lookup_key(key)
         row = as_row(left)
         if row is not None and self.rows:
             added = self.rows.get(key)
@@ -658,17 +666,17 @@ class _JoinTable:
 
     def _keys_of(self, records: list[object]) -> list[object]:
         """Return the lookup key of each record, or None if the key is or contains None."""
-        is_null = KeyTypes(self._right.kinds.update).is_null
+        is_null = KeyTypes(self._right.key_families.update).is_null
         keys = [key for key, _ in keyed_records(self._join.spec.right, iter(records))]
-        examples = dict(zip(map(type, keys), keys, strict=True))
-        if examples.keys() <= _PLAIN_KEY_TYPES:
-            for key in examples.values():
-                is_null(key)
+        example_by_type = dict(zip(map(type, keys), keys, strict=True))
+        if example_by_type.keys() <= _PLAIN_KEY_TYPES:  # The keys need no conversion.
+            for key in example_by_type.values():
+                is_null(key)  # This reports the key's type family.
             return keys
         return [None if is_null(key) else _lookup_key(key) for key in keys]
 
 
-def _check_types(spec: JoinSpec, left: set[Kind], *, right: set[Kind]) -> None:
+def _check_types(spec: JoinSpec, left: set[KeyFamily], *, right: set[KeyFamily]) -> None:
     """Report whether some left keys of a broadcast join can match. Other tasks may have keys of other types."""
     for message, is_disproved in _type_errors(spec, left, right):
         if is_disproved:
@@ -677,7 +685,7 @@ def _check_types(spec: JoinSpec, left: set[Kind], *, right: set[Kind]) -> None:
             fail_provisionally(message)
 
 
-def _broadcast(edges: tuple[int, ...]) -> Iterator[Any]:
+def _broadcast_records(edges: tuple[int, ...]) -> Iterator[Any]:
     readers = list(task().broadcasts.values())
     return (record for edge in edges for _, record in readers[edge]())
 
