@@ -22,7 +22,7 @@ from jobrunner.data.storage.urls import canonical_url
 from jobrunner.engine.functions.context import is_built_in
 from jobrunner.engine.functions.keys import UnsupportedKey, encode_key
 from jobrunner.engine.functions.random_numbers import advance_generators, generators_borrowed
-from jobrunner.engine.functions.slot_state import random_state_kept
+from jobrunner.engine.functions.slot_state import preserve_random_state
 from jobrunner.engine.graph.stages import JobGraph, Source
 from jobrunner.engine.planner.plan import JobPlan
 from jobrunner.engine.planner.request import JobRequest
@@ -115,7 +115,7 @@ def _run(request: JobRequest) -> tuple[LocalJob, "_WrittenRecords"]:
     snapshot = snapshot_of(request.graph)
     with held_directory() as root:
         # Planning advances the random generators. Restore them, since real workers would start from the earlier state.
-        with random_state_kept(), generators_borrowed(snapshot.generators.values()):
+        with preserve_random_state(), generators_borrowed(snapshot.generators.values()):
             built = plan_in_process(request, _SETTINGS, slots=1, target=OutputTarget(canonical_url(f"{root}/output")))
         committer = committer_for(built.plan)
         committer.write_sentinel()

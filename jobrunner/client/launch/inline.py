@@ -25,7 +25,7 @@ from jobrunner.commit.registry import committer_for
 from jobrunner.data.storage.traffic import traffic
 from jobrunner.engine.functions.pickling import register_classes
 from jobrunner.engine.functions.random_numbers import generators_borrowed
-from jobrunner.engine.functions.slot_state import new_slot, random_state_kept
+from jobrunner.engine.functions.slot_state import new_slot, preserve_random_state
 from jobrunner.engine.graph.stages import JobGraph
 from jobrunner.engine.planner.build import BuiltJob
 from jobrunner.engine.planner.plan import JobPlan
@@ -79,7 +79,7 @@ class LocalJob:
         snapshot = self._snapshot
         register_classes(snapshot.classes)
         with (
-            random_state_kept(),  # Each task reseeds the generators.
+            preserve_random_state(),  # Each task reseeds the generators.
             generators_borrowed(snapshot.generators.values()),
             files_here(open_code(self._code).files),
         ):

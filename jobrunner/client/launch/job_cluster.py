@@ -39,16 +39,14 @@ logger = logging.getLogger(__name__)
 
 _NOTIFY_TIMEOUT_S = 10.0
 _POLL_S = 0.05
-_TOO_LATE = "too late"
+_TOO_LATE = "too late"  # In the message of a KeyboardInterrupt that arrived after the job had committed.
 
 
 def prepare_embedded(request: JobRequest, settings: Settings, *, workers: int, slots: int) -> "BuiltJob":
     """Delete the leftovers of killed runs, and plan a job for an embedded cluster. Raises SpecError or IdleRun."""
-    find_work = partial(_cached_work, settings)
+    stores = partial(_cached_work, settings)
     with unless_repeated(request, settings):
-        built = prepare(
-            request, settings, slots=lambda: slots * workers, one_host=True, in_place=True, find_work=find_work
-        )
+        built = prepare(request, settings, slots=lambda: slots * workers, one_host=True, in_place=True, stores=stores)
     _check_fits(built, settings, workers=workers, slots=slots)
     return built
 
@@ -91,7 +89,7 @@ def run_built(cluster: "EmbeddedCluster", built: "BuiltJob", on_status: OnStatus
     exception's message reports that.
     """
     try:
-        status = _send_and_follow(cluster, built, on_status)
+        status = _submit_and_wait(cluster, built, on_status)
         return _outcome(cluster, built, status)
     except KeyboardInterrupt as interrupt:
         if _is_resumable(cluster, built) and _TOO_LATE not in str(interrupt):
@@ -106,7 +104,7 @@ def run_built(cluster: "EmbeddedCluster", built: "BuiltJob", on_status: OnStatus
         raise
 
 
-def _send_and_follow(cluster: "EmbeddedCluster", built: "BuiltJob", on_status: OnStatus | None) -> JobStatus:
+def _submit_and_wait(cluster: "EmbeddedCluster", built: "BuiltJob", on_status: OnStatus | None) -> JobStatus:
     settings = cluster.settings
     client = Client._with_valid_settings(cluster.addresses, cluster.token, cluster.cluster_id, settings)
     with client:
@@ -132,7 +130,7 @@ def _send_and_follow(cluster: "EmbeddedCluster", built: "BuiltJob", on_status: O
             return False
 
         cluster.on_crash_loop(abort)
-        status = follow_to_clean_up(handle, on_status, waits=leaves_clean_up_to_workers)
+        status = wait_for_job(handle, on_status, cleans_up=leaves_clean_up_to_workers)
         if settings.notify:
             _wait_for_notifications(handle)
         return status
@@ -162,20 +160,20 @@ def _is_resumable(cluster: "EmbeddedCluster", built: "BuiltJob") -> bool:
     return retention is WorkRetention.CHECKPOINT or (retention is WorkRetention.WORKERS and cluster.ray_workers is None)
 
 
-def follow_to_clean_up(handle: JobHandle, on_status: OnStatus | None, waits: Callable[[JobStatus], bool]) -> JobStatus:
-    """Wait for the job to finish. If `waits(status)` is true, also wait for its cleanup, which needs a live worker."""
+def wait_for_job(handle: JobHandle, on_status: OnStatus | None, cleans_up: Callable[[JobStatus], bool]) -> JobStatus:
+    """Wait for the job to finish. If `cleans_up(status)`, also wait until a worker has cleaned up after it."""
     try:
         status = wait_for_end(handle, on_status)
-        if not waits(status):
+        if not cleans_up(status):
             return status
         return _wait_for_clean_up(handle, while_busy=True) or status
     except SystemExit:  # Ray's handler for SIGTERM raises this.
-        if waits(handle.kill("interrupted")):
+        if cleans_up(handle.kill("interrupted")):
             _wait_for_clean_up(handle)
         raise
     except KeyboardInterrupt as interrupt:
         kill_status = handle.kill("interrupted")
-        final_status = _wait_for_clean_up(handle) if waits(kill_status) else kill_status
+        final_status = _wait_for_clean_up(handle) if cleans_up(kill_status) else kill_status
         if final_status is None or final_status.state is not JobState.COMMITTED:
             raise
         reason = str(interrupt) or "interrupted"

@@ -222,7 +222,7 @@ def follow_on_cluster(
 
 
 def _run_on_cluster(client: "Client", launch: Launch, progress: Progress) -> Outcome:
-    from jobrunner.client.launch.job_cluster import follow_to_clean_up
+    from jobrunner.client.launch.job_cluster import wait_for_job
     from jobrunner.client.remote.upload import submit
     from jobrunner.cluster.run_directory import is_temporary_output
 
@@ -230,7 +230,7 @@ def _run_on_cluster(client: "Client", launch: Launch, progress: Progress) -> Out
     handle = submit(client, request)
     with progress(RunStart(request)) as on_status:
         if is_temporary_output(request.output):  # The caller deletes this output next, so all tasks must have ended.
-            follow_to_clean_up(handle, on_status, waits=lambda _: True)
+            wait_for_job(handle, on_status, cleans_up=lambda _: True)
         outcome = follow_on_cluster(handle, on_status, cluster_options=client._connection.options)
     return msgspec.structs.replace(outcome, output_format=request.graph.output_format)
 

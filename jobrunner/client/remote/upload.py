@@ -78,7 +78,7 @@ def submit(cluster: Destination, request: JobRequest) -> JobHandle:
     try:
         with unless_repeated(request, cluster.settings, is_active):
             built = prepare(
-                request, cluster.settings, slots=cluster.slots, one_host=one_host, find_work=cluster._work_stores
+                request, cluster.settings, slots=cluster.slots, one_host=one_host, stores=cluster._work_stores
             )
     except IdleRun as idle:
         cluster._connection.call(idle.submission(), SubmitResponse)

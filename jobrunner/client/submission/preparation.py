@@ -123,13 +123,13 @@ def prepare(
     slots: Callable[[], int],
     one_host: bool = False,
     in_place: bool = False,
-    find_work: "Callable[[str, str], ClusterStores] | None" = None,
+    stores: "Callable[[str, str], ClusterStores] | None" = None,
     target: "OutputTarget | None" = None,
 ) -> "BuiltJob":
     """Check a run's output, list its input, pack its code and plan it.
 
     `slots` returns the cluster's slot count and is called only if the plan depends on it. `one_host` means that all
-    workers run on this machine. `find_work` returns the cluster's stores of finished work for a user and an output.
+    workers run on this machine. `stores` returns the cluster's stores of finished work for a user and an output.
     A `target` replaces the output, which is then not accessed. With `in_place`, tasks read the original package data.
 
     Raises SpecError, for example for missing inputs (reported together), an existing output or an unpicklable function.
@@ -143,7 +143,7 @@ def prepare(
     request = _with_final_stages(request, settings)
     graph = request.graph
     target = target or _check_output(request, settings)
-    resumption = _resumption(request, target.url, settings, find_work)
+    resumption = _resumption(request, target.url, settings, stores)
     planned_slots = resumption.planned_slots(slots)
     if request.limit:
         check_trial_output(request, target)
@@ -407,7 +407,7 @@ def sentinel(plan: "JobPlan") -> Iterator[None]:
 
 
 def _resumption(
-    request: JobRequest, output: str, settings: Settings, find_work: "Callable[[str, str], ClusterStores] | None"
+    request: JobRequest, output: str, settings: Settings, stores: "Callable[[str, str], ClusterStores] | None"
 ) -> "Resumption":
     """Check the checkpoint, and look for finished work if the run resumes."""
     from jobrunner.engine.resume.submitter.resumption import ClusterStores, Resumption, check_checkpoint, scope_for
@@ -425,7 +425,7 @@ def _resumption(
         checkpoint = check_checkpoint(os.fspath(options["checkpoint"]), output)
     work = None
     if options["resume"]:
-        work = find_work(request.user, output) if find_work else ClusterStores()
+        work = stores(request.user, output) if stores else ClusterStores()
     scope = scope_for(request.user, output, request.name)
     return Resumption(scope, retention, checkpoint, work, ignores_code=options["ignore_code_changes"])
 

@@ -156,7 +156,7 @@ class LogStore:
         self.directory = directory
         self.identity = identity
         self.state = HardState(0, None, 0)  # As last written.
-        # Loaded from disk, then owned by the engine.
+        # `open` loads it. After that, only the Raft or Paxos engine changes it.
         self.log = Log(read_older=self.read, cache_bytes_max=settings.cache_bytes_max)
         self.snapshot: StoredSnapshot | None = None  # The latest snapshot when the directory was opened.
         self._settings = settings
@@ -166,7 +166,7 @@ class LogStore:
         self._frames = FrameIndex()
         self._frames_lock = Lock()
         self._snapshots_lock = Lock()  # Serializes snapshot writes, since each one deletes older snapshots.
-        self._seed = 0
+        self._seed = 0  # The checksum of the last frame, which seeds that of the next.
         self._next_index = 1
         self._guard = WriteGuard(directory)
 
@@ -531,7 +531,7 @@ class LogSummary(msgspec.Struct, frozen=True):
     last_index: int
     commit: int
     voters: frozenset[MemberId]  # According to its log. Empty if the member never received a configuration.
-    took_part: bool  # False if unchanged since initialization, in which case the member may run on another machine.
+    took_part: bool  # False if the directory was never used. The member may then be running from a copy elsewhere.
     election_quorum: int  # Among `voters`.
 
     @property

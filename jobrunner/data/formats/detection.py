@@ -305,13 +305,10 @@ def open_text(file: BinaryIO, url: str, *, encoding: str = "", ahead_bytes: int 
     if content.encoding:
         encoding = codecs.lookup(content.encoding).name.replace("utf-8-sig", "utf-8")
     if encoding == "utf-8" or is_splittable(encoding):
-        return TextFile(
-            file=file, ahead=ahead, encoding=encoding, first=content.bom_bytes, is_splittable=not is_compressed
-        )
+        return TextFile(file, ahead=ahead, encoding=encoding, first=content.bom_bytes, is_splittable=not is_compressed)
     recoded = cast(BinaryIO, BlockStream(_transcoded(ahead, file, encoding)))
-    return TextFile(
-        recoded, ahead=read_exactly(recoded, HEAD_BYTES), first=content.bom_bytes, is_splittable=False, recoded=True
-    )
+    ahead = read_exactly(recoded, HEAD_BYTES)
+    return TextFile(recoded, ahead=ahead, first=content.bom_bytes, is_splittable=False, recoded=True)
 
 
 def _transcoded(ahead: bytes, file: BinaryIO, encoding: str) -> Iterator[bytes]:

@@ -72,7 +72,7 @@ def compile_plan(
     if rule is not None:
         from jobrunner.dataset.planning.merging import check_new_columns, merged  # Lazy: it imports pyarrow.
 
-        check_new_columns(plan, rule, must_be_known=is_database(format))
+        check_new_columns(plan, rule, needs_column_names=is_database(format))
     if is_database(format):  # A database merges the rows itself.
         rule = None
     if rule is None:

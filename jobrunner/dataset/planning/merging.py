@@ -16,7 +16,7 @@ from jobrunner.support.errors import SpecError
 
 
 def merged(stages: Stages, branches: Sequence[Branch], rule: MergeRule, *, place: str) -> Branch:
-    """Return the branch with the rows to write: the winning new rows, and the unchanged rows of replaced files."""
+    """Return the branch with the rows to write: the new rows that apply, and the unchanged rows of replaced files."""
     call = CallSite("merge", f"on={', '.join(rule.on)}", place)
     converted = []
     for branch in stages.limit_fan_in(branches):
@@ -35,11 +35,11 @@ def _reduce_branch(parents: tuple[str, ...]) -> Branch:
     return Branch(parents=parents, shuffle=ShuffleOptions(may_coalesce=False))
 
 
-def check_new_columns(plan: ResolvedPlan, rule: MergeRule, *, must_be_known: bool) -> None:
+def check_new_columns(plan: ResolvedPlan, rule: MergeRule, *, needs_column_names: bool) -> None:
     """Raise SpecError if a column that the merge rule names is missing from the new rows or has an invalid type."""
     schema = plan.schemas.get(plan.root)
     names = _column_names(plan)
-    if names is None and must_be_known:
+    if names is None and needs_column_names:
         raise SpecError(
             "cannot merge rows without a schema, because the columns to set would depend on the data; end the "
             "dataset with select(), or give it a schema"

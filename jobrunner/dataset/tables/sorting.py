@@ -40,7 +40,7 @@ from jobrunner.dataset.tables.exchange import Edges, HeadRows, Part, Partitioner
 from jobrunner.dataset.tables.keys import Codes, SortKey, group_starts, row_codes, sort_order
 from jobrunner.engine.functions.context import StoredBatches, task
 from jobrunner.engine.functions.timing import as_input
-from jobrunner.engine.functions.total_order import CUT_BYTES_MAX, CUT_KEYS, task_keys
+from jobrunner.engine.functions.total_order import CUT_BYTES_MAX, CUT_KEYS, task_sample_size
 from jobrunner.engine.runtime.user_code import Steps
 from jobrunner.engine.shuffle.kernels.groups import read_once
 from jobrunner.support.system.imports import pc
@@ -183,7 +183,7 @@ class SampleKeys(Partitioner, frozen=True):
 
     def run(self, items: Iterator[pa.RecordBatch]) -> Iterator[Part]:
         context = task()
-        sample_size = task_keys(
+        sample_size = task_sample_size(
             tasks=context.stage_tasks, reducers=context.reducers_max, stage_keys=_STAGE_KEYS, usual_keys=_TASK_KEYS
         )
         sample: list[pa.RecordBatch] = []

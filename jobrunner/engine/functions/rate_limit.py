@@ -1,4 +1,4 @@
-"""The rate limit of a job: one schedule of calls, from which all running attempts reserve short slices.
+"""The rate limit of a job: one schedule of calls, from which all running attempts reserve short periods.
 
     attempt ──reserve(wanted)──► agent ──► the leader's CallSchedule
             ◄──"start in 0.12 s and make up to 10 calls, evenly spaced"──
@@ -7,8 +7,8 @@ No attempt owns a share of the rate, so the limit holds for any number of attemp
 attempts, and those on workers that the masters consider lost. Only durations are exchanged, so clocks need not agree.
 This is the generic cell rate algorithm (ITU-T I.371) with reservations.
 
-A call is never early, but a late one would raise the rate in the next second. So a permit expires soon after it is
-due, and permits are spaced slightly wider than the rate requires. The rest of that margin absorbs network jitter.
+A late call would add to the calls of the following second, and could exceed the rate there. So a permit expires soon
+after it is due, and permits are spaced slightly wider than the rate requires, to allow for late calls and for jitter.
 """
 
 import math
@@ -16,7 +16,7 @@ from collections.abc import Callable
 
 import msgspec
 
-SLICE_S = 0.05  # The maximum length of a reservation of several calls.
+RESERVATION_S = 0.05  # The maximum length of a reservation of several calls.
 MARGIN = 0.05  # The fraction that is added to the interval between permits.
 LATE_S = 0.03  # How long a permit stays valid. Below one call per second, it is this fraction of the interval.
 MISSES_MAX = 3  # After this many reservations in a row have expired unused, one late call is allowed.
@@ -64,7 +64,7 @@ class CallSchedule(msgspec.Struct):
             self.idle_at = now
         if delay_s > HORIZON_S:
             return Reservation(delay_s - HORIZON_S / 2, 0)
-        count = max(1, min(wanted, int(rate * SLICE_S)))
+        count = max(1, min(wanted, int(rate * RESERVATION_S)))
         self.free_at = now + delay_s + count * interval_s(rate)
         return Reservation(delay_s, count)
 
@@ -82,7 +82,7 @@ class RateLimiter:
         self._count = 0
         self._next = 0  # The index of the next permit.
         self._used = 0
-        self._is_ahead = False  # The caller has had to wait for a permit of this reservation.
+        self._has_waited = False  # The caller has had to wait for a permit of this reservation.
 
     def take(self) -> float | None:
         """Take a permit and return 0, or return the seconds until one is due, or None if `renew` must be called."""
@@ -94,7 +94,7 @@ class RateLimiter:
         if self._next >= self._count:
             return None
         if (delay_s := self._next * self._interval_s - elapsed_s) > 0:
-            self._is_ahead = True
+            self._has_waited = True
             return delay_s
         self._next += 1
         self._used += 1
@@ -102,10 +102,10 @@ class RateLimiter:
         return 0.0
 
     def renew(self) -> None:
-        """Reserve as many calls as the caller is likely to make in one slice. Unused permits are wasted."""
+        """Reserve as many calls as the caller is likely to make in one period. Unused permits are wasted."""
         wanted = 2 * self._count
-        if not self._is_ahead:
-            wanted = min(wanted, int(self._used * SLICE_S / max(self._clock() - self._starts_at, 1e-9)))
+        if not self._has_waited:
+            wanted = min(wanted, int(self._used * RESERVATION_S / max(self._clock() - self._starts_at, 1e-9)))
         if self._count and not self._used:
             self._misses += 1
         reservation = self._reserve(max(1, wanted))
@@ -113,4 +113,4 @@ class RateLimiter:
         self._count = reservation.count
         self._next = 0
         self._used = 0
-        self._is_ahead = False
+        self._has_waited = False

@@ -31,15 +31,15 @@ class JobSlotState:
 
     def __init__(self, job: str, reserve: Reserve | None) -> None:
         self.job = job
-        self._reserve = reserve or self._reserve_here
-        # By id of the function, which is kept alive.
+        self._reserve = reserve or self._reserve_locally
+        # The attributes that `setup_slot()` has set, by `id(function)`. Storing the function keeps its id unique.
         self._attributes: dict[int, tuple[object, dict[str, object]]] = {}
         self._limiters: dict[int, RateLimiter] = {}
         self._schedules: dict[int, CallSchedule] = {}
         self._loop: LoopThread | None = None
 
     def set_up(self, function: object, instance: Any, call: Callable[[Callable[[], object]], object]) -> None:
-        """Run `setup_slot()` through `call` for a function's first instance, and copy its attributes to later ones."""
+        """Run `setup_slot()` through `call` on the first instance of a user's class. Later ones get its attributes."""
         if id(function) in self._attributes:
             _, attributes = self._attributes[id(function)]
             for name, value in attributes.items():
@@ -47,7 +47,7 @@ class JobSlotState:
             return
         before = _attributes(instance)
         digests = {name: _digest(value) for name, value in before.items()}
-        with random_state_kept():  # A task must draw the same numbers whether or not it is the first in its slot.
+        with preserve_random_state():  # A task must draw the same numbers even if it is the first in its slot.
             call(instance.setup_slot)
         changed = {
             name: value
@@ -61,7 +61,7 @@ class JobSlotState:
             self._limiters[limits.group] = RateLimiter(limits.rate, partial(self._reserve, limits), time.monotonic)
         return self._limiters[limits.group]
 
-    def _reserve_here(self, limits: CallLimits, wanted: int) -> Reservation:
+    def _reserve_locally(self, limits: CallLimits, wanted: int) -> Reservation:
         schedule = self._schedules.setdefault(limits.group, CallSchedule())
         return schedule.reserve(limits.rate, wanted, time.monotonic())
 
@@ -151,7 +151,7 @@ def _discard() -> None:
 
 
 @contextmanager
-def random_state_kept() -> Iterator[None]:
+def preserve_random_state() -> Iterator[None]:
     """Save and restore the global random generators."""
     import numpy.random
 

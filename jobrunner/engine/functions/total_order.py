@@ -13,9 +13,9 @@ from collections.abc import Iterable
 import msgspec
 
 CUT_BYTES_MAX = 1_024  # Longer keys are truncated, since a prefix is an equally valid cut point.
-# The minimum sample for each part. The largest of thousands of parts then has about 1.5 times the mean size.
+# The number of keys to sample for each part. Among thousands of parts, the largest is then about 1.5 times the mean.
 PART_KEYS = 64
-CUT_KEYS = 4  # Keys for each part in a sample that has been sorted and then thinned evenly.
+CUT_KEYS = 4  # Once a sample is sorted, this many evenly spaced keys for each part are enough.
 
 _TASK_KEYS_MIN = 16
 _TASK_KEYS_MAX = 65_536
@@ -30,7 +30,7 @@ class TotalOrder(msgspec.Struct, frozen=True):
     """
 
 
-def task_keys(*, tasks: int, reducers: int, stage_keys: int, usual_keys: int) -> int:
+def task_sample_size(*, tasks: int, reducers: int, stage_keys: int, usual_keys: int) -> int:
     """Return each task's sample size.
 
     It is normally `usual_keys`. It shrinks to keep the stage's total within `stage_keys`, and grows if there are many

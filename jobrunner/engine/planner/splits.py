@@ -127,8 +127,8 @@ class SplitRequest(msgspec.Struct, frozen=True, kw_only=True):
         tasks = max(1, divide_up(read_bytes, self.split_bytes(read_bytes)))
         tasks_max = max(1, min(work.groups, (size + work.opening_bytes) // _SCAN_BYTES_MIN))
         if calls_python:
-            shares = max(work.rows // _PYTHON_ROWS_MIN, min(work.rows, read_bytes // _SCAN_BYTES_MIN))
-            tasks_max = max(tasks_max, self._up_to_slots(shares))
+            tasks_for_rows = max(work.rows // _PYTHON_ROWS_MIN, min(work.rows, read_bytes // _SCAN_BYTES_MIN))
+            tasks_max = max(tasks_max, self._up_to_slots(tasks_for_rows))
         if tasks >= tasks_max:
             return tasks_max
         slots = self.usable_slots()
@@ -176,7 +176,7 @@ class InputDivision(msgspec.Struct, frozen=True, kw_only=True):
 
     @property
     def data_bytes(self) -> int:
-        """The size of what the tasks read, as far as it is known. It includes the data behind opaque splits."""
+        """The size of what the tasks read, as far as it is known. It includes sources other than files."""
         return sum(file.data_bytes for file in self.files)
 
 
@@ -209,7 +209,7 @@ def plan_splits(listed: Sequence[PlannedInput], request: SplitRequest, probe: Fi
     for file in listed:
         by_source[file.source].append(file)
     task_counts = _task_counts(by_source, request, section.split_bytes)
-    cutter = _FileCutter(probe, section, slots=request.slots, input_bytes=_known_bytes(listed_files))
+    cuts = _CutChooser(probe, section, slots=request.slots, input_bytes=_known_bytes(listed_files))
 
     files = list[PlannedInput]()
     splits = list[list[Split]]()
@@ -226,20 +226,20 @@ def plan_splits(listed: Sequence[PlannedInput], request: SplitRequest, probe: Fi
         if not (tasks or workload.format._chooses_splits):
             spread_tasks = request.spread_tasks(source_files, workload, section.split_bytes)
         if spread_tasks:
-            marked, uncut = cutter.mark_spread(source_files, workload, workload.format, spread_tasks)
-            tasks = max(spread_tasks, sum(file.cut.count for file in marked if isinstance(file.cut, TextRanges)))
+            planned, uncut = cuts.choose_for_slots(source_files, workload, workload.format, spread_tasks)
+            tasks = max(spread_tasks, sum(file.cut.count for file in planned if isinstance(file.cut, TextRanges)))
         else:
-            marked, uncut = cutter.mark(source_files, workload, workload.format, tasks)
+            planned, uncut = cuts.choose(source_files, workload, workload.format, tasks)
         if _divides_row_groups(workload, request, tasks):
-            marked = [
-                file if index in uncut else replace(file, cut=RecordShares()) for index, file in enumerate(marked)
+            planned = [
+                file if index in uncut else replace(file, cut=RecordShares()) for index, file in enumerate(planned)
             ]
-        numbered = dict(enumerate(marked, start=len(files)))
+        numbered = dict(enumerate(planned, start=len(files)))
         whole_numbers = {len(files) + position for position in uncut}
-        open_cost_bytes = opening_bytes([marked[0].url]) if 0 < spread_tasks < len(marked) else 0
+        open_cost_bytes = opening_bytes([planned[0].url]) if 0 < spread_tasks < len(planned) else 0
         source_splits = _splits_of(numbered, whole_numbers, workload.format, tasks, section, per_file=open_cost_bytes)
         splits.append([[_to_file_offsets(piece, numbered[piece.file]) for piece in split] for split in source_splits])
-        files += marked
+        files += planned
         has_whole_files |= bool(uncut)
     return InputDivision(
         files=files, splits=splits, section=section, wanted_tasks=sum(task_counts), has_whole_files=has_whole_files
@@ -313,7 +313,7 @@ def _task_counts(by_source: Sequence[Sequence[PlannedInput]], request: SplitRequ
 # --- 2. where files may be cut ----------------------------------------------------------------------------------------
 
 
-class _FileCutter:
+class _CutChooser:
     """Sets `InputFile.cut` for files that are not split by bytes, so that readers can interpret their ranges."""
 
     def __init__(self, probe: FileProbe, section: InputSection, *, slots: Callable[[], int], input_bytes: int) -> None:
@@ -322,7 +322,7 @@ class _FileCutter:
         self._slots = slots
         self._input_bytes = input_bytes
 
-    def mark(
+    def choose(
         self, files: list[InputFile], workload: Workload, format: FileInputFormat, tasks: int
     ) -> tuple[list[InputFile], set[int]]:
         """Return the files of one input with their cuts, and the positions of those that stay whole."""
@@ -332,34 +332,34 @@ class _FileCutter:
         if format._chooses_splits:
             return self._with_starts(files, format, context), set()
         if tasks and not format._one_record_per_file:
-            return self._mark_for_tasks(files, workload, format, context)
+            return self._choose_for_tasks(files, workload, format, context)
         return files, self._probe.whole_files(files, format, context)
 
-    def mark_spread(
+    def choose_for_slots(
         self, files: list[InputFile], workload: Workload, format: FileInputFormat, tasks: int
     ) -> tuple[list[InputFile], set[int]]:
-        """Like `mark`, when `tasks` only aims to fill the slots. It avoids any cut that could make the job fail."""
+        """Like `choose`, when `tasks` only aims to fill the slots. It avoids any cut that could make the job fail."""
         if workload.scan:
-            return self.mark(files, workload, format, 0)
+            return self.choose(files, workload, format, 0)
         task_bytes = _task_bytes(files, tasks)
         whole_bytes_max = task_bytes // _CUT_DIVISOR
         if not format._shares_rows:
             whole_bytes_max = max(whole_bytes_max, _TINY_FILE_BYTES)
-        marked = list(self._with_ranges_for_slots(files, workload))
-        # All files that may be cut are examined, but only those far above a normal split cause a warning.
+        result = list(self._with_ranges_for_slots(files, workload))
+        # Examine every file that may be cut, but warn only of unsplittable files far larger than a normal split.
         context = read_context(self._section, 0)
         context = replace(context, split_bytes=whole_bytes_max, _grown=lambda size: self._section.split_bytes)
-        whole = self._probe.whole_files(marked, format, context)
+        whole = self._probe.whole_files(result, format, context)
         whole |= {position for position, file in enumerate(files) if file.bytes <= whole_bytes_max}
         if not (isinstance(format, LineFormat) and format._may_quote_newlines):
-            return marked, whole
+            return result, whole
         for position, file in enumerate(files):
             if position not in whole and file.bytes * 10 <= self._section.split_bytes * _SLOP_TENTHS:
                 whole.add(position)
                 ranges = round(file.bytes / task_bytes)
                 if ranges > 1 and is_built_in(format):  # Each task tracks quoting from the start of the file.
-                    marked[position] = replace(file, cut=TextRanges(ranges, file.bytes))
-        return marked, whole
+                    result[position] = replace(file, cut=TextRanges(ranges, file.bytes))
+        return result, whole
 
     def _with_ranges_for_slots(self, files: list[InputFile], workload: Workload) -> list[InputFile]:
         split_bytes = self._section.split_bytes
@@ -369,37 +369,37 @@ class _FileCutter:
             files, workload, split_bytes=split_bytes, slots=self._slots, total_bytes=self._input_bytes
         )
 
-    def _mark_for_tasks(
+    def _choose_for_tasks(
         self, files: list[InputFile], workload: Workload, format: FileInputFormat, context: ReadContext
     ) -> tuple[list[InputFile], set[int]]:
         task_bytes = _task_bytes(files, context.tasks)
         files = self._with_ranges(
             files, workload, split_bytes=task_bytes, slots=lambda: context.tasks, total_bytes=_known_bytes(files)
         )
-        # Only files above `split_bytes` are certain to be examined, so only those may be cut.
+        # The probe may skip files below the context's `split_bytes`, so those must stay whole.
         whole_bytes_max = task_bytes // _CUT_DIVISOR
         whole = self._probe.whole_files(files, format, replace(context, split_bytes=whole_bytes_max))
-        marked = list(files)
+        result = list(files)
         for position, file in enumerate(files):
             if file.bytes <= whole_bytes_max:
                 whole.add(position)
             elif workload.may_share_records and _is_small(file, format, is_whole=position in whole):
                 # Dividing by records is more even than by bytes, and works for every format.
-                marked[position] = replace(file, cut=RecordShares())
+                result[position] = replace(file, cut=RecordShares())
                 whole.discard(position)
-        return marked, whole
+        return result, whole
 
     def _with_starts(self, files: list[InputFile], format: FileInputFormat, context: ReadContext) -> list[InputFile]:
         if context.tasks:
             context = replace(context, split_bytes=_task_bytes(files, context.tasks))
         whole = self._probe.whole_files(files, format, context)
-        marked = []
+        result = []
         for position, file in enumerate(files):
             starts = self._probe.split_starts(file, format, context)
             if position in whole:
                 starts = starts[:1]
-            marked.append(replace(file, cut=SplitStarts(tuple(starts))))
-        return marked
+            result.append(replace(file, cut=SplitStarts(tuple(starts))))
+        return result
 
     def _with_ranges(
         self,
@@ -419,7 +419,7 @@ class _FileCutter:
         is_plain_lines = isinstance(format, LineFormat) and is_built_in(format) and format._allows_splits
         if workload.needs_whole_files or not is_plain_lines:
             return files
-        marked = list(files)
+        result = list(files)
         for position, file in enumerate(files):
             ratio_max = _COMPRESSED_RATIO_MAX if compression_of(file.url) else _RATIO_MAX
             if file.bytes * ratio_max < split_bytes:
@@ -435,8 +435,8 @@ class _FileCutter:
             codec, text_bytes = compressed
             ranges = min(share, round(text_bytes / split_bytes), _RANGES_MAX[codec])
             if ranges > 1:
-                marked[position] = replace(file, cut=TextRanges(ranges, text_bytes))
-        return marked
+                result[position] = replace(file, cut=TextRanges(ranges, text_bytes))
+        return result
 
 
 def _divides_row_groups(workload: Workload, request: SplitRequest, tasks: int) -> bool:
@@ -453,8 +453,8 @@ def _divides_row_groups(workload: Workload, request: SplitRequest, tasks: int) -
 
 def _is_small(file: InputFile, format: FileInputFormat, *, is_whole: bool) -> bool:
     """Return True if a file is small enough for several tasks to read it all. Uncuttable files may be larger."""
-    has_no_cut = is_whole and not isinstance(file.cut, TextRanges)
-    if has_no_cut or format.has_large_blocks:
+    is_uncuttable = is_whole and not isinstance(file.cut, TextRanges)
+    if is_uncuttable or format.has_large_blocks:
         return file.wanted_bytes <= SHARED_BYTES_MAX
     return file.bytes <= _TINY_FILE_BYTES
 
@@ -554,8 +554,8 @@ def _even_splits(
             if piece.file in cuttable:
                 is_full = room <= slack
             else:
-                is_needed_later = not cuttable and len(pieces) - piece_index < tasks
-                is_full = is_needed_later or 2 * room < piece.length + per_file
+                needs_own_split = not cuttable and len(pieces) - piece_index < tasks
+                is_full = needs_own_split or 2 * room < piece.length + per_file
             is_closed = (is_full and tasks > 1) or len(split) >= section.split_files_max
             if split and (is_closed or piece.start):
                 yield split

@@ -346,7 +346,7 @@ class _Matcher:
         name = record.report.attempt.stage
         if TASK_COUNT in record.reads and _tasks_of(earlier, name) != _tasks_of(self._run, name):
             return "they depend on the number of tasks, which changed"
-        if any(counts._exceed(self._run.max_error_rate) for counts in record.report.notes.calls.values()):
+        if any(counts._must_fail_job(self._run.max_error_rate) for counts in record.report.notes.calls.values()):
             return "too many of their calls failed"  # Reusing the failures would fail the job again.
         if self._may_have_other_bad_records(name):
             return "they write the kept records"

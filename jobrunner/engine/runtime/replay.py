@@ -80,14 +80,14 @@ class LocalAttempts:
         self.plan_file = code.plan_file
         self.work_directory = work_directory
         self.log = log
-        self.finished: tuple[str, ...] = ()  # This attribute and the next two are as in ExecuteAttempt.
+        self.finished: tuple[str, ...] = ()  # Where finished work is. For this and the next two, see ExecuteAttempt.
         self.cluster_token = ""
         self.certificates: Certificates | None = None
         self._resume = code.plan.resume
         self._tokens = count(1)
         self._specs = {spec.name: spec for spec in code.plan.stages}
         self._code = code.by_stage()
-        self._done: dict[AttemptId, MapResult] = {}
+        self._map_results: dict[AttemptId, MapResult] = {}
         self._job = code.plan.job
         self._slices: dict[StageName, list[Slice]] = {}
         (work_directory / "blocks").mkdir()
@@ -120,7 +120,7 @@ class LocalAttempts:
         )
         done = self._code[spec.name].run_attempt(run, lambda: None, None)
         if isinstance(done, MapResult):
-            self._done[attempt] = done
+            self._map_results[attempt] = done
         return done
 
     def tasks_of(self, name: StageName) -> int:
@@ -158,13 +158,13 @@ class LocalAttempts:
         done = dict[int, MapResult]()
         for partition in partitions:
             attempt = AttemptId(self._job, source, partition, 0)
-            if attempt not in self._done:
+            if attempt not in self._map_results:
                 verb = "running"
                 if self._resume and self._resume.record_of(attempt):
                     verb = "reusing"
                 self.log(f"{reader}: {verb} upstream task {source} {partition + 1} of {self.tasks_of(source)}")
                 self.run(attempt)
-            done[partition] = self._done[attempt]
+            done[partition] = self._map_results[attempt]
         return done
 
 

@@ -15,7 +15,7 @@ from typing import TYPE_CHECKING
 import msgspec
 
 from jobrunner.engine.functions.context import task
-from jobrunner.engine.functions.total_order import CUT_BYTES_MAX, CUT_KEYS, StrideSampler, cut_points, task_keys
+from jobrunner.engine.functions.total_order import CUT_BYTES_MAX, CUT_KEYS, StrideSampler, cut_points, task_sample_size
 from jobrunner.engine.functions.traits import stage_function
 
 if TYPE_CHECKING:
@@ -47,7 +47,7 @@ class KeySampler(msgspec.Struct, frozen=True):
         from jobrunner.engine.shuffle.kernels.columns import key_prefixes
 
         current = task()
-        wanted = task_keys(
+        wanted = task_sample_size(
             tasks=current.stage_tasks, reducers=current.reducers_max, stage_keys=_STAGE_KEYS, usual_keys=_TASK_KEYS
         )
         sampler = StrideSampler(wanted, current.partition)

@@ -8,7 +8,7 @@ from collections.abc import Container, Iterable
 
 import msgspec
 
-from jobrunner.engine.functions.rate_limit import HORIZON_S, SLICE_S, CallSchedule, Reservation, interval_s
+from jobrunner.engine.functions.rate_limit import HORIZON_S, RESERVATION_S, CallSchedule, Reservation, interval_s
 from jobrunner.protocol.worker import RESERVE_TIMEOUT_S, ReserveCalls
 from jobrunner.support.ids import JobId
 
@@ -44,7 +44,9 @@ class RateLimits:
         if schedule is None:
             schedule = schedules[request.group] = CallSchedule()
             if self._inherited is None or request.job in self._inherited:
-                schedule.free_at = self._elected_at + RESERVE_TIMEOUT_S + HORIZON_S + SLICE_S + interval_s(request.rate)
+                schedule.free_at = (
+                    self._elected_at + RESERVE_TIMEOUT_S + HORIZON_S + RESERVATION_S + interval_s(request.rate)
+                )
         reservation = schedule.reserve(request.rate, request.wanted, now)
         if reservation.count < request.wanted or now + reservation.delay_s - schedule.idle_at > _THROTTLED_BACKLOG_S:
             period = self.throttling(request.job, now)

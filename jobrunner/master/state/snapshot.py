@@ -49,7 +49,7 @@ _STAGE_FIELDS = ("earlier", "reopened", "faults", "corruptions", "ends", "starte
 
 
 class _Image(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True):
-    pass
+    """The encoded form of a part of the state. Fields are described where they come from, as in `StageRecord`."""
 
 
 class _StageImage(_Image, frozen=True):

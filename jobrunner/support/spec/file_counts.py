@@ -51,9 +51,9 @@ def describe_calls(function: str, counts: CallCounts) -> str:
 
 def too_many_failures(function: str, counts: CallCounts, max_error_rate: float | None) -> str:
     """Return an error message if these calls fail the job, else ""."""
-    if not counts._exceed(max_error_rate):
+    if not counts._must_fail_job(max_error_rate):
         return ""
-    if counts._exceed(None):
+    if counts._must_fail_job(None):
         return f"no call succeeded: {describe_calls(function, counts)}"
     return f"more than max_error_rate = {max_error_rate:g}: {describe_calls(function, counts)}"
 

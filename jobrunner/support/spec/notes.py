@@ -48,7 +48,7 @@ class CallCounts(msgspec.Struct, omit_defaults=True, forbid_unknown_fields=True)
     reason: str = ""
     are_kept: bool = False
 
-    def _exceed(self, max_error_rate: float | None) -> bool:
+    def _must_fail_job(self, max_error_rate: float | None) -> bool:
         """Return whether the job must fail, because all calls failed or the error rate exceeds `max_error_rate`."""
         if self.failed <= 0:
             return False
@@ -87,7 +87,8 @@ class AttemptNotes(msgspec.Struct, frozen=True, omit_defaults=True, forbid_unkno
     warnings: tuple[str, ...] = ()  # For the submitter.
     params_read: dict[str, bool] = {}  # For each parameter of the job, whether the attempt has read it.
     params_unset: tuple[str, ...] = ()  # Parameters that the attempt asked for, but that the job does not have.
-    provisional_errors: dict[str, str] = {}  # Maps each message to a detail to append. See protocol/tally.py.
+    # Errors that fail the job unless another task dismisses them, each with a detail to append. See protocol/tally.py.
+    provisional_errors: dict[str, str] = {}
     dismissed: tuple[str, ...] = ()  # The provisional errors and warnings that this attempt has shown not to apply.
     bad_records: dict[str, int] = {}  # By file, for the first few files. The totals are counters.
     undecodable_lines: dict[str, int] = {}

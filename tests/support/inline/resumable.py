@@ -118,7 +118,7 @@ class Project:
             make_request(job, **given),
             checked_settings({"input.split_files_max": 1} | (settings or {})),
         )
-        built = prepare(request, resolved, slots=lambda: slots, find_work=lambda *_: ClusterStores([self.store]))
+        built = prepare(request, resolved, slots=lambda: slots, stores=lambda *_: ClusterStores([self.store]))
         self._spools = built.spools  # Tasks read piped input from them.
         return built.graph, decode_plan(built.blobs[built.submit.plan])
 

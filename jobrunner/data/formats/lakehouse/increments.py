@@ -56,10 +56,10 @@ def scan_appended(
         return {file.url: file for file in load_snapshot(address, version).scan().files_named_as(latest)}
 
     known_files = {file.url: file for file in latest.files}
-    for entry in reversed(history):  # Newest first, so that loading one version finds all files a compaction replaced.
+    for entry in reversed(history):  # Newest first: a later version often lists the files of earlier commits too.
         if not all(url in known_files for url in entry.added):
             known_files = files_at(entry.version) | known_files
-    appended = dict[str, int]()  # The version that added each file.
+    appended = dict[str, int]()  # The files to read, each with the version that added it.
     for number, entry in enumerate(history):
         appended |= dict.fromkeys(entry.added, entry.version)
         if not (entry.removes_rows and appended):
@@ -92,4 +92,4 @@ def _check_removals(address: TableAddress, history: Sequence[HistoryEntry], on_c
     problem = f"incremental: rows of {address} were deleted by {names}"
     if on_changed == "fail":
         raise SpecError(f'{problem}; to keep them in the output and go on, pass on_changed="skip" (--on-changed skip)')
-    logger.warning("%s; that is skipped, so the output keeps them if they were loaded", problem)
+    logger.warning("%s; the deletion is skipped, so the output keeps them if they were loaded", problem)

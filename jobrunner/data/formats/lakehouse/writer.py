@@ -1,4 +1,4 @@
-"""The data files of a table: their layout, their partitions, and the check that they fit before they are committed.
+"""The data files of a table: their layout, their partitions, and their validation before a commit.
 
 Rows for an existing table are converted to its schema. The types of new columns are inferred as for Parquet output,
 and every task derives the same stored types and field ids from them.
@@ -69,20 +69,21 @@ def plan_layout(target: LakehouseTarget, *, declared: pa.Schema | None, derived:
         if target.layout:
             state = "has no partitions"
         raise SpecError(f'cannot use mode="overwrite_partitions", because {target.address} {state}; use "overwrite"')
-    rows = declared or derived
-    if rows is None:
+    row_schema = declared or derived
+    if row_schema is None:
         return target
     layout = target.layout
-    # Untyped columns become strings. With "merge", they are added once they have a value.
+    # Columns that have only None become strings. With schema_mode="merge", they are left out until they have a value.
     if declared is None and target.schema_mode != "merge":
-        untyped = {field.name for field in fitted_schema(target, rows) if pa.types.is_null(field.type)}
-        rows = pa.schema([field.with_type(pa.string()) if field.name in untyped else field for field in rows])
+        untyped = {field.name for field in fitted_schema(target, row_schema) if pa.types.is_null(field.type)}
+        fields = [field.with_type(pa.string()) if field.name in untyped else field for field in row_schema]
+        row_schema = pa.schema(fields)
     if layout is None or target.schema_mode:
-        layout = _evolved_layout(target, rows)
+        layout = _evolved_layout(target, row_schema)
     if declared is not None and target.layout is not None and target.schema_mode != "overwrite":
         _check_declared(target, declared, layout)
     if target.schema_mode:
-        return replace(target, encoded_rows=encode_schema(fitted_schema(target, rows)))
+        return replace(target, encoded_rows=encode_schema(fitted_schema(target, row_schema)))
     return replace(target, layout=layout)
 
 
@@ -107,9 +108,9 @@ def _check_declared(target: LakehouseTarget, declared: pa.Schema, layout: TableL
         raise SpecError(f"schema: it does not fit {target.address}, because {reason}")
 
 
-def _evolved_layout(target: LakehouseTarget, rows: pa.Schema) -> TableLayout:
+def _evolved_layout(target: LakehouseTarget, row_schema: pa.Schema) -> TableLayout:
     """Return the layout of the files for a table that is new, or has a `schema_mode`. Raises SpecError."""
-    schema = evolved_schema(target, rows)
+    schema = evolved_schema(target, row_schema)
     old = target.layout
     if old is not None and schema.equals(old.schema, check_metadata=True):
         return old
@@ -129,10 +130,10 @@ def _partitioning_problem(schema: pa.Schema, partition: Sequence[PartitionField]
     for field in partition:
         if field.column not in schema.names:
             return f"partition_by has {field}, but there is no column {field.column!r}"
-        kind = schema.field(field.column).type
+        data_type = schema.field(field.column).type
         sources = _SOURCE_TYPES[field.transform.partition("[")[0]]
-        if not any(getattr(pa.types, f"is_{source}")(kind) for source in (*sources, "null")):
-            return f"partitioning by {field} needs {' or '.join(_LABELS[source] for source in sources)}, not {kind}"
+        if not any(getattr(pa.types, f"is_{source}")(data_type) for source in (*sources, "null")):
+            return f"partitioning by {field} needs {' or '.join(_LABELS[name] for name in sources)}, not {data_type}"
     return ""
 
 
@@ -151,8 +152,8 @@ class DataFileWriter(ParquetRowWriter):
             names = set(schema.names)  # Delta's files lack the partition columns.
             evolved = evolved_schema(target, schema)
             schema = self._stored_schema = pa.schema([field for field in evolved if field.name in names])
-            is_known = target.layout is not None and not mismatch(list(schema), list(target.layout.schema))
-            if not is_known and (reason := unstorable(schema, target.address.kind, is_final=False)):
+            fits_table = target.layout is not None and not mismatch(list(schema), list(target.layout.schema))
+            if not fits_table and (reason := unstorable(schema, target.address.kind, is_final=False)):
                 raise BadOutput(reason)
         super().__init__(stream, schema, compression)
 
@@ -224,21 +225,21 @@ def _transformed(column: pa.Array, transform: str) -> pa.Array:
         return pa.nulls(len(column))
     from pyiceberg import transforms, types
 
-    kind = column.type
+    data_type = column.type
     source: types.IcebergType = types.LongType()
-    if pa.types.is_string(kind):
+    if pa.types.is_string(data_type):
         source = types.StringType()
-    elif pa.types.is_timestamp(kind):
+    elif pa.types.is_timestamp(data_type):
         source = types.TimestampType()
         column = column.view(pa.int64())
-    elif pa.types.is_date32(kind):
+    elif pa.types.is_date32(data_type):
         source = types.DateType()
         column = column.view(pa.int32())
-    elif pa.types.is_binary(kind):
+    elif pa.types.is_binary(data_type):
         source = types.BinaryType()
     function = transforms.parse_transform(transform).transform(source)
     encoded = column.dictionary_encode()
-    values = pa.array(list(map(function, encoded.dictionary.to_pylist())), _result_type(kind, transform))
+    values = pa.array(list(map(function, encoded.dictionary.to_pylist())), _result_type(data_type, transform))
     return values.take(encoded.indices)
 
 

@@ -20,7 +20,7 @@ from jobrunner.support.system.imports import pc
 
 NAME_BYTES_MAX = 63  # The server truncates longer names.
 
-_NEW_TYPES = {
+_NEW_TYPES = {  # The type of a new table's column, by Arrow type.
     "null": "text", "bool": "boolean", "int8": "smallint", "uint8": "smallint", "int16": "smallint",
     "uint16": "integer", "int32": "integer", "uint32": "bigint", "int64": "bigint", "uint64": "numeric(20,0)",
     "halffloat": "real", "float": "real", "double": "double precision", "text": "text", "bytes": "bytea",
@@ -28,7 +28,7 @@ _NEW_TYPES = {
     "instant": "timestamp with time zone", "duration": "interval", "nested": "jsonb",
     "month_day_nano_interval": "interval", "extension<arrow.uuid>": "uuid", "extension<arrow.json>": "jsonb",
 }  # fmt: skip
-_ARROW_TYPES = {
+_ARROW_TYPES = {  # The column types for which a lossless conversion to an Arrow type is the only check.
     "boolean": pa.bool_(), "smallint": pa.int16(), "integer": pa.int32(), "bigint": pa.int64(),
     "double precision": pa.float64(),
 }  # fmt: skip
@@ -36,7 +36,7 @@ _ARROW_TYPES = {
 _SERVER_PARSED_TYPES = frozenset(
     {"text", "citext", "bpchar", "uuid", "enum", "xml", "inet", "cidr", "macaddr", "macaddr8", "bit", "bit varying"}
 )
-_SOURCE_TYPES = {
+_TYPES_FOR_PARSING = {
     **_ARROW_TYPES, "real": pa.float64(), "uuid": pa.uuid(), "date": pa.date32(),
     "time without time zone": pa.time64("us"), "timestamp without time zone": pa.timestamp("us"),
     "timestamp with time zone": pa.timestamp("us", "UTC"),
@@ -70,7 +70,7 @@ def source_type(column: TargetColumn) -> pa.DataType | None:
         return None
     if digits := re.fullmatch(r"numeric\((\d+),(\d+)\)", column.type):
         return decimal_with(int(digits[1]), int(digits[2])) or pa.string()
-    return _SOURCE_TYPES.get(_MODIFIERS.sub("", column.type), pa.string())
+    return _TYPES_FOR_PARSING.get(_MODIFIERS.sub("", column.type), pa.string())
 
 
 def converted(values: pa.Array, column: TargetColumn) -> pa.Array:
@@ -118,15 +118,15 @@ def _reals(values: pa.Array, name: str) -> pa.Array:
 
 
 def _numerics(values: pa.Array, name: str, precision: int | None = None, scale: int | None = None) -> pa.Array:
-    kind = values.type
-    if pa.types.is_decimal(kind):
-        fits_scale = scale is None or kind.scale <= scale
-    elif pa.types.is_integer(kind):
+    data_type = values.type
+    if pa.types.is_decimal(data_type):
+        fits_scale = scale is None or data_type.scale <= scale
+    elif pa.types.is_integer(data_type):
         fits_scale = scale is None or scale >= 0
-    elif pa.types.is_floating(kind) or family(kind) is Family.TEXT:
+    elif pa.types.is_floating(data_type) or family(data_type) is Family.TEXT:
         fits_scale = scale is None
     else:
-        raise field_error(name, f"the values must be numbers, not {kind}")
+        raise field_error(name, f"the values must be numbers, not {data_type}")
     digits = values.cast(pa.string())
     if not fits_scale:
         assert scale is not None
