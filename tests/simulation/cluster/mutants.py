@@ -12,6 +12,7 @@ from dataclasses import dataclass, replace
 from random import Random
 from typing import Any
 
+import msgspec
 import pytest
 
 from jobrunner.commit.directory.committer import DirectoryCommitter
@@ -536,10 +537,13 @@ def coalesced_task_reads_one_partition(patch: Patch) -> None:
 
 def pieces_divide_both_sides(patch: Patch) -> None:
     """A left row misses the right rows of other maps."""
-    right = balancing.divided
-    patch.setattr(
-        balancing, "divided", lambda first, end, edges, pieces: right(first, end, (0, 1, 2)[: len(edges) + 1], pieces)
-    )
+    right = balancing._hot_partitions
+
+    def hot_partitions(*arguments: Any, **keywords: Any) -> list[balancing.Slice]:
+        hot = right(*arguments, **keywords)
+        return [msgspec.structs.replace(partition, edges=(0, 1, 2)[: len(partition.edges) + 1]) for partition in hot]
+
+    patch.setattr(balancing, "_hot_partitions", hot_partitions)
 
 
 def piece_reads_only_its_own_headers(patch: Patch) -> None:

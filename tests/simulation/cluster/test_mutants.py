@@ -62,6 +62,13 @@ def test_mutant_is_detected(mutant: Mutant, monkeypatch: pytest.MonkeyPatch) -> 
     assert found != "nothing"
 
 
+def test_every_mutant_can_be_applied() -> None:
+    """CI simulates only a few mutants, but must notice if a function that another one patches is renamed."""
+    for mutant in ALL.values():
+        with pytest.MonkeyPatch.context() as patch:
+            mutant.apply(patch)
+
+
 def test_corrupted_master_is_detected_and_stops() -> None:
     """After a memory fault on one master, no guarantee may be violated before it stops."""
     world = ControlWorld(3, faults=ControlFaults(), members=3)
