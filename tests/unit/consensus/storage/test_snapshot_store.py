@@ -241,6 +241,9 @@ def test_drivers_take_restore_and_transfer_snapshots(protocol: type[Engine], tmp
             behind = next(member for member in group.drivers if member != leader.member)
             await group.kill(behind)
             leader = await group.leader()
+            # The leader keeps its log for a follower that has responded within an election timeout.
+            progress = leader._engine.role.progress[behind]
+            await until(lambda: leader._engine.now_ms - progress.heard_ms >= settings.election_ms)
             for _ in range(200):
                 await leader.propose(add(1))
             await until(lambda: leader._engine.log.first_index > 100 or None)
@@ -254,8 +257,8 @@ def test_drivers_take_restore_and_transfer_snapshots(protocol: type[Engine], tmp
             assert await leader.propose(add(1)) == 201
             await until(lambda: all(machine.total == 201 for machine in group.machines.values()) or None)
             assert len(group.machines[other].applied) < 100 and not group.fatal
-            assert len(list((tmp_path / other).glob("*.snapshot"))) == 1
-            assert len(list((tmp_path / other).glob("*.log"))) < 10
+            await until(lambda: len(list((tmp_path / other).glob("*.snapshot"))) == 1)
+            await until(lambda: len(list((tmp_path / other).glob("*.log"))) < 10)
         finally:
             for driver in group.drivers.values():
                 await driver.stop()
