@@ -10,7 +10,7 @@ import msgspec
 
 from jobrunner.client.remote.cluster_connection import HOME, TOKEN_FILE, read_token, with_ca_beside
 from jobrunner.support.errors import SpecError
-from jobrunner.support.ids import AttemptId, JobId, TaskId, parse_path
+from jobrunner.support.ids import AttemptId, JobId, TaskId, parse_id_path
 from jobrunner.support.settings.loader import load_settings
 from jobrunner.support.settings.structs import Settings
 
@@ -19,8 +19,6 @@ if TYPE_CHECKING:
 
 
 class ClusterOptions(msgspec.Struct, frozen=True):
-    """The options that identify a cluster."""
-
     cluster: str | None = None
     directory: Path | None = None
     token_file: Path | None = None
@@ -33,8 +31,6 @@ class ClusterOptions(msgspec.Struct, frozen=True):
 
 
 class ClusterAddress(msgspec.Struct, frozen=True):
-    """A cluster's addresses and credentials."""
-
     addresses: tuple[str, ...]
     cluster_id: str  # Empty if unknown; the token is sufficient.
     token: str
@@ -97,14 +93,14 @@ def open_client(where: ClusterOptions, *, config: Path | None = None, sets: Sequ
     return client
 
 
-def find_path(client: "Client", text: str) -> JobId | TaskId | AttemptId:
+def resolve_id(client: "Client", text: str) -> JobId | TaskId | AttemptId:
     """Resolve a job, task or attempt id, in which the job id may be a unique prefix.
 
     Raises SpecError if the id is malformed or ambiguous, and UnknownJob if no job matches.
     """
     job, slash, rest = text.partition("/")
     try:
-        return parse_path(client.find_job(job) + slash + rest)
+        return parse_id_path(client.find_job(job) + slash + rest)
     except ValueError as error:
         raise SpecError(str(error)) from error
 

@@ -25,8 +25,6 @@ _INVALID_TARGET = "TARGET must be path/to/file.py, path/to/file.py:name or packa
 
 
 class JobTarget(msgspec.Struct, frozen=True):
-    """A job and its name."""
-
     job: Job
     name: str
 

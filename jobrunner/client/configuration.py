@@ -98,9 +98,9 @@ def configure(**options: Unpack[DefaultOptions]) -> AbstractContextManager[None]
     read_resource_request(options.get("cpus"), options.get("memory"), options.get("gpus"))
     check_combination(options)
     for later, earlier in itertools.permutations(_program_layers.copy(), 2):
-        is_in_force = later.is_final and not later.is_block and later.number > earlier.number
-        if is_in_force and _affected_names(later.options) >= _affected_names(earlier.options):
-            _program_layers.discard(earlier)  # The later call overrides all of its options for good.
+        is_permanent_override = later.is_final and not later.is_block and later.number > earlier.number
+        if is_permanent_override and _affected_names(later.options) >= _affected_names(earlier.options):
+            _program_layers.discard(earlier)  # The later call overrides all of its options permanently.
     layer = _Layer(options)
     _program_layers.add(layer)
     return _ConfigureBlock(layer)
@@ -112,8 +112,8 @@ def configured_options() -> DefaultOptions:
     for layer in layers:
         # Another thread may be between its call of `configure` and the `with` statement that makes the layer local.
         if layer.thread != threading.get_ident():
-            layer.scope_known.wait(_ENTER_TIMEOUT_S)
-            layer.scope_known.set()
+            layer.scope_known.wait(_ENTER_TIMEOUT_S)  # Set by `__enter__` or `__del__`.
+            layer.scope_known.set()  # After a timeout, later calls must not wait again.
     visible = {layer for layer in layers if not layer.is_block} | _block_layers.get()
     defaults: dict[str, object] = {}
     for layer in sorted(visible, key=lambda layer: layer.number):
@@ -132,7 +132,7 @@ def with_defaults(group: type[Group], options: Mapping[str, object]) -> Group:
 
 
 def _excluded_names(options: Mapping[str, object]) -> set[str]:
-    return {name for place, excluded in EXCLUDED_OPTIONS.items() if options.get(place) for name in excluded}
+    return {name for location, excluded in EXCLUDED_OPTIONS.items() if options.get(location) for name in excluded}
 
 
 def _affected_names(options: Mapping[str, object]) -> set[str]:

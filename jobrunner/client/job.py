@@ -30,7 +30,7 @@ from jobrunner.engine.graph.stages import (
     StageFunctions,
 )
 from jobrunner.protocol.run_options import RunOptions, TaskOptions, Urls, declared, select_options
-from jobrunner.protocol.values import BAD_RECORDS_NAME, MAIN_OUTPUT, OUTPUT_NAME, OUTPUT_NAMES
+from jobrunner.protocol.values import BAD_RECORDS_NAME, MAIN_OUTPUT, OUTPUT_NAME, OUTPUT_NAME_RULE
 from jobrunner.support.errors import SpecError
 from jobrunner.support.public_calls import public_call
 from jobrunner.support.spec.error_policy import error_policy, refuse_policy
@@ -313,7 +313,7 @@ class Job(JobDefinition):
 
     # --- the stages --------------------------------------------------------------------------------------------------
 
-    def _single_step(self) -> Step:
+    def _step_from_arguments(self) -> Step:
         function = self.map
         if function is None and self.inputs and all(job_input.map is not None for job_input in self.inputs):
             function = self.inputs[0].map
@@ -344,7 +344,7 @@ class Job(JobDefinition):
 
     def _build_stages(self, main_format: OutputFormat) -> JobGraph:
         """Return a graph with a map stage for each step, followed by a reduce stage if the step has a reduce."""
-        steps = self.steps or [self._single_step()]
+        steps = self.steps or [self._step_from_arguments()]
         sources = self._sources(steps[0])
         # The first step has a map function for each source.
         maps = [[source.map for source in sources], *([step.map] for step in steps[1:])]
@@ -362,21 +362,21 @@ class Job(JobDefinition):
             else:
                 functions = StageFunctions(step.map, maps=tuple(step_maps), limits=limits)
             label = label_of(*step_maps, step.combine)
-            last = builder.add(Stage(f"{prefix}map", functions, sources=sources, parents=parents, label=label))
+            last_stage = builder.add(Stage(f"{prefix}map", functions, sources=sources, parents=parents, label=label))
             if step.reduce is not None:
-                last = builder.reduce(
+                last_stage = builder.reduce(
                     f"{prefix}reduce",
                     step.reduce,
-                    last,
+                    last_stage,
                     combine=step.combine,
                     partition=step.partition,
                     sort_values=step.sort_values,
                     may_coalesce=step.partition is None,
-                    samples_input=bool(sources) and all(sources[0].is_like(other) for other in sources[1:]),
+                    samples_input=bool(sources) and all(sources[0].has_same_reader(other) for other in sources[1:]),
                 )
             sources = ()
-            parents = (last,)
-        builder.write(last, format=main_format)
+            parents = (last_stage,)
+        builder.write(last_stage, format=main_format)
         return msgspec.structs.replace(builder.build(expects_pairs=True), module=_calling_module())
 
     def _limits_of(self, step: Step, number: int, maps: Sequence[object], *, has_async: bool) -> CallLimits | None:
@@ -411,7 +411,7 @@ class Job(JobDefinition):
             if not isinstance(name, str) or not OUTPUT_NAME.fullmatch(name) or name in (*taken, BAD_RECORDS_NAME):
                 raise SpecError(
                     f"outputs= cannot have the name {name!r}; "
-                    f"a name consists of {OUTPUT_NAMES}, and {MAIN_OUTPUT!r} and {BAD_RECORDS_NAME!r} are reserved"
+                    f"a name consists of {OUTPUT_NAME_RULE}, and {MAIN_OUTPUT!r} and {BAD_RECORDS_NAME!r} are reserved"
                 )
             if not format._writes_rows():
                 raise SpecError(
@@ -450,7 +450,7 @@ class Job(JobDefinition):
             if step.rate_limit is not None and self.rate_limit is not None:
                 raise SpecError("rate_limit= is given for both the job and a step; remove one of them")
         last_reduce = steps[-1].reduce
-        reason = main_format._rows_required()
+        reason = main_format._rows_only_reason()
         if reason and isinstance(last_reduce, BuiltinReducer | Each):
             fix = "a reduce function that yields rows, or a further step whose map turns each pair into a row"
             raise SpecError(f"reduce={last_reduce} gives (key, value) pairs, but {reason}; use {fix}")
@@ -469,7 +469,7 @@ class GraphJob(Job):
         if self.inputs:
             raise SpecError("inputs= cannot be used for a dataset, which reads its own sources")
         maps = [stage.functions.map for stage in self.given_graph.stages if not stage.is_reduce]
-        if not any(map(is_fused, maps)):  # Streaming and mrjob are validated as @whole_split functions.
+        if not any(map(is_fused, maps)):  # Not a dataset, but a streaming or mrjob job with @whole_split maps.
             self._check_maps(maps)
         for name in ("concurrency", "rate_limit", "retry_delay"):
             if getattr(self, name) is not None:
@@ -503,7 +503,7 @@ def changed_job(job: Job, **changes: Any) -> Job:
 
 
 def _check_dataset_options(graph: JobGraph, format: OutputFormat) -> None:
-    if graph.recipe:  # The job is a dataset, since only a dataset has a recipe.
+    if graph.dataset_summary:
         return
     refuse_policy(format._row_policy(), "in the output_format of a Job; use a dataset's write_delta or write_iceberg")
     if format._merge_rule() is None:

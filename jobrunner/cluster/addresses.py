@@ -34,7 +34,7 @@ logger = logging.getLogger(__name__)
 T = TypeVar("T")
 
 _RETRY_S = 0.5
-_REMIND_S = 10.0
+_WARNING_INTERVAL_S = 10.0
 _WAIT_S_MAX = 600.0  # After this, the daemon exits with status 3 and its supervisor restarts it.
 
 
@@ -175,7 +175,7 @@ def _source_address(destination: str) -> str:
 def _wait_for(look_up: Callable[[], T]) -> T:
     """Retry `look_up` while it raises Unavailable, logging the reason. SIGTERM exits with status 0."""
     deadline = time.monotonic() + _WAIT_S_MAX
-    remind_at = 0.0
+    next_warning_at = 0.0
     with signal_handler(lambda *_: sys.exit(0), signal.SIGTERM):
         while True:
             try:
@@ -183,7 +183,7 @@ def _wait_for(look_up: Callable[[], T]) -> T:
             except Unavailable as error:
                 if time.monotonic() >= deadline:
                     raise Unavailable(f"{error}; gave up after {_WAIT_S_MAX:g} s") from None
-                if time.monotonic() >= remind_at:
-                    remind_at = time.monotonic() + _REMIND_S
+                if time.monotonic() >= next_warning_at:
+                    next_warning_at = time.monotonic() + _WARNING_INTERVAL_S
                     logger.warning("%s; retrying", error)
             time.sleep(_RETRY_S)

@@ -15,7 +15,7 @@ from jobrunner.protocol.rpc.tls import Certificates
 from jobrunner.support.errors import SpecError
 from jobrunner.support.extras import install_command
 
-DAYS = 3650
+VALIDITY_DAYS = 3650
 SERVER_NAME = "jobrunner"  # jobrunner verifies only the CA, but clients such as Prometheus require a name.
 
 
@@ -45,7 +45,7 @@ def make_certificates(directory: Path) -> Certificates:
             .public_key(key.public_key())
             .serial_number(x509.random_serial_number())
             .not_valid_before(now - timedelta(days=1))  # Allow for clock skew.
-            .not_valid_after(now + timedelta(days=DAYS))
+            .not_valid_after(now + timedelta(days=VALIDITY_DAYS))
             .add_extension(x509.BasicConstraints(ca=name == ca_name, path_length=None), critical=True)
             .add_extension(x509.SubjectAlternativeName([x509.DNSName(SERVER_NAME)]), critical=False)
             .sign(ca_key, hashes.SHA256())

@@ -18,9 +18,9 @@ from jobrunner.cluster.directory import (
     CLUSTER_FILE,
     ClusterDir,
     create_cluster_dir,
+    create_master_directory,
     daemon_argv,
     locked,
-    make_directory,
     prepare_joining,
     set_aside,
 )
@@ -45,7 +45,7 @@ if TYPE_CHECKING:
     from jobrunner.worker.process.forkserver import ForkServerHandle
 
 
-_LOCK_S = 10.0  # Several daemons may start from one directory concurrently.
+_LOCK_TIMEOUT_S = 10.0  # Several daemons may start from one directory concurrently.
 SWITCH_INTERVAL_S = 0.0005  # With Python's default, a busy event loop would delay the log writer's thread.
 
 
@@ -144,7 +144,7 @@ def serve_worker_of(
     worker_directory = directory.path / f"worker-{number}"
     worker_directory.mkdir(mode=0o700, exist_ok=True)
     file = directory.file
-    if file.reserved is None:
+    if file.reserved is None:  # Otherwise this is a worker on Ray, which gets its slots from the scaler later.
         slots = directory.worker_slots(settings)
         capacity, gpus = worker_capacity(settings, slots=slots, number=number, workers=max(1, len(file.workers)))
     else:
@@ -184,7 +184,7 @@ def _reopen_deleted_log(cluster: ClusterDir, file: Path) -> bool:
     """
     if file.exists() or not (cluster.path / CLUSTER_FILE).exists():
         return False
-    if os.fstat(2).st_nlink == 0:
+    if os.fstat(2).st_nlink == 0:  # Stderr is a file that has been deleted.
         redirect_to_log(file.parent)
     return True
 
@@ -205,7 +205,7 @@ def run_master(config: Path, master_id: int, *, init: bool, join: bool, bind: st
     start_logging()
     path = config.parent
     if init and not (path / CLUSTER_FILE).exists():
-        with locked(path, wait_s=_LOCK_S):
+        with locked(path, wait_s=_LOCK_TIMEOUT_S):
             if not (path / CLUSTER_FILE).exists():
                 if config.exists():
                     settings = read_settings(config)
@@ -237,7 +237,7 @@ def _make_member(path: Path, master_id: int, settings: Settings, *, join: bool) 
     masters. If they are all new too, bootstrap a new group; otherwise join as a new member. Return False if the process
     was requested to stop before they responded.
     """
-    with locked(path, wait_s=_LOCK_S):
+    with locked(path, wait_s=_LOCK_TIMEOUT_S):
         directory = ClusterDir.read(path)
         is_new = join and all(master.id != master_id for master in directory.file.masters)
         is_lost = not is_new and not directory.refresh_member(master_id)
@@ -246,7 +246,7 @@ def _make_member(path: Path, master_id: int, settings: Settings, *, join: bool) 
             prepare_joining(directory, master_id)
             return True
         if is_only_master or (directory.has_member(master_id) and not _is_unused(directory, master_id)):
-            make_directory(directory, directory.master(master_id))
+            create_master_directory(directory, directory.master(master_id))
             return True
     with gc_paused():
         from jobrunner.consensus.core.admission import Admission
@@ -255,14 +255,14 @@ def _make_member(path: Path, master_id: int, settings: Settings, *, join: bool) 
     address = master_address(directory.master(master_id), settings)
     config = _master_config(directory, master_id)
     admission = run_loop(wait_admission(config, address.host, address.port))
-    with locked(path, wait_s=_LOCK_S):
+    with locked(path, wait_s=_LOCK_TIMEOUT_S):
         directory = ClusterDir.read(path)
         if admission is Admission.JOIN:
             logging.getLogger(__name__).warning("master %d has lost its log: it joins as a new member", master_id)
             set_aside(directory.path / f"master-{master_id}")
             prepare_joining(directory, master_id)
         elif admission is Admission.BOOTSTRAP:
-            make_directory(directory, directory.master(master_id))
+            create_master_directory(directory, directory.master(master_id))
     return admission is not Admission.WAIT
 
 
@@ -328,14 +328,14 @@ def _restart_worker(directory: ClusterDir, number: int, options: WorkerOptions) 
     os.execv(sys.executable, argv)
 
 
-def _claim_number(directory: ClusterDir, wanted: int | None) -> int:
+def _claim_number(directory: ClusterDir, requested_number: int | None) -> int:
     """Lock a worker directory for the life of this process and return its number.
 
-    If `wanted` is None, prefer directories with map output, so that the output is reused or deleted.
+    If `requested_number` is None, prefer directories with map output, so that the output is reused or deleted.
     """
-    if wanted is not None:
-        _claim(directory, wanted)  # If the directory is in use, the agent reports the error.
-        return wanted
+    if requested_number is not None:
+        _claim(directory, requested_number)  # If the directory is in use, the agent reports the error.
+        return requested_number
     first_number = len(directory.file.workers)  # Lower numbers are reserved for `cluster up`.
     worker_directories = {path.parent.parent for path in directory.path.glob("worker-*/blocks/*")}
     names = [worker_directory.name.removeprefix("worker-") for worker_directory in worker_directories]

@@ -38,7 +38,7 @@ from jobrunner.support.settings.loader import read_settings
 from jobrunner.support.settings.structs import Settings
 from jobrunner.support.system.files import write_atomically
 from jobrunner.support.system.ownership import other_writers
-from jobrunner.support.system.portability import process_alive, process_started
+from jobrunner.support.system.portability import process_alive, process_start_time
 
 CLUSTER_FILE = "cluster.json"
 TOKEN_FILE = "token"
@@ -47,7 +47,7 @@ SEEDS_FILE = "seeds"
 DEFAULT_NAME = ".jobrunner"
 # Below the ephemeral port range, so a restarted daemon finds its port still free.
 _PORTS = range(20_000, 32_000)
-_RESERVE_S = 0.2
+_RESERVE_TIMEOUT_S = 0.2
 _LOCK_POLL_S = 0.02
 
 
@@ -81,7 +81,7 @@ class Daemon(msgspec.Struct):
 
     @property
     def alive(self) -> bool:
-        return bool(self.pid) and process_alive(self.pid) and process_started(self.pid) == self.started
+        return bool(self.pid) and process_alive(self.pid) and process_start_time(self.pid) == self.started
 
 
 class RayClusterRef(msgspec.Struct):
@@ -128,8 +128,6 @@ class ClusterFile(msgspec.Struct, omit_defaults=True):
 
 
 class ClusterDir(msgspec.Struct, frozen=True):
-    """The content of a cluster directory."""
-
     path: Path
     file: ClusterFile
     token: str
@@ -240,8 +238,7 @@ class ClusterDir(msgspec.Struct, frozen=True):
             daemon.founded = True
         return True
 
-    def first_members(self) -> tuple[Member, ...]:
-        """Return the group's initial members."""
+    def initial_members(self) -> tuple[Member, ...]:
         founders = [daemon for daemon in self.file.masters if not daemon.joins]
         return tuple(Member(MemberId(daemon.member), daemon.id, daemon.address) for daemon in founders)
 
@@ -265,10 +262,10 @@ class ClusterDir(msgspec.Struct, frozen=True):
             self.make_member(master_id, directory)
         daemon.founded = True
 
-    def make_member(self, master_id: int, directory: Path, begin: Snapshot | None = None) -> None:
-        """Write a master's identity and an empty log. `begin` is a restored cluster's initial snapshot."""
+    def make_member(self, master_id: int, directory: Path, snapshot: Snapshot | None = None) -> None:
+        """Write a master's identity and an empty log. `snapshot` is a restored cluster's initial state."""
         daemon = self.master(master_id)
-        members = self.first_members()
+        members = self.initial_members()
         if daemon.joins:  # It learns the members from the log.
             members = ()
         init_store(
@@ -277,7 +274,7 @@ class ClusterDir(msgspec.Struct, frozen=True):
             member=MemberId(daemon.member),
             master_id=master_id,
             members=members,
-            snapshot=begin,
+            snapshot=snapshot,
             rules=self.file.rules,
         )
 
@@ -325,13 +322,13 @@ def create_cluster_dir(
     workers: int,
     slots: int,
     addresses: Sequence[str] = (),
-    begin: Callable[[ClusterDir], None] = lambda directory: None,
+    initialize: Callable[[ClusterDir], None] = lambda directory: None,
 ) -> ClusterDir:
     """Create a new cluster's files in `path`, without starting anything. Raises SpecError.
 
     `path` may already contain the cluster's certificates. `addresses` is each master's host:port, by default free ports
-    on `cluster.host`. `begin` is called before cluster.json is written, so no cluster exists if it fails. `slots`
-    overrides `worker.slots`; if it is 0, each worker decides at startup.
+    on `cluster.host`. `initialize` is called before cluster.json is written, so no cluster exists if it fails.
+    `slots` overrides `worker.slots`; if it is 0, each worker decides at startup.
     """
     check_new_group(settings.cluster, len(addresses) or settings.cluster.masters)
     claim_directory(path, settings)
@@ -356,7 +353,7 @@ def create_cluster_dir(
         worker = msgspec.structs.replace(settings.worker, slots=slots)
         settings = msgspec.structs.replace(settings, worker=worker)
     write_private(path / SETTINGS_FILE, dump_toml(settings).encode())
-    begin(directory)
+    initialize(directory)
     directory.write()
     return directory
 
@@ -404,11 +401,11 @@ def prepare_joining(directory: ClusterDir, master_id: int) -> None:
     if daemon is None:
         daemon = add_master_entry(directory, master_id)
     elif not directory.has_member(master_id):
-        renew_master(directory, daemon)
-    make_directory(directory, daemon)
+        assign_new_member_id(directory, daemon)
+    create_master_directory(directory, daemon)
 
 
-def renew_master(directory: ClusterDir, daemon: Daemon) -> None:
+def assign_new_member_id(directory: ClusterDir, daemon: Daemon) -> None:
     """Replace a lost master in cluster.json with a new member that has the same id and address.
 
     The old directory is kept. Raises SpecError if the old master's process is alive.
@@ -425,7 +422,7 @@ def renew_master(directory: ClusterDir, daemon: Daemon) -> None:
     set_aside(directory.path / f"master-{daemon.id}")
 
 
-def make_directory(directory: ClusterDir, daemon: Daemon) -> None:
+def create_master_directory(directory: ClusterDir, daemon: Daemon) -> None:
     """Record the member in cluster.json, create its directory, and then record that the directory exists."""
     directory.write()
     directory.init_master(daemon.id)
@@ -496,9 +493,9 @@ def _reserve_port(host: str, port: int) -> bool:
         with suppress(OSError):  # A firewall may block the connection, but the port is still free.
             # On Linux, a server can reuse the port only if this socket also sets SO_REUSEADDR.
             probe.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
-            probe.settimeout(_RESERVE_S)
+            probe.settimeout(_RESERVE_TIMEOUT_S)
             probe.listen()
-            with socket.create_connection((host, port), _RESERVE_S):
+            with socket.create_connection((host, port), _RESERVE_TIMEOUT_S):
                 accepted, _ = probe.accept()
                 accepted.close()  # The side that closes first enters TIME_WAIT.
     return True

@@ -56,9 +56,9 @@ if TYPE_CHECKING:
 
 logger = logging.getLogger(__name__)
 
-_STOP_S = 3.0  # Grace period between SIGTERM and SIGKILL.
-_CHECK_S = 1.0  # Interval for checking that the cluster directory still exists.
-_LISTEN_S = 0.5
+_STOP_GRACE_S = 3.0  # Grace period between SIGTERM and SIGKILL.
+_CHECK_INTERVAL_S = 1.0  # Interval for checking that the cluster directory still exists.
+_LISTEN_TIMEOUT_S = 0.5
 _LISTEN_POLL_S = 0.004
 _JOBS_MAX = 100  # A cluster is replaced after this many jobs, because each job leaves records and logs.
 # Larger programs spawn the supervisor instead of forking it, because a fork would retain memory that they later free.
@@ -67,7 +67,7 @@ _RESTARTS_MAX = 100
 _EARLY_EXITS_MAX = 5  # This many consecutive early exits are a crash loop.
 _EARLY_EXIT_S = 10.0  # An exit within this time of starting is early.
 _RESTART_DELAY_S = 0.2
-_FINAL_STATUSES = (2, 5, 6, 7)  # Exit statuses that a restart would only repeat.
+_FINAL_STATUSES = (2, 5, 6, 7)  # SpecError, CorruptData, StorageFailed and LogTooNew, which a restart would repeat.
 
 _launch_counter = itertools.count()
 
@@ -135,7 +135,7 @@ class EmbeddedCluster:
         return f"web UI: {run_link(self.addresses[0], self.token, 0)}"
 
     def job_committed(self, lineage: str) -> None:
-        """Mark the finished work of this lineage, and of earlier lineages with the same output, as obsolete."""
+        """Mark the work saved for resuming this job (its `lineage`), or earlier jobs with its output, as obsolete."""
         self._committed_lineage = lineage
 
     def job_cleaned_up(self) -> None:
@@ -157,7 +157,7 @@ class EmbeddedCluster:
 
     def wait_for_masters(self) -> None:
         """Wait briefly until the masters listen, which is faster than letting the client fail and back off."""
-        deadline = time.monotonic() + _LISTEN_S
+        deadline = time.monotonic() + _LISTEN_TIMEOUT_S
         for address in self.addresses:
             while not _is_listening(address) and time.monotonic() < deadline:
                 time.sleep(_LISTEN_POLL_S)
@@ -169,7 +169,7 @@ class EmbeddedCluster:
         """
         self._on_failure = callback
         if self._watcher is None:
-            self._supervisor.settimeout(_CHECK_S)
+            self._supervisor.settimeout(_CHECK_INTERVAL_S)
             self._watcher = threading.Thread(target=self._watch, name="crash-loop", daemon=True)
             self._watcher.start()
         elif self._failure:  # The cluster failed while this job was being planned.
@@ -224,9 +224,9 @@ class EmbeddedCluster:
         with signal_handler(signal.SIG_IGN, signal.SIGINT, signal.SIGTERM, signal.SIGHUP):
             if self.ray_workers is not None:
                 self.ray_workers.stop()
-            _end_supervisor(self._supervisor, self._pids)
+            _stop_supervisor(self._supervisor, self._pids)
             if self._watcher is not None:
-                self._watcher.join(_CHECK_S)  # A process with threads cannot fork its next cluster.
+                self._watcher.join(_CHECK_INTERVAL_S)  # A process with threads cannot fork its next cluster.
             self._save_or_delete_finished_work()
             if not self._is_kept:
                 remove_tree(str(self.directory))
@@ -238,12 +238,12 @@ class EmbeddedCluster:
                 for lineage in cache_store().superseded_by(self._committed_lineage):
                     cache_store().delete(lineage)
         elif self._retention is not None:
-            run_directory.save_finished(self.directory, self._retention)
+            run_directory.save_finished_work(self.directory, self._retention)
 
 
 def _is_listening(address: str) -> bool:
     try:
-        socket.create_connection(split_address(address), _LISTEN_S).close()
+        socket.create_connection(split_address(address), _LISTEN_TIMEOUT_S).close()
     except OSError:
         return False
     return True
@@ -293,7 +293,7 @@ class EmbeddedLauncher:
     def discard(self) -> None:
         """Terminate the supervisor and the fork server without starting a cluster."""
         portability.send_signal(self._pids, signal.SIGKILL)
-        _end_supervisor(self._supervisor, self._pids)
+        _stop_supervisor(self._supervisor, self._pids)
 
 
 def _delete_killed_runs(limits: ResumeSection) -> None:
@@ -344,7 +344,7 @@ def _supervisor_main(
     return _Supervisor(command, fork_server, forks_tasks).run(owner_pid)
 
 
-def _end_supervisor(supervisor: socket.socket, pids: list[int]) -> None:
+def _stop_supervisor(supervisor: socket.socket, pids: list[int]) -> None:
     """Close the socket to stop the supervisor, and wait for it and the fork server, which exits with its worker.
 
     Either one is killed if it does not exit in time. The supervisor's children then die with it.
@@ -352,7 +352,7 @@ def _end_supervisor(supervisor: socket.socket, pids: list[int]) -> None:
     with contextlib.suppress(OSError):
         supervisor.shutdown(socket.SHUT_RDWR)  # Wakes the thread of `on_crash_loop`.
     supervisor.close()
-    for pid, timeout_s in zip(pids, (3 * _STOP_S, _STOP_S), strict=False):
+    for pid, timeout_s in zip(pids, (3 * _STOP_GRACE_S, _STOP_GRACE_S), strict=False):
         deadline = time.monotonic() + timeout_s
         with contextlib.suppress(ChildProcessError, ProcessLookupError):
             while os.waitpid(pid, os.WNOHANG) == (0, 0):
@@ -368,7 +368,7 @@ class _Child(msgspec.Struct):
     started: float = 0.0
     early_exits: int = 0
     is_crash_looping: bool = False  # If so, it is not restarted.
-    due: float = 0.0  # Time of the next restart, or 0 for none.
+    restart_at: float = 0.0  # Time of the next restart, or 0 for none.
     pid: int = 0  # 0 if not running.
 
     @property
@@ -416,7 +416,7 @@ class _Supervisor:
         if len(directory.file.workers) > 1 or settings.notify or settings.web.listen:
             import_http()  # Once for all children. Other clusters rarely get or make an HTTP request.
         if settings.resume.bytes_max:
-            self._work_caches = run_directory.finished_directories(path)
+            self._work_caches = run_directory.finished_work_directories(path)
         for daemon in directory.file.masters:
             self._children.append(_Child(f"master-{daemon.id}", partial(self._run_master, directory, daemon.id)))
         for daemon in directory.file.workers:
@@ -468,16 +468,16 @@ class _Supervisor:
     def _supervise(self, owner_pid: int) -> None:
         """Restart dead processes until the command closes its socket or dies."""
         while os.getppid() == owner_pid:  # A fork of the command may hold the socket open.
-            restart_times = [child.due for child in self._children if not child.pid and child.due]
-            timeout_s = _CHECK_S
+            restart_times = [child.restart_at for child in self._children if not child.pid and child.restart_at]
+            timeout_s = _CHECK_INTERVAL_S
             if restart_times:
                 timeout_s = max(0.0, min(restart_times) - time.monotonic())
             if self._command in self._wait([self._command, self._wakeup_reader], timeout_s):
                 return
             self._reap_children()
             for child in self._children:
-                if not child.pid and child.due and child.due <= time.monotonic():
-                    child.due = 0.0
+                if not child.pid and child.restart_at and child.restart_at <= time.monotonic():
+                    child.restart_at = 0.0
                     self._fork(child)
 
     def _wait(self, sockets: list[socket.socket], timeout_s: float | None) -> list[socket.socket]:
@@ -513,7 +513,7 @@ class _Supervisor:
             self._report_crash_loop(child)
         else:
             child.restarts += 1
-            child.due = time.monotonic() + _RESTART_DELAY_S
+            child.restart_at = time.monotonic() + _RESTART_DELAY_S
 
     def _report_crash_loop(self, last: _Child) -> None:
         """Send the name of the last failed child to the command if all workers are in a crash loop."""
@@ -526,14 +526,14 @@ class _Supervisor:
 
         Masters have persisted everything they acknowledged, and there is no successor to transfer leadership to.
         """
-        for child in reversed(self._children):  # The workers are last, and take longest.
+        for child in reversed(self._children):  # Signal the workers first, since they take longest to exit.
             if child.pid:
                 os.kill(child.pid, signal.SIGTERM if child.is_worker else signal.SIGKILL)
                 os.kill(child.pid, signal.SIGCONT)
-        deadline = time.monotonic() + _STOP_S
+        deadline = time.monotonic() + _STOP_GRACE_S
         self._reap_children()
         while time.monotonic() < deadline and any(child.pid for child in self._children):
-            self._wait([self._wakeup_reader], _CHECK_S)
+            self._wait([self._wakeup_reader], _CHECK_INTERVAL_S)
             self._reap_children()
         for child in self._children:
             if child.pid:
@@ -558,7 +558,6 @@ def _import_for_rpc() -> None:
 
 
 def _import_for_daemons(*, has_workers: bool = True) -> None:
-    """Import the modules that only masters and workers need."""
     import jobrunner.cluster.daemons
     import jobrunner.master.service.server
     from jobrunner.protocol.messages import message_decoder

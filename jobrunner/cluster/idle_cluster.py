@@ -22,7 +22,7 @@ if TYPE_CHECKING:
 
 
 class ClusterRecipe(msgspec.Struct, frozen=True, kw_only=True):
-    """The configuration of an embedded cluster. A cluster is reused only for an equal recipe."""
+    """The configuration of an embedded cluster. A cluster is reused only by a run with an equal configuration."""
 
     inheritance: InheritedState | None  # None for a cluster that must be new, and that serves one run.
     settings: Settings

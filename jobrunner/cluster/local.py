@@ -30,14 +30,14 @@ from jobrunner.cluster.run_directory import mark_kept
 from jobrunner.engine.shipping.loading.importing import refuse_during_import
 from jobrunner.protocol.discovery import connect_masters
 from jobrunner.protocol.rpc.client import MasterClient
-from jobrunner.protocol.status import ClusterInfo, WorkerState, whole_cluster
+from jobrunner.protocol.status import ClusterInfo, WorkerState, fetch_cluster_info
 from jobrunner.support.errors import CorruptData, JobrunnerError, LogTooNew, SpecError, StorageFailed, Unavailable
 from jobrunner.support.settings.structs import Settings
 from jobrunner.support.system.hash_seed import environment_with_hash_seed
-from jobrunner.support.system.portability import process_started
+from jobrunner.support.system.portability import process_start_time
 
 _POLL_S = 0.05
-_DOWN_S = 10.0  # Grace period between SIGTERM and SIGKILL.
+_STOP_GRACE_S = 10.0  # Grace period between SIGTERM and SIGKILL.
 
 
 def cluster_up(directory: Path, settings: Settings, *, workers: int, slots: int | None) -> ClusterDir:
@@ -55,7 +55,7 @@ def cluster_up(directory: Path, settings: Settings, *, workers: int, slots: int 
             cluster = ClusterDir.read(directory)
             cluster.check_local()
             cluster.check_rules(settings)
-            mark_kept(directory)  # It may belong to a killed run whose job now resumes.
+            mark_kept(directory)  # If a killed `jobrunner run` left this directory, later runs must not delete it.
             _add_workers(cluster, workers)
         else:
             cluster = create_cluster_dir(directory, settings, workers=workers, slots=slots or 0)
@@ -67,7 +67,7 @@ def cluster_up(directory: Path, settings: Settings, *, workers: int, slots: int 
         started: list[Daemon] = []
         try:
             started = start_missing(cluster)
-            problems = wait_accepting(cluster)
+            problems = wait_until_ready(cluster)
         except BaseException:
             stop_daemons(started)
             raise
@@ -135,7 +135,7 @@ def start_missing(cluster: ClusterDir) -> list[Daemon]:
 
 # A daemon starts as a shell that waits for a line on stdin and then execs. The command writes that line once the pid is
 # in cluster.json; if the command dies first, the shell exits. No daemon can therefore run unrecorded.
-_ONCE_RECORDED = 'read -r line && exec "$@" </dev/null'
+_WAIT_THEN_EXEC_SCRIPT = 'read -r line && exec "$@" </dev/null'
 
 
 def start_daemons(cluster: ClusterDir, daemons: Sequence[tuple[str, Daemon]]) -> None:
@@ -147,7 +147,7 @@ def start_daemons(cluster: ClusterDir, daemons: Sequence[tuple[str, Daemon]]) ->
         for _, daemon in daemons:
             process = _CHILDREN[daemon.pid]
             assert process.stdin is not None
-            with contextlib.suppress(BrokenPipeError), process.stdin as pipe:  # `_start_problems` reports exits.
+            with contextlib.suppress(BrokenPipeError), process.stdin as pipe:  # `_check_startup` reports exits.
                 pipe.write(b"\n")
     except BaseException:  # Including Ctrl-C.
         stop_daemons([daemon for _, daemon in daemons])
@@ -162,7 +162,7 @@ def _prepare_daemon(cluster: ClusterDir, role: str, daemon: Daemon) -> None:
     env = environment_with_hash_seed()  # Without the seed, a worker would have to re-execute itself.
     with open(daemon_directory / f"{role}.log", "ab") as log:
         process = subprocess.Popen(
-            ["/bin/sh", "-c", _ONCE_RECORDED, "sh", *daemon.argv],
+            ["/bin/sh", "-c", _WAIT_THEN_EXEC_SCRIPT, "sh", *daemon.argv],
             stdin=subprocess.PIPE,
             stdout=log,
             stderr=log,
@@ -171,7 +171,7 @@ def _prepare_daemon(cluster: ClusterDir, role: str, daemon: Daemon) -> None:
             start_new_session=True,
         )
     daemon.pid = process.pid
-    daemon.started = process_started(process.pid)
+    daemon.started = process_start_time(process.pid)
     _CHILDREN[process.pid] = process
 
 
@@ -187,7 +187,7 @@ def _exit_status(daemon: Daemon) -> int | None:
     return process.poll()
 
 
-def _just_died(cluster: ClusterDir) -> bool:
+def _has_newly_dead_daemon(cluster: ClusterDir) -> bool:
     """Return True if a previously started daemon has exited since `start_missing` saw it alive."""
     daemons = [*cluster.file.masters, *cluster.file.workers]
     return any(not daemon.alive and daemon.pid not in _CHILDREN for daemon in daemons)
@@ -196,14 +196,14 @@ def _just_died(cluster: ClusterDir) -> bool:
 # --- waiting for the cluster -----------------------------------------------------------------------------------------
 
 
-def wait_accepting(cluster: ClusterDir) -> list[JobrunnerError]:
+def wait_until_ready(cluster: ClusterDir) -> list[JobrunnerError]:
     """Wait until there is a leader and all daemons have joined.
 
     Return an error for each daemon that exited or did not join in time while the cluster still accepts jobs. Raise if
     no leader is elected in time, or if too many masters have exited.
     """
     timeout_s = cluster.settings().cluster.start_timeout_ms / 1000
-    waiting = _wait_accepting(cluster, timeout_s)
+    waiting = _wait_until_ready(cluster, timeout_s)
     if asyncio._get_running_loop() is None:
         return asyncio.run(waiting)
     with ThreadPoolExecutor(1) as pool:  # This thread already runs a loop, as in a notebook.
@@ -217,36 +217,35 @@ def masters_of(cluster: ClusterDir) -> MasterClient:
     )
 
 
-async def _wait_accepting(cluster: ClusterDir, timeout_s: float) -> list[JobrunnerError]:
+async def _wait_until_ready(cluster: ClusterDir, timeout_s: float) -> list[JobrunnerError]:
     masters = masters_of(cluster)
     deadline = time.monotonic() + timeout_s
-    call_s = cluster.settings().probe_timeout_s / 3  # Short, because dead daemons are noticed only between requests.
+    call_timeout_s = cluster.settings().probe_timeout_s / 3  # Short: dead daemons are noticed only between requests.
     missing: list[str] | None = None  # None while there is no leader.
     try:
         while time.monotonic() < deadline:
-            _start_problems(cluster)
-            if cluster.file.ray is None and _just_died(cluster):
+            _check_startup(cluster)
+            if cluster.file.ray is None and _has_newly_dead_daemon(cluster):
                 start_missing(cluster)
             try:
-                info = await whole_cluster(lambda request: masters.call(request, deadline_s=call_s))
+                info = await fetch_cluster_info(lambda request: masters.call(request, deadline_s=call_timeout_s))
             except Unavailable:
                 missing = None
-                _start_problems(cluster, has_leader=False)
+                _check_startup(cluster, has_leader=False)
                 continue
             missing = _describe_unjoined(cluster, info)
             if not missing:
-                return _start_problems(cluster)  # A daemon may have exited during the request.
+                return _check_startup(cluster)  # A daemon may have exited during the request.
             await asyncio.sleep(_POLL_S)
     finally:
         await masters.close()
     if missing is None:
         raise Unavailable(f"no leader elected after {timeout_s:g} s: see {cluster.path}/master-*/master.log")
     late: list[JobrunnerError] = [Unavailable(f"{text} after {timeout_s:g} s") for text in missing]
-    return [*_start_problems(cluster), *late]
+    return [*_check_startup(cluster), *late]
 
 
 def _describe_unjoined(cluster: ClusterDir, info: ClusterInfo) -> list[str]:
-    """Describe the daemons that are running but have not yet joined."""
     # Match by pid, since a worker gets another id if its own is taken, for example by a session in a restored backup.
     joined = {
         worker.pid
@@ -264,7 +263,7 @@ def _describe_unjoined(cluster: ClusterDir, info: ClusterInfo) -> list[str]:
     ]
 
 
-def _start_problems(cluster: ClusterDir, *, has_leader: bool = True) -> list[JobrunnerError]:
+def _check_startup(cluster: ClusterDir, *, has_leader: bool = True) -> list[JobrunnerError]:
     """Return an error for each daemon that exited during startup. Raise if no quorum of masters remains."""
     masters = cluster.file.masters
     errors = _start_errors(cluster, "master", masters)
@@ -339,7 +338,7 @@ def stop_daemons(daemons: list[Daemon]) -> None:
         _signal(daemon, signal.SIGTERM)  # A daemon that is still starting may ignore SIGINT.
         _signal(daemon, signal.SIGINT)
         _signal(daemon, signal.SIGCONT)
-    deadline = time.monotonic() + _DOWN_S
+    deadline = time.monotonic() + _STOP_GRACE_S
     while any(_alive(daemon) for daemon in daemons):
         if time.monotonic() > deadline:
             for daemon in daemons:

@@ -20,9 +20,9 @@ from jobrunner.cluster.directory import (
     ClusterDir,
     Daemon,
     add_master_entry,
+    assign_new_member_id,
+    create_master_directory,
     locked,
-    make_directory,
-    renew_master,
     set_aside,
 )
 from jobrunner.cluster.local import masters_of, start_daemons, start_error, stop_daemons
@@ -59,7 +59,7 @@ class MasterGroup(msgspec.Struct, frozen=True):
 
 
 @asynccontextmanager
-async def group_of(cluster: ClusterDir, timeout_s: float) -> AsyncIterator[MasterGroup]:
+async def connect_to_group(cluster: ClusterDir, timeout_s: float) -> AsyncIterator[MasterGroup]:
     masters = masters_of(cluster)
     try:
         yield MasterGroup(masters, timeout_s)
@@ -75,7 +75,7 @@ def add_master(directory: Path, master_id: int | None, *, timeout_s: float, log:
     """
 
     async def work(cluster: ClusterDir) -> None:
-        async with group_of(cluster, timeout_s) as group:
+        async with connect_to_group(cluster, timeout_s) as group:
             members = await group.members()
             daemon = _master_to_add(cluster, members, master_id)
             if not _is_voter(daemon, members):
@@ -93,23 +93,23 @@ def replace_master(directory: Path, master_id: int, *, timeout_s: float, log: Lo
     """
 
     async def work(cluster: ClusterDir) -> None:
-        async with group_of(cluster, timeout_s) as group:
+        async with connect_to_group(cluster, timeout_s) as group:
             members = [member for member in await group.members() if member.id == master_id]
             daemon = _daemon_of(cluster, master_id, members)
-            lost = [member for member in members if member.member != daemon.member]
-            if _is_voter(daemon, members) and not lost:
+            lost_members = [member for member in members if member.member != daemon.member]
+            if _is_voter(daemon, members) and not lost_members:
                 if await group.is_reachable(daemon.member):
                     log(f"master {master_id} (member {daemon.member}) is a running voter: there is nothing to replace")
                     return
-                lost = members
-                renew_master(cluster, daemon)
-            for member in lost:
+                lost_members = members
+                assign_new_member_id(cluster, daemon)
+            for member in lost_members:
                 if not member.votes:  # Left over from an interrupted command.
                     await group.call(RemoveMaster(member.member))
             if not _is_voter(daemon, members):
                 await _join(cluster, group, daemon, log)
                 log(f"master {master_id} (member {daemon.member}) is now a voter")
-            for member in lost:
+            for member in lost_members:
                 await group.call(RemoveMaster(member.member))
                 log(f"the old member {member.member} is removed")
 
@@ -124,7 +124,7 @@ def remove_master(directory: Path, id_or_member: str, *, timeout_s: float, log: 
     """
 
     async def leave(cluster: ClusterDir) -> tuple[str, int]:
-        async with group_of(cluster, timeout_s) as group:
+        async with connect_to_group(cluster, timeout_s) as group:
             member, master_id = _find_member(cluster, await group.members(), id_or_member)
             await group.call(RemoveMaster(member))
             log(f"master {master_id} (member {member}) is removed")
@@ -134,7 +134,7 @@ def remove_master(directory: Path, id_or_member: str, *, timeout_s: float, log: 
         cluster = _read_local_cluster(directory)
         member, master_id = asyncio.run(leave(cluster))
         for daemon in [daemon for daemon in cluster.file.masters if daemon.member == member]:
-            _wait_ended(daemon, timeout_s=cluster.settings().probe_timeout_s)
+            _wait_for_exit(daemon, timeout_s=cluster.settings().probe_timeout_s)
             stop_daemons([daemon])
             renamed = set_aside(cluster.path / f"master-{master_id}")
             if renamed is not None:
@@ -157,7 +157,7 @@ async def _join(cluster: ClusterDir, group: MasterGroup, daemon: Daemon, log: Lo
     """Add a master as a learner, start its process if necessary, and promote it to voter."""
     await group.call(AddMaster(daemon.id, daemon.member, daemon.address))
     if not daemon.alive and not await group.is_reachable(daemon.member):
-        make_directory(cluster, daemon)
+        create_master_directory(cluster, daemon)
         start_daemons(cluster, [("master", daemon)])
     log(f"master {daemon.id} (member {daemon.member}) is catching up")
 
@@ -184,7 +184,7 @@ async def promote(cluster: ClusterDir, group: MasterGroup, daemon: Daemon, check
                 ) from None
 
 
-def _wait_ended(daemon: Daemon, *, timeout_s: float) -> None:
+def _wait_for_exit(daemon: Daemon, *, timeout_s: float) -> None:
     """Give a removed master time to learn of its removal and exit."""
     deadline = time.monotonic() + timeout_s
     while daemon.alive and time.monotonic() < deadline:
@@ -229,13 +229,15 @@ def _daemon_of(cluster: ClusterDir, master_id: int, members: list[MasterMember])
 
 def _find_member(cluster: ClusterDir, members: list[MasterMember], name: str) -> tuple[str, int]:
     """Return a master's UUID and id, even if it remains only in cluster.json."""
-    known = {member.member: member.id for member in members}
-    known.update({daemon.member: daemon.id for daemon in cluster.file.masters if daemon.id not in known.values()})
-    matches = [(member, master_id) for member, master_id in known.items() if name in (member, str(master_id))]
+    ids_by_uuid = {member.member: member.id for member in members}
+    ids_by_uuid.update(
+        {daemon.member: daemon.id for daemon in cluster.file.masters if daemon.id not in ids_by_uuid.values()}
+    )
+    matches = [(member, master_id) for member, master_id in ids_by_uuid.items() if name in (member, str(master_id))]
     if len(matches) > 1:
         uuids = ", ".join(member for member, _ in matches)
         raise SpecError(f"number {name} has {len(matches)} members; name one of them: {uuids}")
     if not matches:
-        ids = ", ".join(map(str, sorted(known.values())))
+        ids = ", ".join(map(str, sorted(ids_by_uuid.values())))
         raise SpecError(f"this cluster has no master {name!r}; give one of the ids {ids}, or a member's UUID")
     return matches[0]

@@ -55,8 +55,6 @@ class SurvivingMaster(msgspec.Struct, frozen=True):
 
 
 class _ReplayedState:
-    """The state obtained by replaying one master's log."""
-
     def __init__(self) -> None:
         self.state = MasterState()
         self.at_ms = 0  # Timestamp of the newest entry.
@@ -89,7 +87,7 @@ class Recovery:
         daemons = (*cluster.file.masters, *cluster.file.workers)
         self.is_started_by_operator = cluster.file.ray is None and not any(daemon.pid for daemon in daemons)
         cluster.check_rules(self.settings)
-        self.masters = [_examine(cluster, daemon.id) for daemon in cluster.file.masters]
+        self.masters = [_examine_master(cluster, daemon.id) for daemon in cluster.file.masters]
         usable = [master for master in self.masters if not master.problem]
         if not usable:
             problems = "; ".join(f"master {master.master_id}: {master.problem}" for master in self.masters)
@@ -123,11 +121,11 @@ class Recovery:
         """Describe what may be lost."""
         log = self.best_log
         count = len(self.best_log.voters)
-        left = len(self._surviving_voters())
+        survivors = len(self._surviving_voters())
         if self.has_quorum:
-            return f"{left} of {count} masters are left, which is a quorum: nothing that was acknowledged is lost"
+            return f"{survivors} of {count} masters are left, which is a quorum: nothing that was acknowledged is lost"
         return (
-            f"{left} of {count} masters are left. The log of master {self.best.master_id} ends at entry "
+            f"{survivors} of {count} masters are left. The log of master {self.best.master_id} ends at entry "
             f"{log.last_index} of epoch {log.last_term}. Any later entries that the others committed are lost, "
             "even if they were acknowledged to clients: submitted jobs, ended tasks and jobs, locks, and "
             "keys of the key-value store"
@@ -202,7 +200,7 @@ def restore_cluster(
     _check_clock(now_ms, info.made_ms)
     reset_for_new_group(state, now_ms)
 
-    def begin(cluster: ClusterDir) -> None:
+    def initialize(cluster: ClusterDir) -> None:
         snapshot = _snapshot(cluster, state, index=info.index, epoch=info.epoch)
         for daemon in cluster.file.masters:
             cluster.make_member(daemon.id, cluster.path / f"master-{daemon.id}", snapshot)
@@ -214,7 +212,7 @@ def restore_cluster(
         workers=workers,
         slots=info.slots,
         addresses=addresses,
-        begin=begin,
+        initialize=initialize,
     )
 
 
@@ -232,7 +230,7 @@ def restored_settings(backup: Backup, *, masters: int | None, config: Path | Non
 
 
 def _snapshot(cluster: ClusterDir, state: MasterState, *, index: int, epoch: int) -> Snapshot:
-    members = Membership.of(0, Configuration(cluster.first_members()))
+    members = Membership.of(0, Configuration(cluster.initial_members()))
     return Snapshot(index, epoch, members, encode_state(state))
 
 
@@ -240,7 +238,7 @@ def _highest_term(masters: list[SurvivingMaster]) -> int:
     return max(master.log.term for master in masters if master.log is not None)
 
 
-def _examine(cluster: ClusterDir, master_id: int) -> SurvivingMaster:
+def _examine_master(cluster: ClusterDir, master_id: int) -> SurvivingMaster:
     path = cluster.path / f"master-{master_id}"
     stops: list[StopMaster] = []
 
@@ -303,10 +301,10 @@ def _check_unreachable(cluster: ClusterDir) -> None:
             )
 
 
-def _check_clock(now_ms: int, before_ms: int) -> None:
+def _check_clock(now_ms: int, saved_ms: int) -> None:
     """Raise SpecError if the local clock is behind: new fencing tokens derive from the time and must increase."""
-    if now_ms < before_ms:
+    if now_ms < saved_ms:
         raise SpecError(
-            f"the clock of this machine is {(before_ms - now_ms) / 1000:.0f} s behind the time of the saved state: "
+            f"the clock of this machine is {(saved_ms - now_ms) / 1000:.0f} s behind the time of the saved state: "
             "correct it, because new fencing tokens are derived from the time"
         )

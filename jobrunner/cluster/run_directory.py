@@ -3,8 +3,8 @@
 Every process of a run holds a lock on the directory for its lifetime. The `temporary` file marks the directory as
 disposable once the lock is free. A failed run deletes that file to keep its directory.
 
-The run keeps its finished work in the user's cache. If that is on another file system, map output would have to be
-copied there, so it stays in this directory and moves only if the job does not commit.
+The run keeps its finished work in the user's cache. If the cache is on another file system, map output cannot be
+hard-linked there. It then stays in this directory, and moves to the cache only if the job does not commit.
 
 `temporary` also records the run's job and output. The job's only masters used this directory, so a free lock proves
 that the job is dead and its staged files can be deleted.
@@ -37,7 +37,7 @@ from jobrunner.support.system.portability import process_alive
 PREFIX = "jobrunner-"
 _RESULT_PREFIX = f"{PREFIX}result-"
 TEMPORARY = "temporary"
-_ENDING_S = 10.0  # A killed run's processes briefly outlive the command.
+_EXIT_TIMEOUT_S = 10.0  # A killed run's processes briefly outlive the command.
 _POLL_S = 0.05
 # How long to keep the record of a killed job on an object store, so that a later run to the same output can clean up.
 _RECORD_KEPT_S = 30 * 86_400
@@ -100,7 +100,7 @@ def mark_kept(path: Path) -> None:
     (path / TEMPORARY).unlink(missing_ok=True)
 
 
-def finished_directories(path: Path) -> tuple[str, ...]:
+def finished_work_directories(path: Path) -> tuple[str, ...]:
     """Return the directories in which a run's workers keep finished work (`AgentConfig.finished`)."""
     in_run = str(path / FINISHED)
     try:
@@ -109,14 +109,14 @@ def finished_directories(path: Path) -> tuple[str, ...]:
         return (in_run,)
     probe = os.path.join(cache, f".probe-{os.getpid()}")
     try:
-        os.link(path / TEMPORARY, probe)
+        os.link(path / TEMPORARY, probe)  # Fails if the cache is on another file system.
     except OSError:
         return in_run, cache
     os.unlink(probe)
     return (cache,)
 
 
-def save_finished(path: Path, limits: ResumeSection) -> None:
+def save_finished_work(path: Path, limits: ResumeSection) -> None:
     """Move the finished work of a run that has ended to the user's cache, and apply the cache's limits."""
     move_to_cache(str(path / FINISHED), limits)
     for leftover in (path / FINISHED, *path.glob("worker-*/blocks/*")):  # Delete hard links before pruning.
@@ -125,11 +125,10 @@ def save_finished(path: Path, limits: ResumeSection) -> None:
 
 
 def save_killed_runs(limits: ResumeSection) -> None:
-    """Apply `save_finished` to each killed run."""
     for path in killed_runs():
         with _locked_if_killed(path) as is_killed:
             if is_killed:
-                save_finished(path, limits)
+                save_finished_work(path, limits)
 
 
 def killed_runs(prefix: str = PREFIX) -> list[Path]:
@@ -144,7 +143,7 @@ def killed_runs(prefix: str = PREFIX) -> list[Path]:
 
 def killed_runs_of(output: str) -> Iterator[tuple[Path, RunJob]]:
     """Yield the directory and job of each killed run that wrote to `output`, waiting for any still exiting."""
-    deadline = time.monotonic() + _ENDING_S
+    deadline = time.monotonic() + _EXIT_TIMEOUT_S
     for path in sorted(Path(tempfile.gettempdir()).glob(f"{PREFIX}*")):
         while (job := job_of_run(path)) is not None and job.output == output:
             with _locked_if_killed(path) as is_killed:
@@ -229,7 +228,7 @@ def is_temporary_output(url: str) -> bool:
 @contextlib.contextmanager
 def temporary_output() -> Iterator[str]:
     """Yield a temporary output directory for a job whose result is printed or collected."""
-    with held_directory() as directory:
+    with locked_temporary_directory() as directory:
         yield os.path.join(directory, "out")
 
 
@@ -244,7 +243,7 @@ def _delete_killed_results() -> None:
 
 
 @contextlib.contextmanager
-def held_directory() -> Iterator[Path]:
+def locked_temporary_directory() -> Iterator[Path]:
     """Yield a temporary directory, which a later run deletes if this process is killed."""
     _delete_killed_results()
     directory = Path(tempfile.mkdtemp(prefix=_RESULT_PREFIX))

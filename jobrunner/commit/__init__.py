@@ -5,6 +5,7 @@
 
 The masters' log determines the winning attempts and the next step, which a worker runs. Every step is idempotent,
 because a process may pause at any point and resume after other jobs have written the same output.
+To seal is to make an attempt's files durable. To retract is to undo a failed publication and prevent any later one.
 
 Each protocol commits with one atomic operation, and has its own `committer.py` and `maintenance.py`:
 

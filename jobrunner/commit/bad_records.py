@@ -16,7 +16,7 @@ if TYPE_CHECKING:
     import pyarrow.dataset as ds
 
 _BATCH_ROWS = 1_024
-_TYPES = {
+_COLUMN_TYPES = {
     "job_id": "string",
     "function": "string",
     "file": "string",
@@ -24,7 +24,7 @@ _TYPES = {
     "line": "int64",
     "reason": "string",
     "record": "string",
-    "is_cut": "bool",
+    "is_cut": "bool",  # True if `record` was truncated.
 }
 
 
@@ -41,19 +41,19 @@ class KeptRecords(Output):
 
     @property
     def columns(self) -> list[str]:
-        return list(_TYPES)
+        return list(_COLUMN_TYPES)
 
     def __iter__(self) -> Iterator[dict[str, Any]]:
         for manifest in self._manifests:
             # The files do not contain the job's id, because a resumed run copies files from an earlier run.
             job_id = text_of(manifest.key) or manifest.job
-            defaults = dict.fromkeys(_TYPES) | {"job_id": job_id, "is_cut": False}
+            defaults = dict.fromkeys(_COLUMN_TYPES) | {"job_id": job_id, "is_cut": False}
             for part in manifest.bad_records:
                 for line in split_lines(self.blocks(part)):
                     yield defaults | json.loads(line)
 
     def _batch_reader(self) -> "pa.RecordBatchReader":
-        schema = pa.schema(_TYPES)
+        schema = pa.schema(_COLUMN_TYPES)
         return pa.RecordBatchReader.from_batches(schema, self._record_batches(schema))
 
     def _record_batches(self, schema: "pa.Schema") -> Iterator["pa.RecordBatch"]:

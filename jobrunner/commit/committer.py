@@ -4,7 +4,7 @@ The masters only decide which step is next. Any worker may run or repeat any ste
 
 A worker may lack a mount, or resolve the same URL to a different store, so that all of the job's files appear deleted.
 An outcome that depends on a missing file is therefore reported only with proof of access: the worker must see the
-submitter's sentinel or the job's own output. Otherwise the step raises StageGone.
+sentinel (a marker that the submitter creates at the output) or the job's own output. Otherwise it raises StageGone.
 """
 
 from abc import ABC, abstractmethod
@@ -38,7 +38,7 @@ class OutputRequest(msgspec.Struct, frozen=True):
     inputs: tuple[str, ...] = ()
     format: PlannedFormat = None
     sources: tuple[tuple[str, PlannedFormat], ...] = ()  # The inputs that are not files, with their formats.
-    is_trial: bool = False  # The job has a limit.
+    is_trial: bool = False  # The job has a `limit`, so it reads only the first records of each source.
     schema: str = ""  # The serialized Arrow schema of the job's rows, if it is known.
     needs_lock: bool = False  # Only the holder of an external lock may publish, so the submitter must not.
 
@@ -66,7 +66,7 @@ class OutputCommitter(ABC):
         return False
 
     @classmethod
-    def early_calls(cls, request: OutputRequest) -> list[Callable[[], object]]:
+    def prefetch_calls(cls, request: OutputRequest) -> list[Callable[[], object]]:
         """Return slow calls to start in the background. Their results are cached, and `validate` reuses them."""
         return []
 
@@ -204,19 +204,19 @@ def retract_job(committer: OutputCommitter, plan: CommitPlan) -> tuple[CommitOut
     return outcome, None
 
 
-def own_commit(manifest: Manifest | None, plan: CommitPlan) -> Commit | None:
+def matching_commit(manifest: Manifest | None, plan: CommitPlan) -> Commit | None:
     """Return the commit that a manifest describes, if it belongs to the planned job or has the same key."""
     if manifest is None or not (manifest.job == plan.job or is_same_key(plan.output.key, manifest.key)):
         return None
     return commit_of(manifest, plan.output.url)
 
 
-def find_in_directory(location: "ManifestLocation", request: OutputRequest, *, url: str, key: str) -> Commit | None:
+def find_manifest_commit(location: "ManifestLocation", request: OutputRequest, *, url: str, key: str) -> Commit | None:
     """Implement `find_commit` for an output that has a _SUCCESS."""
     if not request.needs_lock:
         # Errors are ignored: it is always safe to run the job again, and that run reports any leftover files.
         with suppress(CorruptData, StorageFailed, OSError):
-            location.finish_key(key)
+            location.recover_key(key)
     manifest = location.manifest()
     if manifest is None or text_of(manifest.key) != key:
         return None
@@ -236,7 +236,7 @@ def already_appended(job: JobId, table: str) -> SpecError:
 
 
 @contextmanager
-def refusals_need_access(committer: OutputCommitter) -> Iterator[None]:
+def verify_access_on_refusal(committer: OutputCommitter) -> Iterator[None]:
     """Convert a refusal into StageGone if this host cannot see the job's storage."""
     try:
         yield

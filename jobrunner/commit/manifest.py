@@ -91,7 +91,7 @@ class RowSchema(msgspec.Struct, frozen=True):
     """The fields of an output of rows in their order, including partition columns, with their column types."""
 
     output: str
-    columns: str  # A JSON object, kept as a string because any `name` or `path` key in a manifest denotes a file.
+    columns: str  # A JSON object, as a string: `listed_names` would mistake a column `name` or `path` for a file.
 
 
 class Manifest(msgspec.Struct, frozen=True, omit_defaults=True):
@@ -107,9 +107,9 @@ class Manifest(msgspec.Struct, frozen=True, omit_defaults=True):
     named_parts: list[Part] = []  # The parts of all outputs other than the main one.
     formats: list[plan_values.FormatEntry] = []  # One per output.
     row_schemas: list[RowSchema] = []  # One per output that has rows instead of pairs.
-    limit: int = 0  # The job was a trial, which read only this many records of each input.
-    earlier_code: list[plan_values.EarlierCode] = []  # The job was resumed with `ignore_code_changes`.
-    key: JobKey | None = None  # The job had a `job_id`.
+    limit: int = 0  # If not 0, the job read only this many records of each input.
+    earlier_code: list[plan_values.EarlierCode] = []  # Set if the job was resumed with `ignore_code_changes`.
+    key: JobKey | None = None  # Set if the job had a `job_id`.
 
     @property
     def outputs(self) -> list[str]:
@@ -280,8 +280,8 @@ def make_manifest(record: CommitRecord, path_of: Callable[[Winner, OutputFile], 
                 path = path_of(winner, file)
             files.append(_part(winner, file, path))
     parts = [file for file in files if file.output == MAIN_OUTPUT]
-    bad = [file for file in files if file.output == BAD_RECORDS]
-    named = [file for file in files if file.output not in (MAIN_OUTPUT, *RESERVED_OUTPUTS)]
+    bad_record_parts = [file for file in files if file.output == BAD_RECORDS]
+    named_parts = [file for file in files if file.output not in (MAIN_OUTPUT, *RESERVED_OUTPUTS)]
     return Manifest(
         job=record.job,
         parts=parts,
@@ -289,8 +289,8 @@ def make_manifest(record: CommitRecord, path_of: Callable[[Winner, OutputFile], 
         inputs=record.inputs,
         commit=record.commit,
         not_promised=record.not_promised,
-        bad_records=bad,
-        named_parts=named,
+        bad_records=bad_record_parts,
+        named_parts=named_parts,
         formats=record.formats,
         row_schemas=_row_schemas(record),
         limit=record.limit,
@@ -394,7 +394,7 @@ def check_files(winners: Sequence[Winner], *, where: str) -> None:
             raise CorruptData(f"{where}: partition {winner.partition} has two winners", url=where)
         partitions.add(winner.partition)
         for file in winner.files:
-            if file.count:
+            if file.count:  # This entry is a summary of several files; see listing.py.
                 is_valid = is_inside(file.file)
             else:
                 is_valid = is_part_name(file.file) and file.file not in names

@@ -10,13 +10,13 @@ from functools import partial
 from jobrunner.commit.directory.paths import SUCCESS
 from jobrunner.commit.manifest import decode_manifest
 from jobrunner.data.storage.concurrency import concurrently
-from jobrunner.data.storage.filesystem import ABSENT, open_input
+from jobrunner.data.storage.filesystem import NOT_FOUND_ERRORS, open_input
 from jobrunner.data.storage.globs import is_hidden
 from jobrunner.data.storage.listing import list_names
 from jobrunner.data.storage.urls import shown_url
 from jobrunner.support.errors import CorruptData, SpecError
 
-_NO_OUTPUT = (*ABSENT, IsADirectoryError, PermissionError, CorruptData)  # The user may have no access to the ancestors.
+_IGNORED_ERRORS = (*NOT_FOUND_ERRORS, IsADirectoryError, PermissionError, CorruptData)  # Ancestors may be unreadable.
 _TABLE_FIX = 'write to the table itself, for example with {}(mode="append"), or choose a directory outside it'
 
 
@@ -26,7 +26,7 @@ def refuse_nested(output: str) -> None:
     checks = []
     parent, _, child = output.rpartition("/")
     while parent and not parent.endswith("/"):
-        ancestors += [parent, parent]
+        ancestors += [parent, parent]  # Once for each of the two checks.
         checks += [partial(_describe_output, parent), partial(_describe_table, parent, child)]
         parent, _, child = parent.rpartition("/")
     for ancestor, description in zip(ancestors, concurrently(output, *checks), strict=True):
@@ -35,7 +35,7 @@ def refuse_nested(output: str) -> None:
 
 
 def _describe_output(url: str) -> str:
-    with contextlib.suppress(*_NO_OUTPUT), open_input(f"{url}/{SUCCESS}") as file:
+    with contextlib.suppress(*_IGNORED_ERRORS), open_input(f"{url}/{SUCCESS}") as file:
         return f"the output of {decode_manifest(file.read(), where=url).job}; choose a directory outside it"
     return ""
 

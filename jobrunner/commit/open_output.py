@@ -16,7 +16,7 @@ from jobrunner.support.errors import SpecError
 from jobrunner.support.public_calls import public_call
 
 # An audit event for reads that Python's own audit events miss. A resumed job reruns any task that raised this event.
-_UNOBSERVED = "jobrunner.unobserved_output"
+_UNTRACKED_READ_EVENT = "jobrunner.unobserved_output"
 
 
 @public_call
@@ -49,7 +49,7 @@ def open_output(
     if is_database_url(url):
         raise SpecError("the output is a table in a database; read it with read_database(url, table=...)")
     if not is_local(url):
-        sys.audit(_UNOBSERVED, url)
+        sys.audit(_UNTRACKED_READ_EVENT, url)
     if is_table(format):
         table = _open_table(url, name, format)
     else:
@@ -74,7 +74,7 @@ def _open_directory(url: str, name: str, format: OutputFormat | str | None) -> O
 def _open_table(url: str, name: str, format: OutputFormat | str | None) -> Output | None:
     from jobrunner.commit.lakehouse.maintenance import open_kept_records, open_table_output
 
-    sys.audit(_UNOBSERVED, url)
+    sys.audit(_UNTRACKED_READ_EVENT, url)
     with storage_errors(f"{url} cannot be read", brief=True):
         if name == BAD_RECORDS_NAME:
             return open_kept_records(url, format)

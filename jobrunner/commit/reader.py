@@ -178,15 +178,15 @@ class Output:
         if not parts:
             return self.format or output_format("text")
         format = self.format
-        if format is None or _is_recorded_text(format, self._manifest, parts[0]):
+        if format is None or _matches_recorded_text_format(format, self._manifest, parts[0]):
             format = _format_of(self._manifest, parts[0])
-        is_printed = self.columns is not None and not format._writes_rows()  # See `OutputPlan.is_printed`.
-        if is_printed:
+        cannot_hold_rows = self.columns is not None and not format._writes_rows()  # Such rows are stored as JSON lines.
+        if cannot_hold_rows:
             return output_format("jsonl")
         return format
 
     def _stored_part(self, part: Part, columns: dict[str, ColumnType]) -> StoredPart:
-        file = InputFile(self.path(part), part.bytes, -1)
+        file = InputFile(self.path(part), part.bytes, mtime_ns=-1)
         opener = partial(self._open_checked, part)
         return StoredPart(
             name=part.name, file=file, types=part.types, blocks=partial(self.blocks, part), open=opener, columns=columns
@@ -276,7 +276,7 @@ class Output:
         if compression == "snappy":
             raise SpecError(f"{shown_url(self.url)}: Arrow cannot read Hadoop's Snappy files; use lines()")
         if compression and not self.path(first).endswith((".gz", ".bz2")):
-            filesystem = _decompressing(filesystem, first.name)
+            filesystem = _decompressing_filesystem(filesystem, first.name)
         paths = [posixpath.join(root, part.path or part.name) for part in parts]
         options = {"format": None, "filesystem": filesystem, **options}
         if options["format"] is None:
@@ -331,15 +331,15 @@ def open_output(
     url = os.fspath(url)
     refuse_password(url, "output")
     output = canonical_url(url)
-    success = f"{output}/{SUCCESS}"
+    success_path = f"{output}/{SUCCESS}"
     try:
-        with open_input(success) as file:
+        with open_input(success_path) as file:
             data = file.read()
     except (FileNotFoundError, NotADirectoryError):
         raise NoOutput(f"{shown_url(output)}: there is no committed output ({SUCCESS} is missing)") from None
     except OSError as error:
         raise SpecError(f"{shown_url(output)} cannot be read: {shown_url(error.strerror or str(error))}") from error
-    manifest = decode_manifest(data, where=shown_url(success))
+    manifest = decode_manifest(data, where=shown_url(success_path))
     _check_files_exist(output, manifest)
     if is_local(output):
         _check_links(output, manifest)
@@ -377,7 +377,7 @@ def _check_files_exist(output: str, manifest: Manifest) -> None:
         raise CorruptData(f"{message}; {manifest.job} failed, or they were deleted", url=output)
 
 
-def _decompressing(filesystem: "fsspec.AbstractFileSystem", name: str) -> "pa.fs.FileSystem":
+def _decompressing_filesystem(filesystem: "fsspec.AbstractFileSystem", name: str) -> "pa.fs.FileSystem":
     """Wrap a filesystem to decompress files with the codec of the part `name`. Each part is read into memory.
 
     Arrow detects compression only from a .gz or .bz2 suffix, which hidden names lack.
@@ -406,13 +406,13 @@ def _arrow_schema(paths: list[str], options: dict[str, object], columns: dict[st
         schema = pyarrow.dataset.dataset(path, **options).schema
         if is_json:
             row_type = pyarrow.struct(list(schema))
-            return pyarrow.schema(list(_written_type(row_type, columns)))
+            return pyarrow.schema(list(_corrected_type(row_type, columns)))
         return schema
 
     return pyarrow.unify_schemas(list(map(schema_of, paths)), promote_options="permissive")
 
 
-def _written_type(inferred: "pa.DataType", recorded: ColumnType) -> "pa.DataType":
+def _corrected_type(inferred: "pa.DataType", recorded: ColumnType) -> "pa.DataType":
     """Correct the type that Arrow has inferred from JSON, given the column type that the tasks recorded.
 
     Arrow parses strings that look like timestamps, drops the time zones of real timestamps, and rounds large integers.
@@ -423,12 +423,12 @@ def _written_type(inferred: "pa.DataType", recorded: ColumnType) -> "pa.DataType
         else:
             field_types = dict.fromkeys((field.name for field in inferred), recorded)
         return pa.struct(
-            [field.with_type(_written_type(field.type, field_types.get(field.name))) for field in inferred]
+            [field.with_type(_corrected_type(field.type, field_types.get(field.name))) for field in inferred]
         )
     if pa.types.is_list(inferred):
         if isinstance(recorded, list) and len(recorded) > 1:
             recorded = recorded[1]  # The type of the items.
-        return pa.list_(_written_type(inferred.value_type, recorded))
+        return pa.list_(_corrected_type(inferred.value_type, recorded))
     name = str(recorded).split()[0]
     if name in ("str", "datetime") and (pa.types.is_timestamp(inferred) or inferred in (pa.string(), pa.null())):
         return row_values.arrow_type(recorded)
@@ -460,12 +460,12 @@ def verify_output(url: str) -> VerifyReport:
         path = local_path(url)
     else:
         path = canonical_url(url)
-    success = f"{path}/{SUCCESS}"
+    success_path = f"{path}/{SUCCESS}"
     try:
-        with open_input(success) as file:
-            manifest = decode_manifest(file.read(), where=success)
+        with open_input(success_path) as file:
+            manifest = decode_manifest(file.read(), where=success_path)
     except (FileNotFoundError, NotADirectoryError):
-        return VerifyReport(path, problems=[f"{success} is missing: there is no committed output"])
+        return VerifyReport(path, problems=[f"{success_path} is missing: there is no committed output"])
     except CorruptData as error:
         return VerifyReport(path, problems=[error.message])
     problems = list(_manifest_problems(manifest))
@@ -531,7 +531,7 @@ def _manifest_problems(manifest: Manifest) -> Iterator[str]:
         yield f"partition {partition} has no part"
 
 
-def _is_recorded_text(format: OutputFormat, manifest: Manifest, part: Part) -> bool:
+def _matches_recorded_text_format(format: OutputFormat, manifest: Manifest, part: Part) -> bool:
     """Return whether a part has this built-in text format, whose options must then be taken from the manifest."""
     entry = manifest.format_of(part.output)
     if entry is None or not (format.is_text and is_built_in(format)):

@@ -1,7 +1,7 @@
 """The interface through which `recover` finishes decided commits, and `gc` lists and deletes leftovers.
 
-COMMIT.json exists only once a commit has been decided, so finishing such a job is always safe, even concurrently with
-the cluster. Staging files without COMMIT.json may belong to a running job; delete them only if none is running.
+COMMIT.json exists only once the masters have decided to commit, so finishing such a job is always safe, even while the
+cluster runs. Staging files without COMMIT.json may belong to a running job; delete them only if none is running.
 """
 
 from enum import StrEnum
@@ -54,32 +54,27 @@ class OutputLocation(Protocol):
 
     def discard(self, job: JobId) -> None:
         """Delete the files of a job whose masters are permanently gone, unless `recover` needs them. Raises OSError."""
-        ...
 
-    def delete_if_over(self, job: JobId) -> bool:
+    def delete_if_ended(self, job: JobId) -> bool:
         """If a job's leftovers prove that it has ended, on any cluster, delete them and return True."""
-        ...
 
     def recover(self) -> list[RecoveryResult]:
         """Finish every decided commit. Idempotent. Raises CorruptData, StorageFailed or OSError."""
-        ...
 
     def delete_lone_sentinel(self, job: JobId) -> None:
         """Delete a finished job's sentinel, unless the job has other files here."""
-        ...
 
 
 class ManifestLocation(OutputLocation, Protocol):
     """An output that one job writes as a whole, and describes in _SUCCESS."""
 
     def manifest(self) -> Manifest | None: ...
-    def finish_key(self, key: str) -> None:
+    def recover_key(self, key: str) -> None:
         """Finish the decided commits of jobs with this key."""
-        ...
 
 
-def refuse_older(record: CommitRecord, current: JobId | None, *, output: str, staging: str) -> RecoveryResult | None:
-    """Refuse to replace the output of a more recently submitted job."""
+def refuse_if_older(record: CommitRecord, current: JobId | None, *, output: str, staging: str) -> RecoveryResult | None:
+    """Return a REFUSED result if publishing `record` would replace the output of a newer job, or else None."""
     is_newer = current is not None and current > record.job  # Generated job ids sort by time.
     if record.mode == "error" or not is_newer:
         return None

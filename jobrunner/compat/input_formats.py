@@ -20,11 +20,11 @@ from jobrunner.compat.lines import (
     block_of,
     joined,
     split_lines,
-    unterminated,
+    strip_newlines,
     with_newlines,
 )
 from jobrunner.data.formats.binary.sequence import SequenceFile, read_header
-from jobrunner.data.formats.detection import HEAD_BYTES, recognise
+from jobrunner.data.formats.detection import HEAD_BYTES, detect_content
 from jobrunner.data.formats.inputs import ByteRange, FileInputFormat, ReadContext, RecordReader, SeekingFormat
 from jobrunner.data.formats.lazy_imports import arrow, np, pa
 from jobrunner.data.formats.textual.lines import BatchReader, LineFormat
@@ -39,11 +39,11 @@ if TYPE_CHECKING:
 _LF = ord("\n")
 _CR = ord("\r")
 _SCAN_BYTES = 1 << 20
-_SPLIT_SLOP = 0.1  # A remainder of up to this share of the split size does not get a split of its own.
+_REMAINDER_SHARE_MAX = 0.1  # A remainder of up to this share of the split size does not get a split of its own.
 
 
 def _equal_starts(file: InputFile, split_bytes: int, split_bytes_min: int) -> Sequence[int]:
-    count = min(math.ceil(file.bytes / split_bytes - _SPLIT_SLOP), file.bytes // split_bytes_min)
+    count = min(math.ceil(file.bytes / split_bytes - _REMAINDER_SHARE_MAX), file.bytes // split_bytes_min)
     return [file.bytes * number // count for number in range(count)] or [0]
 
 
@@ -58,7 +58,7 @@ class TextLines(msgspec.Struct, LineFormat, frozen=True, kw_only=True):
     key_separator:  Ends the key within a line, as in KeyValueTextInputFormat. None: the key is the line's offset.
     lines_per_task: Set for NLineInputFormat.
     delimiter:      Ends a record, instead of a line terminator. Such a file is not split.
-    shares_tasks:   True for CombineTextInputFormat.
+    combines_files:   True for CombineTextInputFormat.
     splits_at_cr:   If true, a carriage return ends a line.
     """
 
@@ -66,7 +66,7 @@ class TextLines(msgspec.Struct, LineFormat, frozen=True, kw_only=True):
     key_separator: bytes | None = None
     lines_per_task: int = 0
     delimiter: bytes = b""
-    shares_tasks: bool = False
+    combines_files: bool = False
     splits_at_cr: bool = True
     split_bytes_min: int = 1
     encoding: str = ""
@@ -77,7 +77,7 @@ class TextLines(msgspec.Struct, LineFormat, frozen=True, kw_only=True):
 
     @property
     def _chooses_splits(self) -> bool:
-        return not self.shares_tasks
+        return not self.combines_files
 
     def read(self, stream: BinaryIO, byte_range: ByteRange) -> RecordReader:
         return _TextReader(stream, byte_range, self)
@@ -86,7 +86,7 @@ class TextLines(msgspec.Struct, LineFormat, frozen=True, kw_only=True):
         if not self.lines_per_task:
             return _equal_starts(file, context.split_bytes, self.split_bytes_min)
         head = read_head(file.url, HEAD_BYTES) if file.bytes >= 0 else None
-        if head is None or not recognise(head, file.url, encoding=context.encoding).is_splittable:
+        if head is None or not detect_content(head, file.url, encoding=context.encoding).is_splittable:
             raise SpecError(f"NLineInputFormat cannot read {shown_url(file.url)}, which is not uncompressed UTF-8")
         starts = [0]
         position = 0
@@ -134,7 +134,7 @@ class _TextReader(BatchReader):
                 if format.splits_at_cr:
                     is_end |= (codes[:-1] == _CR) & (codes[1:] != _LF)
                 starts = np.append(0, np.flatnonzero(is_end) + 1)
-                yield self._with_keys(self._offsets(self._offset + starts), unterminated(split_lines(block)))
+                yield self._with_keys(self._offsets(self._offset + starts), strip_newlines(split_lines(block)))
 
     def _delimited_blocks(self) -> Iterator[bytes]:
         delimiter = self._format.delimiter
@@ -143,7 +143,7 @@ class _TextReader(BatchReader):
 
         def lines(records: list[bytes]) -> bytes:
             sizes = np.fromiter(map(len, records), np.int64) + len(delimiter)
-            offsets = self._offsets(self._text.first + start + np.cumsum(sizes) - sizes)
+            offsets = self._offsets(self._text.start_offset + start + np.cumsum(sizes) - sizes)
             return self._with_keys(offsets, arrow.binary_column(records))
 
         for data in self._read_range():
@@ -159,7 +159,7 @@ class _TextReader(BatchReader):
 
     def _offsets(self, offsets: Integers) -> pa.Array:
         """Format offsets as a column. The first line starts at 0, even after a byte order mark."""
-        offsets = np.where(offsets == self._text.first, 0, offsets).astype(np.int64)
+        offsets = np.where(offsets == self._text.start_offset, 0, offsets).astype(np.int64)
         return arrow.number_column(offsets).cast(pa.string()).view(pa.binary())
 
     def _with_keys(self, keys: pa.Array, values: pa.Array) -> bytes:

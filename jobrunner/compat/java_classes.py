@@ -22,12 +22,10 @@ _FIELD_RANGE = re.compile(r"(\d{1,4})|(\d{0,4})-(\d{0,4})", re.ASCII)
 
 def java_double(number: float) -> str:
     """Format a number as Java's Double.toString() does."""
-    if not math.isfinite(number):
-        if math.isnan(number):
-            return "NaN"
-        if number > 0:
-            return "Infinity"
-        return "-Infinity"
+    if math.isnan(number):
+        return "NaN"
+    if math.isinf(number):
+        return "Infinity" if number > 0 else "-Infinity"
     if number == 0 or 1e-3 <= abs(number) < 1e7:
         return repr(number)
     exact = Decimal(repr(number))
@@ -36,7 +34,7 @@ def java_double(number: float) -> str:
     return f"{sign}{digits[0]}.{digits[1:] or 0}E{exact.adjusted()}"
 
 
-def _java_order(value: bytes) -> bytes:
+def _utf16_sort_key(value: bytes) -> bytes:
     return value.decode("utf-8", "replace").encode("utf-16-be")
 
 
@@ -64,8 +62,8 @@ _AGGREGATORS: dict[str, Callable[[Iterator[bytes]], bytes]] = {
     "LongValueMax": lambda values: b"%d" % max(map(int, values)),
     "LongValueMin": lambda values: b"%d" % min(map(int, values)),
     "DoubleValueSum": lambda values: java_double(reduce(add, map(float, values), 0.0)).encode(),
-    "StringValueMax": lambda values: max(values, key=_java_order),
-    "StringValueMin": lambda values: min(values, key=_java_order),
+    "StringValueMax": lambda values: max(values, key=_utf16_sort_key),
+    "StringValueMin": lambda values: min(values, key=_utf16_sort_key),
     "UniqValueCount": lambda values: b"%d" % len(set(values)),
     "ValueHistogram": _histogram,
 }

@@ -15,7 +15,7 @@ from typing import TYPE_CHECKING
 
 import msgspec
 
-from jobrunner.compat.lines import cells, find_separator, joined, trailing_numbers
+from jobrunner.compat.lines import find_separator, joined, numbers_as_bytes, trailing_uint32
 from jobrunner.data.formats.lazy_imports import arrow, np, pa, pc
 from jobrunner.engine.functions.traits import stage_function
 from jobrunner.support.errors import SpecError
@@ -104,7 +104,7 @@ class KeyPartitioner(msgspec.Struct, frozen=True):
     def __call__(self, shuffle_keys: pa.Array, reducers: int) -> np.ndarray:
         """Return the reducer of each shuffle key."""
         if self.compared:
-            hashes = trailing_numbers(shuffle_keys)
+            hashes = trailing_uint32(shuffle_keys)
         else:
             hashes = self._hashes(shuffle_keys)
         numbers: np.ndarray = hashes % reducers
@@ -122,11 +122,13 @@ class KeyPartitioner(msgspec.Struct, frozen=True):
                 encode = _encode_numbers
             else:
                 encode = _encode_strings
-            column = joined(cells(is_present.astype(np.uint8)), encode(arrow.binary_spans(data, starts, ends)))
+            column = joined(
+                numbers_as_bytes(is_present.astype(np.uint8)), encode(arrow.binary_spans(data, starts, ends))
+            )
             if "r" in part.flags:
                 column = _inverted(column, np.ones(len(keys), bool))
             encoded.append(column)
-        return joined(*encoded, _encode_strings(keys), cells(self._hashes(keys).astype(">u4")))
+        return joined(*encoded, _encode_strings(keys), numbers_as_bytes(self._hashes(keys).astype(">u4")))
 
     def _hashes(self, keys: pa.Array) -> np.ndarray:
         """Return Java's hash of each key without the sign bit."""
@@ -202,7 +204,7 @@ def _encode_numbers(strings: pa.Array) -> pa.Array:
     sign, whole, fraction = pc.extract_regex(strings, _NUMBER).flatten()
     digits = _lengths(whole)
     is_negative = (_lengths(sign) > 0) & (digits + _lengths(fraction) > 0)  # Minus zero is zero.
-    magnitudes = joined(b"\xff", cells(digits.astype(">u4")), whole, fraction, b"\0")
+    magnitudes = joined(b"\xff", numbers_as_bytes(digits.astype(">u4")), whole, fraction, b"\0")
     return _inverted(magnitudes, is_negative)
 
 

@@ -20,7 +20,7 @@ if TYPE_CHECKING:
     from jobrunner.data.columns.arrow import Bytes, Integers
 
 BLOCK_BYTES = 1 << 20
-# Separates key and value where no program sees them. Unlike a tab it cannot occur in a key, because it ends a line.
+# Separates key and value where no program sees them. No key contains it, because Hadoop treats it as a line end.
 INTERNAL_SEPARATOR = b"\r"
 
 _RUN_LINES = 256  # `runs_of` splits longer groups, so that a slow consumer can report progress in between.
@@ -49,7 +49,7 @@ def whole_lines(pieces: Iterable[bytes], line_bytes_max: int) -> Iterator[bytes]
         yield b"".join([*pending, b"\n"])
 
 
-def resized(blocks: Iterable[bytes], size: int) -> Iterator[bytes]:
+def resize_blocks(blocks: Iterable[bytes], size: int) -> Iterator[bytes]:
     """Regroup blocks so that each ends with the line that reaches `size` bytes.
 
     The result depends only on the lines and not on how a pipe delivered them, so all attempts of a task agree.
@@ -82,7 +82,6 @@ def with_newlines(block: bytes) -> bytes:
 
 
 def split_lines(block: bytes) -> pa.Array:
-    """Return the lines of a block as a column."""
     ends = np.flatnonzero(np.frombuffer(block, np.uint8) == ord("\n"))
     offsets = np.zeros(len(ends) + 1, np.int32)
     np.add(ends, 1, out=offsets[1:], casting="unsafe")
@@ -95,12 +94,11 @@ def block_of(column: pa.Array) -> bytes:
     return data.tobytes()
 
 
-def cells(numbers: np.ndarray) -> pa.Array:
-    """Return the bytes of each number in a numpy array as a column."""
+def numbers_as_bytes(numbers: np.ndarray) -> pa.Array:
     return arrow.wrap_binary(numbers.view(np.uint8), np.arange(len(numbers) + 1) * numbers.itemsize)
 
 
-def trailing_numbers(column: pa.Array) -> np.ndarray:
+def trailing_uint32(column: pa.Array) -> np.ndarray:
     """Return the last four bytes of each row as a big-endian number."""
     data, offsets = arrow.binary_contents(column)
     last_bytes = data[offsets[1:, None] + np.arange(-4, 0)]
@@ -108,8 +106,7 @@ def trailing_numbers(column: pa.Array) -> np.ndarray:
     return numbers
 
 
-def unterminated(lines: pa.Array) -> pa.Array:
-    """Return a column of lines without their terminators."""
+def strip_newlines(lines: pa.Array) -> pa.Array:
     data, offsets = arrow.binary_contents(lines)
     return arrow.binary_spans(data, offsets[:-1], offsets[1:] - 1)
 
@@ -146,7 +143,6 @@ class FieldSplit(msgspec.Struct, frozen=True):
     count: int = 1
 
     def split(self, lines: pa.Array) -> tuple[pa.Array, pa.Array]:
-        """Return the keys and the values of a column of lines."""
         data, offsets = arrow.binary_contents(lines)
         starts = offsets[:-1]
         ends = offsets[1:] - 1
@@ -162,9 +158,9 @@ def runs_of(
     blocks: Iterable[bytes], fields: FieldSplit, *, values: bool = False
 ) -> Iterator[tuple[bytes, list[bytes]]]:
     """Yield runs of adjacent lines with equal keys, as the key and the unterminated lines, or only their `values`."""
-    for block in resized(blocks, BLOCK_BYTES):
+    for block in resize_blocks(blocks, BLOCK_BYTES):
         lines = split_lines(block)
-        series_starts = _changes(lines)  # Sorted lines often repeat, so parse each series of equal lines once.
+        series_starts = _change_indexes(lines)  # Sorted lines often repeat, so parse each series of equal lines once.
         distinct = lines.take(arrow.number_column(series_starts))
         keys, rest = fields.split(distinct)
         if values:
@@ -172,7 +168,7 @@ def runs_of(
         repeats = np.diff(series_starts, append=len(lines))
         items = np.array(_to_list(distinct), object).repeat(repeats).tolist()
         is_start = np.zeros(len(lines), bool)
-        is_start[series_starts[_changes(keys)]] = True
+        is_start[series_starts[_change_indexes(keys)]] = True
         is_start[::_RUN_LINES] = True
         starts = np.flatnonzero(is_start)
         series = series_starts.searchsorted(starts, "right") - 1  # For each run, the series of its first line.
@@ -181,7 +177,7 @@ def runs_of(
         yield from zip(run_keys, map(items.__getitem__, map(slice, bounds, bounds[1:])), strict=True)
 
 
-def _changes(column: pa.Array) -> Integers:
+def _change_indexes(column: pa.Array) -> Integers:
     """Return the indices of the rows that differ from their predecessor, starting with 0."""
     differs = arrow.numbers_of(pc.not_equal(column[1:], column[:-1]))
     return np.append(0, np.flatnonzero(differs) + 1)

@@ -25,11 +25,11 @@ from jobrunner.engine.shuffle.map_side.buffer import KeyBuffer
 
 Groups = Iterator[tuple[str, list[int]]]
 
-_STEP_PAIRS = 1 << 10  # Sizes are estimated after this many pairs.
+_BATCH_PAIRS = 1 << 10  # Sizes are estimated after this many pairs.
 _COLUMN_BYTES = 1 << 19  # Keys are counted in columns that fit in the CPU cache.
 _DECODED_ROWS = 1 << 12
-_GROUP_BYTES = 200
-_VALUE_BYTES = 12
+_GROUP_BYTES = 200  # The estimated memory of a group, without its values.
+_VALUE_BYTES = 12  # The estimated memory of a value in a group.
 
 
 class Grouper:
@@ -87,23 +87,23 @@ class Grouper:
 
     def _read_ones(self) -> list[str]:
         keys: list[str] = []
-        unit = 1
+        one = 1
         type_ = type  # Locals are faster than built-ins.
         str_ = str
-        for key, value in islice(self.rest, _STEP_PAIRS):
-            if value is not unit or type_(key) is not str_:
+        for key, value in islice(self.rest, _BATCH_PAIRS):
+            if value is not one or type_(key) is not str_:
                 self.rest = chain([(key, value)], self.rest)
                 self._has_only_ones = False
                 return keys
             keys.append(key)
-        self.is_done = len(keys) < _STEP_PAIRS or bool(self._printed)
+        self.is_done = len(keys) < _BATCH_PAIRS or bool(self._printed)
         return keys
 
     def _add_values(self, groups: dict[str, list[int]]) -> int:
         """Add the next pairs to `groups`, and return their estimated size."""
         key = None
         count = len(groups)
-        for key, value in islice(self.rest, _STEP_PAIRS):
+        for key, value in islice(self.rest, _BATCH_PAIRS):
             if type(value) is not int or type(key) is not str:
                 self.rest = chain([(key, value)], self.rest)
                 self.is_done = True
@@ -111,7 +111,7 @@ class Grouper:
             groups[key].append(value)
         self.is_done = key is None or bool(self._printed)
         group_bytes = _GROUP_BYTES + len(key or "")  # Assume that all keys are as long as the last.
-        return (len(groups) - count) * group_bytes + _STEP_PAIRS * _VALUE_BYTES
+        return (len(groups) - count) * group_bytes + _BATCH_PAIRS * _VALUE_BYTES
 
 
 def _groups_of_ones(counts: pa.RecordBatch) -> Groups:

@@ -36,7 +36,7 @@ logger = logging.getLogger(__name__)
 logging.getLogger("mrjob.conf").addFilter(lambda record: not record.getMessage().startswith("No configs specified"))
 
 _USED_OPTS = frozenset({"cmdenv", "jobconf", "label", "py_files", "upload_archives", "upload_dirs", "upload_files"})
-_REFUSED = {
+_UNSUPPORTED_OPTIONS = {
     "setup": "use --requirements for packages, cmdenv for variables, and DIRS or py_files for modules",
     "hadoop_extra_args": "use jobconf for properties",
     "sort_bin": "keys are sorted by their bytes",
@@ -49,7 +49,7 @@ _SEPARATORS = (
     "mapreduce.output.textoutputformat.separator",
 )
 _KEY_PROPERTY = re.compile(r"^stream\.|comparator")  # These can redefine the key or its order.
-_ALL_FIELDS = str(1 << 30)
+_ALL_FIELDS = str(1 << 30)  # With this many key fields, the whole line is the key, so values are sorted too.
 
 
 class _OptionsRunner(MRJobRunner):  # type: ignore[misc]
@@ -84,7 +84,7 @@ def mrjob_job(target: str, arguments: Sequence[str], files: SideFiles, *, output
         _script_errors(script),
         script.started(script.path, [*arguments]) as job,
     ):
-        _check(job, output)
+        _check_supported(job, output)
         runner = _OptionsRunner(job)
         translator = _StepTranslator(script, job, runner, files)
         hadoop_steps = [translator.step(number) for number in range(runner._num_steps())]
@@ -127,7 +127,7 @@ def _script_errors(script: Script) -> Iterator[None]:
         raise SpecError(f"SCRIPT: {script.path}: {type(error).__name__}: {error}", traceback=trace) from error
 
 
-def _check(job: MRJob, output: str | None) -> None:
+def _check_supported(job: MRJob, output: str | None) -> None:
     """Raise SpecError for a job that cannot run as it would under mrjob."""
     name = type(job).__name__
     if job.is_task():
@@ -158,15 +158,19 @@ class _StepTranslator:
         self._runner = runner
         defaults = runner._default_opts()
         changed = [name for name, value in runner._opts.items() if value and value != defaults.get(name)]
-        for name in _REFUSED.keys() & changed:
-            raise SpecError(f"the mrjob option {name} is not supported, and could change the result; {_REFUSED[name]}")
+        for name in _UNSUPPORTED_OPTIONS.keys() & changed:
+            raise SpecError(
+                f"the mrjob option {name} is not supported, and could change the result; {_UNSUPPORTED_OPTIONS[name]}"
+            )
         self.ignored = [f"the mrjob option {name}" for name in sorted(changed) if name not in _USED_OPTS]
         self._imports = self._add_files(files)
-        self._partitioner = self._choose("PARTITIONER", job.partitioner(), steps.PARTITIONERS)
-        self._output_format = self._choose("HADOOP_OUTPUT_FORMAT", job.hadoop_output_format(), steps.OUTPUT_FORMATS)
+        self._partitioner = self._choose_class("PARTITIONER", job.partitioner(), steps.PARTITIONERS)
+        self._output_format = self._choose_class(
+            "HADOOP_OUTPUT_FORMAT", job.hadoop_output_format(), steps.OUTPUT_FORMATS
+        )
 
-    def _choose(self, option: str, name: str | None, allowed: Sequence[str]) -> str:
-        """Choose a class. An unknown class is refused, unless the user asked for a runner that ignores it."""
+    def _choose_class(self, option: str, name: str | None, allowed: Sequence[str]) -> str:
+        """Refuse an unknown Java class, unless the user asked for a runner that ignores it."""
         if name and class_name(name) not in allowed and self._job.options.runner in ("inline", "local"):
             logger.warning("%s = %s is ignored, as by mrjob's %s runner", option, name, self._runner.alias)
             name = None
@@ -264,6 +268,6 @@ class _StepTranslator:
     def input_format(self, first: HadoopStep) -> FileInputFormat:
         if self._runner._uses_input_manifest():
             return UnreadFiles()
-        kind = self._choose("HADOOP_INPUT_FORMAT", self._job.hadoop_input_format(), steps.INPUT_FORMATS)
+        kind = self._choose_class("HADOOP_INPUT_FORMAT", self._job.hadoop_input_format(), steps.INPUT_FORMATS)
         separator = steps.mapper_separator(kind, first.properties)
         return steps.input_format(kind, first.properties, separator=separator, splits_at_cr=False)

@@ -24,7 +24,15 @@ import msgspec
 from mrjob import protocol as protocols
 from mrjob.job import MRJob
 
-from jobrunner.compat.lines import BLOCK_BYTES, CombinedBlock, FieldSplit, groups_of, resized, runs_of, whole_lines
+from jobrunner.compat.lines import (
+    BLOCK_BYTES,
+    CombinedBlock,
+    FieldSplit,
+    groups_of,
+    resize_blocks,
+    runs_of,
+    whole_lines,
+)
 from jobrunner.compat.workspace import Workspace
 from jobrunner.data.storage.filesystem import open_input
 from jobrunner.engine.runtime.user_code import with_progress
@@ -137,7 +145,7 @@ class StepFunction(msgspec.Struct, frozen=True):
     def __call__(self, blocks: Iterator[bytes], workspace: Workspace) -> Iterator[bytes]:
         run = _FunctionRun(self, workspace)
         pairs = run.results(blocks)
-        if self.is_shuffled and run.keeps_plain_pairs:
+        if self.is_shuffled and run.can_group_before_encoding:
             pairs = yield from self._grouped(run, pairs, workspace)
         yield from run.encoded(pairs)
         for _ in blocks:  # Reading the input to its end also checks that it has not changed.
@@ -160,7 +168,7 @@ class StepFunction(msgspec.Struct, frozen=True):
             if self.combiner is not None:
                 combiner = _FunctionRun(self.combiner, workspace)
             if combiner is not None and combiner.groups_by_first_field:
-                results = combiner.call(combiner.watch((key, iter(values)) for key, values in groups))
+                results = combiner.call(combiner.report_progress((key, iter(values)) for key, values in groups))
                 yield from map(CombinedBlock, combiner.encoded(results))
             else:
                 yield from run.encoded_groups(groups)
@@ -230,26 +238,26 @@ class _FunctionRun:
         read_function = getattr(read, "__func__", None)
         self._reads_text = read_function is protocols.TextValueProtocol.read
         self.groups_by_first_field = self._role != "mapper" and is_inherited and read_function in _KEYED_READS
-        self.keeps_plain_pairs = _is_pure(write) and isinstance(write.__self__, protocols._KeyCachingProtocol)
+        self.can_group_before_encoding = _is_pure(write) and isinstance(write.__self__, protocols._KeyCachingProtocol)
 
     def redirected(self) -> contextlib.AbstractContextManager[None]:
         """Capture what the job prints. Use it only while the job's code runs, because filters are interleaved."""
         return _patched(sys, stdout=self._text_stdout, stderr=self._text_stderr)
 
-    def watch(self, items: Iterable[Item]) -> Iterator[Item]:
+    def report_progress(self, items: Iterable[Item]) -> Iterator[Item]:
         return with_progress(items, self._task.progress)
 
     def results(self, blocks: Iterator[bytes]) -> Iterator[Pair]:
         """Return the lazy results of the job's functions."""
-        blocks = map(_without_final_cr, blocks)
+        blocks = map(_strip_trailing_cr, blocks)
         if self.groups_by_first_field:  # mrjob would also merge adjacent keys that are equal, such as 1 and 1.0.
-            groups = groups_of(self.watch(runs_of(blocks, FieldSplit())))
+            groups = groups_of(self.report_progress(runs_of(blocks, FieldSplit())))
             return self.call(self._decoded(groups))
-        pairs = self.watch(chain.from_iterable(map(self._pairs_of, resized(blocks, _DECODED_BYTES))))
+        pairs = self.report_progress(chain.from_iterable(map(self._pairs_of, resize_blocks(blocks, _DECODED_BYTES))))
         if self._calls_mapper:
             return self.call(pairs)
         with self.redirected():
-            return self.watch(getattr(self._job, self._method)(pairs, self._step))
+            return self.report_progress(getattr(self._job, self._method)(pairs, self._step))
 
     def _pairs_of(self, block: bytes) -> Iterator[Pair]:
         if self._reads_text:
@@ -278,13 +286,12 @@ class _FunctionRun:
             if final:
                 yield final() or ()
 
-        return self.watch(chain.from_iterable(results()))
+        return self.report_progress(chain.from_iterable(results()))
 
     def encoded_groups(self, groups: Iterable[tuple[str, list[int]]]) -> Iterator[bytes]:
-        """Yield the lines of grouped pairs as blocks."""
 
         def lines() -> Iterator[bytes]:
-            for key, values in self.watch(groups):
+            for key, values in self.report_progress(groups):
                 if values.count(values[0]) < len(values):
                     yield from (self._write(key, value) + b"\n" for value in values)
                     continue
@@ -293,7 +300,7 @@ class _FunctionRun:
                 for remaining in range(len(values), 0, -step):
                     yield line * min(remaining, step)
 
-        return resized(lines(), BLOCK_BYTES)
+        return resize_blocks(lines(), BLOCK_BYTES)
 
     def encoded(self, pairs: Iterator[Pair]) -> Iterator[bytes]:
         """Yield blocks of encoded pairs, interleaved with any lines that the job prints."""
@@ -319,8 +326,7 @@ class _FunctionRun:
         self._stderr.finish()
 
 
-def _without_final_cr(block: bytes) -> bytes:
-    """Remove the carriage returns at the end of each line."""
+def _strip_trailing_cr(block: bytes) -> bytes:
     if b"\r\n" not in block:
         return block
     return re.sub(rb"\r+\n", b"\n", block)

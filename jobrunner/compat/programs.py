@@ -25,7 +25,7 @@ from jobrunner.support.errors import TaskError
 from jobrunner.support.system import portability
 
 _READ_BYTES = 1 << 20
-_BYTES_PER_S = 300e6  # `_ProgramRun._pace` sleeps as long as a pipe takes to fill at this speed.
+_BYTES_PER_S = 300e6  # `_ProgramRun._let_pipes_fill` sleeps as long as a pipe takes to fill at this speed.
 _POLL_S = 0.1
 _CHILD_GRACE_S = 5.0  # How long children may outlive a program. A shell does not wait for `>(command)`.
 _DRAIN_CHECKS = 4  # Enough to empty the pipes of a program that has exited.
@@ -65,8 +65,6 @@ class Program(msgspec.Struct, frozen=True):
 
 
 class _ProgramRun:
-    """One process of a Program."""
-
     def __init__(self, program: Program, workspace: Workspace) -> None:
         self._program = program
         self._workspace = workspace
@@ -158,10 +156,10 @@ class _ProgramRun:
                     yield data
                 else:
                     self._stderr.write(data)
-            self._pace(moved_bytes)
-            # Reset the attempt's timeout. `_check` detects hangs instead, and can report the program's stderr.
+            self._let_pipes_fill(moved_bytes)
+            # Reset the attempt's timeout. `_check_for_hang` replaces it, and can report the program's stderr.
             self._workspace.task.progress()
-            self._check(idle_s)
+            self._check_for_hang(idle_s)
         self._check_status()
         self._stderr.finish()
         for _ in blocks:  # A program such as `head` may succeed without reading all of its input.
@@ -177,8 +175,8 @@ class _ProgramRun:
             self._process.wait(_POLL_S)
         return []
 
-    def _pace(self, moved_bytes: int) -> None:
-        """Let data accumulate. Waking up for each small write of a program would cost more than handling the data."""
+    def _let_pipes_fill(self, moved_bytes: int) -> None:
+        """Sleep briefly. Waking up for each small write of a program would cost more than handling the data."""
         if 0 < moved_bytes < self._pipe_bytes // 2:
             time.sleep(self._pipe_bytes / _BYTES_PER_S)
 
@@ -200,7 +198,7 @@ class _ProgramRun:
             self._group_has_ended = not portability.group_alive(self._process.pid)
         return self._group_has_ended
 
-    def _check(self, idle_s: float) -> None:
+    def _check_for_hang(self, idle_s: float) -> None:
         """Raise ProgramFailed if the program hangs, or if its children outlive it for too long."""
         if self._process.poll() is None:
             if idle_s >= self._timeout_s:

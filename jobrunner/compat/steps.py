@@ -67,7 +67,9 @@ def input_format(kind: str, properties: Properties, *, separator: bytes | None, 
         options["lines_per_task"] = properties.integer("mapreduce.input.lineinputformat.linespermap", 1)
     elif kind == "TextInputFormat":
         options["delimiter"] = os.fsencode(properties.text("textinputformat.record.delimiter"))
-    return TextLines(separator=separator, shares_tasks=kind.startswith("Combine"), split_bytes_min=bytes_min, **options)
+    return TextLines(
+        separator=separator, combines_files=kind.startswith("Combine"), split_bytes_min=bytes_min, **options
+    )
 
 
 def mapper_separator(kind: str, properties: Properties) -> bytes | None:
@@ -109,13 +111,15 @@ class HadoopStep(msgspec.Struct, frozen=True, kw_only=True):
     keeps_lines: bool = False
     file_scheme: str = "file:"
 
-    def pipelines(self, files: tuple[str, ...], reduces: str, *, is_last: bool) -> tuple[Pipeline, Pipeline | None]:
-        """Return the map function and the reduce function. `reduces` names the reduce stage. Raises SpecError."""
+    def pipelines(
+        self, files: tuple[str, ...], reduce_stage: str, *, is_last: bool
+    ) -> tuple[Pipeline, Pipeline | None]:
+        """Return the map function and the reduce function. Raises SpecError."""
         setup = TaskSetup(
             files=files,
             properties=self.properties.values,
             variables=self.variables,
-            reduces=reduces,
+            reduce_stage=reduce_stage,
             file_scheme=self.file_scheme,
         )
         filters = self.mapper.filters
@@ -231,8 +235,8 @@ def build_job(
     last = ""
     for number, step in enumerate(steps, 1):
         prefix = f"{number}-" if len(steps) > 1 else ""
-        reduces = f"{prefix}reduce" if step.reducer else ""
-        mapper, reducer = step.pipelines(files.top_names, reduces, is_last=number == len(steps))
+        reduce_stage = f"{prefix}reduce" if step.reducer else ""
+        mapper, reducer = step.pipelines(files.top_names, reduce_stage, is_last=number == len(steps))
         label = "the mapper and the combiner" if step.combiner else "the mapper"
         if last:
             last = builder.map(f"{prefix}map", mapper, last, label=label)
@@ -240,7 +244,8 @@ def build_job(
             last = builder.read(f"{prefix}map", urls, mapper, format=format, label=label)
         if reducer is not None:
             partition = mapper.sink.partitioner
-            last = builder.reduce(reduces, reducer, last, tasks=step.reducers, partition=partition, label="the reducer")
+            label = "the reducer"
+            last = builder.reduce(reduce_stage, reducer, last, tasks=step.reducers, partition=partition, label=label)
     settings = _settings([step.properties for step in steps])
     # Readers detect the codec, so the compression properties can be ignored.
     if steps[-1].output_format == "SequenceFileOutputFormat":

@@ -21,12 +21,12 @@ from jobrunner.compat.lines import (
     CombinedBlock,
     FieldSplit,
     block_of,
-    cells,
     joined,
-    resized,
+    numbers_as_bytes,
+    resize_blocks,
     split_lines,
-    trailing_numbers,
-    unterminated,
+    strip_newlines,
+    trailing_uint32,
 )
 from jobrunner.compat.workspace import Filter, TaskSetup, Workspace
 from jobrunner.data.formats.lazy_imports import arrow, np, pa, pc
@@ -41,7 +41,7 @@ def _pairs(keys: pa.Array, values: pa.Array) -> pa.RecordBatch:
 
 def _chunks(blocks: Iterator[bytes], workspace: Workspace) -> Iterator[bytes]:
     limits = workspace.task.plan.stage(workspace.task.stage).shuffle
-    return resized(blocks, min(_CHUNK_BYTES, limits.buffer_bytes // 2, limits.record_bytes_max // 4))
+    return resize_blocks(blocks, min(_CHUNK_BYTES, limits.buffer_bytes // 2, limits.record_bytes_max // 4))
 
 
 class ShuffleSink(msgspec.Struct, frozen=True):
@@ -63,7 +63,7 @@ class ShuffleSink(msgspec.Struct, frozen=True):
         if self.separator is not None:
             lines = joined(keys, self.separator, values, b"\n")
         keys = keys.dictionary_encode()
-        if len(keys.dictionary) == len(lines):
+        if len(keys.dictionary) == len(lines):  # Each key has one distinct line, so store it once with a count.
             blocks = lines
             repeats = np.bincount(line_numbers)
         else:
@@ -75,14 +75,14 @@ class ShuffleSink(msgspec.Struct, frozen=True):
             bounds = np.append(0, np.cumsum(np.bincount(key_numbers)))
             blocks = arrow.wrap_binary(data, offsets[bounds])
             repeats = np.ones(len(blocks), np.int64)
-        return self.partitioner.shuffle_keys(keys.dictionary), joined(blocks, cells(repeats.astype(">u4")))
+        return self.partitioner.shuffle_keys(keys.dictionary), joined(blocks, numbers_as_bytes(repeats.astype(">u4")))
 
 
 def _expand_values(values: pa.Array) -> Iterator[bytes]:
     """Yield the lines in a column of shuffle values, in blocks of limited size."""
     data, offsets = arrow.binary_contents(values)
     blocks = arrow.binary_spans(data, offsets[:-1], offsets[1:] - 4)
-    repeats = trailing_numbers(values).astype(np.int64)
+    repeats = trailing_uint32(values).astype(np.int64)
     totals = np.cumsum((np.diff(offsets) - 4) * repeats)
     ends = np.flatnonzero(np.diff(totals // BLOCK_BYTES)) + 1
     for start, end in pairwise([0, *ends.tolist(), len(values)]):
@@ -121,9 +121,9 @@ class OutputSink(msgspec.Struct, frozen=True):
     separator: bytes | None = None
 
     def __call__(self, blocks: Iterator[bytes], workspace: Workspace) -> Iterator[pa.RecordBatch]:
-        for lines in map(split_lines, resized(blocks, BLOCK_BYTES)):
+        for lines in map(split_lines, resize_blocks(blocks, BLOCK_BYTES)):
             if self.fields is None:
-                yield _pairs(unterminated(lines), pa.nulls(len(lines)))
+                yield _pairs(strip_newlines(lines), pa.nulls(len(lines)))
                 continue
             keys, values = self.fields.split(lines)
             if self.separator is not None:
@@ -142,7 +142,7 @@ def _strings(column: pa.Array) -> pa.Array:
 def next_step(blocks: Iterator[bytes], workspace: Workspace) -> Iterator[pa.RecordBatch]:
     """A sink for the input of the next step. All keys are equal, so the lines keep their order."""
     limit = workspace.task.plan.stage(workspace.task.stage).shuffle.record_bytes_max
-    for block in resized(blocks, min(BLOCK_BYTES, limit // 2)):
+    for block in resize_blocks(blocks, min(BLOCK_BYTES, limit // 2)):
         yield _pairs(arrow.wrap_binary(b"", [0, 0]), arrow.wrap_binary(block, [0, len(block)]))
 
 

@@ -26,17 +26,17 @@ _COUNTER = re.compile(r"counter:([^,]*),([^,]*),([+-]?\d+)\s*", re.ASCII)
 class TaskSetup(msgspec.Struct, frozen=True):
     """The part of a Workspace that is the same for all tasks of a step.
 
-    files:       Names of the shipped files, directories and archives.
-    properties:  The job's Hadoop properties.
-    variables:   Further environment variables, which take precedence.
-    reduces:     The name of the step's reduce stage, or "".
-    file_scheme: The prefix of a local input file's path in the environment.
+    files:        Names of the shipped files, directories and archives.
+    properties:   The job's Hadoop properties.
+    variables:    Further environment variables, which take precedence.
+    reduce_stage: The name of the step's reduce stage, or "".
+    file_scheme:  The prefix of a local input file's path in the environment.
     """
 
     files: tuple[str, ...]
     properties: dict[str, str]
     variables: dict[str, str]
-    reduces: str = ""
+    reduce_stage: str = ""
     file_scheme: str = "file:"
 
 
@@ -66,7 +66,7 @@ class Workspace(contextlib.ExitStack):
     def input_file(self) -> str:
         """The path or URL of a map task's file, as it was listed: a symbolic link is not resolved."""
         plan = self.task.plan
-        file = plan.split(plan.split_of(self.task.attempt_id)).files[0]
+        file = plan.split(plan.split_index(self.task.attempt_id)).files[0]
         is_link = isinstance(file, InputFile) and file.link
         url: str = file.link if is_link else file.url
         return url
@@ -94,8 +94,8 @@ class Workspace(contextlib.ExitStack):
     def _task_properties(self) -> dict[str, str]:
         task = self.task
         plan = self.task.plan
-        reduces = self._setup.reduces
-        is_map = task.stage != reduces
+        reduce_stage = self._setup.reduce_stage
+        is_map = task.stage != reduce_stage
         # Each Hadoop job has one map stage.
         map_stages = [stage for stage in plan.stages if stage.kind is TaskKind.MAP]
         stage_plan = plan.stage(task.stage)
@@ -107,7 +107,7 @@ class Workspace(contextlib.ExitStack):
             "mapreduce.job.id": f"job_{job}",
             "mapreduce.job.name": plan.name,
             "mapreduce.job.maps": str(map_stage.tasks),
-            "mapreduce.job.reduces": str(plan.stage(reduces).tasks if reduces else 0),
+            "mapreduce.job.reduces": str(plan.stage(reduce_stage).tasks if reduce_stage else 0),
             "mapreduce.job.local.dir": self.temporary,
             "mapreduce.task.id": f"task_{name}",
             "mapreduce.task.attempt.id": f"attempt_{name}_{task.attempt}",

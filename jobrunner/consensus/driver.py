@@ -13,8 +13,8 @@ Each cycle therefore starts with the step on the critical path:
 If the disk is slow, the save runs in a thread (`storage/log_writer.py`) and the cycle continues without it.
 
 Received messages take precedence over deadlines: when the timer fires, the loop first gets a few iterations to read
-them. If the process was suspended or the loop was blocked for more than about half an election timeout, that gap counts
-toward no deadline.
+them. If the process was suspended or the loop was blocked for more than about half an election timeout, that gap does
+not count toward any deadline.
 
 All methods must be called on the loop's thread. `on_fatal` is called once, on a disk failure or corrupt data. After
 that, the member sends, applies and serves nothing.
@@ -224,7 +224,7 @@ logger = logging.getLogger(__name__)
 
 APPLY_SECONDS_MAX = 0.002  # Yield to the event loop after applying for this long.
 APPLY_BYTES_MAX = 262_144
-TURNS_BEFORE_TICK = 3  # Loop iterations from a readable socket to a processed message, plus one.
+ITERATIONS_BEFORE_TICK = 3  # Loop iterations from a readable socket to a processed message, plus one.
 STOP_SECONDS_MAX = 5.0
 
 
@@ -272,11 +272,11 @@ class Driver:
         # The last value reported to `on_members`.
         self._reported_members: tuple[Membership, bool, tuple[MemberId, ...]] | None = None
         self._running = False
-        self._cycle_due = False
-        self._counted_until = 0.0  # Clock time up to which the engine has been advanced.
+        self._is_cycle_scheduled = False
+        self._advanced_until = 0.0  # Clock time up to which the engine has been advanced.
         self._current_at = -math.inf  # Every entry that was committed by this time has been applied.
-        self._goal_index = 0  # The group's commit index at the time `_goal_at`.
-        self._goal_at = -math.inf
+        self._sampled_commit = 0  # The group's commit index at the time `_sampled_at`.
+        self._sampled_at = -math.inf
         self._unconfirmed_until = -math.inf  # After a long pause, the engine's view is not trusted before this time.
         self._timer: asyncio.TimerHandle | None = None
         self._timer_due = 0.0
@@ -294,7 +294,7 @@ class Driver:
 
     async def start(self, campaign: bool = False) -> None:
         """Start the member. With `campaign`, start an election immediately, as a new group's first master does."""
-        self._counted_until = self._clock.now()
+        self._advanced_until = self._clock.now()
         self._running = True
         if campaign:
             self._engine.campaign()
@@ -380,7 +380,9 @@ class Driver:
         """Process a message from another member. Raises Refused if it is not valid in this protocol."""
         decoded = self._engine.decode(message)
         commit_before = self._engine.commit_index
-        self._handle(lambda: self._engine.step(sender, decoded), lambda: self._is_due(sender, decoded, commit_before))
+        self._handle(
+            lambda: self._engine.step(sender, decoded), lambda: self._needs_cycle(sender, decoded, commit_before)
+        )
 
     def peer_disconnected(self, member: MemberId) -> None:
         """Handle a closed connection to `member`. If it is the leader, an election starts soon."""
@@ -392,7 +394,6 @@ class Driver:
         self._handle(lambda: self._engine.peer_connected(member))
 
     def report_unreachable(self, member: MemberId) -> None:
-        """Report that a message to `member` was dropped."""
         # The transport calls this inside `send`, so a cycle is already running.
         self._engine.report_unreachable(member)
 
@@ -404,23 +405,23 @@ class Driver:
 
     def stale_s(self) -> float:
         """Return the time since this member's state was last current, or infinity if it has never been."""
-        self._handle(self._note_current, is_due=lambda: False)
+        self._handle(self._update_staleness, needs_cycle=lambda: False)
         return self._clock.now() - self._current_at
 
-    def _note_current(self) -> None:
-        """Update `_current_at`.
+    def _update_staleness(self) -> None:
+        """Update `_current_at`, the time at which the state was last known to be current.
 
         A busy member may always lag slightly, so it samples the group's commit index. Once it has applied that index,
         its state is current as of the time of the sample.
         """
         now = self._clock.now()
         applied = self._engine.applied_index
-        if applied >= self._goal_index:
-            self._current_at = self._goal_at
+        if applied >= self._sampled_commit:
+            self._current_at = self._sampled_at
             commit = current_commit(self._engine)
             if commit is not None and now >= self._unconfirmed_until:
-                self._goal_index = commit
-                self._goal_at = now
+                self._sampled_commit = commit
+                self._sampled_at = now
                 if applied >= commit:
                     self._current_at = now
 
@@ -430,19 +431,19 @@ class Driver:
 
     # --- the cycle ---
 
-    def _handle(self, event: Callable[[], None], is_due: Callable[[], bool] = lambda: True) -> None:
-        """Advance the clock and run `event`. Schedule a cycle if `is_due` returns True."""
+    def _handle(self, event: Callable[[], None], needs_cycle: Callable[[], bool] = lambda: True) -> None:
+        """Advance the clock and run `event`. Schedule a cycle if `needs_cycle` returns True."""
         if not self._running:
             return
         try:
             self._advance()
             event()
-            if is_due():
+            if needs_cycle():
                 self._schedule()
         except Exception as error:
             self._fatal(error)
 
-    def _is_due(self, sender: MemberId, message: ConsensusMessage, commit_before: int) -> bool:
+    def _needs_cycle(self, sender: MemberId, message: ConsensusMessage, commit_before: int) -> bool:
         """Return whether a message may have created work for a cycle.
 
         The most frequent message creates none: the last follower's acknowledgement of entries that are already
@@ -457,12 +458,12 @@ class Driver:
         return not has_whole_log or has_committed or role.transfer is not None or bool(role.leaving)
 
     def _schedule(self) -> None:
-        if self._running and not self._cycle_due:
-            self._cycle_due = True
+        if self._running and not self._is_cycle_scheduled:
+            self._is_cycle_scheduled = True
             self._loop.call_soon(self._cycle)
 
     def _cycle(self) -> None:
-        self._cycle_due = False
+        self._is_cycle_scheduled = False
         if not self._running:
             return
         try:
@@ -502,7 +503,7 @@ class Driver:
 
     def _apply(self) -> bool:
         """Apply a batch of committed entries and run the dependent work. Return whether a proposal completed."""
-        completed = self._apply_page()
+        completed = self._apply_batch()
         self._reads.serve()
         self._begin_snapshot()
         self._report_role()
@@ -518,7 +519,7 @@ class Driver:
                 data = encode_message(send.message)
             self._transport.send(send.to, data, send.bulk)
 
-    def _apply_page(self) -> bool:
+    def _apply_batch(self) -> bool:
         """Apply committed entries for one time slice. Return whether a proposal completed."""
         engine = self._engine
         callbacks = self._proposals.in_log
@@ -618,16 +619,16 @@ class Driver:
 
     def _advance(self) -> None:
         """Advance the engine's clock by the elapsed time, or skip it if the process was paused."""
-        elapsed_ms = int((self._clock.now() - self._counted_until) * 1000)
+        elapsed_ms = int((self._clock.now() - self._advanced_until) * 1000)
         if elapsed_ms > self._settings.heartbeat_ms + self._settings.election_ms // 2:
-            self._counted_until = self._clock.now()
+            self._advanced_until = self._clock.now()
             logger.warning("the process was paused or blocked for %d ms", elapsed_ms)
             self._engine.skip_gap(elapsed_ms)
             detection_ms = 2 * self._settings.election_ms
             if elapsed_ms > detection_ms:  # The engine needs this long to notice that its leader or quorum has gone.
                 self._unconfirmed_until = self._clock.now() + detection_ms / 1000
         elif elapsed_ms > 0:
-            self._counted_until += elapsed_ms / 1000
+            self._advanced_until += elapsed_ms / 1000
             self._engine.advance(elapsed_ms)
 
     def _arm_timer(self) -> None:
@@ -635,20 +636,20 @@ class Driver:
         wait_s = min(max(self._engine.wait_ms(), 1), self._settings.heartbeat_ms) / 1000
         due_at = self._clock.now() + wait_s
         if self._timer is not None:
-            if self._timer_due <= due_at + 0.0005:
+            if self._timer_due <= due_at + 0.0005:  # Not worth resetting for less than half a millisecond.
                 return
             self._timer.cancel()
         self._timer_due = due_at
-        self._timer = self._loop.call_later(wait_s, self._on_timer, TURNS_BEFORE_TICK)
+        self._timer = self._loop.call_later(wait_s, self._on_timer, ITERATIONS_BEFORE_TICK)
 
-    def _on_timer(self, turns: int) -> None:
-        if turns:
-            self._loop.call_soon(self._on_timer, turns - 1)
+    def _on_timer(self, iterations_left: int) -> None:
+        if iterations_left:
+            self._loop.call_soon(self._on_timer, iterations_left - 1)
             return
         self._timer = None
         if self._running:
             self._handle(self._engine.tick)
-            self._note_current()
+            self._update_staleness()
 
     # --- storage ---
 
@@ -661,11 +662,11 @@ class Driver:
             if (done := self._writer.save(save, messages)) is not None:
                 self._saved(done)
 
-        def is_due() -> bool:  # A redundant cycle after every save would cost as much as the save.
+        def needs_cycle() -> bool:  # A redundant cycle after every save would cost as much as the save.
             is_behind = engine.applied_index < engine.commit_index and not apply_follows
             return is_behind or engine.role is not role or engine.log.has_unsaved
 
-        self._handle(make_durable, is_due)
+        self._handle(make_durable, needs_cycle)
 
     def _saved_in_thread(self, done: DurableSave) -> None:
         self._handle(lambda: self._saved(done))

@@ -15,6 +15,6 @@ Scheduling, the shuffle, recovery and the commit are those of any job. Operators
 only the user's functions and options, never a line number or a stage name, so that an unrelated edit of the user's
 program does not change their pickles.
 
-May use: `client` and all below it. A submitter imports pyarrow and numpy only for a plan with a schema.
+May use: `client` and the layers below it. A submitter imports pyarrow and numpy only for a plan with a schema.
 Start reading at `dataset.py`.
 """

@@ -3,8 +3,8 @@
     each check ─► RecordFindings ─► CheckVerdict, in one task ─(broadcast)─► the stages that write
 
 `CheckVerdict` emits no records. Its broadcast edge keeps the output from being written before all checks have passed,
-and makes the masters repeat the checks if lost rows are recomputed differently. `min_rows` needs no stage, because the
-job's counters have the number of rows.
+and makes the masters repeat the checks if lost rows are recomputed differently. `min_rows` needs no stage: it is
+compared with a job counter, which `RecordCounter` or `RowCounter` increments.
 """
 
 from collections import Counter, defaultdict
@@ -17,7 +17,7 @@ from jobrunner.engine.functions.context import task
 from jobrunner.engine.runtime.user_code import with_progress
 from jobrunner.support.error_text import counted
 from jobrunner.support.errors import Fatal
-from jobrunner.support.spec.file_counts import TO_WRITE
+from jobrunner.support.spec.file_counts import ROWS_TO_WRITE
 
 Finding = tuple[str, int, list[str]]  # The check's name, the number of offending rows in one task, and examples.
 
@@ -77,7 +77,7 @@ class RecordCounter(Operator, frozen=True):
         for record in items:
             rows += 1
             yield record
-        task().count(TO_WRITE, rows)
+        task().count(ROWS_TO_WRITE, rows)
 
 
 class RowCounter(OnBatches, frozen=True):
@@ -85,5 +85,5 @@ class RowCounter(OnBatches, frozen=True):
 
     def run(self, items: Iterator["pa.RecordBatch"]) -> Iterator["pa.RecordBatch"]:
         for batch in items:
-            task().count(TO_WRITE, len(batch))
+            task().count(ROWS_TO_WRITE, len(batch))
             yield batch

@@ -25,7 +25,7 @@ from jobrunner.dataset.expressions.tree import Column, Expression, col, function
 from jobrunner.dataset.plan import Node
 from jobrunner.dataset.planning.deferred import DeferredPlan
 from jobrunner.dataset.planning.schemas import resolve
-from jobrunner.dataset.spellings import DATASET_FIXES, GROUP_FIXES, no_attribute
+from jobrunner.dataset.spellings import DATASET_FIXES, GROUP_FIXES, missing_attribute_error
 from jobrunner.engine.functions.rate_limit import RETRY_DELAY_S, CallLimits
 from jobrunner.engine.functions.reducers import BuiltinReducer, Reducer
 from jobrunner.engine.functions.traits import is_async, is_batch, is_stage_function
@@ -109,7 +109,7 @@ class Dataset(Generic[T]):
 
     def _repr_html_(self) -> str:
         """Render the schema and the plan for a notebook, and the first rows if that calls none of your functions."""
-        return results.notebook_html(self._node, self._limited(results.PREVIEW_ROWS))
+        return results.notebook_html(self._node, self._limit_node(results.PREVIEW_ROWS))
 
     @property
     @public_call
@@ -134,7 +134,7 @@ class Dataset(Generic[T]):
         __iter__ = None  # Python would otherwise iterate through `__getitem__`.
 
         def __getattr__(self, name):
-            raise no_attribute(self, name, DATASET_FIXES)
+            raise missing_attribute_error(self, name, DATASET_FIXES)
 
         def __getitem__(self, key):
             raise TypeError('a Dataset has no [...]; use select() or filter(), and col("name") for a column')
@@ -296,7 +296,7 @@ class Dataset(Generic[T]):
             return self._apply("filter", fn, concurrency, rate_limit, policy=policy, retry_delay_s=delay_s)
         refuse_policy(policy, "with an expression, which calls no function for each record")
         check_call_limits(concurrency, rate_limit, [])
-        return Dataset(nodes.FilterNode(_called_with("filter", str(fn), [fn]), (self._node,), fn))
+        return Dataset(nodes.FilterNode(_call_site_with_expressions("filter", str(fn), [fn]), (self._node,), fn))
 
     def map_batches(
         self,
@@ -381,7 +381,7 @@ class Dataset(Generic[T]):
             in_threads=(concurrency or 1) > 1 and not is_async(fn),
             retry_delay_s=retry_delay_s,
         )
-        call = nodes.called(method, short_name(fn), short_name(fn))
+        call = nodes.call_site(method, short_name(fn), short_name(fn))
         return Dataset(nodes.MapNode(call, (self._node,), method, fn, limits, schema, policy, **options))
 
     # --- columns -----------------------------------------------------------------------------------------------------
@@ -398,7 +398,10 @@ class Dataset(Generic[T]):
         copied = _column_names("select", names)
         columns = [(name, col(name)) for name in copied] + _named_expressions("select", expressions)
         _column_names("select", [name for name, _ in columns], minimum=1)
-        arguments = [*map(repr, copied), *(f"{name}={expression}" for name, expression in columns[len(copied) :])]
+        arguments = [
+            *map(repr, copied),
+            *(f"{name}={expression}" for name, expression in columns[len(copied) :]),
+        ]
         return self._project(nodes.Projection(dict(columns), keeps_others=False), "select", ", ".join(arguments))
 
     def with_columns(self, /, **expressions: Expression | str) -> "Dataset[Row]":
@@ -442,7 +445,7 @@ class Dataset(Generic[T]):
             [{'id': 1, 'tag': 'a'}, {'id': 1, 'tag': 'b'}]
         """
         (name,) = _column_names("explode", [name])
-        return Dataset(nodes.ExplodeNode(nodes.called("explode", repr(name)), (self._node,), name))
+        return Dataset(nodes.ExplodeNode(nodes.call_site("explode", repr(name)), (self._node,), name))
 
     def unnest(self, name: str) -> "Dataset[Row]":
         """Return a dataset in which the fields of the struct or dict `name` are columns. Their names must be unused.
@@ -455,7 +458,7 @@ class Dataset(Generic[T]):
         return self._project(nodes.Projection(unnested=names), "unnest", repr(names[0]))
 
     def _project(self, projection: nodes.Projection, method: str, arguments: str) -> "Dataset[Row]":
-        call = _called_with(method, arguments, projection.computed.values())
+        call = _call_site_with_expressions(method, arguments, projection.computed.values())
         return Dataset(nodes.ProjectNode(call, (self._node,), projection))
 
     # --- with a shuffle ----------------------------------------------------------------------------------------------
@@ -535,7 +538,7 @@ class Dataset(Generic[T]):
         keys = f"on={left}"
         if str(right) != str(left):
             keys += f", right_on={right}"
-        call = nodes.called("join", f"{keys}, how={how!r}")
+        call = nodes.call_site("join", f"{keys}, how={how!r}")
         if left.function is None and right.function is None:  # Treat the keys "id" and ["id"] as equivalent.
             left = replace(left, is_tuple=len(left.fields) > 1)
             right = replace(right, is_tuple=len(right.fields) > 1)
@@ -561,12 +564,12 @@ class Dataset(Generic[T]):
             [{'id': 1, 'n': 5}]
         """
         if more:
-            parsed = nodes.parse_key("distinct", [key, *more])
+            parsed_key = nodes.parse_key("distinct", [key, *more])
         elif key is None:
-            parsed = _whole_record("distinct")
+            parsed_key = _whole_record_key("distinct")
         else:
-            parsed = nodes.parse_key("distinct", key)
-        return Dataset(nodes.DistinctNode(nodes.called("distinct", str(parsed)), (self._node,), parsed))
+            parsed_key = nodes.parse_key("distinct", key)
+        return Dataset(nodes.DistinctNode(nodes.call_site("distinct", str(parsed_key)), (self._node,), parsed_key))
 
     def sort(self, key: KeyOf[T] | None = None, descending: bool | Sequence[bool] = False) -> "Dataset[T]":
         """Return a dataset that is sorted by a key. The sort is stable, and None is always last.
@@ -580,11 +583,11 @@ class Dataset(Generic[T]):
             [{'n': 5}, {'n': 1}, {'n': None}]
         """
         if key is None:
-            parsed = _whole_record("sort")
+            parsed_key = _whole_record_key("sort")
         else:
-            parsed = nodes.parse_key("sort", key)
-        descending = _directions("sort", descending, parsed)
-        return Dataset(nodes.SortNode(nodes.called("sort", str(parsed)), (self._node,), parsed, descending))
+            parsed_key = nodes.parse_key("sort", key)
+        descending = _parse_directions("sort", descending, parsed_key)
+        return Dataset(nodes.SortNode(nodes.call_site("sort", str(parsed_key)), (self._node,), parsed_key, descending))
 
     def shuffle(self, seed: int | None = None) -> "Dataset[T]":
         """Put all records in a random order.
@@ -605,7 +608,7 @@ class Dataset(Generic[T]):
         """
         if seed is not None:
             _check_count("seed", seed, minimum=0)
-        return Dataset(nodes.ShuffleNode(nodes.called("shuffle", f"seed={seed}"), (self._node,), seed))
+        return Dataset(nodes.ShuffleNode(nodes.call_site("shuffle", f"seed={seed}"), (self._node,), seed))
 
     # --- others ------------------------------------------------------------------------------------------------------
 
@@ -617,7 +620,7 @@ class Dataset(Generic[T]):
             [1, 2, 2]
         """
         _check_dataset("union", other)
-        return Dataset(nodes.UnionNode(nodes.called("union"), (self._node, other._node)))
+        return Dataset(nodes.UnionNode(nodes.call_site("union"), (self._node, other._node)))
 
     def limit(self, n: int, offset: int = 0) -> "Dataset[T]":
         """Return a dataset of at most `n` records, after skipping the first `offset` records of the whole dataset.
@@ -630,13 +633,13 @@ class Dataset(Generic[T]):
         """
         _check_count("the argument of limit()", n, minimum=0)
         _check_count("offset=", offset, minimum=0)
-        return Dataset(self._limited(min(n, sys.maxsize - offset), offset))
+        return Dataset(self._limit_node(min(n, sys.maxsize - offset), offset))
 
-    def _limited(self, n: int, offset: int = 0) -> nodes.LimitNode:
+    def _limit_node(self, n: int, offset: int = 0) -> nodes.LimitNode:
         arguments = str(n)
         if offset:
             arguments += f", offset={offset}"
-        return nodes.LimitNode(nodes.called("limit", arguments), (self._node,), n, offset)
+        return nodes.LimitNode(nodes.call_site("limit", arguments), (self._node,), n, offset)
 
     def sample(self, fraction: float, seed: int = 0) -> "Dataset[T]":
         """Return a dataset that keeps each record with the probability `fraction`, from 0 to 1.
@@ -651,9 +654,8 @@ class Dataset(Generic[T]):
         if isinstance(fraction, bool) or not isinstance(fraction, int | float) or not 0 <= fraction <= 1:
             raise SpecError(f"sample() takes a fraction from 0 to 1, not {fraction!r}; for a count, add limit()")
         _check_count("seed=", seed, minimum=0)
-        return Dataset(
-            nodes.SampleNode(nodes.called("sample", f"{fraction}, seed={seed}"), (self._node,), float(fraction), seed)
-        )
+        call = nodes.call_site("sample", f"{fraction}, seed={seed}")
+        return Dataset(nodes.SampleNode(call, (self._node,), float(fraction), seed))
 
     def explain(self) -> str:
         """Return a description of the job's stages, with the functions in each.
@@ -672,16 +674,16 @@ class Dataset(Generic[T]):
 
         Args:
             output_format: A name such as "parquet", or a format such as `Delta(mode="append")`.
-            **options: `name` and `outputs` as in `Job`, and from `RunOptions`: `checks`, `min_rows` and "Tasks".
+            **options: `name` and `outputs` as in `Job`; `checks`, `min_rows` and the "Tasks" group of `RunOptions`.
 
         Examples:
             >>> job = jr.from_items([{"n": 1}]).to_job("parquet", name="numbers")
             >>> result = job.run(output="numbers")
         """
-        plan = self._deferred(options.pop("checks", None), options.pop("min_rows", None))
+        plan = self._deferred_plan(options.pop("checks", None), options.pop("min_rows", None))
         return plan.to_job(output_format, **options)
 
-    def _deferred(
+    def _deferred_plan(
         self, checks: Mapping[str, "Dataset[Any]"] | None, min_rows: int | None, compression: str | None = None
     ) -> DeferredPlan:
         if min_rows is not None:
@@ -697,7 +699,7 @@ class Dataset(Generic[T]):
                         f"but it has {name!r:.200}: {check!r:.200}"
                     )
             inputs = (root, *(check._node for check in checks.values()))
-            root = nodes.CheckedNode(nodes.called("checks", ", ".join(map(repr, checks))), inputs, tuple(checks))
+            root = nodes.CheckedNode(nodes.call_site("checks", ", ".join(map(repr, checks))), inputs, tuple(checks))
         return DeferredPlan(root, min_rows=min_rows or 0, compression=compression)
 
     # --- running the job ---------------------------------------------------------------------------------------------
@@ -718,7 +720,7 @@ class Dataset(Generic[T]):
             [0, 1, 2]
         """
         _check_count("the argument of take()", n, minimum=0)
-        return self._runs.collect(self._limited(n), options)
+        return self._runs.collect(self._limit_node(n), options)
 
     def collect(self, **options: Unpack[CollectOptions]) -> list[T]:
         """Run the job and return all records as a list. They must be picklable and fit in this process's memory.
@@ -758,7 +760,7 @@ class Dataset(Generic[T]):
         """
         _check_count("the argument of show()", n, minimum=0)
         options = results.collect_options(options)
-        print(results.as_text(self._runs.first_rows(self._limited(n), options)))
+        print(results.as_text(self._runs.first_rows(self._limit_node(n), options)))
 
     def to_arrow(self, **options: Unpack[CollectOptions]) -> "pa.Table":
         """Run the job and return all rows as a `pyarrow.Table`, which must fit in this process's memory.
@@ -846,7 +848,7 @@ class Dataset(Generic[T]):
     ) -> "JobResult":
         if compression is not None:
             choice(*get_args(TextCompression)).parse("compression", compression)
-        plan = self._deferred(options.pop("checks", None), options.pop("min_rows", None), compression)
+        plan = self._deferred_plan(options.pop("checks", None), options.pop("min_rows", None), compression)
         return self._runs.write(plan, url, format, mode, options)
 
     def write_parquet(
@@ -1143,7 +1145,7 @@ class GroupedDataset(Generic[T]):
     if not TYPE_CHECKING:
 
         def __getattr__(self, name):
-            raise no_attribute(self, name, GROUP_FIXES)
+            raise missing_attribute_error(self, name, GROUP_FIXES)
 
     def aggregate(self, /, **reducers: Reducer) -> Dataset[Row]:
         """Return a dataset with one row for each group: the key's fields, and the result of each reducer.
@@ -1174,9 +1176,8 @@ class GroupedDataset(Generic[T]):
         arguments = [f"{name}={reducer}" for name, reducer in reducers.items()]
         if key_names:
             arguments.insert(0, f"by {self._key}")
-        return Dataset(
-            nodes.AggregateNode(nodes.called("aggregate", ", ".join(arguments)), (self._node,), self._key, reducers)
-        )
+        call = nodes.call_site("aggregate", ", ".join(arguments))
+        return Dataset(nodes.AggregateNode(call, (self._node,), self._key, reducers))
 
     @overload
     def map_groups(
@@ -1245,20 +1246,20 @@ class GroupedDataset(Generic[T]):
         order = None
         if sort_by is not None:
             order = nodes.parse_key("map_groups", sort_by)
-            descending = _directions("map_groups", descending, order)
+            descending = _parse_directions("map_groups", descending, order)
         elif descending is not False:
             raise SpecError("map_groups: descending= needs sort_by=")
-        call = nodes.called("map_groups", f"by {self._key}, {short_name(fn)}", short_name(fn))
+        call = nodes.call_site("map_groups", f"by {self._key}, {short_name(fn)}", short_name(fn))
         resources = StepResources.read(cpus=cpus, memory=memory, gpus=gpus)
         return Dataset(nodes.MapGroupsNode(call, (self._node,), self._key, fn, order, descending, schema, resources))
 
 
-def _called_with(method: str, arguments: str, expressions: Iterable[Expression]) -> nodes.CallSite:
+def _call_site_with_expressions(method: str, arguments: str, expressions: Iterable[Expression]) -> nodes.CallSite:
     names = (short_name(function) for expression in expressions for function in functions_in(expression))
-    return nodes.called(method, arguments, next(names, ""))
+    return nodes.call_site(method, arguments, next(names, ""))
 
 
-def _directions(method: str, descending: object, key: nodes.Key) -> nodes.Directions:
+def _parse_directions(method: str, descending: object, key: nodes.Key) -> nodes.Directions:
     if isinstance(descending, bool):
         return descending
     if isinstance(descending, list | tuple) and key.is_tuple:
@@ -1272,7 +1273,7 @@ def _directions(method: str, descending: object, key: nodes.Key) -> nodes.Direct
 
 
 def _column_names(method: str, names: Sequence[object], *, minimum: int = 0) -> tuple[str, ...]:
-    """Return the names of columns, which may also be given as `col(name)` or in one list. Raises SpecError."""
+    """Validate and return column names. Each may be `col(name)`, and `select` and `drop` also accept one list."""
     if len(names) == 1 and isinstance(names[0], list | tuple) and method in ("select", "drop"):
         names = names[0]
     parsed: list[str] = []
@@ -1319,7 +1320,7 @@ def _check_pandas(method: str) -> None:
         raise SpecError(f"{method}: pandas is not installed; run: pip install pandas")
 
 
-def _whole_record(method: str) -> nodes.Key:
+def _whole_record_key(method: str) -> nodes.Key:
     return nodes.Key(method, (None,))
 
 

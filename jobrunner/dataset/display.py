@@ -20,7 +20,7 @@ from jobrunner.data.columns.types import ColumnTypeError
 
 _GAP = "  "
 _VALUE_WIDTH_MAX = 40
-_DEFAULT_SIZE = (120, 24)  # Used if the output is not a terminal.
+_DEFAULT_SIZE = (120, 24)  # The columns and lines to assume if the output is not a terminal.
 _ELLIPSIS = "..."
 
 
@@ -38,7 +38,7 @@ def format_table(table: pa.Table, *, width: int = 0) -> str:
     for field, column in zip(table.schema, table.columns, strict=True):
         columns.append(_column_lines(field, column, width=width, value_width=min(width, value_width)))
     blocks = []
-    for block in _blocks(columns, width):
+    for block in _split_into_blocks(columns, width):
         blocks.append("\n".join(_GAP.join(cells).rstrip() for cells in zip(*block, strict=True)))
     return "\n\n".join(blocks)
 
@@ -52,9 +52,9 @@ def shown_column(values: Sequence[object]) -> pa.Array:
 
 
 def _column_lines(field: pa.Field, column: pa.ChunkedArray, *, width: int, value_width: int) -> list[str]:
-    """Return the lines of one column, which are equally wide."""
+    """Return the heading and the cells of one column as lines, padded to the same width."""
     heading = [_fit_to_width(field.name, width), _fit_to_width(str(field.type), width)]
-    cells = [_fit_to_width(text, value_width) for text in _texts(column)]
+    cells = [_fit_to_width(text, value_width) for text in _format_values(column)]
     column_width = max(map(cell_len, [*heading, *cells]))
     data_type = field.type
     if pa.types.is_integer(data_type) or pa.types.is_floating(data_type) or pa.types.is_decimal(data_type):
@@ -62,7 +62,7 @@ def _column_lines(field: pa.Field, column: pa.ChunkedArray, *, width: int, value
     return [set_cell_size(text, column_width) for text in (*heading, "-" * column_width, *cells)]
 
 
-def _blocks(columns: Sequence[list[str]], width: int) -> Iterator[list[list[str]]]:
+def _split_into_blocks(columns: Sequence[list[str]], width: int) -> Iterator[list[list[str]]]:
     block: list[list[str]] = []
     used_width = 0
     for lines in columns:
@@ -76,32 +76,31 @@ def _blocks(columns: Sequence[list[str]], width: int) -> Iterator[list[list[str]
     yield block
 
 
-def _texts(column: pa.ChunkedArray) -> list[str]:
+def _format_values(column: pa.ChunkedArray) -> list[str]:
     with suppress(NoPythonValue):
-        return list(map(_text, python_values(column)))
-    return [_cell_text(column.slice(row, 1)) for row in range(len(column))]
+        return list(map(_format_value, python_values(column)))
+    return [_format_cell(column.slice(row, 1)) for row in range(len(column))]
 
 
-def _cell_text(cell: pa.ChunkedArray) -> str:
+def _format_cell(cell: pa.ChunkedArray) -> str:
     """Format one cell. Arrow formats values that Python cannot represent, such as a time with nanoseconds."""
     with suppress(NoPythonValue):
-        return _text(python_values(cell)[0])
+        return _format_value(python_values(cell)[0])
     with suppress(pa.ArrowException):
         return str(cell.cast(pa.string())[0].as_py())
     printed = " ".join(cell.combine_chunks().to_string().split())
     return printed.removeprefix("[ ").removesuffix(" ]")
 
 
-def _text(value: object) -> str:
+def _format_value(value: object) -> str:
     if isinstance(value, Decimal):
         return f"{value:f}"
     return str(value)
 
 
 def _fit_to_width(text: str, width: int) -> str:
-    """Escape unprintable characters, and truncate the result to `width`."""
-    start = text[: 2 * width + 1]  # Truncate before escaping, because a value may be many megabytes long.
-    escaped = "".join(character if character.isprintable() else ascii(character)[1:-1] for character in start)
-    if start == text and cell_len(escaped) <= width:
+    prefix = text[: 2 * width + 1]  # Truncate before escaping, because a value may be many megabytes long.
+    escaped = "".join(character if character.isprintable() else ascii(character)[1:-1] for character in prefix)
+    if prefix == text and cell_len(escaped) <= width:
         return escaped
     return set_cell_size(escaped, width - len(_ELLIPSIS)) + _ELLIPSIS

@@ -3,8 +3,8 @@
 A row that lacks a field has None there, as in SQL. But if no record has the field, the name is probably misspelled, and
 the job fails. No single task can detect this, so tasks report the fields they have seen (see protocol/tally.py).
 
-A field is still considered to exist after a filter has dropped all records that have it. So a task notes the names
-before an operator drops records, follows them through the `FieldStep`s of its stage, and sends them to the next stage.
+A field is still considered to exist after a filter has dropped all records that have it. So a task *notes* (saves)
+the names before records are dropped, applies its stage's `FieldStep`s to them, and sends the result to the next stage.
 The operators for this are in `records/field_notes.py`.
 """
 
@@ -38,18 +38,18 @@ def blame(error: _Error, record: object) -> _Error:
 
 
 class FieldReader:
-    """Reads fields by name in one task, and reports which of `names` it has seen. `method` is named in errors."""
+    """Reads fields by name in one task, and reports which of `names` occur. Error messages start with `method`."""
 
     def __init__(self, method: str, names: Sequence[str]) -> None:
         self.unseen = set(names)
         self._method = method
-        self._reported: set[str] = set()
+        self._reported: set[str] = set()  # The names that this task has reported as missing.
 
     def column(self, records: Sequence[Any], name: str, *, are_dicts: bool = False) -> list[object]:
         """Return a field of each record. Raises Fatal."""
         if not (are_dicts or {dict}.issuperset(map(type, records))):
             return [self.field(record, name) for record in records]
-        if name in self.unseen:
+        if name in self.unseen:  # Call `field` once, because it reports whether the field exists.
             self.field(next((record for record in records if name in record), records[0]), name)
         return list(map(dict.get, records, repeat(sys.intern(str(name)))))  # Interned strings compare fastest.
 
@@ -63,7 +63,7 @@ class FieldReader:
         if value is not _MISSING and (is_mapping or not callable(value)):
             if name in self.unseen:
                 self.unseen.remove(name)
-                dismiss(_no_record_has(self._method, name))
+                dismiss(_missing_field_message(self._method, name))  # Cancel the error, whichever task has reported it.
             return value
         if hasattr(record, "_asdict"):
             row = record._asdict()
@@ -77,13 +77,13 @@ class FieldReader:
             self._reported.add(name)
             names = ", ".join(map(repr, list(row)[:_SHOWN_FIELDS]))
             fail_provisionally(
-                _no_record_has(self._method, name),
+                _missing_field_message(self._method, name),
                 f"; one has the fields {names:.500}" if row else "; one has no fields at all",
             )
         return None
 
 
-def _no_record_has(method: str, name: str) -> str:
+def _missing_field_message(method: str, name: str) -> str:
     return f"{method}: no record has the field {name!r}"
 
 
@@ -92,7 +92,7 @@ class FieldStep(msgspec.Struct, frozen=True, kw_only=True):
 
     method: str = ""
     reads: Sequence[str] = ()
-    keeps_others: bool = True
+    keeps_others: bool = True  # If False, the result has only the `added` fields.
     dropped: Sequence[str] = ()
     renamed: Mapping[Any, str] = {}
     added: Sequence[str] = ()
@@ -101,12 +101,12 @@ class FieldStep(msgspec.Struct, frozen=True, kw_only=True):
     def apply(self, fields: KnownFields) -> KnownFields:
         """Mark the fields that the operation reads as found, and return the fields of its result."""
         for name in fields.keys() & self.reads:
-            dismiss(_no_record_has(self.method, str(name)))
+            dismiss(_missing_field_message(self.method, str(name)))
         names = [name for name in fields if self.keeps_others and name not in self.dropped]
         return {self.renamed.get(name, name): fields[name] for name in names} | dict.fromkeys(self.added, True)
 
 
-def add_known(fields: KnownFields, others: KnownFields) -> None:
+def add_known_fields(fields: KnownFields, others: KnownFields) -> None:
     fields |= {name: is_certain for name, is_certain in others.items() if not fields.get(name)}
 
 
@@ -115,8 +115,8 @@ def known_fields(steps: Sequence[FieldStep]) -> KnownFields:
     fields: KnownFields = {}
     for position, step in enumerate(steps):
         fields = step.apply(fields)
-        noted = task().noted_fields.get(position, dict)()
+        noted = task().noted_fields.get(position, dict)()  # Each entry is a function that returns the fields.
         if step.join and (clashes := [name for name in noted if noted[name] and fields.get(name)]):
             raise Fatal(f"{step.join}: {describe_clashes(clashes)}")
-        add_known(fields, noted)
+        add_known_fields(fields, noted)
     return fields

@@ -28,14 +28,14 @@ from jobrunner.dataset.tables.exchange import HeadRows
 from jobrunner.support.errors import CorruptData, JobrunnerError, SpecError, TaskError
 from jobrunner.support.settings.structs import Settings
 
-_FORMATS = {
+_FORMAT_BY_EXTENSION = {
     ".parquet": "parquet", ".parq": "parquet", ".pq": "parquet", ".arrow": "arrow", ".arrows": "arrow",
     ".feather": "arrow", ".ipc": "arrow", ".orc": "orc", ".avro": "avro", ".csv": "csv", ".tsv": "csv",
     ".json": "jsonl", ".jsonl": "jsonl", ".ndjson": "jsonl", ".warc": "warc", ".seq": "sequence",
 }  # fmt: skip
-_SCANNED_OUTPUTS = ("parquet", "arrow")  # These files store their types. For other outputs, the manifest does.
-_FILES_EXAMINED = 20
-_ROWS_EXAMINED = 1_000
+_TYPED_FORMATS = ("parquet", "arrow")  # For outputs in other formats, the manifest stores the column types.
+_FILES_EXAMINED = 20  # The number of file names that are searched for a known extension.
+_ROWS_EXAMINED = 1_000  # The number of further rows that are searched for the type of a column that has only None.
 
 
 def first_rows(url: str, count: int, *, format: str | None, settings: Settings) -> pa.Table:
@@ -47,7 +47,7 @@ def first_rows(url: str, count: int, *, format: str | None, settings: Settings) 
             raise SpecError(f"head: name a table, as in `jobrunner head TABLE --format 'database:url={address}'`")
         if format is None:
             output = _output_at(url)
-            if output is not None and _format_name(output) not in _SCANNED_OUTPUTS:
+            if output is not None and _format_name(output) not in _TYPED_FORMATS:
                 return _table_of_output(output, count)
             format = _detect_format(url) if output is None else _format_name(output)
         resolved_format = input_format(format)
@@ -63,7 +63,8 @@ def first_rows(url: str, count: int, *, format: str | None, settings: Settings) 
 
 
 def _output_at(url: str) -> Output | None:
-    if os.path.splitext(url)[1].lower() in _FORMATS and not (is_local(url) and os.path.isdir(local_path(url))):
+    has_file_extension = os.path.splitext(url)[1].lower() in _FORMAT_BY_EXTENSION
+    if has_file_extension and not (is_local(url) and os.path.isdir(local_path(url))):
         return None
     try:
         return open_output(url)
@@ -97,7 +98,7 @@ def _detect_format(url: str) -> str:
         name = (file.link or file.url).partition("?")[0].lower()
         if compression_of(name) or is_zip(name):
             name = os.path.splitext(name)[0]
-        if format := _FORMATS.get(os.path.splitext(name)[1]):
+        if format := _FORMAT_BY_EXTENSION.get(os.path.splitext(name)[1]):
             return format
     return "text"
 
@@ -122,7 +123,7 @@ def _table_of_records(records: Iterable[object], count: int, *, is_pair: bool) -
     values = {name: [row.get(name) for row in rows] for name in dict.fromkeys(chain.from_iterable(rows))}
     all_none_names = {name for name, column in values.items() if all(value is None for value in column)}
     for name, value in _first_values(all_none_names, remaining_rows).items():
-        values[name].append(value)
+        values[name].append(value)  # This value determines the column's type, and is sliced off below.
     columns = [shown_column(column).slice(0, min(count, len(rows))) for column in values.values()]
     return pa.Table.from_arrays(columns, [str(name) for name in values])
 

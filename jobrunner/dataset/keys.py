@@ -103,8 +103,8 @@ def sort_encoder(descending: bool | Sequence[bool]) -> Callable[[Any], bytes]:
         if isinstance(key, tuple):
             body = b"".join([encode(element, is_descending) for element in key])
             if is_descending:
-                return b"\xf4%b\xff" % body
-            return b"\x0b%b\x00" % body
+                return b"\xf4%b\xff" % body  # The same delimiters as below, with their bits flipped.
+            return b"\x0b%b\x00" % body  # The type tag of a tuple, its elements, and a terminator.
         data = encode_key(key, True) + b"\x00"
         if is_descending:
             return data.translate(_INVERT_BITS)
@@ -132,12 +132,12 @@ def as_shuffle_key(value: Any) -> object:
     if isinstance(value, set | frozenset):
         return ("set", *sorted(map(as_shuffle_key, value), key=sort_encoder(False)))
     if hasattr(type(value), "__pydantic_fields__"):  # Also compare the fields that a model excludes from serialization.
-        return _frozen_row(f"class {type(value).__qualname__}", dict(value))
+        return _row_key(f"class {type(value).__qualname__}", dict(value))
     row = as_row(value)
     if row is not None:
         if isinstance(value, Mapping):
-            return _frozen_row("dict", row)
-        return _frozen_row(f"class {type(value).__qualname__}", row)
+            return _row_key("dict", row)
+        return _row_key(f"class {type(value).__qualname__}", row)
     if isinstance(value, Enum) and not isinstance(value, int | float | str | bytes):
         return f"enum {type(value).__qualname__}", as_shuffle_key(value.value)
     if isinstance(value, timedelta) and hasattr(value, "nanoseconds") and value.nanoseconds:  # A pandas Timedelta.
@@ -149,7 +149,7 @@ def as_shuffle_key(value: Any) -> object:
     return canonical(value)
 
 
-def _frozen_row(tag: str, row: Mapping[object, object]) -> tuple[object, ...]:
+def _row_key(tag: str, row: Mapping[object, object]) -> tuple[object, ...]:
     """Return a key that sorts by the fields in order of name, with None first.
 
     Fields that are None are omitted, like missing fields. Where two keys first have different names, the

@@ -27,19 +27,19 @@ from jobrunner.data.formats.lazy_imports import arrow, arrow_types, object_reuse
 from jobrunner.data.formats.textual.text import WHOLE_LINE
 from jobrunner.dataset.expressions.tree import Expression, functions_in
 from jobrunner.dataset.fields import FieldStep, blame, known_fields
-from jobrunner.dataset.origins import read_ahead, sliced, task_cursor
+from jobrunner.dataset.origins import slice_with_origin, task_cursor, yield_buffered
 from jobrunner.dataset.plan import BatchFormat, Key, Projection
 from jobrunner.engine.functions.context import OutsideTask, SharedSplit, SplitInfo, task
 from jobrunner.engine.functions.pickling import RowPickler, class_order
 from jobrunner.engine.functions.rate_limit import CallLimits
 from jobrunner.engine.functions.traits import FunctionTraits, Gives, Takes
 from jobrunner.engine.functions.user_function import (
-    AWAIT_IT,
+    AWAIT_HINT,
     TimedCalls,
     UserFunction,
     items_of,
     prepare_callable,
-    prepare_protected,
+    prepare_with_isolation,
     with_limits,
 )
 from jobrunner.engine.runtime.user_code import RecordCursor, Steps, with_progress
@@ -56,7 +56,7 @@ _SIZE_SAMPLE_INTERVAL = 16  # The size is estimated from one record in this many
 _LIST_ROWS = 1_024  # The number of rows converted to dicts at once: few enough to stay in the CPU cache until used.
 _POSITION = struct.Struct(">HIQ")  # Branch, task, and a number within the task. It sorts in the order of the dataset.
 _RUN_RECORDS = 64  # The number of consecutive records that share a key in `ByPosition`.
-_UNAWAITED_TYPES = frozenset({CoroutineType, AsyncGeneratorType})
+_ASYNC_RESULT_TYPES = frozenset({CoroutineType, AsyncGeneratorType})
 
 
 class Operator(msgspec.Struct, frozen=True):
@@ -65,17 +65,16 @@ class Operator(msgspec.Struct, frozen=True):
     takes: ClassVar[Takes | Literal["chunks"]] = "records"
     gives: ClassVar[Gives | Literal["chunks"]] = "records"
     stops_early: ClassVar[bool] = False  # Whether it reads only the first items of each task.
-    has_headers: ClassVar[bool] = False  # See `FunctionTraits.takes_headers`.
+    has_headers: ClassVar[bool] = False  # Whether every reduce task first receives all values of the key None.
 
     def run(self, items: Iterator[Any]) -> Iterator[object]:
         raise NotImplementedError
 
-    def start(self, items: Iterator[Any], closings: list[Iterator[object]]) -> Iterator[object]:
-        """Like `run`. Also add lazy iterators that call setup() and close() to `closings`, for `_finish`."""
+    def start(self, items: Iterator[Any], hook_calls: list[Iterator[object]]) -> Iterator[object]:
+        """Like `run`. Also add the iterators that call setup() and close() to `hook_calls`, for `_finish`."""
         return self.run(items)
 
     def _arguments(self) -> Iterator[object]:
-        """Yield the value of each field, or its items if it is a tuple."""
         for value in msgspec.structs.astuple(self):
             yield from value if isinstance(value, tuple) else [value]
 
@@ -92,13 +91,12 @@ class Operator(msgspec.Struct, frozen=True):
 
     @property
     def policies(self) -> tuple[ErrorPolicy, ...]:
-        """The error policies of the user's functions."""
         return tuple(
             policy for argument in self._arguments() if isinstance(argument, Operator) for policy in argument.policies
         )
 
     def for_branch(self, branch: int) -> Self:
-        """Return the operator for the given branch of a dataset. `planning/branches.py` explains branches."""
+        """Return the operator for one branch, such as one input of a union. See `planning/branches.py`."""
         if "branch" in self.__struct_fields__:
             return msgspec.structs.replace(self, branch=branch)
         return self
@@ -126,7 +124,7 @@ class Fused(msgspec.Struct, frozen=True):
     operators: tuple[Operator, ...]
     takes: Takes
     gives: Gives
-    steps: tuple[FieldStep, ...] = ()
+    steps: tuple[FieldStep, ...] = ()  # How the operators change the field names. See `fields.py`.
 
     @property
     def __jobrunner__(self) -> FunctionTraits:
@@ -151,12 +149,12 @@ class Fused(msgspec.Struct, frozen=True):
         with suppress(OutsideTask):
             if task().split is None:
                 task().split = task().whole_split = SharedSplit(files=0)
-        closings: list[Iterator[object]] = []
-        return chain(run_chain(self.operators, iter(stream), self.takes, closings), _finish(closings, self.steps))
+        hook_calls: list[Iterator[object]] = []
+        return chain(run_chain(self.operators, iter(stream), self.takes, hook_calls), _finish(hook_calls, self.steps))
 
 
 def run_chain(
-    operators: Iterable[Operator], items: Iterator[Any], item_form: str, closings: list[Iterator[object]]
+    operators: Iterable[Operator], items: Iterator[Any], item_form: str, hook_calls: list[Iterator[object]]
 ) -> Iterator[object]:
     """Chain operators, converting items between them as needed. `item_form` is the input's form, such as "batches"."""
     for operator in operators:
@@ -166,7 +164,7 @@ def run_chain(
             items = _as_records(items, item_form)
         if isinstance(operator, MapBatches):
             items = operator.batches_of(items, are_batches=item_form == "batches")
-        items = operator.start(items, closings)
+        items = operator.start(items, hook_calls)
         item_form = operator.gives
     if item_form == "chunks":
         return _as_records(items, item_form)
@@ -195,9 +193,9 @@ def _as_records(items: Iterator[Any], item_form: str) -> Iterator[object]:
     return records_in_chunks(items)
 
 
-def _finish(closings: list[Iterator[object]], steps: tuple[FieldStep, ...]) -> Iterator[object]:
-    """Call the close() methods that were not reached because a `Head` stopped early, and discard their records."""
-    deque(chain.from_iterable(closings), 0)
+def _finish(hook_calls: list[Iterator[object]], steps: tuple[FieldStep, ...]) -> Iterator[object]:
+    """Call the close() methods that were not reached because a limit stopped early, and discard their records."""
+    deque(chain.from_iterable(hook_calls), 0)
     known_fields(steps)  # Called for its side effect: it marks the fields of dropped records as found.
     yield from ()
 
@@ -223,7 +221,7 @@ def tracked_records(lists: Iterable[tuple["pa.RecordBatch", list[Any]]]) -> Iter
     """Iterate over the records of (batch, records) pairs, advancing the task's cursor for error reports."""
 
     def parts() -> Iterator[Iterable[object]]:
-        steps = Steps()
+        steps = Steps()  # Divides the records into short lists, and reports progress after each.
         for batch, records in lists:
             cursor = task_cursor()
             if origin := cursor.origins.get(id(batch)):
@@ -244,7 +242,7 @@ def slices_of(batches: Iterable["pa.RecordBatch"], rows_max: int | None) -> Iter
     for batch in filter(len, batches):
         size = rows_max or len(batch)
         for start in range(0, len(batch), size):
-            yield from sliced(batch, start, size)
+            yield from slice_with_origin(batch, start, size)
 
 
 def records_of(result: object, method: str) -> Iterable[object]:
@@ -266,12 +264,12 @@ def records_of(result: object, method: str) -> Iterable[object]:
 
 
 def _refuse_unawaited(result: object, method: str) -> None:
-    """Raise Fatal if a function has returned a coroutine or an async generator, whose body has not run."""
+    """Raise Fatal if a function has returned a coroutine or an async generator, which nothing would await."""
     if isinstance(result, CoroutineType):
         result.close()
-        raise Fatal(f"{method}: the function returned a coroutine: {AWAIT_IT}")
+        raise Fatal(f"{method}: the function returned a coroutine: {AWAIT_HINT}")
     if isinstance(result, AsyncGeneratorType):
-        raise Fatal(f"{method}: the function returned an async generator: {AWAIT_IT}")
+        raise Fatal(f"{method}: the function returned an async generator: {AWAIT_HINT}")
 
 
 def is_frame(result: object) -> bool:
@@ -284,12 +282,12 @@ def rows_in_frame(frame: object, method: str) -> Iterator[object]:
     from jobrunner.dataset.tables.frames import batches_in
 
     try:
-        yield from CarriedRows().run(batches_in(frame, None))
+        yield from ToTypedRows().run(batches_in(frame, None))
     except Fatal as error:
         raise Fatal(str(error).replace("map_batches", method, 1)) from None
 
 
-class CarriedRows(Operator, frozen=True):
+class ToTypedRows(Operator, frozen=True):
     """Convert batches to dicts. Vectors of float32 become `Float32List`s, so that they keep their type."""
 
     takes = "batches"
@@ -318,7 +316,7 @@ class Apply(Operator, frozen=True):
 
     method: ClassVar[str]
     may_yield: ClassVar[bool] = True  # Whether one call may keep yielding results for a long time.
-    dropped: ClassVar[tuple[object, ...]] = ()  # The results for a record that the policy skips.
+    dropped: ClassVar[tuple[object, ...]] = ()  # What to emit in place of a record that the error policy skips.
 
     @property
     def functions(self) -> tuple[object, ...]:
@@ -330,11 +328,11 @@ class Apply(Operator, frozen=True):
             return ()
         return (self.policy,)
 
-    def start(self, items: Iterator[Any], closings: list[Iterator[object]]) -> Iterator[object]:
+    def start(self, items: Iterator[Any], hook_calls: list[Iterator[object]]) -> Iterator[object]:
         prepare = partial(prepare_callable, role=self.method)
         timeout_s = self.policy.timeout_s if self.policy else 0.0
-        function = with_limits(prepare_protected(self.function, self.method, prepare, timeout_s), self.limits)
-        calls = TimedCalls(function.call, function.label, gives_many=self.may_yield)
+        function = with_limits(prepare_with_isolation(self.function, self.method, prepare, timeout_s), self.limits)
+        calls = TimedCalls(function.call, function.label, returns_iterable=self.may_yield)
         if function.is_concurrent:
             results = self._apply_async(function, items)
         elif self.policy is not None:
@@ -350,7 +348,7 @@ class Apply(Operator, frozen=True):
             return results
         setup_results = self._results_of(function.setup)
         close_results = self._results_of(function.close)
-        closings += [setup_results, close_results]
+        hook_calls += [setup_results, close_results]
         return chain(setup_results, results, close_results)
 
     def apply(self, call: Callable[..., Any], items: Iterator[Any]) -> Iterator[object]:
@@ -360,8 +358,8 @@ class Apply(Operator, frozen=True):
         """Return the output items for a result that may contain many, such as the result of setup() or close()."""
         return records_of(result, self.method)
 
-    def awaited(self, record: object, result: object) -> Iterable[object]:
-        """Return the items for the result of a concurrent call."""
+    def items_of_concurrent_call(self, record: object, result: object) -> Iterable[object]:
+        """Return the output items for the `result` of an async or threaded call on `record`."""
         return self.items_in(result)
 
     def _results_of(self, method: Callable[[], object] | None) -> Iterator[object]:
@@ -379,7 +377,7 @@ class Apply(Operator, frozen=True):
             if self.takes == "batches":
                 return map(copy_if_table, results)
             if self.may_yield:
-                return map(object_reuse.own_copy, results)
+                return map(object_reuse.defensive_copy, results)
             return results
 
         return chain.from_iterable(ErrorGuard(policy, limits, dropped=self.dropped).each(results_of, items))
@@ -392,10 +390,10 @@ class Apply(Operator, frozen=True):
         copy = value_types.unchanged if takes_batches else object_reuse.copy_if_mutable
 
         async def call(record: object) -> Iterable[object]:
-            return self.awaited(record, await function.call(record))
+            return self.items_of_concurrent_call(record, await function.call(record))
 
         def call_blocking(record: object) -> Iterable[object]:
-            return self.awaited(record, function.call(record))
+            return self.items_of_concurrent_call(record, function.call(record))
 
         def yielded(item: object) -> Iterable[object]:
             if takes_batches:
@@ -409,11 +407,11 @@ class Apply(Operator, frozen=True):
             adapted_function = msgspec.structs.replace(function, call=call)
         calls = AsyncCalls(
             adapted_function,
-            returned=lambda results: map(copy, results),
-            yielded=yielded,
+            convert_result=lambda results: map(copy, results),
+            convert_item=yielded,
             batches=takes_batches,
             guard=ErrorGuard(self.policy, function.limits, dropped=self.dropped) if self.policy else None,
-            blames=not takes_batches,
+            reports_argument=not takes_batches,
         )
         for results in calls.run(map(copy, items)):
             yield from results
@@ -427,14 +425,14 @@ class Map(Apply, frozen=True):
         for record in items:
             try:
                 result = call(record)
-                if type(result) in _UNAWAITED_TYPES:
+                if type(result) in _ASYNC_RESULT_TYPES:
                     _refuse_unawaited(result, self.method)
                 yield result
             except Exception as error:
                 blame(error, record)
                 raise
 
-    def awaited(self, record: object, result: object) -> Iterable[object]:
+    def items_of_concurrent_call(self, record: object, result: object) -> Iterable[object]:
         _refuse_unawaited(result, self.method)
         return (result,)
 
@@ -453,7 +451,7 @@ class Filter(Apply, frozen=True):
                 blame(error, record)
                 raise
 
-    def awaited(self, record: object, result: object) -> Iterable[object]:
+    def items_of_concurrent_call(self, record: object, result: object) -> Iterable[object]:
         if not self.is_true(result):
             return ()
         return (record,)
@@ -495,19 +493,19 @@ class MapBatches(Apply, frozen=True):
     def batches_of(self, items: Iterator[Any], *, are_batches: bool) -> Iterator[object]:
         """Regroup the input into batches of the size and format that the function expects."""
         from jobrunner.dataset.tables.batches import GrowingSlices, full_batches
-        from jobrunner.dataset.tables.frames import in_format
+        from jobrunner.dataset.tables.frames import to_batch_format
 
         if not are_batches:
-            batches = self._converted(items)
+            batches = self._records_to_batches(items)
         elif self.batch_size:
             batches = full_batches(items, self.batch_size)
         elif self.starts_small:
             batches = GrowingSlices().slices(items)
         else:
             batches = slices_of(items, None)
-        return (in_format(batch, self.batch_format) for batch in batches)
+        return (to_batch_format(batch, self.batch_format) for batch in batches)
 
-    def _converted(self, records: Iterator[object]) -> Iterator["pa.RecordBatch"]:
+    def _records_to_batches(self, records: Iterator[object]) -> Iterator["pa.RecordBatch"]:
         for rows in copied_chunks(records, self.batch_size, starts_small=self.starts_small):
             try:
                 batches = list(value_batches.batches_of(rows))
@@ -551,11 +549,11 @@ def copied_chunks(
         buffered_bytes += object_reuse.item_bytes(next_rows[0]) * len(next_rows)
         if len(rows) == length or buffered_bytes >= bytes_max:
             length = size or min(2 * length, _BATCH_RECORDS)
-            yield from read_ahead(rows)
+            yield from yield_buffered(rows)
             rows = []
             buffered_bytes = 0
     if rows:
-        yield from read_ahead(rows)
+        yield from yield_buffered(rows)
 
 
 def _copied_row(record: object) -> object:
@@ -716,8 +714,6 @@ class BatchesToCount(ToCount, frozen=True):
 
 
 class BatchesToOutput(OnBatches, frozen=True):
-    """Pass the batches through to the output."""
-
     def run(self, items: Iterator["pa.RecordBatch"]) -> Iterator["pa.RecordBatch"]:
         return items
 

@@ -3,7 +3,7 @@
     the source's batch ─► filter ─► projection ─► join ─► dicts for a function
            row 7       ◄── row 2 ◄──── row 2   ◄─ row 5
 
-An operator yields a batch through `derived`, which records the parent's row numbers while the next operator runs.
+An operator yields a batch through `derived`, which maps its rows to the input batch while the next operator runs.
 Nothing is looked up unless a row fails. For a batch without a recorded origin, the report names only the file.
 """
 
@@ -26,7 +26,7 @@ T = TypeVar("T")
 
 
 class _SelectedPositions(RecordReader):
-    """The positions of some rows of a `BatchPositions`, or of another selection."""
+    """The input positions of a subset of rows: row `i` here is row `rows[i]` of `source`."""
 
     def __init__(self, source: RecordReader, rows: Integers | range) -> None:
         self._source = source
@@ -39,14 +39,14 @@ class _SelectedPositions(RecordReader):
         return _SelectedPositions(self._source.positions(count), self._rows)
 
 
-def read_ahead(rows: T) -> Iterator[T]:
+def yield_buffered(rows: T) -> Iterator[T]:
     """Yield buffered rows. Until the consumer is done, errors refer to the whole split, not to the last record read."""
     context = task()
     cursor = task_cursor()
     split_before = context.split
     pinned_before = cursor.pinned
     split = context.split = context.whole_split
-    cursor.pinned = CursorMark()
+    cursor.pinned = CursorMark()  # A pinned mark overrides the cursor's own position in failure reports.
     if isinstance(split, SplitInfo) and split.length:
         cursor.pinned = CursorMark(KnownPositions([RecordPosition(split.path, -1)]))
     yield rows
@@ -80,13 +80,13 @@ def derived(
         del origins[id(batch)]
 
 
-def sliced(batch: pa.RecordBatch, start: int, length: int) -> Iterator[pa.RecordBatch]:
+def slice_with_origin(batch: pa.RecordBatch, start: int, length: int) -> Iterator[pa.RecordBatch]:
     """Yield one slice of a batch, and record its origin."""
     piece = batch.slice(start, length)
     return derived(piece, batch, range(start, start + len(piece)))
 
 
-def point_at(batch: pa.RecordBatch, row: int, record: object) -> None:
+def blame_batch_row(batch: pa.RecordBatch, row: int, record: object) -> None:
     """Make the failure report show `record` at the input position of a batch's row, if that position is known."""
     cursor = task_cursor()
     if origin := cursor.origins.get(id(batch)):

@@ -33,7 +33,7 @@ How = Literal["inner", "left", "outer", "semi", "anti"]
 JoinStrategy = Literal["shuffle", "broadcast left", "broadcast right"]
 BatchFormat = Literal["arrow", "pandas", "numpy"]
 
-HIDDEN = "__jobrunner_"  # The prefix of the columns that the planner adds.
+HIDDEN_PREFIX = "__jobrunner_"  # The prefix of the columns that the planner adds.
 TOP_RECORDS_MAX = 10_000  # The largest limit for which sort().limit() runs as a top-N in each task.
 _NOT_USER_CODE = ("jobrunner.", "contextlib")  # Some of our functions are decorated with context managers.
 
@@ -56,8 +56,8 @@ class CallSite(msgspec.Struct, frozen=True):
         return f"{self.method}({self.arguments}) at {self.place}"
 
 
-def called(method: str, arguments: str = "", function: str = "") -> CallSite:
-    """Describe the call that the user's code is making now."""
+def call_site(method: str, arguments: str = "", function: str = "") -> CallSite:
+    """Return the call site of a Dataset method, with the file and line from which the user's code is calling it."""
     frame = sys._getframe(1)
     while frame.f_back is not None and str(frame.f_globals.get("__name__")).startswith(_NOT_USER_CODE):
         frame = frame.f_back
@@ -179,11 +179,11 @@ class JoinSpec(msgspec.Struct, frozen=True):
 
     @property
     def filters(self) -> bool:
-        """True for a semi or an anti join, whose results are left records."""
+        """True for a semi or an anti join, which only filters the left records."""
         return self.how in ("semi", "anti")
 
     @property
-    def shared(self) -> tuple[str, ...]:
+    def shared_keys(self) -> tuple[str, ...]:
         """The key fields that have the same name on both sides. They appear once in the result."""
         pairs = zip(self.left.fields, self.right.fields, strict=False)
         return tuple(
@@ -194,7 +194,7 @@ class JoinSpec(msgspec.Struct, frozen=True):
         """Map the result name of each column that the right side adds to its name on the right side."""
         if self.filters:
             return {}
-        added = [name for name in right.names if name not in self.shared]
+        added = [name for name in right.names if name not in self.shared_keys]
         left_names = set(left.names)
         clashes = [name for name in added if name in left_names]
         if clashes and self.suffix is None:
@@ -211,10 +211,11 @@ class JoinSpec(msgspec.Struct, frozen=True):
             names[new_name] = name
         return names
 
-    def divisible(self, left: range, right: range) -> tuple[tuple[int, ...], ...]:
+    def divisible_sides(self, left: range, right: range) -> tuple[tuple[int, ...], ...]:
         """Return the sides of the join whose rows may be divided among tasks, each as the positions of its edges.
 
-        The other side is replicated, so no task can detect its unmatched rows. The join must not need those rows.
+        Each of those tasks gets a copy of the other side, but cannot tell which of its rows have no match at all. So a
+        side may be divided only if the join drops the unmatched rows of the other side.
         """
         if self.how == "inner":
             return tuple(left), tuple(right)
@@ -224,7 +225,6 @@ class JoinSpec(msgspec.Struct, frozen=True):
 
 
 def describe_clashes(names: Sequence[object]) -> str:
-    """Return the message for fields that both sides of a join have."""
     noun = "fields" if len(names) > 1 else "field"
     shown = ", ".join(map(repr, names))
     return f'both sides have the {noun} {shown:.500}; pass suffix="_right" to rename those of the right side'
@@ -234,7 +234,7 @@ class Projection(msgspec.Struct, frozen=True, eq=False):
     """The arguments of one call of `select`, `with_columns`, `drop`, `rename` or `unnest`."""
 
     computed: Mapping[str, Expression] = {}  # New or replaced columns, all computed from the input row.
-    keeps_others: bool = True
+    keeps_others: bool = True  # False for `select`, whose result has only the `computed` columns.
     dropped: tuple[str, ...] = ()
     renamed: Mapping[str, str] = {}  # Maps old names to new names. All renames apply simultaneously.
     unnested: tuple[str, ...] = ()
@@ -286,7 +286,6 @@ class Projection(msgspec.Struct, frozen=True, eq=False):
         return {member.name: column.struct.field(member.name) for member in field.type}
 
     def describe_clash(self, name: object) -> str:
-        """Return the message for a name that two columns of the result would have."""
         for old, new in self.renamed.items():
             if new == name:
                 return f"cannot rename {old!r} to {new!r}, which exists; drop() that column first"
@@ -307,7 +306,6 @@ class Node(msgspec.Struct, frozen=True, eq=False):
 
     @property
     def functions(self) -> tuple[object, ...]:
-        """The user's functions that the node calls."""
         return tuple(function for key in self.keys for function in key.functions)
 
     @property
@@ -327,10 +325,10 @@ class Node(msgspec.Struct, frozen=True, eq=False):
 
 class ReadNode(Node, frozen=True, eq=False):
     source: Input
-    # Set if the job writes a table, and reads only these new files. Other jobs read all files of an incremental source.
+    # The new files of an incremental source. It is set only if the job writes a table; other jobs read all files.
     incremental: IncrementalOptions | None = None
     is_for_checks: bool = False  # True if only checks read this source.
-    expected: ExpectedColumns | None = None
+    expected: ExpectedColumns | None = None  # What the output table implies about this source's columns.
     hints: tuple[Expression, ...] = ()  # Conditions of later filters. The source may skip rows that do not meet them.
 
 
@@ -401,8 +399,7 @@ class AggregateNode(KeyedNode, frozen=True, eq=False):
     reducers: Mapping[str, Reducer]
 
     @property
-    def is_total(self) -> bool:
-        """True if all records are one group."""
+    def is_global(self) -> bool:
         return not self.key.names
 
     @property
@@ -429,8 +426,8 @@ class JoinNode(Node, frozen=True, eq=False):
     """The inputs are the left side and the right side."""
 
     spec: JoinSpec
-    broadcast: bool | None  # The user's argument.
-    strategy: JoinStrategy | None = None  # Set if no optimization may change it.
+    broadcast: bool | None  # The `broadcast=` argument of `Dataset.join`.
+    strategy: JoinStrategy | None = None  # If set, the optimizer must use this strategy.
 
     @property
     def keys(self) -> tuple[Key, ...]:
@@ -452,7 +449,7 @@ class KeyFilterNode(Node, frozen=True, eq=False):
     """A filter that drops most rows of the first input whose `columns` are not in the second, a `KeySetNode`."""
 
     columns: tuple[str, ...]
-    precedes_groups: bool
+    precedes_groups: bool  # True if an `aggregate` or a `distinct` lies between this filter and its join.
 
     @property
     def keys(self) -> tuple[Key, ...]:
@@ -495,7 +492,7 @@ def output_of(root: Node) -> Node:
     return root.inputs[0] if isinstance(root, CheckedNode) else root
 
 
-def is_plain(node: Node) -> bool:
+def only_filters_or_projects(node: Node) -> bool:
     """Return whether a node only filters or projects columns, without a user's function."""
     return isinstance(node, FilterNode | ProjectNode) and not node.functions
 
@@ -507,18 +504,17 @@ def named_fields(node: Node) -> tuple[str, ...]:
     return tuple(name for key in node.keys for name in key.columns or ())
 
 
-def is_selection(node: Node) -> bool:
-    """Return whether a node only drops or reorders the records of its input."""
+def drops_or_reorders(node: Node) -> bool:
     if isinstance(node, MapNode):
         return node.method == "filter"
     return isinstance(node, FilterNode | DistinctNode | SortNode | LimitNode | SampleNode | ShuffleNode)
 
 
-def sees_order(node: Node, *, is_ordered: bool) -> list[bool]:
-    """Return for each input whether its order affects the result's values or, with `is_ordered`, their order."""
+def depends_on_order(node: Node, *, is_ordered: bool) -> list[bool]:
+    """Return for each input whether its order affects the node's result. With `is_ordered`, row order counts too."""
     match node:
         case AggregateNode():
-            return [any(map(_reducer_sees_order, node.reducers.values()))]
+            return [any(map(_reducer_depends_on_order, node.reducers.values()))]
         case DistinctNode(key=Key(fields=(None,))):
             return [False]
         case KeyedNode() | LimitNode() | SampleNode() | ShuffleNode():
@@ -528,7 +524,7 @@ def sees_order(node: Node, *, is_ordered: bool) -> list[bool]:
     return [is_ordered] * len(node.inputs)
 
 
-def _reducer_sees_order(reducer: Reducer) -> bool:
+def _reducer_depends_on_order(reducer: Reducer) -> bool:
     """Return whether the order of the values matters, apart from rounding and the choice among equal values."""
     if isinstance(reducer, Count | Sum | Mean | Std | Distinct | Quantile):
         return False
@@ -541,7 +537,7 @@ def ordered_nodes(root: Node, *, is_ordered: bool) -> set[Node]:
     if is_ordered:
         ordered.add(root)
     for node in reversed(topological(root)):
-        for source, order_matters in zip(node.inputs, sees_order(node, is_ordered=node in ordered), strict=True):
+        for source, order_matters in zip(node.inputs, depends_on_order(node, is_ordered=node in ordered), strict=True):
             if order_matters:
                 ordered.add(source)
     return ordered
@@ -560,7 +556,7 @@ def rewritten(root: Node, rewrite: Callable[[Node, tuple[Node, ...]], Node]) -> 
 
 
 def with_reads(root: Node, change: Callable[[ReadNode], ReadNode]) -> Node:
-    """Return a copy of a plan with each source changed."""
+    """Return a copy of a plan in which each `ReadNode` is replaced by `change(node)`."""
     return rewritten(root, lambda node, new: change(node) if isinstance(node, ReadNode) else replace(node, inputs=new))
 
 

@@ -29,7 +29,7 @@ from jobrunner.data.storage.read_ahead import tails
 from jobrunner.data.storage.temporary import delete_temporary, new_temporary_url
 from jobrunner.data.storage.traffic import traffic
 from jobrunner.dataset.operators import Fused, dict_rows
-from jobrunner.dataset.plan import LimitNode, Node, ReadNode, is_plain, reads_of, topological
+from jobrunner.dataset.plan import LimitNode, Node, ReadNode, only_filters_or_projects, reads_of, topological
 from jobrunner.dataset.planning.compiler import FUSED_OPERATORS_MAX, CompiledPlan, Compiler, compile_plan
 from jobrunner.dataset.planning.deferred import DeferredPlan
 from jobrunner.dataset.planning.estimates import local_files
@@ -79,7 +79,7 @@ class Explanation(str):
 
 
 def collect_options(call_options: CollectOptions) -> CollectOptions:
-    """Return the options of a query with their defaults. Raises TypeError or SpecError."""
+    """Return the options of a query, with defaults filled in. Raises TypeError or SpecError."""
     options = with_defaults(CollectOptions, call_options)
     if options.get("job_id") and not options.get("output"):
         raise SpecError("job_id= needs output= here, because the id is stored with the output")
@@ -108,10 +108,10 @@ def _expecting_run(root: Node, options: Mapping[str, object]) -> AbstractContext
     return expecting_run(options, preload, urls=urls)
 
 
-def _expecting_query(root: Node, options: CollectOptions) -> AbstractContextManager[None]:
+def _start_cluster_if_needed(root: Node, options: CollectOptions) -> AbstractContextManager[None]:
     if needs_cluster(root, options) or looks_large(reads_of(root)):
         return _expecting_run(root, options)
-    return tails
+    return tails  # Start no cluster, and only cache footers and small files.
 
 
 class Runs:
@@ -119,7 +119,7 @@ class Runs:
 
     def __init__(self, node: Node) -> None:
         self._node = node
-        self._last: tuple[CompiledPlan, JobResult] | None = None
+        self._last_run: tuple[CompiledPlan, JobResult] | None = None
 
     def write(
         self,
@@ -142,7 +142,7 @@ class Runs:
     @traffic.planning()
     def count(self, options: CollectOptions) -> int:
         options = collect_options(options)
-        with _expecting_query(self._node, options):
+        with _start_cluster_if_needed(self._node, options):
             plan = resolve(self._node, options.get("settings"), needs_result=False)
             compiled = compile_plan(plan, "count", "lines")
             return self._read_back(compiled, options, lambda result: sum(map(int, result.results())))
@@ -150,13 +150,13 @@ class Runs:
     @traffic.planning()
     def collect(self, node: Node, options: CollectOptions) -> list[Any]:
         options = collect_options(options)
-        with _expecting_query(self._node, options):
+        with _start_cluster_if_needed(self._node, options):
             return self._records(resolve(node, options.get("settings")), options)
 
     @traffic.planning()
     def to_arrow(self, options: CollectOptions) -> pa.Table:
         options = collect_options(options)
-        with _expecting_query(self._node, options):
+        with _start_cluster_if_needed(self._node, options):
             return self._table(resolve(self._node, options.get("settings")), options)
 
     @traffic.planning()
@@ -217,13 +217,13 @@ class Runs:
 
     def _remember(self, compiled: CompiledPlan, result: JobResult) -> None:
         if result.status.stages:  # Otherwise there was nothing to run.
-            self._last = compiled, result
+            self._last_run = compiled, result
 
     def explain(self) -> str:
-        if self._last is None:
+        if self._last_run is None:
             plan = resolve(self._node, default_settings(), tolerated=UnreadableSourceError)
             return Explanation("\n".join(_stage_lines(compile_plan(plan, "rows", "arrow"), None)))
-        compiled, result = self._last
+        compiled, result = self._last_run
         advice = [f"advice: {hint}" for hint in result.status.advice]
         return Explanation("\n".join([f"job {result.id}", *_stage_lines(compiled, result), *advice]))
 
@@ -258,11 +258,11 @@ def _run_by_size(job: Job, plan: ResolvedPlan, options: dict[str, Any]) -> JobRe
     """Run a query in this process if it is small, and otherwise on an embedded cluster."""
     from jobrunner.client.launch.run import run_query
 
-    unscanned = [node for node in reads_of(plan.root) if node not in plan.scans]
+    schemaless_reads = [node for node in reads_of(plan.root) if node not in plan.scans]
     spare_bytes = SMALL_BYTES_MAX - scanned_bytes(plan)
-    if spare_bytes < 0 or looks_large(unscanned):
+    if spare_bytes < 0 or looks_large(schemaless_reads):
         return _run(job, options)
-    if not unscanned:  # The query will run in this process, where more tasks would only run in sequence.
+    if not schemaless_reads:  # The query will run in this process, where more tasks would only run in sequence.
         options = {"mappers": 1, **options, "slots": 1}
     return run_query(job, _run_options(job, options), lambda inputs: unscanned_bytes(job, inputs) <= spare_bytes)
 
@@ -282,7 +282,7 @@ def _run_options(job: Job, options: dict[str, Any]) -> RunOptions:
 def _is_scan(node: LimitNode) -> bool:
     """Return whether a limit follows a source with only filters and projections in between."""
     _, *between, _ = topological(node)
-    return len(between) < FUSED_OPERATORS_MAX // 2 and all(map(is_plain, between))
+    return len(between) < FUSED_OPERATORS_MAX // 2 and all(map(only_filters_or_projects, between))
 
 
 @storage_errors("input")
@@ -292,10 +292,10 @@ def _scan_in_process(plan: ResolvedPlan) -> pa.Table:
     assert isinstance(limit, LimitNode)
     compiler = Compiler(ResolvedPlan(limit.inputs[0], plan.schemas, plan.scans))
     (branch,) = compiler.final_branches()
-    narrowed = compiler.plan.pruned_source(*reads_of(compiler.plan.root))
+    pruned_source = compiler.plan.pruned_source(*reads_of(compiler.plan.root))
     operators = branch.head(limit.count).operators
     try:
-        batches = list(Fused(operators, "batches", "batches")(narrowed.read()))
+        batches = list(Fused(operators, "batches", "batches")(pruned_source.read()))
     except TaskError as error:
         if record := describe_failure(error).record:
             error.add_note(f"the record was {record}")
@@ -305,12 +305,13 @@ def _scan_in_process(plan: ResolvedPlan) -> pa.Table:
 
 @exclusive()
 def _unpickle(job: Job, writer_job_id: str | None, lines: list[str]) -> list[Any]:
-    """Decode the lines of ToPickles. A resumed job's `class_order()` also applies to the parts that it reused."""
+    """Decode the lines of `ToPickles`. If a resumed job has reused parts, its own header applies to those too."""
     from jobrunner.engine.shipping.packing.pickling import snapshot_of
 
     if not lines:
         return []
     headers = [json.loads(line.rpartition(" ")[0]) for line in lines if line.startswith("[")]
+    # A header starts with a job id. Prefer the job that committed the output.
     _, order, memo_size = max(headers, key=lambda header: (header[0] == writer_job_id, header[0]))
     register_classes(snapshot_of(job._graph).classes)
     order_classes(tuple(order), memo_size)

@@ -29,11 +29,11 @@ SMALL_BYTES_MAX = 32 << 20  # One CPU processes this much in about the time that
 _TOO_LARGE_BYTES = SMALL_BYTES_MAX + 1
 _FILE_OPEN_BYTES = 8 << 10  # Opening a file takes about as long as processing this many bytes.
 _OBJECT_OPEN_BYTES = 32 << 10  # The same for an object store, whose requests take more CPU time and hold the GIL.
-_COMPRESSION_RATIO = 4
-_TABLE_SPEEDUP = 12  # Columnar data may be this many times larger before a new cluster is faster.
+_COMPRESSION_RATIO = 4  # The assumed factor by which a compressed file expands.
+_TABLE_SPEEDUP = 12  # Columnar data is faster to process, so its size is divided by this factor.
 _ROW_BYTES = 4  # Each row counts as at least this many bytes, however well it is compressed.
 _LOCAL_OPTIONS = {"settings", "mappers", "reducers", "limit", "params", "max_error_rate", "name"}
-_CLUSTER_SECTIONS = ("cluster", "worker", "attempt", "web", "notify")
+_CLUSTER_SECTIONS = ("cluster", "worker", "attempt", "web", "notify")  # Sections of the settings.
 
 
 @exclusive()  # Wait for inline tasks in other threads, which also set IN_TASK.
@@ -74,7 +74,7 @@ def _local_paths(node: ReadNode) -> Iterator[str]:
 
 
 def scanned_bytes(plan: ResolvedPlan) -> int:
-    """Return the bytes that an optimized plan reads of its sources with a schema."""
+    """Return the cost, in bytes, of reading those sources of an optimized plan that have a schema."""
     return sum(_source_bytes(plan.pruned_source(node)) for node in reads_of(plan.root) if node in plan.scans)
 
 
@@ -90,7 +90,7 @@ def _source_bytes(source: PrunedSource) -> int:
 
 
 def unscanned_bytes(job: Job, inputs: Iterable[PlannedInput]) -> int:
-    """Return the bytes that a planned job reads of its sources without a schema."""
+    """Return the cost, in bytes, of reading those sources of a planned job that have no schema."""
     is_scanned = [source.format._underlying is not source.format for source in job._graph.sources]
     return sum(_input_bytes(planned) for planned in inputs if not is_scanned[planned.source])
 

@@ -21,7 +21,7 @@ from jobrunner.data.formats.textual.text import Text
 from jobrunner.data.formats.values.arrow_data import ARROW_URL, ArrowData
 from jobrunner.data.storage.urls import shown_url
 from jobrunner.dataset.dataset import Dataset, Row
-from jobrunner.dataset.plan import ReadNode, called
+from jobrunner.dataset.plan import ReadNode, call_site
 from jobrunner.protocol.run_options import Urls, parse_urls
 from jobrunner.support.errors import SpecError
 from jobrunner.support.public_calls import public_call
@@ -32,7 +32,7 @@ if TYPE_CHECKING:
 
 T = TypeVar("T")
 
-_SHOWN_CHARS = 60
+_SHOWN_URL_CHARS = 60
 
 
 @public_call
@@ -345,9 +345,9 @@ def read_database(
     """
     names = cast(tuple[str, ...], columns)
     format = Database(url, table=table, query=query, partition_on=partition_on, columns=names)
-    if not format._own_urls:
+    if not format._default_urls:
         raise SpecError("read_database() needs either table= or query=")
-    return _read("read_database", format._own_urls, format)
+    return _read("read_database", format._default_urls, format)
 
 
 @public_call
@@ -383,7 +383,7 @@ def from_items(items: Iterable[T]) -> Dataset[T]:
     """
     if isinstance(items, list):
         items = items.copy()  # The caller may refill the list before the job runs.
-    return Dataset(ReadNode(called("from_items"), (), Input.from_items(items)))
+    return Dataset(ReadNode(call_site("from_items"), (), Input.from_items(items)))
 
 
 @public_call
@@ -402,7 +402,7 @@ def from_arrow(data: object) -> Dataset[Row]:
         >>> jr.from_arrow(pa.table({"n": [1, 2]})).collect()
         [{'n': 1}, {'n': 2}]
     """
-    return Dataset(ReadNode(called("from_arrow"), (), Input(ARROW_URL, ArrowData.read_from(data))))
+    return Dataset(ReadNode(call_site("from_arrow"), (), Input(ARROW_URL, ArrowData.read_from(data))))
 
 
 def _read(
@@ -421,15 +421,10 @@ def _read(
     if type(format) is Csv and format.infer_types is None:
         format = replace(format, infer_types=True)
     first_url = shown_url(parsed_urls[0])
-    if len(first_url) > _SHOWN_CHARS:
-        first_url = f"...{first_url[-_SHOWN_CHARS:]}"
+    if len(first_url) > _SHOWN_URL_CHARS:
+        first_url = f"...{first_url[-_SHOWN_URL_CHARS:]}"
     arguments = repr(first_url)
     if len(parsed_urls) > 1:
         arguments += ", ..."
-    return Dataset(
-        ReadNode(
-            called(method, arguments),
-            (),
-            Input(parsed_urls, format, on_error=on_error, incremental=incremental, on_changed=on_changed),
-        )
-    )
+    source = Input(parsed_urls, format, on_error=on_error, incremental=incremental, on_changed=on_changed)
+    return Dataset(ReadNode(call_site(method, arguments), (), source))

@@ -1,9 +1,9 @@
-"""What to write instead of the methods that users know from pandas, Polars and Spark."""
+"""Suggestions for error messages: the equivalents of methods that users know from pandas, Polars and Spark."""
 
-_REDUCE = 'aggregate(total=Sum("cents"), n=Count())'
+_AGGREGATE_EXAMPLE = 'aggregate(total=Sum("cents"), n=Count())'
 
 DATASET_FIXES = {
-    "agg": _REDUCE,
+    "agg": _AGGREGATE_EXAMPLE,
     "apply": "map(function), or jr.apply() in with_columns()",
     "assign": "with_columns(name=expression)",
     "columns": "schema.names",
@@ -34,12 +34,11 @@ DATASET_FIXES = {
 }
 GROUP_FIXES = {
     "apply": "map_groups(function)",
-    **dict.fromkeys(("agg", "count", "max", "mean", "min", "size", "std", "sum"), _REDUCE),
+    **dict.fromkeys(("agg", "count", "max", "mean", "min", "size", "std", "sum"), _AGGREGATE_EXAMPLE),
 }
 
 
-def no_attribute(owner: object, name: str, fixes: dict[str, str]) -> AttributeError:
-    """Return the error for an attribute that `owner` lacks."""
+def missing_attribute_error(owner: object, name: str, fixes: dict[str, str]) -> AttributeError:
     text = f"{type(owner).__name__!r} object has no attribute {name!r}"
     if name in fixes:
         text += f"; use {fixes[name]}"

@@ -14,7 +14,7 @@ from jobrunner.support.settings.structs import ClusterSection, Settings
 if TYPE_CHECKING:
     from jobrunner.protocol.status import ConsensusInfo
 
-_CHUNKS_PER_SEGMENT = 16  # Chunks shrink with the segment size, so that even a small snapshot can span several.
+_CHUNKS_PER_SEGMENT = 16  # A snapshot chunk is at most 1/16 of a log segment, so small segments give small chunks.
 
 
 class MasterConfig(msgspec.Struct, frozen=True):
@@ -31,7 +31,8 @@ class MasterConfig(msgspec.Struct, frozen=True):
 
     @property
     def address(self) -> str:
-        return self.members[self.member][1]
+        _, address = self.members[self.member]
+        return address
 
 
 def consensus_settings(settings: Settings) -> ConsensusSettings:
@@ -104,4 +105,4 @@ def check_same_rules(section: ClusterSection, recorded: GroupRules, record: Path
                 f"cluster.{key} must be {original}, not {configured}, as recorded in {record} when the cluster was "
                 "created; to change it, restore a backup into a new cluster (jobrunner masters restore)"
             )
-    preferred_leaders(section)
+    preferred_leaders(section)  # Raises SpecError if the setting is invalid.

@@ -24,6 +24,8 @@ SKEW_FACTOR = 3  # A partition is large if it has this multiple of the median si
 _COMPARED_TASKS_MIN = 5  # A worker is compared with others once it has finished this many tasks of a stage.
 _MANY_TASKS = 1_000
 _TINY_TASK_MS = 100
+_SKEWED_STAGE_SHARE_MIN = 0.2  # Of all task time.
+_FETCH_SHARE_MAX = 0.15
 
 
 class TimelineAttempt(msgspec.Struct, frozen=True, gc=False):
@@ -56,7 +58,7 @@ class Timeline(msgspec.Struct, frozen=True, kw_only=True):
     is_split_by_size: bool = False  # `--mappers` would give the job more map tasks.
 
 
-_Finding = tuple[float, Advice]
+_Finding = tuple[float, Advice]  # The weight and the advice.
 
 
 def advise(status: JobStatus, timeline: Timeline | None = None) -> tuple[Advice, ...]:
@@ -143,7 +145,7 @@ def _skewed_partition(status: JobStatus, timeline: Timeline) -> _Finding | None:
         return None
     largest = skew.partitions[0]
     time_share = timeline.busy_ms.get(skew.stage, 0) / max(1, sum(timeline.busy_ms.values()))
-    if largest.bytes < SKEW_FACTOR * max(1, skew.median_bytes) or time_share < 0.2:
+    if largest.bytes < SKEW_FACTOR * max(1, skew.median_bytes) or time_share < _SKEWED_STAGE_SHARE_MIN:
         return None
     (stage,) = (stage for stage in status.stages if stage.name == skew.stage)
     if stage.tasks == 1 or largest.parts:  # The stage is too small to divide, or a join has divided the partition.
@@ -165,7 +167,7 @@ def _slow_fetch(status: JobStatus, timeline: Timeline) -> _Finding | None:
     if fetch is None:
         return None
     share = fetch.seconds / (_task_seconds(status) or 1)
-    if share <= 0.15:
+    if share <= _FETCH_SHARE_MAX:
         return None
     finding = f"Reduce tasks waited for map output during {share:.0%} of all task time."
     remedy = _shuffle_remedy(status.stages, status.stages) + "One of the workers may serve its map output slowly."
@@ -210,19 +212,19 @@ def _tiny_tasks(status: JobStatus, timeline: Timeline) -> _Finding | None:
 
 
 def _is_resumed(status: JobStatus) -> bool:
-    """Return whether some tasks were only copied, so that their run times are meaningless."""
+    """Return whether some tasks were reused from an earlier run, so that their run times are meaningless."""
     return any(stage.reused for stage in status.stages)
 
 
 def _slow_worker(status: JobStatus, timeline: Timeline) -> _Finding | None:
     if _is_resumed(status):
         return None
-    paces: dict[str, dict[int, list[float]]] = {}  # The milliseconds per KiB of each task, by stage and worker.
+    ms_per_kib: dict[str, dict[int, list[float]]] = {}  # One value for each task, by stage and worker.
     for run in timeline.runs:
         if run.is_done:
-            paces.setdefault(run.stage, {}).setdefault(run.worker, []).append(run.ran_ms / max(1, run.read_kib))
+            ms_per_kib.setdefault(run.stage, {}).setdefault(run.worker, []).append(run.ran_ms / max(1, run.read_kib))
     candidates = []
-    for by_worker in paces.values():
+    for by_worker in ms_per_kib.values():
         medians = sorted(
             (median(times), worker) for worker, times in by_worker.items() if len(times) >= _COMPARED_TASKS_MIN
         )

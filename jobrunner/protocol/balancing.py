@@ -28,13 +28,21 @@ from operator import attrgetter
 import msgspec
 
 from jobrunner.protocol.client import Edge, EdgeKind, StageSpec
-from jobrunner.protocol.values import PARTITIONS_MAX, ROW_WORK, SHOWN_MAX, BalancingRule, PartitionShare, Value, Weights
+from jobrunner.protocol.values import (
+    PARTITIONS_MAX,
+    ROW_COST_BYTES,
+    SHOWN_MAX,
+    BalancingRule,
+    PartitionShare,
+    Value,
+    Weights,
+)
 from jobrunner.support.encoding.integers import divide_up
 from jobrunner.support.ids import StageName
 
 # Limits per stage. At twice these counts, `add` drops the smallest entries. Until then, report order has no effect.
-_PARTITIONS_SUMMED = 16_384
-_KEYS_KEPT = 64
+_TRACKED_PARTITIONS_MAX = 16_384
+_TRACKED_KEYS_MAX = 64
 _PARTITIONS_KEPT = 256  # Kept after the slices are chosen, so that the largest tasks can start first.
 
 
@@ -63,10 +71,9 @@ class PartitionSizes(msgspec.Struct):
     keys: dict[str, int] = msgspec.field(default_factory=dict)  # Row count per key.
     total_bytes: int = 0
     total_rows: int = 0
-    usual: int | None = None  # The result of `usual_bytes`, saved before `keep_largest` discards its inputs.
+    usual: int | None = None  # The median size of a partition, saved before the small sizes are discarded.
 
     def add(self, weights: Weights, *, file_bytes: int, file_rows: int) -> None:
-        """Add the sizes reported by one map task."""
         sizes = self.bytes
         rows = self.rows
         listed_bytes = 0
@@ -82,10 +89,10 @@ class PartitionSizes(msgspec.Struct):
             self.total_rows += file_rows
         for key in weights.keys:
             self.keys[key.key] = self.keys.get(key.key, 0) + key.rows
-        if len(sizes) > 2 * _PARTITIONS_SUMMED:
-            self._prune(_PARTITIONS_SUMMED)
-        if len(self.keys) > 2 * _KEYS_KEPT:
-            self.keys = dict(self.largest_keys(_KEYS_KEPT))
+        if len(sizes) > 2 * _TRACKED_PARTITIONS_MAX:
+            self._prune(_TRACKED_PARTITIONS_MAX)
+        if len(self.keys) > 2 * _TRACKED_KEYS_MAX:
+            self.keys = dict(self.largest_keys(_TRACKED_KEYS_MAX))
 
     @classmethod
     def combine(cls, parents: Sequence["PartitionSizes"]) -> "PartitionSizes":
@@ -99,15 +106,15 @@ class PartitionSizes(msgspec.Struct):
                 total.rows[partition] = total.rows.get(partition, 0) + parent.rows[partition]
             for key, rows in parent.keys.items():
                 total.keys[key] = total.keys.get(key, 0) + rows
-        usual = [parent.usual for parent in parents if parent.usual is not None]
-        if usual:
-            total.usual = sum(usual)
+        medians = [parent.usual for parent in parents if parent.usual is not None]
+        if medians:
+            total.usual = sum(medians)
         return total
 
     def as_work(self) -> "PartitionSizes":
-        """Return the sizes with ROW_WORK added for each row."""
-        work = {partition: size + ROW_WORK * self.rows[partition] for partition, size in self.bytes.items()}
-        total = self.total_bytes + ROW_WORK * self.total_rows
+        """Return the sizes as a measure of work, which adds a fixed cost for each row."""
+        work = {partition: size + ROW_COST_BYTES * self.rows[partition] for partition, size in self.bytes.items()}
+        total = self.total_bytes + ROW_COST_BYTES * self.total_rows
         return PartitionSizes(bytes=work, rows=self.rows, total_bytes=total, total_rows=self.total_rows)
 
     def _prune(self, count: int) -> None:
@@ -116,16 +123,16 @@ class PartitionSizes(msgspec.Struct):
 
     def keep_largest(self, partitions: int) -> None:
         """Discard the sizes of small partitions, once all readers have their slices. `partitions` is the total."""
-        self.usual = self.usual_bytes(partitions)
+        self.usual = self.median_partition_bytes(partitions)
         self._prune(_PARTITIONS_KEPT)
 
-    def keep_shown(self, partitions: int) -> None:
+    def trim_for_status(self, partitions: int) -> None:
         """Discard everything that `status` does not show, once the job has ended."""
-        self.usual = self.usual_bytes(partitions)
+        self.usual = self.median_partition_bytes(partitions)
         self._prune(SHOWN_MAX)
         self.keys = dict(self.largest_keys(SHOWN_MAX))
 
-    def usual_bytes(self, partitions: int) -> int:
+    def median_partition_bytes(self, partitions: int) -> int:
         """Estimate the size of the median partition. Bytes that no map attributed to a partition are spread evenly."""
         if self.usual is not None:
             return self.usual
@@ -157,9 +164,9 @@ def choose_slices(
     For each edge, `sizes` has the partition sizes and `maps` the number of parent tasks. There are never more slices
     than partitions.
     """
-    tasks = _task_count(rule, partitions, sum(_estimates(sizes, partitions)))
+    tasks = _task_count(rule, partitions, sum(_estimate_sizes(sizes, partitions)))
     work = [edge_sizes.as_work() for edge_sizes in sizes]
-    estimates = _estimates(work, partitions)
+    estimates = _estimate_sizes(work, partitions)
     mean_bytes = max(1, divide_up(sum(estimates), tasks))
     hot = _hot_partitions(rule, partitions, work, maps, mean_bytes=mean_bytes)
     range_count = max(1, tasks - sum(piece.pieces - 1 for piece in hot))
@@ -190,7 +197,7 @@ def choose_slices(
     return slices
 
 
-def _estimates(sizes: Sequence[PartitionSizes], partitions: int) -> list[int]:
+def _estimate_sizes(sizes: Sequence[PartitionSizes], partitions: int) -> list[int]:
     """Estimate the size of each partition. Bytes that no map attributed to a partition are spread evenly."""
     estimates = [0] * partitions
     for edge_sizes in sizes:
@@ -280,7 +287,7 @@ def shares_of(
             shares.append((edge, _share(slices[task], 0, maps)))
         else:
             counts = {other: tasks_of(stage.edges[other].source) for other in slices[task].edges}
-            shares.append((edge, _piece(slices[task], position, counts)))
+            shares.append((edge, _share_of_divided_edge(slices[task], position, counts)))
             if stage.balancing is not None and stage.balancing.has_headers:
                 headers.append((edge, PartitionShare(slices[-1].end, 0, maps)))
     return headers + shares
@@ -290,7 +297,7 @@ def _share(task_slice: Slice, first: int, last: int) -> PartitionShare:
     return PartitionShare(task_slice.first, first, last, partitions=task_slice.end - task_slice.first)
 
 
-def _piece(task_slice: Slice, position: int, maps: Mapping[int, int]) -> PartitionShare:
+def _share_of_divided_edge(task_slice: Slice, position: int, maps: Mapping[int, int]) -> PartitionShare:
     """Return the share of the edge at `position` that a slice reads. `maps` counts the maps of each divided edge."""
     total = sum(maps.values())
     maps_before = sum(count for other, count in maps.items() if other < position)

@@ -12,7 +12,7 @@ from jobrunner.protocol.values import (
     INPUT_PATHS_MAX,
     MAIN_OUTPUT,
     OUTPUT_NAME,
-    OUTPUT_NAMES,
+    OUTPUT_NAME_RULE,
     RESERVED_OUTPUTS,
     BalancingRule,
     InputPath,
@@ -108,7 +108,7 @@ def check_graph(stages: Sequence[StageSpec]) -> None:
     for stage in stages:
         if stage.name in earlier_stages:
             raise SpecError(f"two stages have the name {stage.name}")
-        _check_node(stage, splits)
+        _check_stage(stage, splits)
         for edge in stage.edges:
             _check_edge(stage, edge, earlier_stages)
             consumed.add(edge.source)
@@ -132,8 +132,8 @@ def check_graph(stages: Sequence[StageSpec]) -> None:
         raise SpecError(f"no stage writes the output {MAIN_OUTPUT!r}")
 
 
-def with_followers(stages: Iterable[StageSpec], name: StageName) -> list[StageName]:
-    """Return a stage and its descendants over one-to-one edges, which all have the same number of tasks."""
+def one_to_one_group(stages: Iterable[StageSpec], name: StageName) -> list[StageName]:
+    """Return a stage and its descendants over one-to-one edges. They all have the same number of tasks."""
     names = [name]
     for stage in stages:
         if any(edge.kind == EdgeKind.ONE_TO_ONE and edge.source in names for edge in stage.edges):
@@ -142,13 +142,13 @@ def with_followers(stages: Iterable[StageSpec], name: StageName) -> list[StageNa
 
 
 def may_have_fewer_tasks(stages: Sequence[StageSpec], name: StageName) -> bool:
-    """Return whether a reduce stage and its followers may run fewer tasks than planned.
+    """Return whether a reduce stage and its one-to-one descendants may run fewer tasks than planned.
 
     Parts are numbered consecutively across the final stages, so only the last final stage may shrink.
     """
-    names = with_followers(stages, name)
-    finals = [stage.name for stage in stages if stage.final]
-    if any(final in names for final in finals[:-1]):
+    names = one_to_one_group(stages, name)
+    final_stages = [stage.name for stage in stages if stage.final]
+    if any(final in names for final in final_stages[:-1]):
         return False
     edges = [edge for stage in stages if stage.name in names for edge in stage.edges]
     return all(edge.source in names for edge in edges if edge.kind == EdgeKind.ONE_TO_ONE)
@@ -164,7 +164,7 @@ def _check_balancing(stage: StageSpec, rule: BalancingRule, stages: Sequence[Sta
         raise SpecError(f"stage {stage.name} cannot be coalesced, because other stages depend on its number of tasks")
 
 
-def _check_node(stage: StageSpec, splits_before: int) -> None:
+def _check_stage(stage: StageSpec, splits_before: int) -> None:
     kinds = {edge.kind for edge in stage.edges} - {EdgeKind.BROADCAST}
     allowed = {TaskKind.MAP: (set(), {EdgeKind.ONE_TO_ONE}), TaskKind.REDUCE: ({EdgeKind.SHUFFLE},)}
     if kinds not in allowed.get(stage.kind, ()):
@@ -178,7 +178,9 @@ def _check_node(stage: StageSpec, splits_before: int) -> None:
     if stage.first_split != first_split or (kinds and stage.locations):
         raise SpecError(f"stage {stage.name}: its splits must follow those of the previous stage that reads splits")
     if not OUTPUT_NAME.fullmatch(stage.output):
-        raise SpecError(f"stage {stage.name} writes the output {stage.output[:100]!r}, but names have {OUTPUT_NAMES}")
+        raise SpecError(
+            f"stage {stage.name} writes the output {stage.output[:100]!r}, but names have {OUTPUT_NAME_RULE}"
+        )
 
 
 def _check_edge(stage: StageSpec, edge: Edge, earlier_stages: Mapping[StageName, StageSpec]) -> None:
@@ -227,7 +229,7 @@ class SubmitJob(Message, frozen=True):
     priority: Priority = Priority.NORMAL
     slots_max: Natural = 0  # Limit on concurrent slots. 0: unlimited.
     resources: ResourceRequest = ResourceRequest()  # The default for stages without a request of their own.
-    speculative_max: Natural = 10  # Limit on speculative attempts.
+    speculative_max: Natural = 10  # Limit on the job's speculative attempts.
     sources: tuple[str, ...] = ()  # The first SOURCES_MAX inputs as given, with secrets masked. For display only.
     lock_service: str = ""  # Lock service for the output's external lock. "": use the masters' setting.
     rules: HostRules = HostRules()
@@ -251,7 +253,7 @@ class SubmitJob(Message, frozen=True):
             return (self.code, *locations)
         return (self.plan, self.code, *locations)
 
-    def located(self, locations: Hash, position: int = 0) -> "SubmitJob":
+    def with_locations(self, locations: Hash, position: int = 0) -> "SubmitJob":
         """Return the job with these split locations for the stage at `position`. "" removes them."""
         stages = list(self.stages)
         stages[position] = msgspec.structs.replace(stages[position], locations=locations)
@@ -345,8 +347,6 @@ class WaitJob(Message, frozen=True):
 
 
 class ListJobs(Message, frozen=True):
-    """List jobs that match all filters."""
-
     stale: bool = False
     after: JobId | None = None  # Only jobs submitted before this one.
     user: str = ""
@@ -359,8 +359,6 @@ class ListJobs(Message, frozen=True):
 
 
 class FindJobs(Message, frozen=True):
-    """Find jobs by id prefix."""
-
     prefix: str
     stale: bool = False
 
@@ -418,7 +416,7 @@ class GetColumns(Message, frozen=True):
 
 
 class GetCluster(Message, frozen=True):
-    """Request a page of the cluster's status. `status.whole_cluster` reads all pages."""
+    """Request a page of the cluster's status. `status.fetch_cluster_info` reads all pages."""
 
     stale: bool = False
     after: int | None = None  # List the workers with a higher id.
@@ -477,8 +475,6 @@ class ClusterEvent(Value, frozen=True, array_like=True):
 
 
 class GetClusterEvents(Message, frozen=True):
-    """Request the cluster event log."""
-
     after: int = 0  # Only events with higher numbers.
     stale: bool = False
 

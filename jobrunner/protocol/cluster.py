@@ -70,10 +70,8 @@ class ScaleWorkers(Message, frozen=True):
 
 
 class WorkerUsage(Value, frozen=True, array_like=True):
-    """The state of an elastic worker."""
-
     session: SessionId
-    name: int
+    name: int  # The N of worker-N.
     slots: int
     used: int  # The slots that have an attempt.
     is_needed: bool  # It has attempts, or files that may still be read.

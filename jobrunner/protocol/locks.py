@@ -54,7 +54,7 @@ class Operation(Value, frozen=True, array_like=True, tag=True):
 
 
 class Acquire(Operation, frozen=True):
-    """Acquire a lock, or queue for it if `wait` is set. The operation's sequence number serves as the ticket."""
+    """Acquire a lock, or queue for it if `wait` is set. Its sequence number is the `ticket` of later requests."""
 
     name: str
     shared: bool

@@ -64,8 +64,8 @@ def _unpack_column(packed: bytes, count: int) -> list[int]:
     return from_little_endian("Q", data).tolist()
 
 
-def cut_part(data: bytes, checksum: int, offset: int, *, bytes_max: int, is_newest: bool) -> MapOutputsPart:
-    """Return the part at `offset` of msgpack-encoded EncodedRows, whose CRC-32 is `checksum`."""
+def part_at_offset(data: bytes, checksum: int, offset: int, *, bytes_max: int, is_newest: bool) -> MapOutputsPart:
+    """Return the chunk of `data` at `offset`. `data` is EncodedRows as msgpack, and `checksum` is its CRC-32."""
     part = data[offset : offset + bytes_max]
     return MapOutputsPart(data=part, offset=offset, total=len(data), checksum=checksum, is_newest=is_newest)
 

@@ -22,11 +22,11 @@ class Ack(Message, frozen=True):
 
 
 class LeaderChanged(Message, frozen=True):
-    """Leader announcement. Each master pushes it on learning of a new leader; the leader repeats it as a beacon."""
+    """Leader announcement. Each master pushes it on learning of a new leader; the leader repeats it periodically."""
 
     epoch: Epoch
     address: str  # "" while there is no leader.
-    beacon_ms: int = 0  # The interval of the receiver's beacons. 0: session.beacon_ms.
+    beacon_ms: int = 0  # The interval between these repetitions (beacons). 0: session.beacon_ms.
 
 
 AnyMessage = (

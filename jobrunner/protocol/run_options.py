@@ -479,7 +479,6 @@ def check_names(group: Any, given: Mapping[str, object]) -> None:
 
 
 def select_options(group: type[Group], given: Mapping[str, object]) -> Group:
-    """Return the given options that belong to `group`."""
     return cast(Group, {name: value for name, value in given.items() if name in declared(group)})
 
 
@@ -493,10 +492,9 @@ def resolve_options(group: type[Group], given: Mapping[str, object]) -> Group:
     for name, option in declared(group).items():
         value = given.get(name, option.default)
         is_default = value is option.default and name not in cast(Any, group).__required_keys__
-        if is_default:
-            resolved[name] = value
-        else:
-            resolved[name] = option.kind.parse(name, value)
+        if not is_default:
+            value = option.kind.parse(name, value)
+        resolved[name] = value
     return cast(Group, resolved)
 
 

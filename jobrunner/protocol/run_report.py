@@ -74,7 +74,6 @@ def make_report(
     rows_written: int,
     table_version: int | None = None,
 ) -> RunReport:
-    """Return the report of a job that has committed."""
     rows_inserted = rows_written
     if counters.keys() & {MERGED, INSERTED, UPDATED, DELETED}:  # A merge's `rows_written` includes unchanged rows.
         rows_inserted = counters.get(INSERTED, 0)
@@ -92,7 +91,7 @@ def make_report(
     )
 
 
-def describe_idle_run(report: RunReport | None) -> str:
+def describe_no_op_run(report: RunReport | None) -> str:
     """Return why a successful run has changed nothing, or "" if it has committed."""
     if report is None or report.outcome is RunOutcome.COMMITTED:
         return ""

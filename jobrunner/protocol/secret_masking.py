@@ -121,7 +121,6 @@ def sanitize(text: str) -> str:
 
 
 def mask_text(text: str) -> str:
-    """Mask the recognizable secrets in free text."""
     text = _URL.sub(lambda match: shown_url(f"://{match[0]}").removeprefix("://"), text)
     text = _mask_user_info(text)
     text = _KNOWN_FORMS.sub(HIDDEN, text)
@@ -141,7 +140,7 @@ def secret_values(params: Mapping[str, object], *variables: Mapping[str, object]
 
 def mask_values(text: str, values: Sequence[str]) -> str:
     """Mask known secrets wherever they occur, also in their quoted and escaped forms."""
-    forms = {form for value in values for form in _written_forms(value)}
+    forms = {form for value in values for form in _escaped_forms(value)}
     for form in sorted(forms, key=lambda form: (-len(form), form)):  # One secret may contain another.
         text = text.replace(form, HIDDEN)
     return text
@@ -194,7 +193,7 @@ def _hidden_parts(value: str, shown: str) -> list[str]:
     return parts
 
 
-def _written_forms(value: str) -> set[str]:
+def _escaped_forms(value: str) -> set[str]:
     """Return a value as it is, and as it appears in a repr, in JSON and in a URL."""
     data = value.encode(errors="backslashreplace")
     return {
@@ -278,7 +277,6 @@ def _mask_user_info(text: str) -> str:
 
 
 def _mask_named(text: str, is_secret: Callable[[str], bool]) -> str:
-    """Redact the values that follow secret names."""
     text = _USER_OPTION.sub(rf"\g<before>{HIDDEN}", text)
     parts = []
     consumed = 0  # An offset into `text`.

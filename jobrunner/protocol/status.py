@@ -44,7 +44,6 @@ def public_form(value: object) -> object:
 
 
 def public_fields(message: Message) -> dict[str, object]:
-    """Return the `public_form` of a message."""
     values = map(public_form, msgspec.structs.astuple(message))
     return dict(zip(message.__struct_encode_fields__, values, strict=True))
 
@@ -577,7 +576,7 @@ class ClusterInfo(Message, frozen=True):
     next: int | None = None
 
 
-async def whole_cluster(call: Callable[[GetCluster], Awaitable[object]], *, stale: bool = False) -> ClusterInfo:
+async def fetch_cluster_info(call: Callable[[GetCluster], Awaitable[object]], *, stale: bool = False) -> ClusterInfo:
     """Return the cluster's status with all workers. `call` sends a request to the masters."""
     first = await call(GetCluster(stale))
     assert isinstance(first, ClusterInfo), first

@@ -29,7 +29,7 @@ from jobrunner.support.ids import AttemptId
 from jobrunner.support.spec.file_counts import (
     FILTERED,
     JOB_FILES_MAX,
-    TO_WRITE,
+    ROWS_TO_WRITE,
     UNREADABLE,
     count_file,
     too_many_bad_records,
@@ -131,7 +131,7 @@ class Ledger(msgspec.Struct, array_like=True):
     names: list[str] = []
     numbers: dict[str, int] = {}  # The position of each name.
     entries: bytearray = bytearray()  # Encoded _TaskCounts.
-    places: dict[str, bytearray] = {}  # By stage, a _ENTRY_SPAN for each partition.
+    places: dict[str, bytearray] = {}  # By stage, each task's offsets in `entries`, packed as _ENTRY_SPAN.
 
     def counts_of(self, report: MapResult | OutputResult | BlockOffer) -> _TaskCounts:
         if isinstance(report, OutputResult):
@@ -174,8 +174,6 @@ class Ledger(msgspec.Struct, array_like=True):
 
 
 class JobTally(msgspec.Struct, array_like=True):
-    """The sums over the finished tasks of a job."""
-
     counters: dict[str, int] = {}
     notes: JobNotes = msgspec.field(default_factory=JobNotes)
     stages: dict[str, StageTally] = {}  # Only stages with a finished task.
@@ -290,7 +288,7 @@ class JobTally(msgspec.Struct, array_like=True):
 
     def min_rows_error(self, min_rows: int) -> str:
         """Return an error message if a complete job has too few rows to write, otherwise ""."""
-        rows = self.counters.get(TO_WRITE, 0)
+        rows = self.counters.get(ROWS_TO_WRITE, 0)
         if not min_rows or rows >= min_rows:
             return ""
         return f"{counted(rows, 'row')} to write is fewer than min_rows = {min_rows}, so nothing was committed"

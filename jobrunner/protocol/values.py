@@ -57,7 +57,7 @@ BAD_RECORDS = "_bad_records"  # The reserved named output for kept bad records. 
 BAD_RECORDS_NAME = "bad_records"  # The name under which `open_output` reads that output.
 RESERVED_OUTPUTS = (BAD_RECORDS, FOOTPRINT)  # Their rows are lines of JSON, and not part of the job's result.
 OUTPUT_NAME = re.compile(r"(?!part-)[a-z0-9][a-z0-9_-]{0,63}")  # Lowercase: some file systems ignore case.
-OUTPUT_NAMES = "up to 64 lowercase letters, digits, _ and -, not starting with _, - or part-"
+OUTPUT_NAME_RULE = "up to 64 lowercase letters, digits, _ and -, not starting with _, - or part-"
 
 
 class ResourceRequest(Value, frozen=True, omit_defaults=True):
@@ -133,8 +133,8 @@ class EndCause(StrEnum):
     OPERATOR = "operator"  # The job was killed, or has failed.
 
 
-# Causes that count toward the task's failure limit.
-CHARGED = frozenset(
+# The end causes that count toward the task's failure limit.
+COUNTS_AS_FAILURE = frozenset(
     {EndCause.EXCEPTION, EndCause.FATAL, EndCause.SIGNAL, EndCause.EXITED, EndCause.MEMORY, EndCause.TIMEOUT,
      EndCause.STORAGE, EndCause.INPUT_CHANGED}
 )  # fmt: skip
@@ -197,7 +197,7 @@ class WorkerLoad(Value, frozen=True):
     load: float = 0.0  # One-minute load average.
 
 
-ROW_WORK = 32  # Work per row, in byte equivalents. Size alone would underrate a hot key, whose rows compress well.
+ROW_COST_BYTES = 32  # The cost of a row. Size alone would underrate a hot key, whose rows compress well.
 PARTITIONS_MAX = 32  # Partitions reported per attempt, largest first. Totals are exact up to this many reducers.
 KEYS_MAX = 16
 SHOWN_MAX = 10  # Partitions and keys that `status` shows.
@@ -256,7 +256,7 @@ class PartitionShare(Value, frozen=True, omit_defaults=True):
 def heaviest_partitions(lengths: list[int], rows: list[int]) -> tuple[PartitionWeight, ...]:
     """Return the non-empty partitions of one map output that are the most work to read."""
     non_empty = [partition for partition, count in enumerate(rows) if count]
-    non_empty.sort(key=lambda partition: -(lengths[partition] + ROW_WORK * rows[partition]))
+    non_empty.sort(key=lambda partition: -(lengths[partition] + ROW_COST_BYTES * rows[partition]))
     heaviest = non_empty[:PARTITIONS_MAX]
     return tuple(PartitionWeight(partition, lengths[partition], rows[partition]) for partition in heaviest)
 

@@ -46,7 +46,7 @@ class Registration(Message, frozen=True):
 
 
 class HeldAttempt(Value, frozen=True, omit_defaults=True):
-    """An attempt held by the agent."""
+    """An attempt that is queued or running on the worker, or whose report is not yet acknowledged."""
 
     token: Token
     running: bool  # False until it gets a slot. Stays True after it ends, until its report is acknowledged.
@@ -99,7 +99,7 @@ class MapResult(Value, tag=True, frozen=True):
     counters: dict[str, int]
     input_digest: Natural = 0  # The digest of the map output that it read (see `combine_digests`), or 0.
     weights: Weights | None = None  # Set only by maps that feed reducers.
-    ran_ms: Natural = 0  # Here and below: the attempt's duration, rounded up.
+    ran_ms: Natural = 0  # The attempt's duration, rounded up.
     read_bytes: Natural = 0  # Bytes read from the job's input or from other tasks' output.
     notes: AttemptNotes = msgspec.field(default_factory=AttemptNotes)
     traffic: StoreTraffic | None = None
@@ -127,8 +127,6 @@ class CommitOutcome(StrEnum):
 
 
 class CommitTaskResult(Value, tag=True, frozen=True):
-    """A commit task is done."""
-
     attempt: AttemptId
     token: Token
     outcome: CommitOutcome
@@ -248,8 +246,6 @@ class MapOutputsPart(Message, frozen=True):
 
 
 class OutputPlace(StrEnum):
-    """Where a map output can be read."""
-
     WORKER = "worker"
     CHECKPOINT = "checkpoint"  # Its worker is lost, but the job's checkpoint has a copy.
     MISSING = "missing"  # Nowhere at present. If a task needs it, it is being recomputed.
@@ -294,7 +290,7 @@ class BlobRecord(Message, frozen=True):
 
 
 class GetWinners(Message, frozen=True):
-    """Request the outputs to publish. Raises Unavailable until every partition is sealed."""
+    """Request the outputs to publish. Raises Unavailable until every partition has a winner."""
 
     job: JobId
     offset: int = 0  # Number of winners in earlier pages.
@@ -375,7 +371,7 @@ class Start(Value, tag=True, frozen=True, omit_defaults=True):
     kind: TaskKind
     plan: Hash
     inputs: tuple[EdgeInput, ...] = ()  # The map output that it reads, in the order of its stage's edges.
-    schema: str = ""  # Tables only: the schema of the tables already sealed.
+    schema: str = ""  # Tables only: the schema of the files that winning attempts have written.
     size: AttemptSize = AttemptSize()
     check: int = 0  # The paths to check first, as a bit mask.
     schemas: dict[str, str] = msgspec.field(default_factory=dict)  # Like `schema`, for the rows of other outputs.

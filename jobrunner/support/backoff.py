@@ -1,4 +1,4 @@
-"""Exponential backoff. It has no state, clock or randomness, so pure cores can use it. Callers add any jitter."""
+"""Exponential backoff. It has no state, clock or randomness, so deterministic code can use it. Callers add jitter."""
 
 from typing import NamedTuple
 

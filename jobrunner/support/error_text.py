@@ -29,9 +29,9 @@ def nearest(path: str, known: Iterable[str]) -> str:
     section, dot, name = path.rpartition(".")
     prefix = section + dot
     siblings = [key.removeprefix(prefix) for key in known if key.startswith(prefix)]
-    close = difflib.get_close_matches(name, siblings, n=1, cutoff=0.6)
-    if close:
-        return f"; did you mean {prefix}{close[0]}?"
+    close_matches = difflib.get_close_matches(name, siblings, n=1, cutoff=0.6)
+    if close_matches:
+        return f"; did you mean {prefix}{close_matches[0]}?"
     names = sorted({key.partition(".")[0] for key in siblings})
     if not names:
         return ""

@@ -78,8 +78,8 @@ NAMES: dict[str, str] = {
 
 class _Failpoint(msgspec.Struct):
     action: str
-    nth: int
-    passed: int = 0
+    nth: int  # The action is triggered when `hits` reaches this number.
+    hits: int = 0
 
 
 def parse(text: str) -> dict[str, _Failpoint]:
@@ -122,8 +122,8 @@ def failpoint(name: str) -> None:
     if not _armed or name not in _armed:
         return
     point = _armed[name]
-    point.passed += 1
-    if point.passed == point.nth:
+    point.hits += 1
+    if point.hits == point.nth:
         _trigger(name, point.action)
 
 

@@ -1,4 +1,4 @@
-"""Job, task and attempt ids, ordering tokens, and record positions.
+"""Job, task and attempt ids, fencing tokens, and record positions.
 
 A job id is `j-` followed by 26 characters: a 128-bit number in Crockford's base 32. Ids from `new_job_id` sort by time.
 A task id is `JOB/STAGE/17`, and an attempt id is `JOB/STAGE/17/2`.
@@ -13,8 +13,8 @@ JobId = NewType("JobId", str)
 StageName = NewType("StageName", str)
 MemberId = NewType("MemberId", str)  # UUID (32 hex digits) of a master's directory. Never reused.
 DirectoryId = NewType("DirectoryId", str)  # UUID (32 hex digits) of a worker's directory.
-SessionId = NewType("SessionId", int)  # A worker's session. Drawn from the token counter, so it always increases.
-ClientId = NewType("ClientId", int)  # A client's session for locks and keys. Drawn from the token counter.
+SessionId = NewType("SessionId", int)  # A worker's session. Drawn from the same counter as `Token`.
+ClientId = NewType("ClientId", int)  # A client's session for locks and keys. Drawn from that counter too.
 # A strictly increasing fencing token. Each assignment has one, which appears in every file name that the attempt
 # writes.
 Token = NewType("Token", int)
@@ -72,7 +72,7 @@ def new_job_id(now_ms: int, random_bits: int) -> JobId:
 
 
 def parse_job_id(text: str) -> JobId:
-    """Parse `j-...`, or the same id as a uuid, which is how lineage events show it. Raises ValueError."""
+    """Parse `j-...`, or the same id as a uuid, which is how OpenLineage events show it. Raises ValueError."""
     if text.startswith("j-"):
         if re.fullmatch(JOB_ID_PATTERN, text.lower()):
             return JobId(text.lower())
@@ -97,7 +97,7 @@ def is_job_prefix(text: str) -> bool:
     return text.startswith("j-") and 0 < len(digits) < 26 and all(digit in _DIGITS for digit in digits)
 
 
-def parse_path(text: str) -> JobId | TaskId | AttemptId:
+def parse_id_path(text: str) -> JobId | TaskId | AttemptId:
     """Parse the id of a job, of a task (`JOB/STAGE/17`) or of an attempt (`JOB/STAGE/17/2`). Raises ValueError."""
     parts = text.split("/")
     job = parse_job_id(parts[0])

@@ -14,7 +14,7 @@ Result = TypeVar("Result")
 Class = TypeVar("Class", bound=type)
 
 # Maps keyword arguments of pandas, Polars and Spark to their jobrunner equivalents.
-_KEYWORDS = {
+_EQUIVALENT_KEYWORDS = {
     "ascending": "descending",
     "by": "key",
     "dtype": "types",
@@ -59,8 +59,8 @@ def public_call(function: Callable[Parameters, Result]) -> Callable[Parameters, 
                 advice = ""
             else:
                 raise
-            if _KEYWORDS.get(name) in valid:
-                advice = f"; use {_KEYWORDS[name]}="
+            if _EQUIVALENT_KEYWORDS.get(name) in valid:
+                advice = f"; use {_EQUIVALENT_KEYWORDS[name]}="
             raise TypeError(f"{function.__name__}: unknown option {name!r}{advice or nearest(name, valid)}") from None
 
     return call

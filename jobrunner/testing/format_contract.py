@@ -32,7 +32,7 @@ from jobrunner.engine.shipping.bundle import pickle_code
 from jobrunner.support.spec.plan_values import InputFile, OutputPlan, TextRanges
 
 _OFFSETS_MAX = 2_048  # In a file up to this size, every offset is tried.
-_BOUNDARIES_MAX = 2  # Truncation may go unnoticed at two offsets per record: before and after a separator.
+_CLEAN_ENDS_MAX = 2  # Truncation may go unnoticed at two offsets per record: before and after a separator.
 
 
 def check_input_format(
@@ -92,7 +92,7 @@ def check_input_format(
 
 
 def _check_splits(format: FileInputFormat, url: str, records: list[object], *, text_bytes: int) -> None:
-    """Check that the records do not depend on the split boundaries. For `text_bytes`, see TextRanges."""
+    """Check that the records do not depend on the split boundaries. `text_bytes` is as in `_read`."""
     file_bytes = stat_input(url).bytes
     for offset in _offsets(file_bytes):
         actual = _read(format, url, [offset], text_bytes=text_bytes)
@@ -135,7 +135,7 @@ def check_output_format(
     if expected is not None:
         records = list(expected)
     with tempfile.TemporaryDirectory(prefix="jobrunner-contract-") as directory:
-        part = _TrialPart(format, reader, Path(directory, f"part-00000{format.extension}"))
+        part = _ScratchPart(format, reader, Path(directory, f"part-00000{format.extension}"))
         _require_same(part.round_trip(0, lambda writer: None), [], "a part without pairs has records")
         from_reused_values = part.round_trip(len(pairs), lambda writer: writer.write_pairs(_with_reused_values(pairs)))
         from_columns = part.round_trip(len(pairs), lambda writer: _write_columns(writer, pairs))
@@ -184,7 +184,7 @@ def check_row_format(
     buffer.add_all(rows)
     (batch,) = (batch for _, batches in buffer.parts() for batch in batches)
     with tempfile.TemporaryDirectory(prefix="jobrunner-contract-") as directory:
-        part = _TrialPart(format, reader, Path(directory, f"part-00000{format.extension}"))
+        part = _ScratchPart(format, reader, Path(directory, f"part-00000{format.extension}"))
         _require_same(part.round_trip_rows(buffer, []), [], "a part without rows has records")
         row_by_row = part.round_trip_rows(buffer, [batch.slice(number, 1) for number in range(len(batch))])
         _require_same(part.round_trip_rows(buffer, [batch]), records, "the part does not have the expected records")
@@ -192,7 +192,7 @@ def check_row_format(
         part.check_as_input(detects_truncation=detects_truncation)
 
 
-class _TrialPart:
+class _ScratchPart:
     """A part file that is written and read repeatedly."""
 
     def __init__(self, format: OutputFormat, reader: FileInputFormat | None, path: Path) -> None:
@@ -284,7 +284,8 @@ def _read(
 ) -> list[Any]:
     """Return all records, or all batches, of the splits with these boundaries.
 
-    Each split gets its own copy of the format, as each task does. For `text_bytes`, see TextRanges.
+    Each split gets its own copy of the format, as each task does. If `text_bytes` is not 0, it is the estimated size
+    of the decompressed text, and each split scans the file from the start to find its share of that text.
     """
     context = ReadContext(batches=batches)
     if isinstance(format, FileInputFormat):
@@ -303,7 +304,7 @@ def _read(
 def _check_truncation(data: bytes, read: Callable[[bytes], list[object]]) -> None:
     """Check that reading each truncation of `data` raises, unless it ends cleanly between two records."""
     records = read(data)
-    clean_ends = Counter[int]()
+    clean_ends = Counter[int]()  # How many truncations were read without an error, by number of records.
     for size in _offsets(len(data)):
         try:
             prefix = read(data[:size])
@@ -313,7 +314,7 @@ def _check_truncation(data: bytes, read: Callable[[bytes], list[object]]) -> Non
         if not data[size - 1 : size].isspace():
             clean_ends[len(prefix)] += 1
         _require(
-            clean_ends[len(prefix)] <= _BOUNDARIES_MAX,
+            clean_ends[len(prefix)] <= _CLEAN_ENDS_MAX,
             f"truncating the file to {size} bytes raises no error: an incomplete record is dropped",
         )
 

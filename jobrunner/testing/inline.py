@@ -14,14 +14,14 @@ from jobrunner.client.job import Job, changed_job
 from jobrunner.client.launch.inline import LocalJob, plan_in_process
 from jobrunner.client.submission.planning_lock import exclusive
 from jobrunner.client.submission.preparation import make_request
-from jobrunner.cluster.run_directory import held_directory
+from jobrunner.cluster.run_directory import locked_temporary_directory
 from jobrunner.commit.registry import committer_for
 from jobrunner.data.columns.rows import field_names
 from jobrunner.data.formats.inputs import InputFormat, InputSplit, ReadContext
 from jobrunner.data.storage.urls import canonical_url
 from jobrunner.engine.functions.context import is_built_in
 from jobrunner.engine.functions.keys import UnsupportedKey, encode_key
-from jobrunner.engine.functions.random_numbers import advance_generators, generators_borrowed
+from jobrunner.engine.functions.random_numbers import adopting_generators, advance_generators
 from jobrunner.engine.functions.slot_state import preserve_random_state
 from jobrunner.engine.graph.stages import JobGraph, Source
 from jobrunner.engine.planner.plan import JobPlan
@@ -113,9 +113,9 @@ def run_inline(
 
 def _run(request: JobRequest) -> tuple[LocalJob, "_WrittenRecords"]:
     snapshot = snapshot_of(request.graph)
-    with held_directory() as root:
+    with locked_temporary_directory() as root:
         # Planning advances the random generators. Restore them, since real workers would start from the earlier state.
-        with preserve_random_state(), generators_borrowed(snapshot.generators.values()):
+        with preserve_random_state(), adopting_generators(snapshot.generators.values()):
             built = plan_in_process(request, _SETTINGS, slots=1, target=OutputTarget(canonical_url(f"{root}/output")))
         committer = committer_for(built.plan)
         committer.write_sentinel()
@@ -123,10 +123,10 @@ def _run(request: JobRequest) -> tuple[LocalJob, "_WrittenRecords"]:
         local = LocalJob(built)
         written = _WrittenRecords(built.plan)
         try:
-            with local.entered(), written.observing(request.job):
+            with local.worker_environment(), written.observing(request.job):
                 local.run(built.plan)
-        except UserCodeError as located:
-            raise located.error from located.error.__cause__
+        except UserCodeError as wrapper:
+            raise wrapper.error from wrapper.error.__cause__
     advance_generators(snapshot.values())
     return local, written
 

@@ -11,7 +11,7 @@ from typing import Self
 
 from jobrunner.client.remote.client import Client
 from jobrunner.cluster.directory import ClusterDir, Daemon
-from jobrunner.cluster.local import cluster_down, cluster_up, start_missing, wait_accepting
+from jobrunner.cluster.local import cluster_down, cluster_up, start_missing, wait_until_ready
 from jobrunner.protocol.status import ClusterInfo
 from jobrunner.support.errors import Unavailable
 from jobrunner.support.settings.cluster_file import dump_toml
@@ -116,7 +116,6 @@ class LocalCluster:
 
     @property
     def _cluster(self) -> ClusterDir:
-        """The parsed cluster directory."""
         return ClusterDir.read(self.directory)
 
     @property
@@ -131,7 +130,7 @@ class LocalCluster:
 
     def logs(self) -> str:
         """Return the tail of each master and worker log."""
-        return daemons_logs(self.directory, "*-*/*.log")
+        return daemon_log_tails(self.directory, "*-*/*.log")
 
     def kill_worker(self, number: int = 0) -> int:
         """Kill the worker at index `number` of `workers`, and its running tasks, with SIGKILL. Return its pid."""
@@ -177,7 +176,7 @@ class LocalCluster:
         with _environment(self._env):
             start_missing(cluster)
         if wait:
-            for error in wait_accepting(cluster):
+            for error in wait_until_ready(cluster):
                 raise error
 
     def _signal_daemon(self, daemon: Daemon, number: signal.Signals) -> int:
@@ -188,7 +187,7 @@ class LocalCluster:
         return daemon.pid
 
 
-def daemons_logs(root: Path, pattern: str) -> str:
+def daemon_log_tails(root: Path, pattern: str) -> str:
     """Return the last lines of the daemons' logs that match `pattern`, a few kilobytes in total."""
     paths = [path for path in sorted(root.glob(pattern)) if path.name in ("master.log", "worker.log")]
     parts = []

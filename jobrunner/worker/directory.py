@@ -26,7 +26,7 @@ import msgspec
 
 from jobrunner.commit.registry import committer_named
 from jobrunner.engine.planner.plan import JobPlan, blob_hash
-from jobrunner.engine.resume.retention import is_disk_short, prune
+from jobrunner.engine.resume.retention import is_disk_nearly_full, prune
 from jobrunner.engine.resume.stores import DirectoryStore
 from jobrunner.engine.runtime.ipc import OUTPUTS_BYTES_MAX, EncodedOutputs
 from jobrunner.engine.shuffle.files.blocks import block_path
@@ -83,8 +83,8 @@ def open_directory(path: str, cluster_id: str) -> Directory:
         os.close(lock)
         raise SpecError(f"{path} is in use by another worker process", path=path) from None
     try:
-        with open(file, "rb") as stored:
-            identity = json.loads(stored.read())
+        with open(file, "rb") as identity_file:
+            identity = json.loads(identity_file.read())
         directory_id = DirectoryId(identity["uuid"])
         stored_cluster_id = identity["cluster_id"]
     except (ValueError, KeyError, TypeError) as error:
@@ -107,9 +107,9 @@ def write_new_identity(path: str, cluster_id: str, number: int | None = None) ->
 def is_available(path: str, cluster_id: str) -> bool:
     """Return whether the directory at `path` is new, or belongs to this cluster and is not in use. Raises OSError."""
     try:
-        with open(os.path.join(path, IDENTITY_FILE), "rb") as stored:
-            fcntl.flock(stored, fcntl.LOCK_SH | fcntl.LOCK_NB)
-            return cluster_id.encode() in stored.read()
+        with open(os.path.join(path, IDENTITY_FILE), "rb") as identity_file:
+            fcntl.flock(identity_file, fcntl.LOCK_SH | fcntl.LOCK_NB)
+            return cluster_id.encode() in identity_file.read()
     except FileNotFoundError:
         return True
     except BlockingIOError:
@@ -122,13 +122,13 @@ def adopt_directory(path: str, cluster_id: str) -> None:
     Raises SpecError if it is in use, or CorruptData if it cannot be read.
     """
     file = os.path.join(path, IDENTITY_FILE)
-    with open(file, "rb") as stored:
+    with open(file, "rb") as identity_file:
         try:
-            fcntl.flock(stored, fcntl.LOCK_EX | fcntl.LOCK_NB)
+            fcntl.flock(identity_file, fcntl.LOCK_EX | fcntl.LOCK_NB)
         except OSError:
             raise SpecError(f"{path} is in use by a worker process", path=path) from None
         try:
-            identity = {"uuid": json.loads(stored.read())["uuid"], "cluster_id": cluster_id}
+            identity = {"uuid": json.loads(identity_file.read())["uuid"], "cluster_id": cluster_id}
         except (ValueError, KeyError, TypeError) as error:
             raise CorruptData(f"{file}: {error!r}", path=file) from None
         write_atomically(file, json.dumps(identity).encode())
@@ -141,7 +141,7 @@ def blob_file(directory: Directory, blob: Hash) -> str:
     return directory.below("blobs", blob)
 
 
-def keep_blob(directory: Directory, blob: Hash, data: bytes) -> str:
+def store_blob(directory: Directory, blob: Hash, data: bytes) -> str:
     """Store a blob and return its path. Raises CorruptData if the data does not match the hash."""
     if blob_hash(data) != blob:
         raise CorruptData(f"data from a master does not match the hash of blob {blob}")
@@ -150,7 +150,7 @@ def keep_blob(directory: Directory, blob: Hash, data: bytes) -> str:
     return path
 
 
-def keep_outputs(directory: Directory, job: JobId, name: str, outputs: msgspec.Struct) -> EncodedOutputs:
+def encode_outputs(directory: Directory, job: JobId, name: str, outputs: msgspec.Struct) -> EncodedOutputs:
     """Encode MapOutputs or Winners for slots to read. Raises OSError."""
     data = big_integers.encode(outputs)
     if len(data) <= OUTPUTS_BYTES_MAX:
@@ -180,7 +180,7 @@ def delete_attempt(directory: Directory, start: Start, plan: JobPlan | None) -> 
                 committer(plan).discard_attempt(plan.output_partition(attempt), attempt.attempt, start.token)
 
 
-def jobs_left(directory: Directory) -> set[JobId]:
+def jobs_with_files(directory: Directory) -> set[JobId]:
     """Return the jobs that have files in this directory. Raises OSError."""
     return {JobId(name) for folder in _JOB_FOLDERS for name in os.listdir(directory.below(folder))}
 
@@ -227,8 +227,6 @@ def delete_leftovers(directory: Directory) -> None:
 
 
 class AgentConfig(msgspec.Struct, frozen=True):
-    """The configuration of a worker process."""
-
     cluster_id: str
     cluster_token: str
     masters: tuple[str, ...]
@@ -270,7 +268,7 @@ class Janitor:
         finished: Sequence[str] = (),
         limits: ResumeSection = ResumeSection(),
     ) -> None:
-        self._finished_roots = finished
+        self._finished_work_roots = finished
         self._limits = limits
         self._prune_at = time.monotonic() + _PERIOD_S
         self._cluster_dir = cluster_dir
@@ -289,7 +287,7 @@ class Janitor:
         if is_resumable:
             self._prune_at = 0.0
             return
-        for root in self._finished_roots:
+        for root in self._finished_work_roots:
             with contextlib.suppress(OSError):
                 self.delete(os.path.join(root, name) for name in DirectoryStore(root).superseded_by(lineage))
 
@@ -315,8 +313,8 @@ class Janitor:
                 await asyncio.to_thread(self._prune, running, finished_work=should_prune)
 
     def _prune(self, running: set[JobId] | None, *, finished_work: bool) -> None:
-        for root in self._finished_roots:
-            if finished_work or (os.path.isdir(root) and is_disk_short(root)):
+        for root in self._finished_work_roots:
+            if finished_work or (os.path.isdir(root) and is_disk_nearly_full(root)):
                 prune(root, self._limits)
         prune_logs(self._cluster_dir, self._jobs_max, running)
 

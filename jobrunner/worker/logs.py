@@ -24,15 +24,15 @@ from jobrunner.protocol.values import LogChunk
 from jobrunner.protocol.worker import AttemptFailure, CommitTaskResult, Ended
 from jobrunner.support.ids import HASH, AttemptId, JobId
 from jobrunner.support.settings.structs import Settings
-from jobrunner.support.system.files import make_directories, start_of, write_atomically
+from jobrunner.support.system.files import clamp_offset, make_directories, write_atomically
 
 logger = logging.getLogger(__name__)
 
 STREAMS = ("stdout", "stderr", "traceback")
 TAIL_BYTES = 16_384  # The end of a failed attempt's log, which the masters store.
 # A disk is nearly full if less than a tenth of it and less than 1 GiB is free.
-_LOW_DIVISOR = 10
-_LOW_BYTES = 1 << 30
+_LOW_SPACE_DIVISOR = 10
+_LOW_SPACE_BYTES = 1 << 30
 
 
 class Tail:
@@ -64,14 +64,14 @@ class StreamLog:
     def write(self, data: bytes) -> None:
         """Write up to the size limit, and count the dropped bytes. Raises OSError."""
         self._tail.add(data)
-        fitting = data[: self._remaining]
-        self._dropped += len(data) - len(fitting)
-        self._remaining -= len(fitting)
-        if fitting:
+        kept_data = data[: self._remaining]
+        self._dropped += len(data) - len(kept_data)
+        self._remaining -= len(kept_data)
+        if kept_data:
             if self._file is None:
                 _make_subdirectory(self._cluster_dir, os.path.dirname(self._path))
                 self._file = open(self._path, "ab", buffering=0)  # noqa: SIM115
-            self._file.write(fitting)
+            self._file.write(kept_data)
 
     def close(self) -> None:
         """Write how many bytes were dropped, and close the file."""
@@ -93,7 +93,6 @@ class AttemptLog:
         self.stderr = StreamLog(cluster_dir, os.path.join(directory, "stderr"), bytes_max, self.tail)
 
     def tail_only(self) -> "AttemptLog":
-        """Return a log that keeps only the in-memory tail."""
         return AttemptLog(self._cluster_dir, self.directory, bytes_max=0)
 
     def traceback(self, text: str) -> None:
@@ -126,7 +125,7 @@ def read_log(cluster_dir: str, attempt: AttemptId, *, stream: str, offset: int, 
     try:
         with open(os.path.join(log_directory(cluster_dir, attempt), stream), "rb") as file:
             total = os.fstat(file.fileno()).st_size
-            start = start_of(offset, total)
+            start = clamp_offset(offset, total)
             file.seek(start)
             return LogChunk(file.read(bytes_max), start, total)
     except FileNotFoundError:  # The attempt wrote nothing, or its job's logs were deleted.
@@ -160,8 +159,8 @@ def _make_space(jobs: str, oldest_first: list[str]) -> None:
     disk = os.statvfs(jobs)
     free_bytes = disk.f_bavail * disk.f_frsize
     free_inodes = disk.f_favail
-    lacks_bytes = free_bytes < min(disk.f_blocks * disk.f_frsize // _LOW_DIVISOR, _LOW_BYTES)
-    lacks_inodes = free_inodes < disk.f_files // _LOW_DIVISOR
+    lacks_bytes = free_bytes < min(disk.f_blocks * disk.f_frsize // _LOW_SPACE_DIVISOR, _LOW_SPACE_BYTES)
+    lacks_inodes = free_inodes < disk.f_files // _LOW_SPACE_DIVISOR
     if not (lacks_bytes or lacks_inodes):
         return
     usages = [_usage(path) for path in oldest_first]
@@ -240,7 +239,7 @@ def replay_blobs(cluster_dir: str) -> dict[JobId, list[str]]:
 _THREADS = 2
 _PENDING_UPLOADS_MAX = 1_000  # Further logs are skipped.
 _TRIES_MAX = 3
-_WITH_DIRECTORIES = ("hdfs", "webhdfs", "sftp")  # Other stores create parent directories implicitly or have none.
+_SCHEMES_WITH_DIRECTORIES = ("hdfs", "webhdfs", "sftp")  # Other stores need no parent directories to be created.
 
 
 class LogArchive:
@@ -263,8 +262,10 @@ class LogArchive:
 
     def keep(self, ended: Ended) -> None:
         """Upload the logs of a finished attempt in the background."""
-        is_wanted = isinstance(ended, AttemptFailure) or (self._keeps_all and not isinstance(ended, CommitTaskResult))
-        if not self._url or not is_wanted:
+        should_upload = isinstance(ended, AttemptFailure) or (
+            self._keeps_all and not isinstance(ended, CommitTaskResult)
+        )
+        if not self._url or not should_upload:
             return
         with self._lock:
             if self._pending_uploads >= _PENDING_UPLOADS_MAX:
@@ -304,7 +305,7 @@ class LogArchive:
             return
         use_config_dir(self._config_dir)
         filesystem, path = open_filesystem(url)
-        if scheme_of(url) in _WITH_DIRECTORIES:
+        if scheme_of(url) in _SCHEMES_WITH_DIRECTORIES:
             filesystem.makedirs(os.path.dirname(path), exist_ok=True)
         filesystem.pipe_file(path, data)
 
@@ -325,7 +326,7 @@ class LogArchive:
                 data = bytes(filesystem.cat_file(path))
         except FileNotFoundError:
             return None
-        start = start_of(offset, len(data))
+        start = clamp_offset(offset, len(data))
         return LogChunk(data[start : start + bytes_max], start, len(data), "store")
 
     def close(self) -> None:

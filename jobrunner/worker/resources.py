@@ -85,7 +85,7 @@ class MemoryWatch:
         for watched in running:
             size = 0
             if watched.pid and watched.limit:
-                size = tree_bytes(watched.pid)
+                size = process_tree_bytes(watched.pid)
             if size <= watched.limit:
                 continue
             warned_at = self._warned_at[watched.token] = earlier_warnings.get(watched.token, now)
@@ -96,7 +96,6 @@ class MemoryWatch:
 
 
 def memory_message(size: int, limit: int) -> str:
-    """Return the error message for the user."""
     return (
         f"the attempt uses {size / (1 << 20):,.0f} MiB of memory, more than its limit of {limit} bytes "
         "(attempt.memory_bytes, or the slot's share of worker.memory_bytes)"
@@ -111,9 +110,9 @@ def memory_share(worker_bytes: int, *, slots: int) -> int:
     return int(machine_bytes() * _ATTEMPTS_FRACTION) // shares
 
 
-def tree_bytes(pid: int) -> int:
+def process_tree_bytes(pid: int) -> int:
     """Return the private memory of a process and its descendants, or 0 if it has exited or the size is unknown."""
-    return private_bytes(pid) + sum(map(tree_bytes, recent_children(pid)))
+    return private_bytes(pid) + sum(map(process_tree_bytes, recent_children(pid)))
 
 
 def worker_capacity(

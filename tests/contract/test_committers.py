@@ -420,7 +420,7 @@ def test_repeat_of_job_killed_at_any_request_commits_once(output: FaultyOutput, 
         with contextlib.suppress(Killed):
             first.publish(winners)
         output.before = do_nothing
-        output.location().finish_key("night")
+        output.location().recover_key("night")
         found = output.location().manifest()
         winner = 2
         if found is None or found.key is None:

@@ -107,8 +107,8 @@ def test_sizes_of_files_and_row_groups_are_limited(lake: Lake, monkeypatch: pyte
     for count in (1, 1, 1, 1_000, 1, 1):
         lake.write(pa.table({"n": range(count)}))
     size = latest(lake).scan().files[0].bytes
-    monkeypatch.setattr(compaction, "_SMALL_BYTES", 2 * size)
-    monkeypatch.setattr(compaction, "_FILE_BYTES", 3 * size)
+    monkeypatch.setattr(compaction, "_SMALL_FILE_BYTES", 2 * size)
+    monkeypatch.setattr(compaction, "_TARGET_FILE_BYTES", 3 * size)
     monkeypatch.setattr(compaction, "_ROW_GROUP_BYTES", 16)
     assert compact(lake) == (5, 2, 1)
     footers = [pq.read_metadata(file.url) for file in latest(lake).scan().files]

@@ -1,4 +1,4 @@
-"""The `streaming` and `mrjob` commands, which are `run` for jobs written for other systems."""
+"""The `streaming` and `mrjob` commands, which work like `run` but take jobs written for other systems."""
 
 import inspect
 import os

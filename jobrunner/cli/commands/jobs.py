@@ -6,7 +6,7 @@ from typing import TYPE_CHECKING, Annotated
 
 import typer
 
-from jobrunner.cli.discovery import ClusterOptions, find_path, open_client
+from jobrunner.cli.discovery import ClusterOptions, open_client, resolve_id
 from jobrunner.cli.options import JobArg, JsonOpt, StaleOpt, takes_cluster
 from jobrunner.cli.output.formatting import (
     attempt_history,
@@ -224,7 +224,7 @@ def history(
 
 
 def _job_history(client: "Client", id_text: str) -> tuple[object, str]:
-    subject = find_path(client, id_text)
+    subject = resolve_id(client, id_text)
     if isinstance(subject, AttemptId):
         events = attempt_history(client.job(subject.job).history(subject.task), subject)
     elif isinstance(subject, TaskId):

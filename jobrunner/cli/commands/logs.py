@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Annotated
 import msgspec
 import typer
 
-from jobrunner.cli.discovery import ClusterOptions, find_path, locate, open_client
+from jobrunner.cli.discovery import ClusterOptions, locate, open_client, resolve_id
 from jobrunner.cli.options import takes_cluster
 from jobrunner.protocol.client import AttemptInfo
 from jobrunner.protocol.status import WorkerState
@@ -55,7 +55,7 @@ def logs(
     located = locate(where)
     printer = LogPrinter()
     with open_client(where) as client:
-        subject = find_path(client, id_text)
+        subject = resolve_id(client, id_text)
         handle = client.job(subject if isinstance(subject, str) else subject.job)
         fallbacks = []
         if client.settings.worker.logs_url:

@@ -346,7 +346,7 @@ def add(
     if master_id is not None and replace is not None:
         raise SpecError("--id and --replace cannot be used together")
     home = directory or HOME
-    timeout_s = _timeout_s(directory, connect_timeout)
+    timeout_s = _connect_timeout_s(directory, connect_timeout)
     if replace is not None:
         replace_master(home, replace, timeout_s=timeout_s, log=_log)
     else:
@@ -375,7 +375,7 @@ def remove(
     """
     from jobrunner.cluster.members import remove_master
 
-    remove_master(directory or HOME, id_or_member, timeout_s=_timeout_s(directory, connect_timeout), log=_log)
+    remove_master(directory or HOME, id_or_member, timeout_s=_connect_timeout_s(directory, connect_timeout), log=_log)
     _print_masters(ClusterOptions(directory=directory or HOME, connect_timeout_s=connect_timeout), as_json=as_json)
 
 
@@ -383,7 +383,7 @@ def _log(line: str) -> None:
     print(line, file=sys.stderr)
 
 
-def _timeout_s(directory: DirOpt, connect_timeout: ConnectTimeoutOpt) -> float:
+def _connect_timeout_s(directory: DirOpt, connect_timeout: ConnectTimeoutOpt) -> float:
     """Return the timeout for reaching the masters. Raises SpecError if there is no cluster directory."""
     home = directory or HOME
     if not (home / "cluster.json").is_file():

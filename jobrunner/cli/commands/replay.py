@@ -8,13 +8,13 @@ from typing import TYPE_CHECKING, Annotated
 
 import typer
 
-from jobrunner.cli.discovery import ClusterOptions, find_path, locate, open_client
+from jobrunner.cli.discovery import ClusterOptions, locate, open_client, resolve_id
 from jobrunner.cli.options import takes_cluster
 from jobrunner.cli.output.stdio import unescaped_output
 from jobrunner.data.storage.filesystem import InputChanged
 from jobrunner.protocol.worker import MapResult, OutputResult
 from jobrunner.support.errors import JobrunnerError, SpecError
-from jobrunner.support.ids import AttemptId, JobId, TaskId, is_job_prefix, parse_path
+from jobrunner.support.ids import AttemptId, JobId, TaskId, is_job_prefix, parse_id_path
 
 if TYPE_CHECKING:
     from jobrunner.engine.runtime.replay import Replay
@@ -59,7 +59,7 @@ def replay(
     """
     from jobrunner.client.launch.replay_files import move_part
 
-    attempt = _find_path(where, id_text)
+    attempt = _resolve_id_locally(where, id_text)
     if not isinstance(attempt, AttemptId):
         command = f"jobrunner logs {id_text}{where.arguments()} --failed"
         raise SpecError(f"ATTEMPT must look like JOB/STAGE/17/2, not {id_text!r}; `{command}` lists the attempts")
@@ -83,9 +83,9 @@ def replay(
                 print(f"{output / file.file}: {file.records} records, {file.bytes} bytes", file=sys.stderr)
 
 
-def _find_path(where: ClusterOptions, id_text: str) -> JobId | TaskId | AttemptId:
-    """Resolve an id like `find_path`, querying the masters only if the job is not in the cluster directory."""
-    from jobrunner.client.remote.client import only_job
+def _resolve_id_locally(where: ClusterOptions, id_text: str) -> JobId | TaskId | AttemptId:
+    """Resolve an id like `resolve_id`, querying the masters only if the job is not in the cluster directory."""
+    from jobrunner.client.remote.client import single_matching_job
 
     job, slash, rest = id_text.partition("/")
     if is_job_prefix(job):
@@ -95,10 +95,10 @@ def _find_path(where: ClusterOptions, id_text: str) -> JobId | TaskId | AttemptI
             local_jobs = [JobId(path.name) for path in directory.glob(f"jobs/{job.lower()}*")]
         if not local_jobs:
             with open_client(where) as client:
-                return find_path(client, id_text)
-        job = only_job(job, local_jobs[:10], len(local_jobs))
+                return resolve_id(client, id_text)
+        job = single_matching_job(job, local_jobs[:10], len(local_jobs))
     try:
-        return parse_path(job + slash + rest)
+        return parse_id_path(job + slash + rest)
     except ValueError as error:
         raise SpecError(str(error)) from None
 
@@ -148,7 +148,7 @@ def _run(attempt: AttemptId, prepared: "Replay", *, final: bool, debug: bool) ->
 def _debug(error: BaseException) -> None:
     import pdb
 
-    from jobrunner.engine.runtime.user_code import first_foreign
+    from jobrunner.engine.runtime.user_code import first_external_frame
 
     with unescaped_output():
-        pdb.post_mortem(first_foreign(error) or error.__traceback__)
+        pdb.post_mortem(first_external_frame(error) or error.__traceback__)

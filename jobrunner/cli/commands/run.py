@@ -25,14 +25,14 @@ from jobrunner.cli.options import (
     takes_job,
 )
 from jobrunner.cli.output.display import UserOutput, make_display, print_result, reading_hint
-from jobrunner.cli.output.formatting import end_line, to_json
+from jobrunner.cli.output.formatting import job_summary_line, to_json
 from jobrunner.cli.output.stdio import print_outcome, unescaped_output
 from jobrunner.client.launch.progress import OnStatus, Outcome, Progress, RunStart
 from jobrunner.client.launch.run import Launch, follow_on_cluster, run_job
 from jobrunner.data.formats.registry import is_database, is_table
 from jobrunner.engine.functions.context import is_built_in
 from jobrunner.protocol.run_options import LaunchOptions, RunOptions, SubmitOptions, select_options
-from jobrunner.protocol.run_report import describe_idle_run
+from jobrunner.protocol.run_report import describe_no_op_run
 from jobrunner.protocol.status import JobStatus, limit_note_of
 from jobrunner.support.errors import JobrunnerError, SpecError
 from jobrunner.support.system.gc_pause import gc_paused
@@ -88,7 +88,7 @@ def run(
     prints = "output" not in arguments.options
     if prints:
         _check_can_print(as_json=as_json, is_remote=bool(connect or options.get("ray")))
-    progress: Progress = _shown_progress
+    progress: Progress = _progress_display
     if options.get("inline"):
         progress = partial(_inline_output, is_piped=as_json or (prints and not sys.stdout.isatty()))
 
@@ -212,7 +212,7 @@ def _with_overrides(job: "Job", overrides: dict[str, Any]) -> "Job":
 
 
 @contextmanager
-def _shown_progress(started: RunStart) -> Iterator[OnStatus]:
+def _progress_display(started: RunStart) -> Iterator[OnStatus]:
     """Show the job's progress. For an embedded cluster, also show its web UI and what the job's functions print."""
     with make_display() as display:
         shown_advice = set[str]()
@@ -259,14 +259,14 @@ def _report_outcome(outcome: Outcome, *, as_json: bool, prints: bool = False, sh
         print(f"resume: {line}", file=sys.stderr)
     if as_json:
         print_outcome(to_json(status))
-        if reason := describe_idle_run(status.report):
+        if reason := describe_no_op_run(status.report):
             print(f"jobrunner: {reason}", file=sys.stderr)
     try:
         result_of(status)
     except JobrunnerError as error:
         _explain_failure(error, outcome)
         raise
-    bad_input = bad_input_lines(status, output_stays=not prints)
+    bad_input = bad_input_lines(status, keeps_output=not prints)
     for line in (*bad_input, *job_warnings(status)):
         print(f"jobrunner: {line}", file=sys.stderr)
     for name, count in sorted(status.counters.items()):
@@ -276,7 +276,7 @@ def _report_outcome(outcome: Outcome, *, as_json: bool, prints: bool = False, sh
         assert outcome.output_format is not None
         print_result(status.output, outcome.output_format)
     elif not as_json:
-        print_outcome(end_line(status))
+        print_outcome(job_summary_line(status))
         if outcome.output_format and (hint := reading_hint(status.output, outcome.output_format)):
             print(f"jobrunner: to read it: {hint}", file=sys.stderr)
     if note := limit_note_of(status):

@@ -14,7 +14,7 @@ from urllib.parse import urlencode
 import msgspec
 import typer
 
-from jobrunner.cli.discovery import ClusterAddress, ClusterOptions, find_path, locate, open_client
+from jobrunner.cli.discovery import ClusterAddress, ClusterOptions, locate, open_client, resolve_id
 from jobrunner.cli.options import takes_cluster
 from jobrunner.protocol.host import is_loopback
 from jobrunner.protocol.rpc.address import split_address
@@ -81,7 +81,7 @@ def ui(
         info = client.cluster(stale=True)
         query = ""
         if id_text:
-            query = _query_of(find_path(client, id_text))
+            query = _query_of(resolve_id(client, id_text))
     user = re.sub(r"[^A-Za-z0-9._@-]", "-", getpass.getuser())[:64]
     if client.grant is not None:
         user = client.grant.user
@@ -106,7 +106,6 @@ def ui(
 
 
 def _query_of(path: JobId | TaskId | AttemptId) -> str:
-    """Return the web UI query string that selects a job or attempt."""
     if isinstance(path, str):
         return "?" + urlencode({"job": path})
     if isinstance(path, TaskId):
@@ -158,7 +157,6 @@ def _has_browser() -> bool:
 
 
 def _show_url(url: str, address: str, *, opens: bool) -> None:
-    """Print the web UI's URL, and with `opens` show it in a browser. `address` is host:port."""
     print(url, flush=True)
     if opens:
         import webbrowser

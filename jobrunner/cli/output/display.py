@@ -113,9 +113,9 @@ class UserOutput:
         if self._bytes_left <= 0 or (not last and self._now() < self._polled_at + _POLL_S):
             return
         self._polled_at = self._now()
-        for top, _, names in sorted(os.walk(self._jobs)):
+        for directory, _, names in sorted(os.walk(self._jobs)):
             for name in sorted({"stdout", "stderr"}.intersection(names)):
-                self._poll_file(os.path.join(top, name), last=last)
+                self._poll_file(os.path.join(directory, name), last=last)
 
     def _poll_file(self, path: str, *, last: bool) -> None:
         with open(path, "rb") as file:

@@ -13,7 +13,7 @@ from jobrunner.client.launch.progress_lines import format_age, stage_text, waiti
 from jobrunner.protocol.advice import SKEW_FACTOR
 from jobrunner.protocol.client import Edge, EdgeKind, JobError
 from jobrunner.protocol.locks import KeyChange, KeyValue, LockInfo, LockList
-from jobrunner.protocol.run_report import RunReport, describe_idle_run
+from jobrunner.protocol.run_report import RunReport, describe_no_op_run
 from jobrunner.protocol.status import (
     ClusterHistory,
     ClusterInfo,
@@ -75,7 +75,6 @@ def _actor_object(actor: "ActorInfo") -> dict[str, object]:
 
 
 def ray_lines(ray: "RayStatus") -> list[str]:
-    """Return human-readable lines about the cluster's Ray actors, including warnings."""
     if not ray.reachable:
         return [f"Ray at {ray.address} is unreachable: daemons keep running, but are not restarted until it is back"]
     lines = [f"Ray at {ray.address}, namespace {ray.namespace}"]
@@ -115,9 +114,8 @@ _RECORD_CHARS_MAX = 100
 _PHASE_MIN_S = 0.05  # A shorter phase would show as 0.0.
 
 
-def end_line(status: JobStatus) -> str:
-    """Return a one-line summary of a committed job."""
-    if reason := describe_idle_run(status.report):
+def job_summary_line(status: JobStatus) -> str:
+    if reason := describe_no_op_run(status.report):
         return reason
     seconds = ""
     if status.finished_at is not None:
@@ -146,7 +144,7 @@ def status_text(status: JobStatus, now_ms: int | None = None) -> str:
         f"state      {state}",
         f"output     {status.output}",
         f"submitted  {submitted}",
-        *_origin_lines(status),
+        *_submission_lines(status),
         *_io_lines(status),
         *(f"warning    {text}" for text in status.warnings),
         *(f"excluded   {worker}" for worker in status.excluded),
@@ -184,7 +182,7 @@ def _report_text(report: RunReport) -> str:
     return "; ".join(parts)
 
 
-def _origin_lines(status: JobStatus) -> Iterator[str]:
+def _submission_lines(status: JobStatus) -> Iterator[str]:
     if status.job_id is not None:
         yield f"job_id     {escape_controls(status.job_id)}"
     if status.command:
@@ -194,7 +192,6 @@ def _origin_lines(status: JobStatus) -> Iterator[str]:
 
 
 def _io_lines(status: JobStatus) -> Iterator[str]:
-    """Describe a job's inputs, its output so far and the estimated time remaining."""
     if status.sources:
         yield f"reads      {', '.join(status.sources)}"
     written = status.written
@@ -250,7 +247,6 @@ def _stage_lines(stage: StageStatus, *, shows_edges: bool) -> Iterator[str]:
 
 
 def _tally_lines(status: JobStatus) -> Iterator[str]:
-    """Describe a job's time by phase, its counters and its bad input."""
     for kind, phases in status.phases.items():
         spent = [f"{name} {phase.seconds:.1f}" for name, phase in phases.items() if phase.seconds >= _PHASE_MIN_S]
         if spent:
@@ -266,7 +262,6 @@ def _tally_lines(status: JobStatus) -> Iterator[str]:
 
 
 def _skew_lines(skew: JobSkew) -> list[str]:
-    """Describe skewed partitions and heavy hitters."""
     median = skew.median_bytes
     lines = []
     for skewed in skew.partitions:
@@ -314,7 +309,7 @@ def jobs_text(jobs: Sequence[JobStatus], *, long: bool = False, now_ms: int | No
         if waiting := waiting_text(job, now_ms):
             parts.append(f"  waiting for {waiting}")
         if long:
-            parts += [f"  {text}" for text in _origin_lines(job)]
+            parts += [f"  {text}" for text in _submission_lines(job)]
     return "\n".join(parts)
 
 
@@ -331,7 +326,6 @@ def _workers_text(info: ClusterInfo) -> str:
 
 
 def cluster_text(info: ClusterInfo, ray: "RayStatus | None" = None) -> str:
-    """Return the text of `jobrunner cluster status`."""
     jobs = ", ".join(f"{count} {state}" for state, count in info.jobs.items() if count) or "none"
     if info.leader is None:
         leader = "no leader"
@@ -351,7 +345,6 @@ def cluster_text(info: ClusterInfo, ray: "RayStatus | None" = None) -> str:
 
 
 def consensus_text(consensus: ConsensusInfo) -> str:
-    """Describe the protocol, the quorums and the failures that they survive."""
     head = f"consensus: {consensus.protocol}"
     if consensus.preferred_leaders:
         head += f", preferred leaders {', '.join(map(str, consensus.preferred_leaders))}"
@@ -384,7 +377,6 @@ def _election_warning(info: ClusterInfo) -> list[str]:
 
 
 def masters_text(info: ClusterInfo) -> str:
-    """Return the table of `jobrunner masters list`."""
     rows = [("MASTER", "ROLE", "ADDRESS", "PID", "EPOCH", "COMMIT", "APPLIED", "MEMBER")]
     for master in info.masters:
         pid = "-" if master.pid is None else str(master.pid)
@@ -491,12 +483,11 @@ def _event_text(event: JobHistoryEntry) -> str:
     if event.task is None:
         return event.what
     if event.attempt is None:
-        return f"{event.task} {_with_spaces(event.what)}"
-    return f"{event.task}/{event.attempt} {_with_spaces(event.what)}"
+        return f"{event.task} {_readable_event(event.what)}"
+    return f"{event.task}/{event.attempt} {_readable_event(event.what)}"
 
 
-def _with_spaces(event: str) -> str:
-    """Replace underscores with spaces if `event` is an `EndCause`."""
+def _readable_event(event: str) -> str:
     if event in {cause.value for cause in EndCause}:
         return event.replace("_", " ")
     return event
@@ -509,7 +500,6 @@ def _worker_text(event: JobHistoryEntry) -> str | None:
 
 
 def cluster_history_text(history: ClusterHistory) -> str:
-    """Return one line per worker or master event."""
     lines = []
     if history.dropped:
         lines.append(f"({history.dropped} earlier events were dropped)")

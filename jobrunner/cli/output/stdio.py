@@ -53,8 +53,6 @@ class _EscapingFile(io.FileIO):
 
 
 class _ErrorIgnoringFile(_EscapingFile):
-    """A file that discards data it cannot write."""
-
     def write(self, data: Any) -> int:
         try:
             return super().write(data)

@@ -17,14 +17,14 @@ import msgspec
 from jobrunner.client.submission.planning_lock import exclusive
 from jobrunner.client.submission.preparation import prepare, sentinel
 from jobrunner.client.submission.repeats import unless_repeated
-from jobrunner.cluster.run_directory import held_directory
+from jobrunner.cluster.run_directory import locked_temporary_directory
 from jobrunner.commit.committer import OutputCommitter, retract_job
 from jobrunner.commit.directory.disk import RetryPolicy
 from jobrunner.commit.manifest import record_of, report_of
 from jobrunner.commit.registry import committer_for
 from jobrunner.data.storage.traffic import traffic
 from jobrunner.engine.functions.pickling import register_classes
-from jobrunner.engine.functions.random_numbers import generators_borrowed
+from jobrunner.engine.functions.random_numbers import adopting_generators
 from jobrunner.engine.functions.slot_state import new_slot, preserve_random_state
 from jobrunner.engine.graph.stages import JobGraph
 from jobrunner.engine.planner.build import BuiltJob
@@ -34,7 +34,7 @@ from jobrunner.engine.runtime.job_code import JobCode
 from jobrunner.engine.runtime.replay import LocalAttempts
 from jobrunner.engine.runtime.user_code import describe_failure, original_error
 from jobrunner.engine.shipping.bundle import open_code
-from jobrunner.engine.shipping.loading.side_files import files_here
+from jobrunner.engine.shipping.loading.side_files import temporary_side_files
 from jobrunner.engine.shipping.packing.isolation import Isolation
 from jobrunner.engine.shipping.packing.pickling import shipped_functions, snapshot_of
 from jobrunner.engine.shipping.packing.snapshot import JobSnapshot
@@ -53,7 +53,7 @@ from jobrunner.support.system.clock import rfc3339, wall_ms
 
 logger = logging.getLogger(__name__)
 
-_NEEDS_CLUSTER = ("resume", "checkpoint")
+_CLUSTER_ONLY_OPTIONS = ("resume", "checkpoint")
 
 
 class LocalJob:
@@ -74,14 +74,14 @@ class LocalJob:
         self.attempt: AttemptId | None = None  # The attempt that started last.
 
     @contextmanager
-    def entered(self) -> Iterator[None]:
+    def worker_environment(self) -> Iterator[None]:
         """Set up this process as a worker would, with the job's classes and side files."""
         snapshot = self._snapshot
         register_classes(snapshot.classes)
         with (
             preserve_random_state(),  # Each task reseeds the generators.
-            generators_borrowed(snapshot.generators.values()),
-            files_here(open_code(self._code).files),
+            adopting_generators(snapshot.generators.values()),
+            temporary_side_files(open_code(self._code).files),
         ):
             yield
 
@@ -90,9 +90,9 @@ class LocalJob:
 
         Raises Fatal where the masters would fail the job, and SpecError if a task leaves state behind.
         """
-        with held_directory() as directory:
+        with locked_temporary_directory() as directory:
             attempts = LocalAttempts(JobCode(plan, "", shipped_functions(self._job)), directory)
-            if plan.is_small_query:  # Isolation would also undo what the user's other threads do meanwhile.
+            if plan.is_small_query:  # It has no user code, and isolation would undo changes made by other threads.
                 register_classes(())  # The classes of an earlier job would change how rows are pickled.
                 with new_slot():
                     self._run_stages(attempts.run, attempts.tasks_of, plan)
@@ -120,7 +120,7 @@ class LocalJob:
         """
         schemas = dict[str, str]()
 
-        def run_and_seal(attempt: AttemptId) -> MapResult | OutputResult:
+        def run_and_record(attempt: AttemptId) -> MapResult | OutputResult:
             self.attempt = attempt
             result = run(attempt, schemas=schemas)
             if isinstance(result, OutputResult):  # A writer either widens the given schema or raises.
@@ -131,18 +131,19 @@ class LocalJob:
         for stage in plan.stages:
             self.tasks[stage.name] = tasks_of(stage.name)
             for partition in range(self.tasks[stage.name]):
-                result = run_and_seal(AttemptId(plan.job, stage.name, partition, 0))
+                result = run_and_record(AttemptId(plan.job, stage.name, partition, 0))
                 self.tally.add(result)
                 self.done[stage.name] += 1
                 self._check_bad_records(plan)
             if failure := self.tally.confirmed_error(_parents(plan), self.done):
-                self.attempt = AttemptId(plan.job, StageName(failure[0]), 0, 0)
-                raise Fatal(failure[1])
+                failed_stage, reason = failure
+                self.attempt = AttemptId(plan.job, StageName(failed_stage), 0, 0)
+                raise Fatal(reason)
         for attempt, result in list(self.sealed.items()):
             written_schemas = {file.output: "" for file in result.files if file.records}
             written_schemas |= {file.output: file.schema for file in result.files if file.schema}
             if any(schema != schemas.get(output, "") for output, schema in written_schemas.items()):
-                self.tally.add(run_and_seal(msgspec.structs.replace(attempt, attempt=1)), is_rerun=True)
+                self.tally.add(run_and_record(msgspec.structs.replace(attempt, attempt=1)), is_rerun=True)
                 self._check_bad_records(plan)
         if message := self.tally.min_rows_error(self._job.min_rows):
             self.attempt = None
@@ -169,7 +170,7 @@ def run_in_process(request: JobRequest, settings: Settings, *, slots: int) -> Jo
 
     `slots` is the slot count to plan for. Raises SpecError, IdleRun, and the errors of a commit.
     """
-    for name in _NEEDS_CLUSTER:
+    for name in _CLUSTER_ONLY_OPTIONS:
         if request.options.get(name):
             raise SpecError(f"{option('inline')} cannot be combined with {option(name)}")
     if settings.output.external_lock:
@@ -185,7 +186,7 @@ def plan_in_process(
 ) -> BuiltJob:
     """Plan the same tasks as a real run, but without keeping finished work. `target` is as in `prepare`."""
     settings = msgspec.structs.replace(settings, resume=msgspec.structs.replace(settings.resume, bytes_max=0))
-    with unless_repeated(request, settings), _sample_isolated(request.graph):
+    with unless_repeated(request, settings), _isolate_sampling(request.graph):
         return prepare(request, settings, slots=lambda: slots, one_host=True, in_place=True, target=target)
 
 
@@ -214,7 +215,7 @@ def run_planned(built: BuiltJob, settings: Settings) -> JobStatus:
 
 
 @contextmanager
-def _sample_isolated(job: JobGraph) -> Iterator[None]:
+def _isolate_sampling(job: JobGraph) -> Iterator[None]:
     """Isolate planning like a task if it calls the map function on a sample, so that no state leaks into the tasks."""
     if not job.samples_input or job.keeps_processes:
         yield
@@ -227,12 +228,12 @@ def _sample_isolated(job: JobGraph) -> Iterator[None]:
 
 def _run_tasks(local: LocalJob, plan: JobPlan, settings: Settings) -> JobError | None:
     try:
-        with nullcontext() if plan.is_small_query else local.entered():
+        with nullcontext() if plan.is_small_query else local.worker_environment():
             local.run(plan)
     except KeyboardInterrupt:
         raise
     except BaseException as error:  # SystemExit also fails an attempt.
-        if plan.is_small_query and not isinstance(error, Exception):  # A signal handler has raised it.
+        if plan.is_small_query and not isinstance(error, Exception):  # Raised by a signal handler, not a task.
             raise
         if isinstance(original_error(error), bdb.BdbQuit):
             raise KeyboardInterrupt("the debugger was quit; nothing was written") from None

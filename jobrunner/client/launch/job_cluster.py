@@ -120,7 +120,8 @@ def _submit_and_wait(cluster: "EmbeddedCluster", built: "BuiltJob", on_status: O
             with contextlib.suppress(JobrunnerError, CancelledError):  # The waiting thread gets the same error.
                 handle.kill(reason)
 
-        def leaves_clean_up_to_workers(status: JobStatus) -> bool:
+        def clean_up_or_delegate(status: JobStatus) -> bool:
+            """Return True if a worker will clean up. After a failure or kill with no worker on Ray, clean up here."""
             if cluster.ray_workers is None or status.state not in (JobState.FAILED, JobState.KILLED):
                 return has_workers
             if any(worker.slots and worker.state == WorkerState.LIVE for worker in client.cluster().workers):
@@ -130,7 +131,7 @@ def _submit_and_wait(cluster: "EmbeddedCluster", built: "BuiltJob", on_status: O
             return False
 
         cluster.on_crash_loop(abort)
-        status = wait_for_job(handle, on_status, cleans_up=leaves_clean_up_to_workers)
+        status = wait_for_job(handle, on_status, cleans_up=clean_up_or_delegate)
         if settings.notify:
             _wait_for_notifications(handle)
         return status

@@ -32,5 +32,5 @@ class Outcome(msgspec.Struct, frozen=True):
 
 
 OnStatus = Callable[["JobStatus"], None]
-# The tasks run inside the context. It yields a callback for each new status, or None if no polling is needed.
+# Returns a context manager that is open while the tasks run. It yields a status callback, or None to skip polling.
 Progress = Callable[[RunStart], AbstractContextManager[OnStatus | None]]

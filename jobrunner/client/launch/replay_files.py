@@ -33,10 +33,10 @@ class ReplaySource(msgspec.Struct, frozen=True):
     stores: Sequence[WorkStore]
     certificates: Certificates | None = None
 
-    def prepare(self, attempt: AttemptId, corrected: JobGraph | None, *, work_directory: Path, token: str) -> Replay:
-        """Write the plan and the code for a replay next to its `work_directory`."""
+    def prepare(self, attempt: AttemptId, new_job: JobGraph | None, *, work_directory: Path, token: str) -> Replay:
+        """Write the plan and the code for a replay next to `work_directory`. `new_job` replaces the submitted code."""
         plan, _ = plan_of(str(self.plan), attempt)
-        plan, code = plan_replay(plan, self.code.read_bytes(), attempt, self.stores, corrected)
+        plan, code = plan_replay(plan, self.code.read_bytes(), attempt, self.stores, new_job)
         work_directory.with_name("plan").write_bytes(encode_plan(plan))
         work_directory.with_name("code").write_bytes(code)
         for blob in plan.replay_blobs:  # Tasks look for blobs next to the plan.

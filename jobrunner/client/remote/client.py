@@ -52,8 +52,8 @@ from jobrunner.protocol.status import (
     JobList,
     JobStatus,
     WorkerState,
+    fetch_cluster_info,
     limit_note_of,
-    whole_cluster,
 )
 from jobrunner.support.errors import Refused, SpecError, Unavailable, UnknownJob
 from jobrunner.support.ids import JobId, is_job_prefix, parse_job_id
@@ -203,7 +203,7 @@ class Client:
         if not is_job_prefix(text):
             return self.job(text).id
         matches = self._connection.call(FindJobs(text.lower(), stale), JobMatches)
-        return only_job(text, matches.jobs, matches.count)
+        return single_matching_job(text, matches.jobs, matches.count)
 
     def jobs(
         self,
@@ -234,7 +234,7 @@ class Client:
 
     def cluster(self, *, stale: bool = False) -> ClusterInfo:
         """Return the status of the masters and workers, and job counts by state. See `jobs` for `stale`."""
-        pages = whole_cluster(lambda request: self._connection.request(request, ClusterInfo), stale=stale)
+        pages = fetch_cluster_info(lambda request: self._connection.request(request, ClusterInfo), stale=stale)
         return self._connection.run(pages)
 
     def _work_stores(self, user: str, output: str) -> "ClusterStores":
@@ -415,7 +415,7 @@ def parse_addresses(text: str | Sequence[str]) -> tuple[str, ...]:
     return addresses
 
 
-def only_job(text: str, jobs: Sequence[JobId], count: int) -> JobId:
+def single_matching_job(text: str, jobs: Sequence[JobId], count: int) -> JobId:
     """Return the only job whose id starts with `text`. `jobs` is a subset of the `count` matching jobs.
 
     Raises UnknownJob if no job matches, and SpecError if several do.

@@ -79,7 +79,7 @@ class ClusterConnection:
         """Store a large blob on a commit quorum of the masters. Raises Unavailable, Refused or Denied."""
 
         async def upload() -> None:
-            await self._connected().upload_blob(blob, file, size)
+            await self._master_client().upload_blob(blob, file, size)
 
         self.run(upload())
 
@@ -136,7 +136,7 @@ class ClusterConnection:
             self._thread.start()
         return self._loop
 
-    async def awaited(self, coroutine: Coroutine[Any, Any, T]) -> T:
+    async def run_async(self, coroutine: Coroutine[Any, Any, T]) -> T:
         """Run a coroutine as `run` does, from another event loop.
 
         Cancelling the caller cancels the coroutine, without waiting for it to finish.
@@ -149,7 +149,7 @@ class ClusterConnection:
         self, message: msgspec.Struct, reply: type[Reply], *, long_poll_ms: int = 0, deadline_s: float | None = None
     ) -> Reply:
         """Send a request as `call` does, from the loop's thread. `deadline_s` replaces its time limit."""
-        client = self._connected()
+        client = self._master_client()
         if deadline_s is None:
             deadline_s = self._limits.connect_timeout_ms / 1000
         warning_timer = None
@@ -172,9 +172,9 @@ class ClusterConnection:
         return response
 
     async def _fetch(self, path: str, bytes_max: int, timeout_s: float) -> bytes:
-        return await self._connected().fetch(path, bytes_max=bytes_max, timeout_s=timeout_s)
+        return await self._master_client().fetch(path, bytes_max=bytes_max, timeout_s=timeout_s)
 
-    def _connected(self) -> "MasterClient":
+    def _master_client(self) -> "MasterClient":
         """Return the client of the masters. Only the loop's thread may call this."""
         if self._client is None:
             self._client = self._connect()

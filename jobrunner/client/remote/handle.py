@@ -31,7 +31,7 @@ from jobrunner.protocol.client import (
     WaitJob,
 )
 from jobrunner.protocol.operations import by_operation
-from jobrunner.protocol.run_report import RunReport, describe_idle_run
+from jobrunner.protocol.run_report import RunReport, describe_no_op_run
 from jobrunner.protocol.secret_masking import HIDDEN
 from jobrunner.protocol.status import STORE_DELAY, JobHistory, JobStatus, limit_note_of
 from jobrunner.protocol.values import TaskKind, parse_priority
@@ -39,7 +39,7 @@ from jobrunner.support.encoding.terminal import escape_controls
 from jobrunner.support.errors import CorruptData, JobEnded, JobKilled, JobrunnerError, SpecError, TaskError
 from jobrunner.support.ids import JobId, RecordPosition, StageName, TaskId
 from jobrunner.support.public_calls import public_methods
-from jobrunner.support.spec.file_counts import BAD_RECORDS, closing_lines
+from jobrunner.support.spec.file_counts import BAD_RECORDS, bad_input_warnings
 from jobrunner.support.spec.params import unread_warnings
 
 if TYPE_CHECKING:
@@ -49,13 +49,13 @@ logger = logging.getLogger(__name__)
 
 ENDED = frozenset({JobState.COMMITTED, JobState.FAILED, JobState.KILLED})
 CLEAN_UP_S = 10.0  # How long to wait for a cleanup that no worker is running.
-_CLEAN_UP_INTERVALS_MAX = 360
+_CLEAN_UP_INTERVALS_MAX = 360  # Each lasts CLEAN_UP_S, so a running cleanup gets one hour.
 _CLEAN_UP_ATTEMPTS_MAX = 2
-_NO_VERSION = (1 << 63) - 1  # Higher than any real version, so WaitJob returns early only if the job finishes.
+_UNREACHABLE_VERSION = (1 << 63) - 1  # No job reaches it, so WaitJob returns early only if the job finishes.
 _SLOW_SETUP_S = 1.0
 _WAIT_MS = 10_000  # Long-poll timeout of a single WaitJob request.
 _POLL_S = 0.2  # Polling interval of `watch`.
-_RECORD_BYTES = 200  # Longer records are truncated in error messages.
+_RECORD_BYTES_MAX = 200  # Longer records are truncated in error messages.
 
 
 @dataclass(frozen=True, slots=True)
@@ -134,7 +134,7 @@ class JobHandle:
         Raises UnknownJob if the cluster has no record of the job.
         """
         status = self._connection.call(GetJob(self.id, stale), JobStatus)
-        _delete_unseen_sentinel(status)
+        _delete_sentinel_if_no_access(status)
         return status
 
     def wait(self, timeout: float | None = None) -> JobResult:
@@ -161,10 +161,10 @@ class JobHandle:
         while True:
             left_s = max(0.0, deadline - time.monotonic())
             wait_ms = round(min(_WAIT_MS, left_s * 1000))
-            request = WaitJob(self.id, _NO_VERSION, wait_ms, cleanup)
+            request = WaitJob(self.id, _UNREACHABLE_VERSION, wait_ms, cleanup)
             status = self._connection.call(request, JobStatus, long_poll_ms=wait_ms)
             if status.state in ENDED and (status.cleaned_up or not cleanup):
-                _delete_unseen_sentinel(status)
+                _delete_sentinel_if_no_access(status)
                 return status
             if (status.waiting_for or "").startswith(STORE_DELAY):
                 logger.warning("job %s is waiting for %s", self.id, status.waiting_for)
@@ -177,7 +177,7 @@ class JobHandle:
         Raises TimeoutError after `timeout` seconds.
         """
         deadline = _deadline(timeout)
-        request = WaitJob(self.id, _NO_VERSION, _WAIT_MS)
+        request = WaitJob(self.id, _UNREACHABLE_VERSION, _WAIT_MS)
         poll = partial(self._connection.request, request, JobStatus, long_poll_ms=_WAIT_MS)
         long_poll = self._connection.spawn(poll())
         last_version: object = None
@@ -188,7 +188,7 @@ class JobHandle:
                 version = (status.version, status.waiting_for, [advice.kind for advice in status.advice])
                 if version != last_version:
                     last_version = version
-                    _delete_unseen_sentinel(status)
+                    _delete_sentinel_if_no_access(status)
                     yield status
                 if status.state in ENDED:
                     return
@@ -307,36 +307,36 @@ def result_of(status: JobStatus) -> JobResult:
     )
 
 
-def result_for_python(status: JobStatus, cluster: str, *, is_resumable: bool = True) -> JobResult:
+def result_for_python(status: JobStatus, cluster_options: str, *, is_resumable: bool = True) -> JobResult:
     """Return `result_of(status)`, logging warnings and annotating errors. The CLI does its own reporting.
 
-    `cluster` holds the CLI options that select the cluster, such as "--dir .jobrunner".
+    `cluster_options` are the CLI options that select the cluster, such as "--dir .jobrunner".
     """
     try:
         result = result_of(status)
     except (TaskError, JobKilled) as error:
-        _annotate_error(error, status, cluster, is_resumable=is_resumable)
+        _annotate_error(error, status, cluster_options, is_resumable=is_resumable)
         raise
-    if reason := describe_idle_run(status.report):
+    if reason := describe_no_op_run(status.report):
         logger.warning("%s", reason)
     for line in reuse_report(status):
         logger.warning("resume: %s", line)
     if status.counters.get(BAD_RECORDS):
-        for line in bad_input_lines(status, output_stays=not is_temporary_output(status.output)):
+        for line in bad_input_lines(status, keeps_output=not is_temporary_output(status.output)):
             logger.warning("%s", line)
     for warning in job_warnings(status):
         logger.warning("%s", warning)
     return result
 
 
-def bad_input_lines(status: JobStatus, *, output_stays: bool) -> Iterator[str]:
+def bad_input_lines(status: JobStatus, *, keeps_output: bool) -> Iterator[str]:
     """Yield the warnings about the records that a successful job has skipped or could not decode."""
-    return closing_lines(
+    return bad_input_warnings(
         status.counters,
         bad_records=status.notes.bad_records,
         undecodable_lines=status.notes.undecodable_lines,
         failed_calls=status.notes.failed_calls,
-        output_stays=output_stays,
+        keeps_output=keeps_output,
     )
 
 
@@ -357,7 +357,7 @@ def job_warnings(status: JobStatus) -> Iterator[str]:
 
 def add_resume_note(error: BaseException, command: str = "") -> None:
     """Add a note to `error` on how to resume the job. `command` is the submitting command, as `status` shows it."""
-    if not command.startswith(("jobrunner streaming ", "jobrunner mrjob ")):  # They have no --resume.
+    if not command.startswith(("jobrunner streaming ", "jobrunner mrjob ")):  # These commands have no --resume.
         error.add_note(_resume_note(command))
 
 
@@ -393,14 +393,14 @@ class WorkerTraceback(Exception):
         return f"\n{self.args[0]}"
 
 
-def _annotate_error(error: JobrunnerError, status: JobStatus, cluster: str, *, is_resumable: bool) -> None:
+def _annotate_error(error: JobrunnerError, status: JobStatus, cluster_options: str, *, is_resumable: bool) -> None:
     """Annotate `error` with the failing record, how to replay and resume, and the remote traceback."""
     failure = status.error
     if failure is None:
         return
     if failure.input is not None:
         error.add_note(f"it read {_record_at(failure.input)}{failure.input}")
-    add_failure_notes(error, status, cluster)
+    add_failure_notes(error, status, cluster_options)
     if is_resumable:
         add_resume_note(error)
     if failure.traceback:
@@ -411,7 +411,7 @@ def _annotate_error(error: JobrunnerError, status: JobStatus, cluster: str, *, i
         error.__dict__["_render_traceback_"] = partial(list, lines)
 
 
-def add_failure_notes(error: JobrunnerError, status: JobStatus, cluster: str) -> None:
+def add_failure_notes(error: JobrunnerError, status: JobStatus, cluster_options: str) -> None:
     """Add notes to `error`: the failing record, the stage's label if there is no traceback, and the replay command."""
     failure = status.error
     if failure is None:
@@ -424,7 +424,7 @@ def add_failure_notes(error: JobrunnerError, status: JobStatus, cluster: str) ->
         if stage.label and f"/{stage.name}/" in (failure.task or "") and not failure.traceback:
             error.add_note(f"stage {stage.name} runs {stage.label}")
         if f"/{stage.name}/" in (failure.attempt or ""):
-            error.add_note(f"to replay it locally: jobrunner replay {failure.attempt} {cluster}".strip())
+            error.add_note(f"to replay it locally: jobrunner replay {failure.attempt} {cluster_options}".strip())
 
 
 def _record_at(position: RecordPosition) -> str:
@@ -434,8 +434,8 @@ def _record_at(position: RecordPosition) -> str:
     try:
         with open_input(position.url) as file:
             file.seek(position.offset)
-            line = file.readline(_RECORD_BYTES)
-        text = line.decode("utf-8", "ignore" if len(line) == _RECORD_BYTES else "strict").rstrip("\r\n")
+            line = file.readline(_RECORD_BYTES_MAX)
+        text = line.decode("utf-8", "ignore" if len(line) == _RECORD_BYTES_MAX else "strict").rstrip("\r\n")
     except (OSError, UnicodeDecodeError):
         return ""
     if not text.isprintable():
@@ -463,7 +463,7 @@ def output_lines(status: JobStatus) -> Iterator[str]:
     return output.lines()
 
 
-def _delete_unseen_sentinel(status: JobStatus) -> None:
+def _delete_sentinel_if_no_access(status: JobStatus) -> None:
     """If a job has failed because no worker can access its output, delete the sentinel that the submitter wrote."""
     is_denied = any(worker.path and status.output.startswith(worker.path) for worker in status.excluded)
     if not is_denied or status.error is None or status.error.kind != NO_ACCESS_ERROR:

@@ -25,7 +25,7 @@ from jobrunner.support.public_calls import public_methods
 
 __all__ = ["AsyncKv", "Compare", "Delete", "Get", "KeyChange", "KeyValue", "Kv", "Put"]
 
-_WAIT_MS = 5_000
+_LONG_POLL_MS = 5_000
 
 
 def _conditions(key: str, if_modified: int | None) -> list[Compare]:
@@ -82,7 +82,9 @@ class _KvRequests:
         return page.revision + 1
 
     async def changes(self, prefix: str, revision: int) -> KeyChanges:
-        return await self.connection.request(WatchKeys(prefix, revision, _WAIT_MS), KeyChanges, long_poll_ms=_WAIT_MS)
+        return await self.connection.request(
+            WatchKeys(prefix, revision, _LONG_POLL_MS), KeyChanges, long_poll_ms=_LONG_POLL_MS
+        )
 
 
 @public_methods
@@ -157,38 +159,38 @@ class AsyncKv:
 
     def __init__(self, sessions: Sessions, ttl_ms: int) -> None:
         self._requests = _KvRequests(sessions, ttl_ms)
-        self._awaited = sessions.connection.awaited
+        self._run = sessions.connection.run_async
 
     async def get(self, key: str) -> KeyValue | None:
         """Return the entry for `key`, or None if it does not exist."""
-        return await self._awaited(self._requests.get(key))
+        return await self._run(self._requests.get(key))
 
     async def list(self, prefix: str = "") -> "list[KeyValue]":
         """Return the entries whose keys start with `prefix`, sorted by key. See `Kv.list`."""
-        return await self._awaited(self._requests.list(prefix))
+        return await self._run(self._requests.list(prefix))
 
     async def put(
         self, key: str, value: bytes | str, *, ephemeral: bool = False, if_modified: int | None = None
     ) -> KeyValue | None:
         """Set `key` to `value` and return the new entry. `Kv.put` explains `ephemeral` and `if_modified`."""
-        return await self._awaited(self._requests.put(key, value, ephemeral=ephemeral, if_modified=if_modified))
+        return await self._run(self._requests.put(key, value, ephemeral=ephemeral, if_modified=if_modified))
 
     async def delete(self, key: str, *, if_modified: int | None = None) -> bool:
         """Delete a key. Return False if it did not exist or `if_modified` did not match its revision."""
-        return await self._awaited(self._requests.delete(key, if_modified=if_modified))
+        return await self._run(self._requests.delete(key, if_modified=if_modified))
 
     async def transact(
         self, compares: Sequence[Compare], then: Sequence[KeyStep], otherwise: Sequence[KeyStep] = ()
     ) -> TransactionResult:
         """Atomically apply `then` if all `compares` are true, or else `otherwise`. See `Kv.transact`."""
-        return await self._awaited(self._requests.transact(compares, then, otherwise))
+        return await self._run(self._requests.transact(compares, then, otherwise))
 
     async def watch(self, prefix: str = "", *, revision: int | None = None) -> AsyncIterator[KeyChange]:
         """Yield changes under `prefix` as `Kv.watch` does. Without `revision`, it starts at the first `anext`."""
         if revision is None:
-            revision = await self._awaited(self._requests.next_revision(prefix))
+            revision = await self._run(self._requests.next_revision(prefix))
         while True:
-            page = await self._awaited(self._requests.changes(prefix, revision))
+            page = await self._run(self._requests.changes(prefix, revision))
             for change in page.changes:
                 yield change
             revision = page.next

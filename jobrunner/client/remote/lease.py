@@ -11,7 +11,7 @@ Source: Burrows, The Chubby lock service, OSDI 2006, section 2.8 (jeopardy).
 
 from enum import StrEnum
 
-MARGIN = 0.1  # Fraction of the TTL.
+CLOCK_DRIFT_MARGIN = 0.1  # Fraction of the TTL.
 KEEPALIVES_PER_TTL = 4
 
 
@@ -28,7 +28,7 @@ class Lease:
         """`sent_at` is when the request that opened the session was first sent."""
         self.ttl_s = ttl_s
         self.keepalive_s = ttl_s / KEEPALIVES_PER_TTL
-        self._safe_ttl_s = ttl_s * (1 - MARGIN)
+        self._safe_ttl_s = ttl_s * (1 - CLOCK_DRIFT_MARGIN)
         self._grace_s = grace_s
         self._held_until = sent_at + self._safe_ttl_s
         self._ended = False

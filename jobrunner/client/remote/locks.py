@@ -93,7 +93,7 @@ class LockHandle:
         if state is LeaseState.LOST:
             raise LockLost(f"lock {self.name} is lost", name=self.name)
 
-    def lost_in_use(self) -> LockLost:
+    def lost_while_held_error(self) -> LockLost:
         return LockLost(f"lock {self.name} was lost while in use", name=self.name)
 
     # --- methods that run in the connection's loop -------------------------------------------------------------------
@@ -110,7 +110,7 @@ class LockHandle:
         if self._wait_s is not None:
             deadline = lease_now() + self._wait_s
         session = await self._sessions.get(self._ttl_ms)
-        ticket = session.next_number()
+        ticket = session.reserve_sequence_number()
         outcome: AnyOutcome | None = None
         try:
             request = Acquire(self.name, self.shared, self._wait_s != 0, self._delay_ms)
@@ -118,7 +118,7 @@ class LockHandle:
             while isinstance(outcome, QueuePosition) and (deadline is None or lease_now() < deadline):
                 outcome = await self._await_grant(session, ticket, deadline)
             if not isinstance(outcome, LockGrant):
-                raise self._not_granted(outcome)
+                raise self._not_granted_error(outcome)
         except BaseException:
             if not isinstance(outcome, LockConflict):  # A LockConflict request was never queued.
                 await self._withdraw(session, ticket)
@@ -141,7 +141,7 @@ class LockHandle:
         except SessionEnded as error:
             raise LockLost(f"{error}: no longer waiting for lock {self.name}", name=self.name) from error
 
-    def _not_granted(self, outcome: AnyOutcome) -> Refused:
+    def _not_granted_error(self, outcome: AnyOutcome) -> Refused:
         if isinstance(outcome, ReleaseResult):
             return LockLost(f"lock {self.name}: the request is no longer in the wait queue", name=self.name)
         if isinstance(outcome, LockConflict) and outcome.owner:
@@ -236,8 +236,6 @@ def make_lock_handle(
 
 
 class _LockBase:
-    """Common base class of Lock and AsyncLock."""
-
     def __init__(self, connection: ClusterConnection, handle: LockHandle) -> None:
         self._connection = connection
         self._handle = handle
@@ -324,13 +322,13 @@ class Lock(_LockBase):
         return self
 
     def __exit__(
-        self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
+        self, error_type: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
     ) -> None:
         """Release the lock. Raises LockLost if it was lost during the body, unless the body itself raised."""
         if self._interrupter is not None:
             self._interrupter.end()
-        if not self.release() and kind is None:
-            raise self._handle.lost_in_use()
+        if not self.release() and error_type is None:
+            raise self._handle.lost_while_held_error()
 
 
 class _Interrupter:
@@ -390,21 +388,21 @@ class AsyncLock(_LockBase):
         self._interrupt = interrupt
         self._body: asyncio.Task[object] | None = None
         self._loop: asyncio.AbstractEventLoop | None = None
-        self._cancelled_before = 0
+        self._earlier_cancel_count = 0
         self._lock_error: LockLost | None = None  # The reason for cancelling the body.
 
     async def acquire(self) -> None:
         """Acquire the lock as `Lock.acquire` does. Cancellation removes the request from the wait queue."""
         self._loop = asyncio.get_running_loop()
         try:
-            await self._connection.awaited(self._handle.acquire(self._on_change))
+            await self._connection.run_async(self._handle.acquire(self._on_change))
         except asyncio.CancelledError:
             self._connection.spawn(self._handle.release())  # The grant may race with the cancellation.
             raise
 
     async def release(self) -> bool:
         """Release the lock as `Lock.release` does. The release is shielded from cancellation."""
-        return await asyncio.shield(self._connection.awaited(self._handle.release()))
+        return await asyncio.shield(self._connection.run_async(self._handle.release()))
 
     def _on_change(self) -> None:
         assert self._loop is not None
@@ -426,12 +424,12 @@ class AsyncLock(_LockBase):
             self._body = asyncio.current_task()
             self._lock_error = None
             if self._body is not None:
-                self._cancelled_before = self._body.cancelling()
+                self._earlier_cancel_count = self._body.cancelling()
             self._cancel_body()  # The lock may have been in doubt before `_body` was set.
         return self
 
     async def __aexit__(
-        self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
+        self, error_type: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
     ) -> None:
         """Release the lock. Raises LockInDoubt or LockLost if it was lost during the body, unless the body raised.
 
@@ -443,11 +441,11 @@ class AsyncLock(_LockBase):
         self._lock_error = None
         cancelled_by_others = False
         if lock_error is not None and body is not None:
-            cancelled_by_others = body.uncancel() > self._cancelled_before
+            cancelled_by_others = body.uncancel() > self._earlier_cancel_count
         if lock_error is None:
-            if not await self.release() and kind is None:
-                raise self._handle.lost_in_use()
+            if not await self.release() and error_type is None:
+                raise self._handle.lost_while_held_error()
             return
         self._connection.spawn(self._handle.release())  # Not awaited: the masters are unresponsive.
-        if not cancelled_by_others and (kind is None or issubclass(kind, asyncio.CancelledError)):
+        if not cancelled_by_others and (error_type is None or issubclass(error_type, asyncio.CancelledError)):
             raise lock_error from error

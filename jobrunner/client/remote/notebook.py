@@ -19,15 +19,15 @@ def notebook_progress() -> Callable[[JobStatus], None] | None:
     if ipython is None or not hasattr(ipython.get_ipython(), "kernel"):  # A terminal has no kernel.
         return None
     display = ipython.display.display
-    shown = None
+    display_handle = None
 
     def show(status: JobStatus) -> None:
-        nonlocal shown
+        nonlocal display_handle
         data = {"text/plain": progress_text(status), "text/html": progress_html(status)}
-        if shown is None:
-            shown = display(data, raw=True, display_id=True)
+        if display_handle is None:
+            display_handle = display(data, raw=True, display_id=True)
         else:
-            shown.update(data, raw=True)
+            display_handle.update(data, raw=True)
 
     return show
 

@@ -99,8 +99,7 @@ class LockSession:
 
     # --- requests ----------------------------------------------------------------------------------------------------
 
-    def next_number(self) -> int:
-        """Reserve and return the next sequence number."""
+    def reserve_sequence_number(self) -> int:
         self._sequence += 1
         self._open_requests.add(self._sequence)
         return self._sequence
@@ -113,7 +112,7 @@ class LockSession:
         Raises Refused, Unavailable, Unknown, or LockLost if the session has expired. After Unknown or LockLost, the
         operation may have been applied. After Unknown it may also be applied later, but never after the next request.
         """
-        sequence = sequence or self.next_number()
+        sequence = sequence or self.reserve_sequence_number()
         self._unacknowledged.add(sequence)
         try:
             await self._cancel_abandoned(deadline_s)
@@ -146,11 +145,11 @@ class LockSession:
 
     def execute_in_background(self, operation: AnyOperation) -> None:
         """Retry an operation in the background until it is applied or the session expires."""
-        task = asyncio.ensure_future(self._repeat(operation))
+        task = asyncio.ensure_future(self._retry_until_applied(operation))
         self._tasks.append(task)
         task.add_done_callback(self._tasks.remove)
 
-    async def _repeat(self, operation: AnyOperation) -> None:
+    async def _retry_until_applied(self, operation: AnyOperation) -> None:
         while self.state is not LeaseState.LOST:
             try:
                 await self.execute(operation, deadline_s=self._lease.ttl_s)

@@ -139,7 +139,7 @@ def _upload_large(cluster: Destination, built: "BuiltJob") -> None:
 
 
 def _open_large(built: "BuiltJob", name: Hash) -> BinaryIO:
-    if name in built.blobs:  # The plan.
+    if name in built.blobs:  # The plan is the only large blob that is held in memory.
         return io.BytesIO(built.blobs[name])
     return catalog.open(name)
 

@@ -5,7 +5,7 @@ input_check, input_sampler    check the input files; sample them for TotalOrder(
 pipes, trial                  input that can be read only once; the option `limit`
 repeats, incremental          the options `job_id` and `incremental`, which may leave nothing to run
 source_tables                 what `incremental` reads from Delta and Iceberg tables
-job_keys, idle_runs           what identifies a repeat; the result of a run without a job
+job_keys, idle_runs           how a repeated job is recognized; the result of a run with nothing to do
 stored_listing                moves a long list of files out of the plan
 leftovers                     clean up after killed runs
 planning_lock                 one thread at a time plans a job or runs it inline

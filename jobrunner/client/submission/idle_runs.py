@@ -1,4 +1,4 @@
-"""Runs that succeed without a job: repeats of a committed job, and loads without new files.
+"""Runs that succeed without any task: the `job_id` has already committed, or an incremental input has no new files.
 
 `launch.run` imports this module before it forks a cluster, so the imports are lazy.
 """
@@ -20,7 +20,7 @@ if TYPE_CHECKING:
 
 
 class IdleRun(Exception):
-    """The run has succeeded without a job. Any step of a submission may raise this, and every launcher handles it."""
+    """The run succeeded with nothing to do. Any step of a submission may raise this, and every launcher handles it."""
 
     def __init__(self, request: "JobRequest", report: "RunReport") -> None:
         super().__init__(report.outcome)

@@ -59,7 +59,7 @@ class _ListingArguments(msgspec.Struct, frozen=True):
     """The arguments of a listing. Sources with equal arguments share one listing."""
 
     urls: tuple[str, ...]
-    as_records: bool
+    as_records: bool  # True if the job sees the files' names, and not only their contents.
 
     @classmethod
     def of(cls, source: Source) -> "_ListingArguments":
@@ -109,7 +109,7 @@ def _check_request(request: JobRequest) -> None:
         if not isinstance(source.format, FileInputFormat | LakehouseFormat):
             format_name = type(source.format._underlying).__name__
             raise SpecError(f"an incremental source must be files, Delta or Iceberg, not {format_name}")
-        if isinstance(source.format, LakehouseFormat) and source.format._pinned is not None:
+        if isinstance(source.format, LakehouseFormat) and source.format._pinned_version is not None:
             raise SpecError("an incremental source cannot have a fixed version or snapshot")
         for name in filter(None, map(pipe_name, urls)):
             raise SpecError(f"an incremental source must be files, directories, globs or URLs, not the pipe {name}")
@@ -135,13 +135,13 @@ def with_new_files(request: JobRequest, settings: Settings) -> JobRequest:
     if format.mode != "overwrite":
         loaded = read_loaded_files(address, snapshot)
     with table_errors("read", address):
-        if snapshot and loaded.commit and snapshot.has_undone(*loaded.commit):
+        if snapshot and loaded.commit and snapshot.was_rolled_back(*loaded.commit):
             logger.warning("%s was restored, but the rows of undone runs still count as loaded; %s", address, _RELOAD)
     links = dict[str, set[str]]()
     for listing in listings.values():
         for url, paths in listing.links.items():
             links.setdefault(url, set()).update(paths)
-    differences = {selection: _compare(listing, loaded, links) for selection, listing in listings.items()}
+    differences = {arguments: _compare(listing, loaded, links) for arguments, listing in listings.items()}
     _check_changes(file_sources, differences, address)
 
     def with_files(source: Source) -> Source:
@@ -208,19 +208,19 @@ def _has_data(source: Source) -> bool:
     return source.format._one_record_per_file or any(file.bytes for file in source.incremental.files)
 
 
-def _list_together(selections: Iterable[_ListingArguments], settings: Settings) -> dict[_ListingArguments, Listing]:
+def _list_together(all_arguments: Iterable[_ListingArguments], settings: Settings) -> dict[_ListingArguments, Listing]:
     """List the sources consistently: a file that arrives meanwhile is listed for all sources that match it, or none.
 
     Otherwise one source would record the file, and another would never read it.
     """
-    listings = {selection: selection.list_files(settings) for selection in dict.fromkeys(selections)}
+    listings = {arguments: arguments.list_files(settings) for arguments in dict.fromkeys(all_arguments)}
     to_relist = {earlier for earlier, later in combinations(listings, 2) if earlier.may_overlap(later)}
     if not to_relist:
         return listings
     seen_urls = {file.url for listing in listings.values() for file in listing.files}
-    for selection in to_relist:
-        relisted = selection.list_files(settings, warns=False)
-        listings[selection] = replace(relisted, files=tuple(file for file in relisted.files if file.url in seen_urls))
+    for arguments in to_relist:
+        relisted = arguments.list_files(settings, warns=False)
+        listings[arguments] = replace(relisted, files=tuple(file for file in relisted.files if file.url in seen_urls))
     return listings
 
 
@@ -240,11 +240,11 @@ def _compare(listing: Listing, loaded: LoadedFiles, links: Mapping[str, set[str]
     refuse_inputs(sorted(missing.values()))
     urls = {file.url for file in new_by_key.values()}  # Links may lead to one file, which is then listed several times.
     if urls:
-        urls -= _moved(new_by_key.values(), loaded, links)
+        urls -= _moved_urls(new_by_key.values(), loaded, links)
     return _Difference([file for file in listing.files if file.url in urls], changed)
 
 
-def _moved(files: Iterable[InputFile], loaded: LoadedFiles, links: Mapping[str, set[str]]) -> set[str]:
+def _moved_urls(files: Iterable[InputFile], loaded: LoadedFiles, links: Mapping[str, set[str]]) -> set[str]:
     """Return the URLs of loaded files that only seem new because a symbolic link in their path has changed."""
     by_path = {path: file for file in files if is_local(file.url) for path in (file.url, *links.get(file.url, ()))}
     moved = set[str]()

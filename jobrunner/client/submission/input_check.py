@@ -25,7 +25,7 @@ from jobrunner.data.formats.inputs import FileInputFormat, InputFormat, InputSpl
 from jobrunner.data.formats.registry import is_built_in
 from jobrunner.data.storage.blobs import BlobSpools
 from jobrunner.data.storage.filesystem import (
-    ABSENT,
+    NOT_FOUND_ERRORS,
     has_ranges,
     is_file_server,
     map_urls,
@@ -51,7 +51,7 @@ _PACKAGE = os.path.dirname(jobrunner.__file__) + os.sep
 
 
 class StoredFiles:
-    """The `planner.splits.FileProbe` that reads the files."""
+    """The `planner.file_cuts.FileProbe` that reads the files."""
 
     def whole_files(self, files: Sequence[InputFile], format: FileInputFormat, context: ReadContext) -> set[int]:
         """Reject files that do not match their format, and return the positions of unsplittable files.
@@ -61,9 +61,11 @@ class StoredFiles:
         if format._one_record_per_file:
             return set(range(len(files)))
         # Without range requests, each split would download the whole file.
-        whole = {n for n, file in enumerate(files) if file.bytes > context.split_bytes and not has_ranges(file.url)}
-        with _errors_of(format):
-            return whole | format.check_files(files, context)
+        unsplittable = {
+            n for n, file in enumerate(files) if file.bytes > context.split_bytes and not has_ranges(file.url)
+        }
+        with _convert_format_errors(format):
+            return unsplittable | format.check_files(files, context)
 
     def split_starts(self, file: InputFile, format: FileInputFormat, context: ReadContext) -> Sequence[int]:
         return format._split_starts(file, context)
@@ -93,7 +95,7 @@ def list_splits(
     spool = None
     offsets = dict[int, range]()
     is_pinned = format._underlying._pins_versions
-    with _errors_of(format):
+    with _convert_format_errors(format):
         for split in format.splits(urls, context):
             if not (isinstance(split, InputSplit) and isinstance(split.name, str) and isinstance(split.data, bytes)):
                 raise SpecError(
@@ -112,13 +114,13 @@ def list_splits(
             splits.append(OpaqueSplit(name, data, source=source, data_bytes=size, is_pinned=is_pinned))
     if spool is not None:
         spool.finish()
-        for number, stored in offsets.items():
-            splits[number] = replace(splits[number], data=spool.reference(stored), is_stored=True)
+        for number, byte_range in offsets.items():
+            splits[number] = replace(splits[number], data=spool.reference(byte_range), is_stored=True)
     return splits
 
 
 @contextlib.contextmanager
-def _errors_of(format: InputFormat) -> Iterator[None]:
+def _convert_format_errors(format: InputFormat) -> Iterator[None]:
     """Convert an exception in a custom format to a SpecError that names the line in the format's code."""
     try:
         yield
@@ -171,7 +173,7 @@ _TABLE_FIXES = {
     "iceberg": "read it by its identifier with input_format=Iceberg(catalog=...)",
     "ducklake": "export the table to plain files with DuckDB, which reads its catalog",
 }
-_EXPORT = "export the table to plain files with a tool that reads its log"
+_EXPORT_HINT = "export the table to plain files with a tool that reads its log"
 # These markers are common directory names, so their contents must match too.
 _LOG_FILES = {
     "iceberg": re.compile(r"v?\d+(-.+)?(\.gz)?\.metadata\.json(\.gz)?"),
@@ -197,7 +199,7 @@ def check_directories(listing: Listing, *, refuses: bool, warns: bool = True) ->
     treated as a glob.
     """
     checker = _Checker(listing)
-    directories = _with_partition_parents(checker.expanded(listing.directories))
+    directories = _with_partition_parents(checker.with_inferred_globs(listing.directories))
     results = list(map_urls(checker.check, directories, urls=[directory.url for directory in directories]))
     findings = [finding for directory_findings, _ in results for finding in directory_findings]
     problems = list(dict.fromkeys(finding.text for finding in findings if finding.is_certain))
@@ -280,7 +282,7 @@ class _Checker:
             return self._names(directory.url)
         return list_names(directory.url, prefixes=list(filter(None, [prefix, *_MARKER_PREFIXES])))
 
-    def expanded(self, directories: Sequence[InputDirectory]) -> list[InputDirectory]:
+    def with_inferred_globs(self, directories: Sequence[InputDirectory]) -> list[InputDirectory]:
         """Treat individually named files as a glob if there are several and they cover their directories."""
         named = [directory for directory in directories if directory.named]
         if sum(len(directory.named) for directory in named) < 2 or any(map(self._omits_files, named)):
@@ -307,7 +309,7 @@ class _Checker:
             if directory.has_input:
                 findings += self._check_tables(directory, markers)
             if markers.keys() & {"delta", "iceberg"} and findings:
-                markers.pop("jobrunner", None)  # In a table, it is no sign of an unfinished output.
+                markers.pop("jobrunner", None)  # In a table, this marker does not indicate an unfinished output.
             findings += _check_unfinished(directory, names, markers)
             if "success" in markers and (directory.pattern or directory.named):
                 findings += self._check_manifest(directory, names, hidden_parts)
@@ -326,7 +328,7 @@ class _Checker:
             if kind not in _LOG_FILES or any(map(_LOG_FILES[kind].fullmatch, self._names(f"{table}/{log}"))):
                 yield _Finding(
                     f"{shown_url(table)} is {_TABLE_KINDS[kind]} (it has {log}), whose files may also hold deleted, "
-                    f"replaced or uncommitted rows: {_TABLE_FIXES.get(kind, _EXPORT)}"
+                    f"replaced or uncommitted rows: {_TABLE_FIXES.get(kind, _EXPORT_HINT)}"
                 )
 
     def _check_manifest(
@@ -378,6 +380,7 @@ class _Checker:
         """Exclude the outputs other than the main one, unless the input also names them, and return their names."""
         url = directory.url
         visits = self._visits()
+        # A subdirectory that was listed more often than its parent is also selected by another input path.
         own_visits = 1
         if directory.names is not None:
             own_visits = max(1, visits[directory.source, url])
@@ -389,7 +392,7 @@ class _Checker:
     def _find_partition_types(self, url: str, *, is_root: bool) -> None:
         """Look for the manifest of a directory of partitions: its own, or its parent's if it is a named output."""
         parent, _, name = url.rpartition("/")
-        tolerated: list[type[Exception]] = [*ABSENT, CorruptData]
+        tolerated: list[type[Exception]] = [*NOT_FOUND_ERRORS, CorruptData]
         if is_root:
             root = url
         elif OUTPUT_NAME.fullmatch(name) and not parent.endswith("/") and not is_http(url):

@@ -16,7 +16,7 @@ from jobrunner.data.formats.inputs import RecordReader, open_file_range
 from jobrunner.engine.functions.context import Task, running
 from jobrunner.engine.functions.keys import encode_key
 from jobrunner.engine.functions.slot_state import new_slot
-from jobrunner.engine.functions.total_order import CUT_BYTES_MAX, PART_KEYS, cut_points
+from jobrunner.engine.functions.total_order import CUT_BYTES_MAX, SAMPLE_KEYS_PER_PART, cut_points
 from jobrunner.engine.functions.user_function import function_name, prepare_map
 from jobrunner.engine.graph.stages import StageFunctions
 from jobrunner.engine.runtime.inputs import MapInput, split_info
@@ -33,9 +33,9 @@ SAMPLES = 128  # The minimum. With more reducers, there is one sample for each r
 SAMPLE_BYTES = 16_384
 SAMPLE_ROWS_MAX = 2_000  # Records per sample, unless there are few samples for many reducers.
 _KEYS_MAX = 200_000  # With many reducers, the limit grows to `_KEYS_PER_PART` for each reducer.
-_KEYS_PER_PART = 2 * PART_KEYS
+_KEYS_PER_PART = 2 * SAMPLE_KEYS_PER_PART
 _KEY_BYTES_MAX = 256 << 20  # The total size of the sampled keys. Larger samples are downsampled evenly.
-_KEY_OVERHEAD_BYTES = 48
+_KEY_OVERHEAD_BYTES = 48  # Approximate memory of a bytes object and its list entry, without the data.
 # An unsplittable file is costly to open, so its sample serves this many partitions.
 _PARTS_PER_FILE = SAMPLE_ROWS_MAX // _KEYS_PER_PART
 
@@ -56,18 +56,18 @@ def sample_cuts(
     Raises SpecError if the map function raises or the input cannot be read.
     """
     whole_files = whole_files or getattr(plan.format, "has_large_blocks", True)
-    sizes = [abs(file_bytes(file)) for file in files]  # UNSIZED is -1.
+    sizes = [abs(file_bytes(file)) for file in files]  # A file of unknown size (UNSIZED, or -1) counts as one byte.
     ranges = plan_samples(sizes, whole_files=whole_files, reducers=reducers)
     rows_max = max(SAMPLE_ROWS_MAX, _KEYS_PER_PART * reducers // max(1, len(ranges)))
     try:
         with tempfile.TemporaryDirectory(prefix="jobrunner-sample-") as scratch:
             task = Task(AttemptId(job, StageName("map"), 0, 0), params, scratch)
-            task.write_named = lambda name, row: None  # The tasks write these rows.
+            task.write_named = lambda name, row: None  # Discard rows for named outputs: the real tasks write them.
             with running(task), new_slot():
-                bad = BadRecords(plan, quiet=True)  # The tasks report bad records.
-                sample = _SampledInput(plan, files, ranges, rows_max, task, bad)
-                mapped = MapRunner(sample, prepare_map(functions), task, name="sample")
-                keys = _downsample(_mapped_keys(mapped), reducers)
+                bad_records = BadRecords(plan, quiet=True)  # The tasks report bad records.
+                sample = _SampledInput(plan, files, ranges, rows_max, task, bad_records)
+                runner = MapRunner(sample, prepare_map(functions), task, name="sample")
+                keys = _downsample(_mapped_keys(runner), reducers)
     except Exception as caught:
         error = original_error(caught)
         if isinstance(error, JobrunnerError):
@@ -149,8 +149,6 @@ class _SampledInput(MapInput):
 
 
 class _FirstRecords(RecordReader):
-    """The first records of a source."""
-
     def __init__(self, source: RecordReader, count: int) -> None:
         self._source = source
         self._count = count
@@ -190,7 +188,7 @@ def _mapped_keys(source: MapRunner) -> Iterator[bytes]:
                     yield from column_keys(column).encoded.to_pylist()
             return
         for pairs in chunks(source.results()):
-            if source.function.counted:
+            if source.function.allows_bare_keys:
                 keys = counted_keys(pairs)
             else:
                 keys, _ = unzip(pairs)

@@ -38,7 +38,8 @@ def _code_digest(graph: JobGraph) -> str:
     parts = {snapshot.fingerprint(part).hex() for part in (*snapshot.codes, *snapshot.values())}
     # Functions of installed packages are identified by name. A dataset is identified by its operations (the recipe),
     # because the functions that they compile to vary with the input.
-    names = graph.recipe or [getattr(function, "__qualname__", type(function).__name__) for function in functions]
+    function_names = (getattr(function, "__qualname__", type(function).__name__) for function in functions)
+    names = graph.dataset_summary or list(function_names)
     return _digest([sorted(parts), names])
 
 

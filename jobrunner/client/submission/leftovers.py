@@ -54,22 +54,23 @@ def clean_up_leftovers(
             else:
                 output = canonical_url(url)
             location = choose_committer(output, settings.output.commit).open_location(output)
-        for path, killed in killed_runs_of(output):
-            location.discard(killed.job)
+        for path, killed_run in killed_runs_of(output):
+            location.discard(killed_run.job)
             forget_job(path)
         leftovers = [leftover for leftover in location.leftovers() if leftover.job != job]
-        active = {leftover.job for leftover in leftovers if leftover.job and is_active(leftover.job)}
-        inactive = [leftover.job for leftover in leftovers if leftover.job and leftover.job not in active]
-        deleted = [other for other in inactive if _delete_if_over(location, other)]
+        active_jobs = {leftover.job for leftover in leftovers if leftover.job and is_active(leftover.job)}
+        inactive_jobs = [leftover.job for leftover in leftovers if leftover.job and leftover.job not in active_jobs]
+        deleted = [other for other in inactive_jobs if _delete_if_over(location, other)]
         if deleted:  # Their unfinished uploads are gone too.
             leftovers = [leftover for leftover in location.leftovers() if leftover.job != job]
     except (JobrunnerError, OSError) as error:
         logger.debug("output %s: cannot look for leftovers: %s", shown_url(url), error)
         return
     shown = shown_url(output)
+    # A probe is a test upload, with which a submitter checks the store. It holds no output.
     only_probes = all(PROBE in upload.target for leftover in leftovers for upload in leftover.uploads)
-    if active or only_probes:  # Unfinished uploads have no job id, and may belong to a running job.
-        leftovers = [leftover for leftover in leftovers if leftover.job and leftover.job not in active]
+    if active_jobs or only_probes:  # Unfinished uploads have no job id, and may belong to a running job.
+        leftovers = [leftover for leftover in leftovers if leftover.job and leftover.job not in active_jobs]
     for leftover in leftovers[:_SHOWN_LEFTOVERS_MAX]:
         logger.warning("output %s: %s", shown, _describe(leftover, shlex.quote(shown)))
     if len(leftovers) > _SHOWN_LEFTOVERS_MAX:
@@ -78,7 +79,7 @@ def clean_up_leftovers(
 
 def _delete_if_over(location: OutputLocation, job: JobId) -> bool:
     try:
-        return location.delete_if_over(job)
+        return location.delete_if_ended(job)
     except (JobrunnerError, OSError) as error:  # The files may belong to another user. They are then reported.
         logger.debug("job %s: cannot delete its leftovers: %s", job, error)
         return False

@@ -38,15 +38,17 @@ from jobrunner.data.formats.inputs import FileInputFormat, InputFormat
 from jobrunner.data.formats.registry import is_database, is_table, is_transactional, require_extras
 from jobrunner.data.formats.values.items import ITEMS_URL, Items
 from jobrunner.data.storage.blobs import BlobSpools
-from jobrunner.data.storage.filesystem import ABSENT, open_input, storage_errors, use_config_dir
+from jobrunner.data.storage.filesystem import NOT_FOUND_ERRORS, open_input, storage_errors, use_config_dir
 from jobrunner.data.storage.partition_columns import path_columns
 from jobrunner.data.storage.traffic import traffic
 from jobrunner.data.storage.urls import canonical_url, refuse_ray_working_directory, shown_url
 from jobrunner.engine.functions.random_numbers import draw_seeds
 from jobrunner.engine.functions.total_order import cut_points
 from jobrunner.engine.graph.stages import IncrementalOptions, JobDefinition, JobGraph, Source
+from jobrunner.engine.planner.file_cuts import read_context
 from jobrunner.engine.planner.request import JobRequest, job_settings
-from jobrunner.engine.planner.splits import InputDivision, SplitRequest, plan_splits, read_context
+from jobrunner.engine.planner.splits import InputDivision, plan_splits
+from jobrunner.engine.planner.task_goals import SplitRequest
 from jobrunner.engine.planner.workloads import workloads_of
 from jobrunner.engine.shipping.bundle import open_code
 from jobrunner.engine.shipping.loading.importing import refuse_during_import
@@ -156,6 +158,7 @@ def prepare(
     snapshot.given_splits = [split for split in division.files if isinstance(split, OpaqueSplit)]
     bundle = pack_job(graph, spools, snapshot=snapshot, in_place=in_place, bytes_max=settings.limits.job_bytes_max)
     has_user_classes = bool(snapshot.classes)  # Even without a function, a task may call the methods of items.
+    # A small query has little input and no user code, so it runs in this process instead of on a cluster.
     is_small_query = request.is_small is not None and not has_user_classes and request.is_small(division.files)
     if not is_small_query:
         resumption.read_code(graph, snapshot, bundle)
@@ -165,14 +168,14 @@ def prepare(
         input_bytes = 0 if request.limit else division.data_bytes  # With a limit, the job reads very little.
         reducers = resumption.planned_reducers(input_bytes, slots=planned_slots(), tasks_max=settings.limits.tasks_max)
     cuts = resumption.earlier_cuts(graph, reducers) or _sample_cuts(request, division, bundle, reducers)
-    shuffling = ShuffleParameters(reducers=reducers, cuts=cuts, host_bytes=_machine_bytes() if one_host else 0)
+    shuffle = ShuffleParameters(reducers=reducers, cuts=cuts, host_bytes=_machine_bytes() if one_host else 0)
     if graph.has_reduce and in_place and not is_small_query:  # Local workers use the same settings.
-        shuffling = msgspec.structs.replace(shuffling, slot_bytes=_slot_bytes(settings, slots()))
+        shuffle = msgspec.structs.replace(shuffle, slot_bytes=_slot_bytes(settings, slots()))
     if graph.has_reduce and not request.options["reducers"]:
-        shuffling = msgspec.structs.replace(shuffling, slots=planned_slots())
+        shuffle = msgspec.structs.replace(shuffle, slots=planned_slots())
 
     code = ShippedCode(bundle=bundle, spools=spools, seeds=() if is_small_query else draw_seeds())
-    plan = resumption.complete(build_plan(request, settings, target, division, code, shuffling))
+    plan = resumption.complete(build_plan(request, settings, target, division, code, shuffle))
     if is_small_query:
         plan = msgspec.structs.replace(plan, is_small_query=True)
     elif len(plan.inputs) + len(plan.splits) > settings.limits.plan_entries_max:
@@ -181,7 +184,7 @@ def prepare(
         plan = with_stored_listing(plan, spools)
     sources = _shown_sources(request)
     built = build_job(request, settings, plan, code, shown_sources=sources, submitted_ms=wall_ms())
-    submit = msgspec.structs.replace(built.submit, traffic=traffic.of_planning())
+    submit = msgspec.structs.replace(built.submit, traffic=traffic.since_planning_started())
     built = msgspec.structs.replace(built, submit=submit)
     refuse_read_outside(request.params)  # Planning has called the methods of custom formats.
     _log_plan_warnings(request, plan)
@@ -240,7 +243,6 @@ def _with_given_input(graph: JobGraph, options: SubmitOptions) -> JobGraph:
 
 
 def _with_incremental(graph: JobGraph, options: SubmitOptions) -> JobGraph:
-    """Return the graph with the options `incremental` and `on_changed` applied to its sources. Raises SpecError."""
     if options["incremental"]:
         if len(graph.sources) > 1:
             fix = "pass incremental=True to the inputs that it applies to"
@@ -264,7 +266,7 @@ def _with_incremental(graph: JobGraph, options: SubmitOptions) -> JobGraph:
 
 
 def _urls_of(source: Source) -> tuple[str, ...]:
-    urls = parse_urls("input", source.urls) or source.format._own_urls
+    urls = parse_urls("input", source.urls) or source.format._default_urls
     if not urls:
         raise SpecError("the job has no input; give at least one file, glob, directory or URL, or items")
     if "" in urls:
@@ -285,7 +287,7 @@ def _check_reducers(graph: JobGraph, reducers: int | None) -> None:
 
 def _dataset_name(graph: JobGraph, output: str) -> str:
     """Return a name such as "daily:orders", from the script and the output. Return "" for a `Job`."""
-    if not graph.recipe:
+    if not graph.dataset_summary:
         return ""
     script = Path(getattr(sys.modules["__main__"], "__file__", None) or "dataset")
     name = script.parent.name if script.stem == "__main__" else script.stem
@@ -378,7 +380,7 @@ def _check_partitioning(graph: JobGraph, url: str) -> None:
         with open_input(f"{url}/{SUCCESS}") as file:
             manifest = decode_manifest(file.read(), where=url)
         old_partitions = partitions_of((part.output, part.name) for part in manifest.files)
-    except (*ABSENT, JobrunnerError):  # There is no output, or it has no manifest.
+    except (*NOT_FOUND_ERRORS, JobrunnerError):  # There is no output, or it has no manifest.
         return
     formats = {**graph.outputs, **graph.named_outputs}
     columns = {name: list(format.partitioning()) for name, format in formats.items()}
@@ -418,7 +420,7 @@ def _resumption(
     if options["ignore_code_changes"] and not options["resume"]:
         raise SpecError(f"{option('ignore_code_changes', True)} needs {option('resume', True)}")
     retention = settings.resume
-    if request.limit:  # No later run can use the work of a trial.
+    if request.limit:  # This run reads only the first records, so no later run can reuse its work.
         retention = msgspec.structs.replace(retention, bytes_max=0)
     checkpoint = ""
     if options["checkpoint"]:
@@ -449,7 +451,7 @@ def _divide_input(
     """List the input, check that its files match their formats, and divide it into splits."""
     from jobrunner.client.submission.input_check import StoredFiles
 
-    splitting = SplitRequest(
+    split_request = SplitRequest(
         workloads=workloads_of(request.graph),
         section=settings.input,
         slots=slots,
@@ -457,15 +459,15 @@ def _divide_input(
         slots_max=request.options["slots_max"],
         tasks_max=settings.limits.tasks_max,
     )
-    files = _list_input(request, settings, splitting, spools)
-    division = plan_splits(files, splitting, StoredFiles())
+    files = _list_input(request, settings, split_request, spools)
+    division = plan_splits(files, split_request, StoredFiles())
     if request.limit:
         return trial_division(request, division)
     return division
 
 
 def _list_input(
-    request: JobRequest, settings: Settings, splitting: SplitRequest, spools: BlobSpools
+    request: JobRequest, settings: Settings, split_request: SplitRequest, spools: BlobSpools
 ) -> list[PlannedInput]:
     """Return the files or the opaque splits of all sources, sorted by source."""
     from jobrunner.client.submission.input_check import check_directories, list_splits
@@ -473,21 +475,21 @@ def _list_input(
     from jobrunner.engine.planner.build import logged_bytes_max
 
     sources = request.graph.sources
-    name_sources = {index for index, source in enumerate(sources) if source.format._shows_file_names}
+    sources_with_file_names = {index for index, source in enumerate(sources) if source.format._shows_file_names}
     file_urls = _file_urls(request)
     prelisted = {index: source.incremental.files for index, source in enumerate(sources) if source.incremental}
     warnings = list[str]()
     for index, source in enumerate(sources):
-        if scanned := source.format._scan_listing:
-            prelisted[index] = scanned.files
-            warnings += scanned.warnings
+        if scan_listing := source.format._scan_listing:
+            prelisted[index] = scan_listing.files
+            warnings += scan_listing.warnings
     pipes = [url for url in chain.from_iterable(file_urls) if pipe_name(url)]
     for index in prelisted:
         file_urls[index] = ()
     if pipes:  # Fail for a missing file before consuming a pipe.
         list_sources([[url for url in urls if url not in pipes] for urls in file_urls])
-    stored = {url: store_pipe(url, spools) for url in pipes}
-    listing = list_sources(file_urls, of_records=name_sources, stored=stored)
+    stored_pipes = {url: store_pipe(url, spools) for url in pipes}
+    listing = list_sources(file_urls, record_sources=sources_with_file_names, stored=stored_pipes)
     listing = msgspec.structs.replace(listing, warnings=warnings)
     listed = check_directories(listing, refuses=settings.input.directory_checks == "fail").files
     files = list[PlannedInput]()
@@ -497,9 +499,14 @@ def _list_input(
             files += [file for file in listed if file.source == index]
             files += [msgspec.structs.replace(file, source=index) for file in prelisted.get(index, ())]
         else:
-            context = read_context(settings.input, splitting.wanted_tasks(index))
-            scan_tasks = partial(splitting.scan_tasks, calls_python=splitting.workloads[index].calls_python)
-            context = msgspec.structs.replace(context, _scan_tasks=scan_tasks, _grown=splitting.split_bytes)
+            workload = split_request.workloads[index]
+            context = read_context(settings.input, split_request.tasks_min(workload) or 0)
+            scan_tasks = None
+            if not split_request.has_custom_split_bytes:
+                scan_tasks = partial(split_request.scan_tasks, calls_python=workload.calls_python)
+            context = msgspec.structs.replace(
+                context, _scan_tasks=scan_tasks, _scale_split_bytes=split_request.split_bytes
+            )
             if incremental := sources[index].incremental:
                 context = msgspec.structs.replace(context, _table_scans=incremental.table_scans())
             files += list_splits(format, urls, index, context, spools, bytes_max=bytes_max)
@@ -521,9 +528,9 @@ def _sample_cuts(request: JobRequest, division: InputDivision, bundle: bytes, re
         return cut_points((), reducers)
     from jobrunner.client.submission.input_sampler import sample_cuts
     from jobrunner.engine.planner.build import input_plans
-    from jobrunner.engine.shipping.loading.side_files import files_here
+    from jobrunner.engine.shipping.loading.side_files import temporary_side_files
 
-    with files_here(open_code(bundle).files):
+    with temporary_side_files(open_code(bundle).files):
         return sample_cuts(
             graph.stages[0].functions,
             input_plans(graph, division.section)[0],

@@ -1,6 +1,6 @@
-"""The check for an earlier run with the same `job_id`. It precedes all other checks of a submission.
+"""The check for an earlier run with the same `job_id`, called the job's key. It precedes all other checks.
 
-    finish a decided commit with the key ─► clean up leftovers ─► is the key committed? ─► no: plan the job
+    finish the key's interrupted commit ──► clean up leftovers ─► is the key committed? ─► no: plan the job
                                                                                         └► yes: IdleRun
 
 This check only saves work. Safety comes from the committers, which refuse to publish a key a second time.
@@ -17,7 +17,7 @@ from jobrunner.client.submission.preparation import choose_output
 from jobrunner.data.formats.inputs import FileInputFormat
 from jobrunner.data.storage.filesystem import preload, storage_errors
 from jobrunner.data.storage.listing import list_inputs
-from jobrunner.data.storage.planning_cache import forget_results, sharing_results
+from jobrunner.data.storage.planning_cache import clear_planning_cache, planning_cache_scope
 from jobrunner.data.storage.traffic import BackgroundCall, traffic
 from jobrunner.data.storage.urls import is_object_store, shown_url
 from jobrunner.engine.planner.request import JobRequest
@@ -40,25 +40,25 @@ def unless_repeated(
     """
     from jobrunner.client.submission.leftovers import clean_up_leftovers
 
-    with traffic.planning(), sharing_results(), ExitStack() as early_calls:
+    with traffic.planning(), planning_cache_scope(), ExitStack() as prefetch_calls:
         commit = _find_commit(request, settings)
         if commit is None and is_object_store(request.output) and not request.graph.is_incremental:
-            _begin_requests(request, settings, early_calls)
+            _prefetch_for_planning(request, settings, prefetch_calls)
         clean_up_leftovers(request.output, request.job, settings, is_active, format=request.graph.output_format)
-        _end_if_committed(request, commit)
+        _raise_if_committed(request, commit)
         try:
             yield
         except (SpecError, IdleRun):  # Another run may have committed meanwhile, and so created the output.
-            forget_results()
-            _end_if_committed(request, _find_commit(request, settings))
+            clear_planning_cache()
+            _raise_if_committed(request, _find_commit(request, settings))
             raise
 
 
-def _begin_requests(request: JobRequest, settings: Settings, stack: ExitStack) -> None:
+def _prefetch_for_planning(request: JobRequest, settings: Settings, stack: ExitStack) -> None:
     """Start in parallel the requests that planning would make in sequence. Their results go to `planning_cache`."""
     committer, output_request = choose_output(request, settings)
     preload([request.output, *output_request.inputs])
-    for call in committer.early_calls(output_request):
+    for call in committer.prefetch_calls(output_request):
         stack.enter_context(BackgroundCall(call))
     for urls, format in request.sources():
         if isinstance(format, FileInputFormat) and all(map(is_object_store, urls)):
@@ -81,20 +81,20 @@ def _find_commit(request: JobRequest, settings: Settings) -> Commit | None:
         return committer.find_commit(output_request, request.key.text)
 
 
-def _end_if_committed(request: JobRequest, commit: Commit | None) -> None:
+def _raise_if_committed(request: JobRequest, commit: Commit | None) -> None:
     key = request.key
     if key is None or commit is None:
         return
     report = commit.report
-    earlier = commit.key or key
-    if not key.is_repeat_of(earlier):
-        other = "other parameters, or another limit"
-        if key.inputs != earlier.inputs:
-            other = "other input paths"
+    earlier_key = commit.key or key
+    if not key.is_repeat_of(earlier_key):
+        difference = "other parameters, or another limit"
+        if key.inputs != earlier_key.inputs:
+            difference = "other input paths"
         raise SpecError(
             f"job_id: {key.text!r} was committed to {shown_url(report.output)} by job {report.committed_by} with "
-            f"{other}; give the same ones to repeat that job, or another job_id for different work"
+            f"{difference}; give the same ones to repeat that job, or another job_id for different work"
         )
-    if key.code != earlier.code:
+    if key.code != earlier_key.code:
         logger.warning("job_id %r was committed with other code; the current code has not run", key.text)
     raise IdleRun(request, as_repeat(report))

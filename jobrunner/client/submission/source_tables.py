@@ -56,7 +56,7 @@ def find_increments(
 
 
 def positions_to_record(increments: Iterable[TableIncrement]) -> dict[str, tuple[TablePosition | None, TablePosition]]:
-    """Return `NewFiles.tables`. Raises SpecError if two sources would share an entry of the record."""
+    """Return the old and new position of each changed table, by id. Raises SpecError if one id has two versions."""
     by_id = dict[str, TableIncrement]()
     for increment in increments:
         first = by_id.setdefault(increment.table_id, increment)

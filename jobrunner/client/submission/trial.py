@@ -39,14 +39,14 @@ def trial_division(request: JobRequest, division: InputDivision) -> InputDivisio
     from jobrunner.engine.planner.build import input_plans
 
     first_splits = []
-    last_records = []
+    last_records = []  # For each source, how many records to read from the last of its splits.
     plans = input_plans(request.graph, division.section)
     for source, plan, splits in zip(request.graph.sources, plans, division.splits, strict=True):
         batches = traits_of(source.map).takes == "batches"
         split_count = 1
         remaining = request.limit
         for split in splits[:-1]:
-            count = _count(plan, division.files, split, remaining, batches=batches)
+            count = _count_records(plan, division.files, split, remaining, batches=batches)
             if count >= remaining:
                 break
             split_count += 1
@@ -56,7 +56,9 @@ def trial_division(request: JobRequest, division: InputDivision) -> InputDivisio
     return replace(division, splits=first_splits, last_records=last_records)
 
 
-def _count(plan: InputPlan, files: Sequence[PlannedInput], split: list[FileRange], limit: int, *, batches: bool) -> int:
+def _count_records(
+    plan: InputPlan, files: Sequence[PlannedInput], split: list[FileRange], limit: int, *, batches: bool
+) -> int:
     from jobrunner.engine.runtime.user_code import summary
 
     budget = RecordBudget(limit)

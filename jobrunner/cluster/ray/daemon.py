@@ -27,9 +27,9 @@ from jobrunner.cluster.directory import (
     TOKEN_FILE,
     ClusterDir,
     ClusterFile,
+    create_master_directory,
     daemon_argv,
     free_ports,
-    make_directory,
     write_private,
 )
 from jobrunner.cluster.ray.head import import_ray
@@ -51,7 +51,7 @@ _CERTIFICATES = {"tls_ca": "ca.pem", "tls_cert": "cert.pem", "tls_key": "key.pem
 # The exit statuses of a master that a restart would only repeat.
 _FINAL_STATUSES = frozenset(error.exit_status for error in (SpecError, CorruptData, StorageFailed, LogTooNew))
 _BACKOFF = Backoff(first_s=0.1, max_s=5.0)
-_STOP_S = 5.0  # Grace period between SIGTERM and SIGKILL.
+_STOP_GRACE_S = 5.0  # Grace period between SIGTERM and SIGKILL.
 _LOG_BYTES_MAX = 16 << 20  # The total size of the logs that a worker returns after a failed job.
 
 # --- files -----------------------------------------------------------------------------------------------------------
@@ -121,7 +121,7 @@ def master_cluster_directory(pattern: str, member: str) -> Path:
     return node_directory(pattern) / f"master-{member}"
 
 
-def temporary_home(files: ClusterFiles, role: str) -> Path:
+def temporary_node_directory(files: ClusterFiles, role: str) -> Path:
     """Return a new path on this node, which is deleted when this process ends."""
     directory = node_directory(files.settings.ray.directory) / f"{role}-{uuid.uuid4().hex}"
     delete_after_exit(directory)
@@ -129,7 +129,6 @@ def temporary_home(files: ClusterFiles, role: str) -> Path:
 
 
 def listening_host(settings: Settings) -> str:
-    """Return the address on which this node's daemons listen."""
     if settings.ray.bind == "loopback":
         return "127.0.0.1"
     return str(import_ray().util.get_node_ip_address())
@@ -192,7 +191,7 @@ class _DaemonProcess:
             process.send_signal(signal.SIGTERM)  # A daemon that is still starting may ignore SIGINT.
             process.send_signal(signal.SIGINT)
             with contextlib.suppress(TimeoutError):
-                self.ended.result(_STOP_S)
+                self.ended.result(_STOP_GRACE_S)
             process.kill()
 
     def _supervise(self, directory: Path, environment: Mapping[str, str]) -> None:
@@ -241,7 +240,7 @@ class WorkerActor:
 
     def __init__(self, files: ClusterFiles, spec: WorkerSpec) -> None:
         self._spec = spec
-        self._directory = temporary_home(files, "worker")
+        self._directory = temporary_node_directory(files, "worker")
         files.file.reserved = spec.slot
         files.write(self._directory)
         working_directory = self._directory
@@ -295,7 +294,7 @@ class MasterActor:
     def create(self, files: ClusterFiles) -> None:
         """Create the new member that `files` describe, and start it."""
         cluster = files.write(self._directory)
-        make_directory(cluster, cluster.master(self._number))
+        create_master_directory(cluster, cluster.master(self._number))
         self._start()
 
     def status(self) -> DaemonStatus:

@@ -22,12 +22,12 @@ from jobrunner.support.errors import SpecError, Unavailable
 from jobrunner.support.extras import install_command
 from jobrunner.support.settings.structs import Settings
 from jobrunner.support.system.ownership import other_writers
-from jobrunner.support.system.portability import cpu_count, process_alive, process_started
+from jobrunner.support.system.portability import cpu_count, process_alive, process_start_time
 
 UV_HOOK_VARIABLE = "RAY_ENABLE_UV_RUN_RUNTIME_ENV"
 
-_HEAD_S_MIN = 120.0  # Shortest startup timeout for a new Ray head, allowing for a busy machine.
-_STOP_S = 20.0
+_START_TIMEOUT_S_MIN = 120.0  # Shortest startup timeout for a new Ray head, allowing for a busy machine.
+_STOP_GRACE_S = 20.0
 _POLL_S = 0.05
 _HTTP2_PREFACE = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n" + bytes(3) + b"\x04" + bytes(5)  # With an empty SETTINGS frame.
 _SETTINGS_FRAME = 4
@@ -83,7 +83,7 @@ def _init(address: str, settings: Settings, **options: object) -> None:
 
 
 @contextmanager
-def client_of_ray() -> Iterator[None]:
+def ray_connection_scope() -> Iterator[None]:
     """Keep Ray's output off stdout, and disconnect on exit unless the process was already connected."""
     ray = import_ray()
     was_connected = ray.is_initialized()
@@ -177,7 +177,7 @@ def _start_head(directory: Path, settings: Settings, cpus: int) -> tuple[str, in
             env={**os.environ, "RAY_gcs_rpc_server_reconnect_timeout_s": str(settings.ray.reconnect_timeout_s)},
         )
     address = f"127.0.0.1:{port}"
-    timeout_s = max(_HEAD_S_MIN, settings.cluster.start_timeout_ms / 1000)
+    timeout_s = max(_START_TIMEOUT_S_MIN, settings.cluster.start_timeout_ms / 1000)
     deadline = time.monotonic() + timeout_s
     while time.monotonic() < deadline:
         if process.poll() is not None:
@@ -216,18 +216,18 @@ def is_reachable(address: str, settings: Settings) -> bool:
                 return True
             connection.settimeout(settings.limits.call_timeout_ms / 1000)
             connection.sendall(_HTTP2_PREFACE)
-            head = connection.recv(9, socket.MSG_WAITALL)
+            header = connection.recv(9, socket.MSG_WAITALL)
     except OSError:
         return False
-    return len(head) == 9 and head[3] == _SETTINGS_FRAME
+    return len(header) == 9 and header[3] == _SETTINGS_FRAME  # An HTTP/2 frame header has 9 bytes; byte 3 is the type.
 
 
-def end_head(pid: int, started: int) -> bool:
+def stop_head(pid: int, started: int) -> bool:
     """Stop the Ray head with this pid and start time. Return False if it was not running."""
-    if not process_alive(pid) or (started and process_started(pid) != started):
+    if not process_alive(pid) or (started and process_start_time(pid) != started):
         return False
     os.kill(pid, signal.SIGTERM)  # It stops its own children first, which takes a while.
-    deadline = time.monotonic() + _STOP_S
+    deadline = time.monotonic() + _STOP_GRACE_S
     while process_alive(pid):
         if time.monotonic() > deadline:
             os.kill(pid, signal.SIGKILL)

@@ -16,7 +16,7 @@ from pathlib import Path
 _WAIT_SCRIPT = 'exec 9<&0; (read -r line <&9 || exec "$@") &'
 # The chmod is needed because a job's copies of packages are read-only.
 _DELETE_SCRIPT = 'test -e "$0" && sleep 1 && find "$0" -type d -exec chmod u+w {} +; rm -rf "$0"'
-_ENDING_S = 2.0  # How long Ray takes to stop a dead driver's actors and their tasks.
+_ACTOR_EXIT_S = 2.0  # How long Ray takes to stop a dead driver's actors and their tasks.
 _TRIES = 15
 
 
@@ -53,7 +53,7 @@ def _clean_up_run(directory: Path) -> None:
     from jobrunner.cluster.run_directory import delete_killed_run  # Lazy, because actors import this module.
 
     for _ in range(_TRIES):
-        time.sleep(_ENDING_S)
+        time.sleep(_ACTOR_EXIT_S)
         delete_killed_run(directory, keep_record=True)
         if not any(directory.glob("master-*")):
             return

@@ -19,12 +19,12 @@ from jobrunner.cluster.directory import ClusterDir
 from jobrunner.cluster.ray import janitor
 from jobrunner.cluster.ray.daemon import ClusterFiles, listening_host
 from jobrunner.cluster.ray.head import connect, connect_for_job, import_ray, is_connected_elsewhere
-from jobrunner.cluster.ray.placement import ask_all, check_section, create_actor, results_of, with_binding
+from jobrunner.cluster.ray.placement import call_actors, check_section, create_actor, results_of, with_resolved_bind
 from jobrunner.cluster.run_directory import TEMPORARY
 from jobrunner.support.errors import JobrunnerError, error_from_wire
 from jobrunner.support.settings.structs import Settings
 
-_STOP_S = 25.0
+_STOP_TIMEOUT_S = 25.0
 
 
 def join_ray(address: str, settings: Settings) -> Settings:
@@ -35,7 +35,7 @@ def join_ray(address: str, settings: Settings) -> Settings:
     """
     check_section(settings.ray)
     is_own_ray = not is_connected_elsewhere(address) and connect_for_job(address, settings)
-    settings = with_binding(settings, is_own_ray=is_own_ray)
+    settings = with_resolved_bind(settings, is_own_ray=is_own_ray)
     section = msgspec.structs.replace(settings.cluster, host=listening_host(settings))
     return msgspec.structs.replace(settings, cluster=section)
 
@@ -45,17 +45,17 @@ class RayWorkers:
 
     def __init__(self, cluster: ClusterDir, address: str) -> None:
         self.scaler = _ScalerInChild(cluster, address) if is_connected_elsewhere(address) else _ScalerInProcess(cluster)
-        self._janitor = janitor.run_after_exit([sys.executable, "-P", "-m", janitor.__name__, str(cluster.path)])
+        self._janitor_pipe = janitor.run_after_exit([sys.executable, "-P", "-m", janitor.__name__, str(cluster.path)])
 
     def stop(self) -> None:
         """Stop the workers. If the cluster's directory is kept, their logs are copied there."""
         self.scaler.stop()
         with contextlib.suppress(BrokenPipeError):
-            os.write(self._janitor, b"\n")
+            os.write(self._janitor_pipe, b"\n")
         self.close_descriptors()
 
     def close_descriptors(self) -> None:
-        os.close(self._janitor)
+        os.close(self._janitor_pipe)
 
 
 class _ScalerInProcess:
@@ -87,7 +87,7 @@ class _ScalerInProcess:
             return
         path = self._cluster.path
         is_kept = path.exists() and not (path / TEMPORARY).exists()
-        logs = ask_all({"scaler": self._actor}, "stop", is_kept, timeout_s=_STOP_S).get("scaler", {})
+        logs = call_actors({"scaler": self._actor}, "stop", is_kept, timeout_s=_STOP_TIMEOUT_S).get("scaler", {})
         import_ray().kill(self._actor)
         with contextlib.suppress(OSError):  # The job's own error matters more.
             for name, content in logs.items():

@@ -21,19 +21,26 @@ from jobrunner.cluster.directory import (
     locked,
     write_private,
 )
-from jobrunner.cluster.local import wait_accepting
+from jobrunner.cluster.local import wait_until_ready
 from jobrunner.cluster.ray import placement
 from jobrunner.cluster.ray.daemon import ClusterFiles, DaemonStatus
-from jobrunner.cluster.ray.head import client_of_ray, connect, draining_nodes, end_head, find_or_start, import_ray
+from jobrunner.cluster.ray.head import (
+    connect,
+    draining_nodes,
+    find_or_start,
+    import_ray,
+    ray_connection_scope,
+    stop_head,
+)
 from jobrunner.cluster.ray.masters import record_masters, start_masters
 from jobrunner.master.config import check_new_group
 from jobrunner.support.error_text import counted
 from jobrunner.support.errors import JobrunnerError
 from jobrunner.support.settings.cluster_file import dump_toml
 from jobrunner.support.settings.structs import Settings
-from jobrunner.support.system.portability import process_started
+from jobrunner.support.system.portability import process_start_time
 
-_STOP_S = 20.0
+_STOP_TIMEOUT_S = 20.0
 
 
 class ActorInfo(msgspec.Struct, frozen=True):
@@ -44,8 +51,6 @@ class ActorInfo(msgspec.Struct, frozen=True):
 
 
 class RayStatus(msgspec.Struct, frozen=True):
-    """The state of a cluster's actors and nodes."""
-
     address: str
     namespace: str
     reachable: bool
@@ -62,12 +67,12 @@ def ray_up(directory: Path, address: str, settings: Settings) -> tuple[ClusterDi
     """
     directory = directory.absolute()
     placement.check_section(settings.ray)
-    with locked(directory), client_of_ray():
+    with locked(directory), ray_connection_scope():
         if (directory / CLUSTER_FILE).exists():
             cluster = ClusterDir.read(directory)
             cluster.check_rules(settings)
             _reconnect(cluster, address)
-            _statuses(cluster)
+            _refresh_statuses(cluster)
         else:
             check_new_group(settings.cluster, settings.cluster.masters)
             claim_directory(directory, settings, own_files=(placement.TLS_DIRECTORY, "ray.log"))
@@ -76,14 +81,14 @@ def ray_up(directory: Path, address: str, settings: Settings) -> tuple[ClusterDi
             _record_head(ref, address, head_pid)
             cluster = _new_cluster(directory, ref, settings)
         start_masters(cluster)
-        for problem in wait_accepting(cluster):
+        for problem in wait_until_ready(cluster):
             raise problem
         _start_scaler(cluster)
         warnings = []
         current = cluster.settings()
         if (current.ray.workers_max, current.worker.slots) != (settings.ray.workers_max, settings.worker.slots):
             warnings.append(f"the cluster keeps its limits: edit {directory / SETTINGS_FILE}, and restart it")
-        nodes = [status.node for status in _statuses(cluster).values() if status is not None and status.member]
+        nodes = [status.node for status in _refresh_statuses(cluster).values() if status is not None and status.member]
         if len(set(nodes)) < len(nodes):
             shortage = f"{counted(len(set(nodes)), 'node')} for {len(nodes)} masters"
             warnings.append(f"{shortage}: until Ray has more with free CPUs, the loss of one may stop the cluster")
@@ -113,12 +118,12 @@ def ray_down(directory: Path) -> list[str]:
     directory = directory.absolute()
     cluster = ClusterDir.read(directory)
     ref = placement.ray_ref(cluster)
-    with locked(directory), client_of_ray():
+    with locked(directory), ray_connection_scope():
         lines = []
         if connect(ref.address, cluster.settings(), required=not ref.head_pid):
             lines = _stop_actors(cluster)
     with locked(directory):
-        if ref.head_pid and end_head(ref.head_pid, ref.head_started):
+        if ref.head_pid and stop_head(ref.head_pid, ref.head_started):
             lines.append(f"Ray (pid {ref.head_pid}) stopped")
     return lines
 
@@ -129,10 +134,10 @@ def ray_status(cluster: ClusterDir) -> RayStatus:
     This works without a running master.
     """
     ref = placement.ray_ref(cluster)
-    with client_of_ray():
+    with ray_connection_scope():
         if not connect(ref.address, cluster.settings(), required=False):
             return RayStatus(ref.address, ref.namespace, reachable=False)
-        statuses = _statuses(cluster)
+        statuses = _refresh_statuses(cluster)
         masters = [status for name, status in statuses.items() if "-master-" in name]
         nodes = [status.node for status in masters if status is not None]
         count = cluster.settings().cluster.masters
@@ -174,12 +179,12 @@ def _record_head(ref: RayClusterRef, address: str, pid: int) -> None:
     ref.head_pid = pid
     ref.head_started = 0
     if pid:
-        ref.head_started = process_started(pid)
+        ref.head_started = process_start_time(pid)
 
 
 def _new_cluster(directory: Path, ref: RayClusterRef, settings: Settings) -> ClusterDir:
     """Create the operator's cluster directory, with no masters yet."""
-    settings = placement.with_tls(placement.with_binding(settings, is_own_ray=bool(ref.head_pid)), directory)
+    settings = placement.with_tls(placement.with_resolved_bind(settings, is_own_ray=bool(ref.head_pid)), directory)
     file = ClusterFile.new(settings, [], slots=0)
     file.ray = ref
     cluster = ClusterDir(directory, file, secrets.token_hex(32))
@@ -189,10 +194,10 @@ def _new_cluster(directory: Path, ref: RayClusterRef, settings: Settings) -> Clu
     return cluster
 
 
-def _statuses(cluster: ClusterDir) -> dict[str, DaemonStatus | None]:
+def _refresh_statuses(cluster: ClusterDir) -> dict[str, DaemonStatus | None]:
     """Return the daemons' statuses by actor, or None without a response, and record new masters in cluster.json."""
     actors = placement.actors_of(cluster, "worker") | placement.actors_of(cluster, "master")
-    statuses = placement.ask_all(actors, "status", timeout_s=cluster.settings().limits.call_timeout_ms / 1000)
+    statuses = placement.call_actors(actors, "status", timeout_s=cluster.settings().limits.call_timeout_ms / 1000)
     if cluster.file.masters:
         record_masters(cluster, statuses)
         with contextlib.suppress(OSError):  # The directory may be read-only for this user.
@@ -206,9 +211,9 @@ def _stop_actors(cluster: ClusterDir) -> list[str]:
     for role in ("scaler", "worker", "slot", "master"):
         actors = placement.actors_of(cluster, role)
         if role == "master":
-            _statuses(cluster)
+            _refresh_statuses(cluster)
         if role in ("scaler", "master"):
-            placement.ask_all(actors, "stop", timeout_s=_STOP_S)
+            placement.call_actors(actors, "stop", timeout_s=_STOP_TIMEOUT_S)
             stopped += actors
         for actor in actors.values():
             import_ray().kill(actor)

@@ -19,10 +19,10 @@ from pathlib import Path
 import msgspec
 
 from jobrunner.cluster.directory import CLUSTER_FILE, SEEDS_FILE, ClusterDir, Daemon, write_private
-from jobrunner.cluster.members import MasterGroup, group_of, promote
+from jobrunner.cluster.members import MasterGroup, connect_to_group, promote
 from jobrunner.cluster.ray.daemon import ClusterFiles, DaemonStatus, MasterActor, master_cluster_directory
 from jobrunner.cluster.ray.head import import_ray, ray_nodes
-from jobrunner.cluster.ray.placement import Actor, actors_of, ask_all, create_actor, on_node, results_of
+from jobrunner.cluster.ray.placement import Actor, actors_of, call_actors, create_actor, on_node, results_of
 from jobrunner.cluster.ray.pool import RayNode
 from jobrunner.protocol.cluster import AddMaster, MasterMember, RemoveMaster
 from jobrunner.support.backoff import Backoff
@@ -30,10 +30,10 @@ from jobrunner.support.errors import JobrunnerError, Unavailable
 
 logger = logging.getLogger(__name__)
 
-_CALL_S = 5.0
-_RESTART_S = 60.0  # An actor that is silent for longer, although its node is alive, counts as lost.
-_PAUSE = Backoff(first_s=1.0, max_s=30.0)
-_NODE_CHARS = 12
+_CALL_TIMEOUT_S = 5.0
+_RESTART_TIMEOUT_S = 60.0  # An actor that is silent for longer, although its node is alive, counts as lost.
+_BACKOFF = Backoff(first_s=1.0, max_s=30.0)
+_NODE_CHARS = 12  # An actor's name includes this many trailing characters of its node's id.
 
 
 def choose_node(nodes: Mapping[str, RayNode], occupied: Sequence[str]) -> str | None:
@@ -45,13 +45,13 @@ def choose_node(nodes: Mapping[str, RayNode], occupied: Sequence[str]) -> str | 
         # A master keeps its node from being scaled down, so avoid the expensive GPU nodes.
         return "CPU" not in node.total, not free_cpus, occupied.count(id), "GPU" in node.total, -free_cpus
 
-    return min((id for id, node in nodes.items() if node.notice_s is None), key=rank, default=None)
+    return min((id for id, node in nodes.items() if node.removal_in_s is None), key=rank, default=None)
 
 
-def better_node(nodes: Mapping[str, RayNode], current: str | None, occupied: Sequence[str]) -> str | None:
+def replacement_node(nodes: Mapping[str, RayNode], current: str | None, occupied: Sequence[str]) -> str | None:
     """Return the node of a master's replacement, or None if it needs none. `current` is None for a lost master."""
     best = choose_node(nodes, occupied)
-    if best is None or current is None or nodes[current].notice_s is not None:
+    if best is None or current is None or nodes[current].removal_in_s is not None:
         return best
     # Masters on a head without CPUs stay there, so that Ray can scale to zero.
     is_crowded = "CPU" in nodes[current].total and occupied.count(best) < occupied.count(current)
@@ -65,7 +65,7 @@ def start_masters(cluster: ClusterDir) -> None:
     if not cluster.file.masters:
         _start_first_masters(cluster)
         return
-    running = {_number_of(name) for name in actors_of(cluster, "master")}
+    running = {_master_id_of(name) for name in actors_of(cluster, "master")}
     missing = [daemon for daemon in cluster.file.masters if daemon.id not in running]
     if not missing:
         return
@@ -100,7 +100,7 @@ def _stored_members(pattern: str, members: Collection[str]) -> list[str]:
 def _start_first_masters(cluster: ClusterDir) -> None:
     """Start a new group. Its members are recorded last, so that after a failure, the next `cluster up` starts over."""
     for actor in actors_of(cluster, "master").values():
-        _retire(actor, deletes=True)
+        _stop_actor(actor, deletes=True)
     nodes = ray_nodes()
     occupied: list[str] = []
     actors = []
@@ -127,13 +127,13 @@ def _create_master(cluster: ClusterDir, daemon: Daemon, node: str) -> Actor:
     return create_actor(cluster, MasterActor, *arguments, name=name, node=node, max_restarts=-1)
 
 
-def _number_of(name: str) -> int:
+def _master_id_of(name: str) -> int:
     return int(name.rpartition("-")[2])
 
 
-def _retire(actor: Actor, *, deletes: bool) -> None:
+def _stop_actor(actor: Actor, *, deletes: bool) -> None:
     ray = import_ray()
-    ray.wait([actor.stop.remote(deletes)], timeout=2 * _CALL_S)
+    ray.wait([actor.stop.remote(deletes)], timeout=2 * _CALL_TIMEOUT_S)
     ray.kill(actor)
 
 
@@ -142,13 +142,13 @@ def record_masters(cluster: ClusterDir, statuses: Mapping[str, DaemonStatus]) ->
     running = {name: status for name, status in statuses.items() if status.address and not status.has_ended}
     members = {status.member for status in running.values()}
     for name, status in running.items():
-        daemon = cluster.master(_number_of(name))
+        daemon = cluster.master(_master_id_of(name))
         if daemon.member not in members:
             daemon.member = status.member
             daemon.address = status.address
 
 
-class MasterKeeper:
+class MasterReplacer:
     """Replaces masters that are lost or damaged, are on a draining node, or share a node while another node is free.
 
     It decides from the actors and the group's members alone, so it can be interrupted at any point.
@@ -161,7 +161,7 @@ class MasterKeeper:
 
     def run(self, stopping: threading.Event) -> None:
         failures = 0
-        while not stopping.wait(_PAUSE.pause_s(failures)):
+        while not stopping.wait(_BACKOFF.pause_s(failures)):
             try:
                 asyncio.run(self._repair())
                 failures = 0
@@ -173,22 +173,22 @@ class MasterKeeper:
         """Remove surplus members and actors, and replace at most one master."""
         nodes = ray_nodes()
         actors = self._live_actors(nodes)
-        statuses: dict[str, DaemonStatus] = ask_all(actors, "status", timeout_s=_CALL_S)
+        statuses: dict[str, DaemonStatus] = call_actors(actors, "status", timeout_s=_CALL_TIMEOUT_S)
         now = time.monotonic()
         self._silent_since = {name: self._silent_since.get(name, now) for name in actors if name not in statuses}
         record_masters(self._cluster, statuses)
         self._write_seeds()
         node_of = {status.member: status.node for status in statuses.values() if status.starts and not status.has_ended}
-        async with group_of(self._cluster, 2 * _CALL_S) as group:
+        async with connect_to_group(self._cluster, 2 * _CALL_TIMEOUT_S) as group:
             members = await group.members()
             voters = [member for member in members if member.votes and member.member in node_of]
             # Of several voters with one id, the last is kept, so those on draining nodes are sorted first.
-            voters.sort(key=lambda member: nodes[node_of[member.member]].notice_s is None)
+            voters.sort(key=lambda member: nodes[node_of[member.member]].removal_in_s is None)
             member_by_id = {member.id: member.member for member in voters}
             # Lost masters come first, because the group refuses changes that would leave it without a quorum.
             for number in sorted(range(len(self._cluster.file.masters)), key=member_by_id.__contains__):
-                names = [name for name in actors if _number_of(name) == number]
-                if any(now - self._silent_since.get(name, -math.inf) < _RESTART_S for name in names):
+                names = [name for name in actors if _master_id_of(name) == number]
+                if any(now - self._silent_since.get(name, -math.inf) < _RESTART_TIMEOUT_S for name in names):
                     continue
                 kept_member = member_by_id.get(number, "")
                 same_id = [member for member in members if member.id == number]
@@ -198,13 +198,13 @@ class MasterKeeper:
                 for name in names:
                     status = statuses.get(name)
                     if status is None or status.member != kept_member:
-                        _retire(actors[name], deletes=False)  # A damaged log may still be needed for a recovery.
+                        _stop_actor(actors[name], deletes=False)  # A damaged log may still be needed for a recovery.
                 occupied = [node_of[member] for other, member in member_by_id.items() if other != number]
-                if node := better_node(nodes, node_of.get(kept_member), occupied):
+                if node := replacement_node(nodes, node_of.get(kept_member), occupied):
                     await self._add(group, number, node)
                     await _remove(group, same_id)
                     for name in names:
-                        _retire(actors[name], deletes=True)
+                        _stop_actor(actors[name], deletes=True)
                     return
 
     def _live_actors(self, nodes: Mapping[str, RayNode]) -> dict[str, Actor]:

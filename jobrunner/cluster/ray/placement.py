@@ -84,7 +84,7 @@ def with_limits(settings: Settings, *, workers: int | None, slots: int | None) -
     return msgspec.structs.replace(settings, ray=ray, worker=worker)
 
 
-def with_binding(settings: Settings, *, is_own_ray: bool) -> Settings:
+def with_resolved_bind(settings: Settings, *, is_own_ray: bool) -> Settings:
     """Resolve `ray.bind`. A Ray cluster that someone else started may gain nodes on other machines at any time."""
     if settings.ray.bind != "auto":
         return settings
@@ -145,7 +145,7 @@ def actors_of(cluster: ClusterDir, role: str) -> dict[str, Actor]:
     return actors
 
 
-def ask_all(actors: Mapping[_Key, Actor], method: str, *arguments: object, timeout_s: float) -> dict[_Key, Any]:
+def call_actors(actors: Mapping[_Key, Actor], method: str, *arguments: object, timeout_s: float) -> dict[_Key, Any]:
     """Call a method of all actors, and return the results of those that respond in time."""
     ray = import_ray()
     calls = {getattr(actor, method).remote(*arguments): key for key, actor in actors.items()}

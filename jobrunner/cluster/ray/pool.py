@@ -30,7 +30,7 @@ class RayNode(msgspec.Struct, frozen=True):
 
     total: Mapping[str, float]
     free: Mapping[str, float] = {}
-    notice_s: float | None = None  # If Ray is draining it, the time until its removal, which may be infinite.
+    removal_in_s: float | None = None  # If Ray is draining it, the time until its removal, which may be infinite.
 
     def capacity_for(self, bundle: Mapping[str, float]) -> int:
         """Return how many reservations of `bundle` fit on the node when it is empty."""
@@ -140,17 +140,17 @@ class WorkerPool:
 
     def adjust(self, demand: SlotDemand, nodes: Mapping[str, RayNode], now: float) -> list[PoolWorker]:
         """Add and remove members after `observe`. Return the workers that are stopped."""
-        wanted = Counter(dict(demand.tasks))
-        if wanted.keys() <= {ResourceRequest()}:  # Spare slots must not block tasks with other requests.
-            wanted |= Counter({ResourceRequest(): self.limits.slots_min})
+        needed_slots = Counter(dict(demand.tasks))
+        if needed_slots.keys() <= {ResourceRequest()}:  # Spare slots must not block tasks with other requests.
+            needed_slots |= Counter({ResourceRequest(): self.limits.slots_min})
         for worker in self.workers:
             is_draining = worker.usage is not None and worker.usage.is_draining
-            worker.is_leaving = is_draining or _notice_s(worker, nodes) is not None
-        held = Counter[ResourceRequest]()
+            worker.is_leaving = is_draining or _removal_in_s(worker, nodes) is not None
+        reserved_slots = Counter[ResourceRequest]()
         for worker in self._staying_workers():
-            held[worker.request] += len(worker.reservations)
-        self._shrink(held - wanted, now, is_urgent=bool(wanted - held))
-        self._request(wanted - held, held, nodes)
+            reserved_slots[worker.request] += len(worker.reservations)
+        self._shrink(reserved_slots - needed_slots, now, is_urgent=bool(needed_slots - reserved_slots))
+        self._request(needed_slots - reserved_slots, reserved_slots, nodes)
         stopped = [worker for worker in self.workers if self._may_stop(worker, nodes, now)]
         self.workers = [worker for worker in self.workers if worker not in stopped]
         return stopped
@@ -185,21 +185,24 @@ class WorkerPool:
             del worker.reservations[max(worker.wanted_slots, worker.slots) :]
 
     def _request(
-        self, missing: Counter[ResourceRequest], held: Counter[ResourceRequest], nodes: Mapping[str, RayNode]
+        self,
+        missing_slots: Counter[ResourceRequest],
+        reserved_slots: Counter[ResourceRequest],
+        nodes: Mapping[str, RayNode],
     ) -> None:
         """Make `pending` match the missing slots. The oldest reservations stay, since they are first in Ray's queue."""
-        wanted = Counter[tuple[ResourceRequest, str]]()
-        for request, tasks in missing.items():
-            to_request = min(tasks, max(_PENDING_MIN, held[request]))
+        pending_counts = Counter[tuple[ResourceRequest, str]]()
+        for request, tasks in missing_slots.items():
+            to_request = min(tasks, max(_PENDING_MIN, reserved_slots[request]))
             for node, allowed in self._slots_allowed(request, nodes).items():
-                wanted[request, node] = int(max(0, min(to_request, allowed)))
-                to_request -= wanted[request, node]
+                pending_counts[request, node] = int(max(0, min(to_request, allowed)))
+                to_request -= pending_counts[request, node]
         still_pending = []
         for reservation in self.pending:
-            if wanted[reservation.request, reservation.node]:
-                wanted[reservation.request, reservation.node] -= 1
+            if pending_counts[reservation.request, reservation.node]:
+                pending_counts[reservation.request, reservation.node] -= 1
                 still_pending.append(reservation)
-        self.pending = still_pending + [SlotReservation(request, node) for request, node in wanted.elements()]
+        self.pending = still_pending + [SlotReservation(request, node) for request, node in pending_counts.elements()]
 
     def _slots_allowed(self, request: ResourceRequest, nodes: Mapping[str, RayNode]) -> dict[str, float]:
         """Return how many slots the limits allow on new workers, and on the nodes of the existing ones."""
@@ -224,13 +227,13 @@ class WorkerPool:
         return (self.limits.workers_max or math.inf) - workers
 
     def _may_stop(self, worker: PoolWorker, nodes: Mapping[str, RayNode], now: float) -> bool:
-        notice_s = _notice_s(worker, nodes)
-        if notice_s is not None and notice_s <= self.limits.drain_margin_s:
+        removal_in_s = _removal_in_s(worker, nodes)
+        if removal_in_s is not None and removal_in_s <= self.limits.drain_margin_s:
             return True
         is_beside_driver = worker.grant.node == self.limits.driver_node and worker.request == ResourceRequest()
         return not is_beside_driver and not worker.reservations and now - worker.needed_at > _WORKER_IDLE_S
 
 
-def _notice_s(worker: PoolWorker, nodes: Mapping[str, RayNode]) -> float | None:
+def _removal_in_s(worker: PoolWorker, nodes: Mapping[str, RayNode]) -> float | None:
     node = nodes.get(worker.grant.node)
-    return node.notice_s if node else None
+    return node.removal_in_s if node else None

@@ -18,13 +18,13 @@ from ray.exceptions import ActorUnschedulableError, RayActorError, RayError
 
 from jobrunner.cluster.directory import ClusterDir
 from jobrunner.cluster.local import masters_of
-from jobrunner.cluster.ray.daemon import ClusterFiles, WorkerActor, WorkerSpec, temporary_home
+from jobrunner.cluster.ray.daemon import ClusterFiles, WorkerActor, WorkerSpec, temporary_node_directory
 from jobrunner.cluster.ray.head import ray_nodes
 from jobrunner.cluster.ray.placement import (
     Actor,
     ActorCall,
     actors_of,
-    ask_all,
+    call_actors,
     create_actor,
     describe_error,
     json_setting,
@@ -45,13 +45,13 @@ from jobrunner.support.system.files import remove_tree
 logger = logging.getLogger(__name__)
 
 _POLL_S = 0.2
-_FAST_POLL_S = 0.03  # Used for _CHANGING_S after a change, when tasks are probably waiting for the scaler.
-_CHANGING_S = 2.0
-_NODES_S = 1.0  # The interval at which the nodes are listed.
-_CALL_S = 10.0
+_FAST_POLL_S = 0.03  # Used for _FAST_POLL_PERIOD_S after a change, when tasks are probably waiting for the scaler.
+_FAST_POLL_PERIOD_S = 2.0
+_LIST_NODES_INTERVAL_S = 1.0
+_CALL_TIMEOUT_S = 10.0
 _RETRY = Backoff(first_s=1.0, max_s=60.0)
 _FAILED_STARTS_MAX = 3
-_PLANNED_SLOTS = 16  # For a Ray cluster that has no CPUs yet.
+_DEFAULT_PLANNED_SLOTS = 16  # For a Ray cluster that has no CPUs yet.
 _MEMORY_BYTES_MIN = 512 << 20
 _REASON_CHARS_MAX = 1000
 
@@ -59,7 +59,7 @@ PoolMember = SlotReservation | PoolWorker
 
 
 class ScalerActor:
-    """Runs a Scaler, and also a MasterKeeper if the cluster is long-running and so has an `operator_directory`."""
+    """Runs a Scaler, and also a MasterReplacer if the cluster is long-running and so has an `operator_directory`."""
 
     def __init__(self, files: ClusterFiles, operator_directory: str) -> None:
         self._stopping = threading.Event()
@@ -69,16 +69,16 @@ class ScalerActor:
 
     def _run(self, files: ClusterFiles, operator_directory: str) -> None:
         try:
-            cluster = files.write(temporary_home(files, "scaler"))
+            cluster = files.write(temporary_node_directory(files, "scaler"))
             scaler = Scaler(cluster)
         except Exception as error:
             self._scaler.set_exception(error)
             return
         if operator_directory:
-            from jobrunner.cluster.ray.masters import MasterKeeper  # Lazy, to start a program's first job sooner.
+            from jobrunner.cluster.ray.masters import MasterReplacer  # Lazy, to start a program's first job sooner.
 
-            keeper = MasterKeeper(cluster, operator_directory)
-            self._threads.append(threading.Thread(target=keeper.run, args=(self._stopping,), daemon=True))
+            replacer = MasterReplacer(cluster, operator_directory)
+            self._threads.append(threading.Thread(target=replacer.run, args=(self._stopping,), daemon=True))
             self._threads[-1].start()
         self._scaler.set_result(scaler)
         while not self._stopping.is_set():
@@ -97,13 +97,13 @@ class ScalerActor:
         scaler = self._scaler.result()
         self._stopping.set()
         for thread in self._threads:
-            thread.join(_CALL_S)
+            thread.join(_CALL_TIMEOUT_S)
         return scaler.close(wants_logs=wants_logs)
 
 
 def planned_slots(settings: Settings, cpus: float) -> int:
     """Return the number of slots for which a job is planned, on a Ray cluster that now has `cpus` CPUs in total."""
-    slots = int(cpus) or _PLANNED_SLOTS
+    slots = int(cpus) or _DEFAULT_PLANNED_SLOTS
     return min(slots, settings.ray.workers_max * settings.worker.slots or slots)
 
 
@@ -148,11 +148,11 @@ class Scaler:
             while not stopping.is_set():
                 cpus = sum(node.total.get("CPU", 0) for node in self._nodes.values())
                 request = ScaleWorkers(self._pool.resizes(), planned_slots(self._settings, cpus), shortages)
-                demand = await masters.call(request, deadline_s=_CALL_S)
+                demand = await masters.call(request, deadline_s=_CALL_TIMEOUT_S)
                 assert isinstance(demand, SlotDemand), demand
                 await self._reconcile(demand, masters)
                 shortages = self._shortages(demand)
-                is_changing = time.monotonic() - self._changed_at < _CHANGING_S
+                is_changing = time.monotonic() - self._changed_at < _FAST_POLL_PERIOD_S
                 if not self._pool.resizes():
                     await asyncio.to_thread(stopping.wait, _FAST_POLL_S if is_changing else _POLL_S)
         finally:
@@ -161,7 +161,7 @@ class Scaler:
     def close(self, *, wants_logs: bool) -> dict[str, bytes]:
         workers = {member: actor for member, actor in self._actors.items() if isinstance(member, PoolWorker)}
         logs: dict[str, bytes] = {}
-        for files in ask_all(workers, "stop", wants_logs, timeout_s=_CALL_S).values():
+        for files in call_actors(workers, "stop", wants_logs, timeout_s=_CALL_TIMEOUT_S).values():
             logs |= files
         for actor in self._actors.values():
             ray.kill(actor)
@@ -175,11 +175,11 @@ class Scaler:
         self._pool.observe(demand, now)
         self._collect_results(now)
         has_new_node = any(worker.grant.node not in self._nodes for worker in self._pool.workers)
-        if has_new_node or now - self._listed_at > _NODES_S:
+        if has_new_node or now - self._listed_at > _LIST_NODES_INTERVAL_S:
             self._nodes = ray_nodes()
             self._listed_at = now
         for worker in self._pool.adjust(demand, self._nodes, now):
-            if worker.usage is not None:  # Otherwise the masters would report it as lost.
+            if worker.usage is not None:  # End its session, or the masters would report the worker as lost.
                 await _send_ignoring_refusal(masters, LeaveCluster(worker.usage.session))
                 await _send_ignoring_refusal(masters, ForgetWorker(worker.number))
         for worker in list(self._pool.workers):
@@ -207,7 +207,7 @@ class Scaler:
         """Take over the actors of an earlier scaler. Unplaced actors are killed and requested again."""
         workers = actors_of(self._cluster, "worker")
         reservations = actors_of(self._cluster, "slot")
-        descriptions = ask_all(workers | reservations, "describe", timeout_s=_CALL_S)
+        descriptions = call_actors(workers | reservations, "describe", timeout_s=_CALL_TIMEOUT_S)
         for name, actor in (workers | reservations).items():
             if name not in descriptions:
                 ray.kill(actor)
@@ -332,21 +332,21 @@ class Scaler:
             return "a worker to start on Ray"
         section = self._settings.ray
         with_cpus = msgspec.structs.replace(request, milli_cpus=request.milli_cpus or 1000)
-        wanted = " and ".join(filter(None, (str(with_cpus), section.worker_resources, section.worker_labels)))
+        requirements = " and ".join(filter(None, (str(with_cpus), section.worker_resources, section.worker_labels)))
         bundle = self._pool.limits.bundle(request)
-        if any(node.capacity_for(bundle) for node in self._nodes.values() if node.notice_s is None):
-            return f"Ray to reserve {wanted}"
-        return f"a new node with {wanted}: no node of this Ray has that much"
+        if any(node.capacity_for(bundle) for node in self._nodes.values() if node.removal_in_s is None):
+            return f"Ray to reserve {requirements}"
+        return f"a new node with {requirements}: no node of this Ray has that much"
 
 
 async def _send_ignoring_refusal(masters: MasterClient, message: msgspec.Struct) -> None:
     with contextlib.suppress(Refused):  # The worker has just left, or has joined again.
-        await masters.call(message, deadline_s=_CALL_S)
+        await masters.call(message, deadline_s=_CALL_TIMEOUT_S)
 
 
 async def _kill_jobs(masters: MasterClient, reason: str) -> None:
-    job_list = await masters.call(ListJobs(), deadline_s=_CALL_S)
+    job_list = await masters.call(ListJobs(), deadline_s=_CALL_TIMEOUT_S)
     assert isinstance(job_list, JobList), job_list
     for job in job_list.jobs:
         if job.finished_at is None:
-            await masters.call(KillJob(job.id, reason), deadline_s=_CALL_S)
+            await masters.call(KillJob(job.id, reason), deadline_s=_CALL_TIMEOUT_S)

@@ -16,7 +16,7 @@ from pathlib import Path
 import msgspec
 
 STATIC = Path(__file__).with_name("static")
-_KINDS = {".js": "text/javascript", ".css": "text/css", ".svg": "image/svg+xml"}
+_MEDIA_TYPES = {".js": "text/javascript", ".css": "text/css", ".svg": "image/svg+xml"}
 _IMMUTABLE = "max-age=31536000, immutable"
 _NO_CACHE = "no-cache"
 _IMPORT = re.compile(r'\bimport\s*(?:(\{[^}]*\}|\* as \w+)\s*from\s*)?"(\.[^"]+)";?')
@@ -33,9 +33,9 @@ def read_static_files() -> dict[str, StaticFile]:
     """Return all servable files by URL path. No other file is ever served."""
     page = (STATIC / "index.html").read_text()
     files = {}
-    for name, text in join_files().items():
+    for name, text in bundle_files().items():
         data = text.encode()
-        media_type = _KINDS[Path(name).suffix]
+        media_type = _MEDIA_TYPES[Path(name).suffix]
         path = f"static/{hashlib.sha256(data).hexdigest()[:16]}/{name}"
         page = page.replace(f'"static/{name}"', f'"{path}"')
         files[f"/{path}"] = StaticFile(
@@ -45,40 +45,40 @@ def read_static_files() -> dict[str, StaticFile]:
     return files
 
 
-def join_files() -> dict[str, str]:
+def bundle_files() -> dict[str, str]:
     """Return the contents of the files referenced by index.html."""
     plot = STATIC / "uplot/dist"
     return {
-        "page.js": join_modules("app.js"),
+        "page.js": bundle_modules("app.js"),
         "plot.js": (plot / "uPlot.iife.min.js").read_text(),
         "page.css": (plot / "uPlot.min.css").read_text() + (STATIC / "style.css").read_text(),
         "icon.svg": (STATIC / "icon.svg").read_text(),
     }
 
 
-def join_modules(name: str) -> str:
+def bundle_modules(name: str) -> str:
     """Bundle a module and its imports into one script.
 
     Each module becomes a constant, such as `$app_js`, that holds its exports. Circular imports are not supported.
     """
-    joined: dict[str, str] = {}
-    _join(name, joined)
-    return "\n".join(joined.values())
+    bundle: dict[str, str] = {}
+    _join(name, bundle)
+    return "\n".join(bundle.values())
 
 
-def _join(name: str, joined: dict[str, str]) -> None:
-    """Add a module to `joined`, after its dependencies."""
+def _join(name: str, bundle: dict[str, str]) -> None:
+    """Add a module to `bundle`, after its dependencies."""
     exports: dict[str, str] = {}
 
     def replace_import(match: re.Match[str]) -> str:
         names, path = match.groups()
-        other = posixpath.normpath(posixpath.join(posixpath.dirname(name), path))
-        if other not in joined:
-            _join(other, joined)
+        dependency = posixpath.normpath(posixpath.join(posixpath.dirname(name), path))
+        if dependency not in bundle:
+            _join(dependency, bundle)
         bindings = (names or "").removeprefix("* as ").replace(" as ", ": ")
         if not bindings:
             return ""
-        return f"const {bindings} = {_variable(other)};"
+        return f"const {bindings} = {_variable(dependency)};"
 
     def record_export_list(match: re.Match[str]) -> str:
         for specifier in match[1].split(","):
@@ -93,7 +93,7 @@ def _join(name: str, joined: dict[str, str]) -> None:
     text = _IMPORT.sub(replace_import, (STATIC / name).read_text())
     text = _EXPORT.sub(record_export, _EXPORTS.sub(record_export_list, text))
     fields = ", ".join(f"{exported}: {local}" for exported, local in exports.items())
-    joined[name] = f"const {_variable(name)} = (() => {{\n{text}\nreturn {{ {fields} }};\n}})();"
+    bundle[name] = f"const {_variable(name)} = (() => {{\n{text}\nreturn {{ {fields} }};\n}})();"
 
 
 def _variable(name: str) -> str:

@@ -12,8 +12,8 @@ from msgspec.structs import replace
 from jobrunner.commit.committer import OutputCommitter, OutputRequest, already_appended, mandatory_step, trial_refusal
 from jobrunner.commit.database.maintenance import DatabaseLocation
 from jobrunner.commit.database.merging import key_terms
-from jobrunner.commit.database.protocol import DatabaseJob, commit_of_key, is_created, opened, resolve_table
-from jobrunner.commit.database.session import OWN_PREFIX
+from jobrunner.commit.database.protocol import DatabaseJob, commit_of_key, database_exists, resolve_table, session_for
+from jobrunner.commit.database.session import RESERVED_PREFIX
 from jobrunner.commit.directory.attempt import AttemptFiles, OutputWriter
 from jobrunner.commit.directory.disk import WritableFile
 from jobrunner.commit.manifest import record_of, report_of
@@ -55,16 +55,16 @@ class DatabaseCommitter(OutputCommitter):
         format = _format_of(request)
         address = format._address
         table = named_table(format, request.url)
-        if table.name.lower().startswith(OWN_PREFIX):
-            raise SpecError(f"cannot write to {table}, because names that start with {OWN_PREFIX} are reserved")
+        if table.name.lower().startswith(RESERVED_PREFIX):
+            raise SpecError(f"cannot write to {table}, because names that start with {RESERVED_PREFIX} are reserved")
         mode = format.mode
         if request.is_trial:  # A trial must not change a table, even one that appears while it runs.
             mode = "error"
         table = resolve_table(address, table)
         target = DatabaseTarget(address=address, table=table, mode=mode, merge=format._merge_rule())
         columns = None
-        if is_created(address):
-            with opened(address, table, f"write to {table}") as session:
+        if database_exists(address):
+            with session_for(address, table, f"write to {table}") as session:
                 session.check_replication()
                 columns = session.columns()
                 if columns is not None:
@@ -81,10 +81,10 @@ class DatabaseCommitter(OutputCommitter):
     @classmethod
     def find_commit(cls, request: OutputRequest, key: str) -> Commit | None:
         format = _format_of(request)
-        if not is_created(format._address):
+        if not database_exists(format._address):
             return None
         table = resolve_table(format._address, named_table(format, request.url))
-        with opened(format._address, table, f"read the jobs of {table}") as session:
+        with session_for(format._address, table, f"read the jobs of {table}") as session:
             return commit_of_key(session, key)
 
     @classmethod
@@ -97,7 +97,7 @@ class DatabaseCommitter(OutputCommitter):
 
     def check_resumable(self, earlier: Iterable[JobId]) -> None:
         target = self._target
-        if target.mode != "append" or not is_created(target.address):
+        if target.mode != "append" or not database_exists(target.address):
             return
         for id in earlier:
             # The abort keeps a publisher that has outlived its run from committing after this check.
@@ -118,7 +118,7 @@ class DatabaseCommitter(OutputCommitter):
             self._job.clean_up()
 
     def prove_access(self) -> None:
-        if self._target.address.path and not is_created(self._target.address):
+        if self._target.address.path and not database_exists(self._target.address):
             raise StageGone(f"{self._target.address.path} does not exist", url=self._plan.output.url)
         with _as_os_error():
             self._job.prove_access()

@@ -1,6 +1,6 @@
 """`recover` and `gc` for a database. A commit is a single transaction, so `recover` only has to clean up."""
 
-from jobrunner.commit.database.protocol import DatabaseJob, JobRowState, is_created, opened, resolve_table
+from jobrunner.commit.database.protocol import DatabaseJob, JobRowState, database_exists, resolve_table, session_for
 from jobrunner.commit.database.session import JOBS
 from jobrunner.commit.recovery import Leftover, RecoveryOutcome, RecoveryResult
 from jobrunner.data.formats.database.address import TableName, database_errors
@@ -10,7 +10,7 @@ from jobrunner.support.settings.structs import OutputSection
 
 
 class DatabaseLocation:
-    """The leftovers of the jobs of one table, or of all tables if the URL names none. Methods raise SpecError."""
+    """What jobs have left behind for one table, or for all tables if the URL names none. Methods raise SpecError."""
 
     def __init__(self, url: str) -> None:
         self._url = url
@@ -19,14 +19,14 @@ class DatabaseLocation:
     def _jobs(self) -> dict[JobId, tuple[DatabaseJob, JobRowState]]:
         """Return the jobs that are not cleaned up."""
         address = self._address
-        if not is_created(address):
+        if not database_exists(address):
             return {}
         table = self._table and resolve_table(address, self._table)
-        with opened(address, TableName("", JOBS), "list the jobs") as session:
+        with session_for(address, TableName("", JOBS), "list the jobs") as session:
             schemas = [schema for schema in session.schemas_with_jobs() if table is None or schema == table.schema]
         jobs = {}
         for schema in schemas:
-            with opened(address, TableName(schema, JOBS), "list the jobs") as session:
+            with session_for(address, TableName(schema, JOBS), "list the jobs") as session:
                 staged_jobs = session.staged_jobs()
                 if table is None:
                     rows = session.execute("SELECT job, table_name, state FROM {jobs}")
@@ -56,9 +56,10 @@ class DatabaseLocation:
 
     def discard(self, job: JobId) -> None:
         if entry := self._jobs().get(job):
-            entry[0].clean_up()
+            database_job, _ = entry
+            database_job.clean_up()
 
-    def delete_if_over(self, job: JobId) -> bool:
+    def delete_if_ended(self, job: JobId) -> bool:
         entry = self._jobs().get(job)
         if entry is None:
             return True

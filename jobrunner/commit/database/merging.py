@@ -8,7 +8,7 @@ would need values for required columns even to update a row, and would consume a
 
 from collections.abc import Iterable, Sequence
 
-from jobrunner.commit.database.session import DatabaseSession, MergeSteps, names
+from jobrunner.commit.database.session import DatabaseSession, MergeSteps, column_list
 from jobrunner.data.formats.database.address import quoted
 from jobrunner.data.formats.database.writing.parts import RowBlock, TargetColumn
 from jobrunner.data.formats.merge_rule import MergeRule
@@ -36,22 +36,22 @@ class SqlMerge:
         self._stored_columns = [column for column in columns if column.name != rule.delete_if]
         self._value_names = [quoted(column.name) for column in self._stored_columns if column.name not in rule.on]
         self._keys = key_terms(session, rule)
-        self._matches = " AND ".join(f"stored.{term} = given.{term}" for term in self._keys)
-        self._new_rows = session.temporary.sql
+        self._keys_match = " AND ".join(f"stored.{term} = given.{term}" for term in self._keys)
+        self._new_rows = session.temporary_table.sql
 
     def apply(self, blocks: Iterable[RowBlock]) -> MergeSteps[int]:
         """Change the table, and return the row counts. Raises SpecError, and the driver's errors."""
         session = self._session
-        selected = names(self._stored_columns)
+        selected = column_list(self._stored_columns)
         if self._rule.delete_if is not None:
             selected += f", false AS {quoted(self._rule.delete_if)}"
         session.run(f"CREATE TABLE {self._new_rows} AS SELECT {selected} FROM {session.table.sql} LIMIT 0")
-        session.insert(session.temporary, self._columns, blocks)
+        session.insert(session.temporary_table, self._columns, blocks)
         session.run(f"ANALYZE {self._new_rows}")
         self._deduplicate()
-        self._check_spellings()
+        self._check_key_formats()
         failpoint("database.merge.decided")
-        counts = session.change(self._statements())
+        counts = session.run_merge(self._statements())
         session.run(f"DROP TABLE {self._new_rows}")
         return counts
 
@@ -60,14 +60,14 @@ class SqlMerge:
         session = self._session
         key = self._key_sql("given")
         key_as_text = ", ".join(f"min(CAST(given.{term} AS text))" for term in self._keys)
-        repeated = session.run(
+        duplicate_keys = session.run(
             f"SELECT {key_as_text} FROM {self._new_rows} AS given GROUP BY {key} HAVING count(*) > 1 LIMIT 1"
         )
-        if not repeated:
+        if not duplicate_keys:
             return
         if self._rule.sequence_by is None:
             fix = 'name the column that decides with sequence_by="column", or remove the duplicates with distinct()'
-            raise SpecError(f"the key {self._key_text(repeated[0])} occurs twice in the new rows; {fix}")
+            raise SpecError(f"the key {self._key_text(duplicate_keys[0])} occurs twice in the new rows; {fix}")
         row_id = session.row_id
         ranked = f"""(
             SELECT {row_id} AS own, first_value({row_id}) OVER by_key AS winner, rank() OVER by_key AS place
@@ -86,7 +86,7 @@ class SqlMerge:
             )
         session.run(f"DELETE FROM {self._new_rows} WHERE {row_id} IN (SELECT own FROM {ranked} WHERE own <> winner)")
 
-    def _check_spellings(self) -> None:
+    def _check_key_formats(self) -> None:
         """Raise SpecError if a key seems new only because the table stores its time or UUID in another text format."""
         session = self._session
         columns = {column.name: column for column in self._columns}
@@ -99,7 +99,7 @@ class SqlMerge:
         unmatched = session.run(f"""
             SELECT {key_as_text} FROM {table} WHERE ({canonical}) IN (
                 SELECT {canonical} FROM {self._new_rows} AS given
-                WHERE NOT EXISTS (SELECT 1 FROM {table} AS stored WHERE {self._matches}))
+                WHERE NOT EXISTS (SELECT 1 FROM {table} AS stored WHERE {self._keys_match}))
             LIMIT 1""")
         if unmatched:
             raise SpecError(
@@ -108,30 +108,31 @@ class SqlMerge:
             )
 
     def _statements(self) -> MergeSteps[str]:
-        table = self._session.indexed_rows()
-        deletes = self._deletion_sql("given")
-        wins = self._matches
+        table = self._session.indexed_rows_sql()
+        is_deletion = self._deletion_sql("given")
+        new_row_wins = self._keys_match
         if self._rule.sequence_by is not None:
             stored_sequence = self._sequence_sql("stored")
-            wins += f" AND ({stored_sequence} IS NULL OR {self._sequence_sql('given')} >= {stored_sequence})"
+            new_row_wins += f" AND ({stored_sequence} IS NULL OR {self._sequence_sql('given')} >= {stored_sequence})"
         delete = ""
         if self._rule.delete_if is not None:
             delete = f"""
                 DELETE FROM {table} WHERE ({", ".join(self._keys)}) IN (
                     SELECT {self._key_sql("given")} FROM {self._new_rows} AS given, {table} AS stored
-                    WHERE {wins} AND {deletes})"""
+                    WHERE {new_row_wins} AND {is_deletion})"""
         update = ""
         if self._value_names:
             update = f"""
                 UPDATE {table} AS stored SET {", ".join(f"{name} = given.{name}" for name in self._value_names)}
-                FROM {self._new_rows} AS given WHERE {wins} AND NOT {deletes} AND {self._differs_from("stored")}"""
+                FROM {self._new_rows} AS given
+                WHERE {new_row_wins} AND NOT {is_deletion} AND {self._differs_from("stored")}"""
         # The sort finds all missing rows before the first is inserted. Otherwise a plan for an empty table might scan
         # the growing table once for each row.
         insert = f"""
-            INSERT INTO {self._session.table.sql} ({names(self._stored_columns)})
+            INSERT INTO {self._session.table.sql} ({column_list(self._stored_columns)})
             WITH _jobrunner_missing AS MATERIALIZED (
-                SELECT {names(self._stored_columns)} FROM {self._new_rows} AS given
-                WHERE NOT {deletes} AND NOT EXISTS (SELECT 1 FROM {table} AS stored WHERE {self._matches}))
+                SELECT {column_list(self._stored_columns)} FROM {self._new_rows} AS given
+                WHERE NOT {is_deletion} AND NOT EXISTS (SELECT 1 FROM {table} AS stored WHERE {self._keys_match}))
             SELECT * FROM _jobrunner_missing ORDER BY {", ".join(self._keys)}"""
         return MergeSteps(delete=delete, update=update, insert=insert)
 
@@ -152,4 +153,4 @@ class SqlMerge:
 
     def _differs_from(self, row: str) -> str:
         given = [f"given.{name}" for name in self._value_names]
-        return self._session.difference(given, [f"{row}.{name}" for name in self._value_names])
+        return self._session.differs_sql(given, [f"{row}.{name}" for name in self._value_names])

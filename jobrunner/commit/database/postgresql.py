@@ -17,12 +17,12 @@ import psycopg
 from jobrunner.commit.database.session import (
     CREATE_JOBS,
     JOBS,
-    OWN_PREFIX,
+    RESERVED_PREFIX,
     DatabaseSession,
     MergeSteps,
     Send,
-    definition,
-    names,
+    column_list,
+    table_definition,
 )
 from jobrunner.commit.directory.disk import WritableFile
 from jobrunner.data.formats.database import postgresql
@@ -33,7 +33,7 @@ from jobrunner.support.failpoints import failpoint
 from jobrunner.support.ids import JobId
 
 _CHUNK_BYTES = 1 << 22
-_STAGING_PREFIX = f"{OWN_PREFIX}staging_"
+_STAGING_PREFIX = f"{RESERVED_PREFIX}staging_"
 # Two sessions that create the same table may get any of these errors, even with IF NOT EXISTS.
 _CREATE_CONFLICTS = (psycopg.errors.UniqueViolation, psycopg.errors.DuplicateTable, psycopg.errors.DuplicateObject)
 
@@ -42,7 +42,7 @@ SELECT coalesce(
     (SELECT nspname FROM pg_class JOIN pg_namespace n ON n.oid = relnamespace WHERE pg_class.oid = to_regclass($1)),
     current_schema())"""
 _SCHEMAS = "SELECT nspname FROM pg_class JOIN pg_namespace n ON n.oid = relnamespace WHERE relname = $1 ORDER BY 1"
-# The recursion goes from a domain to its base type, and from an array to its items.
+# Selects the fields of TargetColumn. The recursion resolves a domain to its base type, and an array to its item type.
 _COLUMNS = """
 WITH RECURSIVE step AS (
     SELECT attnum, atttypid AS type, atttypmod AS modifier, false AS is_array, 0 AS depth
@@ -72,7 +72,7 @@ FROM pg_index CROSS JOIN unnest((indkey::int2[])[0:indnkeyatts - 1], indcollatio
     JOIN pg_attribute ON attrelid = indrelid AND attnum = number
 WHERE indrelid = to_regclass($1) AND indisunique AND indisvalid AND indpred IS NULL AND indexprs IS NULL
 GROUP BY indexrelid"""
-# The ev_type '4' means DELETE.
+# The table's enabled rewrite rules. Rules on DELETE (ev_type '4') are included only if $2 is true.
 _RULES = """
 SELECT rulename FROM pg_rewrite WHERE ev_class = to_regclass($1) AND ev_enabled IN ('O', 'A') AND (ev_type <> '4' OR $2)
 """
@@ -98,7 +98,7 @@ _PUBLICATIONS_OF_SCHEMA = """
 SELECT pubname FROM pg_publication_namespace JOIN pg_publication p ON p.oid = pnpubid
     JOIN pg_namespace n ON n.oid = pnnspid
 WHERE nspname = $1"""
-_SCHEMA_PUBLICATIONS_VERSION = 150_000
+_SCHEMA_PUBLICATIONS_VERSION = 150_000  # PostgreSQL 15 added publications of whole schemas.
 _SUBSCRIBERS = "SELECT slot_name FROM pg_replication_slots WHERE database = current_database() AND plugin = 'pgoutput'"
 _TERMINATE_STALLED = """
 SELECT pg_terminate_backend(pid) FROM pg_stat_activity
@@ -107,7 +107,7 @@ WHERE datname = current_database() AND usename = session_user AND application_na
 
 
 class PostgresSession(DatabaseSession):
-    temporary = TableName("pg_temp", f"{OWN_PREFIX}rows")
+    temporary_table = TableName("pg_temp", f"{RESERVED_PREFIX}rows")
     row_id = "ctid"
 
     def __init__(self, address: DatabaseAddress, table: TableName, *, wait_s: float) -> None:
@@ -120,7 +120,7 @@ class PostgresSession(DatabaseSession):
         self.connection.close()
 
     def execute(self, template: str, *values: object) -> list[tuple[Any, ...]]:
-        return self.run(self.statement(template), *values)
+        return self.run(self.expand_template(template), *values)
 
     def run(self, statement: str, *values: object) -> list[tuple[Any, ...]]:
         """Run a statement in the open transaction, or else in a new transaction, and return its rows."""
@@ -166,12 +166,12 @@ class PostgresSession(DatabaseSession):
     def schemas_with_jobs(self) -> list[str]:
         return [schema for (schema,) in self.execute(_SCHEMAS, JOBS)]
 
-    def create_jobs(self) -> None:
+    def create_jobs_table(self) -> None:
         if self.table.schema not in self.schemas_with_jobs():
             self.check_replication()
             # Use autocommit, so that a client that pauses in a transaction cannot block the jobs of other tables.
             with contextlib.suppress(*_CREATE_CONFLICTS):
-                self.connection.execute(self.statement(CREATE_JOBS).encode())
+                self.connection.execute(self.expand_template(CREATE_JOBS).encode())
 
     def exists(self, table: TableName) -> bool:
         return self.execute("SELECT to_regclass($1) IS NOT NULL", table.sql) == [(True,)]
@@ -215,7 +215,7 @@ class PostgresSession(DatabaseSession):
         reason = f"the publication {publications[0][0]} would include it, which stops every subscriber that lacks it"
         refresh = "then run ALTER SUBSCRIPTION name REFRESH PUBLICATION on each subscriber"
         if self.table.schema not in self.schemas_with_jobs():
-            create = self.statement(" ".join(CREATE_JOBS.split()))
+            create = self.expand_template(" ".join(CREATE_JOBS.split()))
             raise SpecError(
                 f"cannot create {JOBS}, the record of committed jobs: {reason}; run this on each subscriber and then "
                 f"on the publisher: {create}; {refresh}"
@@ -238,7 +238,7 @@ class PostgresSession(DatabaseSession):
     def create(self, columns: Sequence[TargetColumn], *, key: Sequence[str]) -> None:
         self.check_replication()
         try:
-            self.run(f"CREATE TABLE {self.table.sql} ({definition(columns, key)})")
+            self.run(f"CREATE TABLE {self.table.sql} ({table_definition(columns, key)})")
         except _CREATE_CONFLICTS as error:
             raise DatabaseError(f"cannot create {self.table}: its name is in use", is_transient=True) from error
         if not key:  # A replicated table rejects DELETE unless it has a replica identity.
@@ -250,7 +250,7 @@ class PostgresSession(DatabaseSession):
 
     def insert(self, table: TableName, columns: Sequence[TargetColumn], blocks: Iterable[RowBlock]) -> None:
         # Use a single COPY, because foreign keys are checked and triggers fire at the end of each statement.
-        statement = f"COPY {table.sql} ({names(columns)}) FROM STDIN (FORMAT csv)"
+        statement = f"COPY {table.sql} ({column_list(columns)}) FROM STDIN (FORMAT csv)"
         with contextlib.closing(_ByteSpool()) as spool:
             for block in blocks:
                 block.write_to(spool.write)
@@ -263,7 +263,7 @@ class PostgresSession(DatabaseSession):
         indexes = self.execute(_UNIQUE_INDEXES, self.table.sql)
         return [{name: quoted(name) + collation for name, collation in key.items()} for (key,) in indexes]
 
-    def indexed_rows(self) -> str:
+    def indexed_rows_sql(self) -> str:
         [(is_plain,)] = self.execute("SELECT relkind = 'r' FROM pg_class WHERE oid = to_regclass($1)", self.table.sql)
         return f"ONLY {self.table.sql}" if is_plain else self.table.sql
 
@@ -274,11 +274,11 @@ class PostgresSession(DatabaseSession):
             return f'({value}::text COLLATE "C")'
         return value
 
-    def difference(self, left: Sequence[str], right: Sequence[str]) -> str:
+    def differs_sql(self, left: Sequence[str], right: Sequence[str]) -> str:
         # This operator compares the stored bytes, so it also supports types without equality, such as json.
         return f"(ROW({', '.join(left)})::record *<> ROW({', '.join(right)})::record)"
 
-    def change(self, statements: MergeSteps[str]) -> MergeSteps[int]:
+    def run_merge(self, statements: MergeSteps[str]) -> MergeSteps[int]:
         # Use a single statement, because foreign keys are checked at the end of each statement. The steps run in the
         # order in which the final SELECT counts their rows.
         steps = []
@@ -290,7 +290,7 @@ class PostgresSession(DatabaseSession):
         [row] = self.run(f"WITH {', '.join(steps)} SELECT {', '.join(counts)}")
         return MergeSteps(*row)
 
-    def end_stalled(self) -> None:
+    def terminate_stalled_sessions(self) -> None:
         """Roll back the transactions of paused processes that work on this table."""
         self.execute(_TERMINATE_STALLED, self._name, self._wait_s)
 
@@ -323,7 +323,7 @@ class TableStaging:
             return session.exists(self._name)
 
     def open_new(self, token: int, send: Send) -> WritableFile:
-        if not send(lambda: self.put(token, 0, b"")):
+        if not send(lambda: self.put(token, 0, b"")):  # The empty chunk 0 reserves the token.
             raise FileExistsError(errno.EEXIST, "the part exists", self.location)
         return _ChunkSink(lambda position, data: send(lambda: self.put(token, position, data)))
 

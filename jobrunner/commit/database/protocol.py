@@ -41,7 +41,7 @@ T = TypeVar("T")
 
 WAIT_S = 600.0  # The longest wait for a lock.
 
-_LOCK_TIMEOUT = "55P03"
+_LOCK_TIMEOUT_SQLSTATE = "55P03"
 _COLUMN_IN_COPY_ERROR = re.compile(r'COPY .*, line \d+, column (.+?): "')
 _SET_FINAL_STATE = "UPDATE {jobs} SET state = $2 WHERE job = $1 AND state = 'running'"
 
@@ -75,13 +75,13 @@ def open_staging(address: DatabaseAddress, table: TableName, job: JobId, *, wait
 
 
 @contextlib.contextmanager
-def opened(address: DatabaseAddress, table: TableName, action: str) -> Iterator[DatabaseSession]:
+def session_for(address: DatabaseAddress, table: TableName, action: str) -> Iterator[DatabaseSession]:
     """Open a session, without retries. `action` names the operation in errors. Raises SpecError."""
     with database_errors(address, action), contextlib.closing(open_session(address, table, wait_s=WAIT_S)) as session:
         yield session
 
 
-def is_created(address: DatabaseAddress) -> bool:
+def database_exists(address: DatabaseAddress) -> bool:
     """Return False for a SQLite file that does not exist yet."""
     return address.kind != "sqlite" or exists(address.path)
 
@@ -89,7 +89,7 @@ def is_created(address: DatabaseAddress) -> bool:
 def resolve_table(address: DatabaseAddress, table: TableName) -> TableName:
     """Return the table's name, qualified with its existing or default schema. Raises SpecError."""
     if address.kind == "postgresql":
-        with opened(address, table, f"find {table}") as session:
+        with session_for(address, table, f"find {table}") as session:
             return TableName(table.schema or cast("PostgresSession", session).default_schema(), table.name)
     if table.schema not in ("", "main"):
         raise SpecError(f"the table {table} names a schema, but SQLite has none; omit it, or double-quote the name")
@@ -150,11 +150,11 @@ class DatabaseJob:
             try:
                 return run(wait_s)
             except Exception as error:
-                if getattr(error, "sqlstate", None) == _LOCK_TIMEOUT:
+                if getattr(error, "sqlstate", None) == _LOCK_TIMEOUT_SQLSTATE:
                     # A paused publisher would hold its locks for ever. Ending its transaction is always safe, because
                     # the table's rows and the job's state roll back together.
                     with self._session(wait_s) as session:
-                        cast("PostgresSession", session).end_stalled()
+                        cast("PostgresSession", session).terminate_stalled_sessions()
                 raise
 
     # --- the state ---
@@ -164,7 +164,7 @@ class DatabaseJob:
 
         def run(wait_s: float) -> None:
             with self._session(wait_s, may_create=True) as session:
-                session.create_jobs()
+                session.create_jobs_table()
                 insert = "INSERT INTO {jobs} (job, table_name, state) VALUES ($1, $2, 'running') ON CONFLICT DO NOTHING"
                 session.execute(insert, self.job, self.table.name)
             self.staging(wait_s).create()
@@ -179,7 +179,7 @@ class DatabaseJob:
 
     def stored_commit(self, key: str | None) -> Commit | None:
         """Return this job's commit, or else the commit of another job with this key."""
-        with opened(self.address, self.table, f"read the jobs of {self.table}") as session:
+        with session_for(self.address, self.table, f"read the jobs of {self.table}") as session:
             if self._state(session) == JobRowState.COMMITTED:
                 return self._own_commit(session)
             if key is None:
@@ -215,10 +215,10 @@ class DatabaseJob:
                         raise self._refusal(f"job {self.job} was aborted, and nothing was published")
                     return self._own_commit(session)
                 failpoint("database.publish.locked")
-                written = self._write(session, target, winners, commit)
+                stored_commit = self._write(session, target, winners, commit)
                 failpoint("database.publish.before")
             failpoint("database.publish.after")
-            return written
+            return stored_commit
 
         try:
             return self.retrying("write to", run)
@@ -247,13 +247,13 @@ class DatabaseJob:
         # Lock before reading the columns, so that ALTER TABLE cannot slip in between the check and the insert. An
         # overwrite also excludes writers: its DELETE would miss their uncommitted rows, which would stay in the table.
         # A merge excludes them too, or it could insert a key that another transaction is inserting.
-        existing = session.lock(excludes_writers=target.mode in ("overwrite", "merge"))
+        existing_columns = session.lock(excludes_writers=target.mode in ("overwrite", "merge"))
         stored_columns = [column for column in columns if target.stores(column.name)]
-        self._store_commit(session, commit, is_new_table=existing is None)
-        if existing is None:
+        self._store_commit(session, commit, is_new_table=existing_columns is None)
+        if existing_columns is None:
             self._create(session, target, stored_columns)
         else:
-            self._check_table(target, stored_columns, existing)
+            self._check_table(target, stored_columns, existing_columns)
             session.check_writable(target)
             if target.mode == "overwrite":
                 session.execute("DELETE FROM {table}")  # After TRUNCATE, older snapshots would see an empty table.
@@ -273,7 +273,7 @@ class DatabaseJob:
 
     def _store_commit(self, session: DatabaseSession, commit: Commit, *, is_new_table: bool) -> None:
         """Store the commit in the job's row. The unique index excludes a concurrent job with the same key."""
-        if is_new_table:  # The rows of earlier jobs were dropped with the table.
+        if is_new_table:  # If an earlier table of this name was dropped, the keys of its jobs may be committed again.
             session.execute("UPDATE {jobs} SET job_key = NULL WHERE table_name = $1 AND job_key <> ''", self.table.name)
         key = None
         if commit.key is not None:

@@ -11,8 +11,8 @@ from jobrunner.data.formats.database.writing.parts import DatabaseTarget, RowBlo
 from jobrunner.support.errors import SpecError
 from jobrunner.support.ids import JobId
 
-JOBS = "_jobrunner_jobs"
-OWN_PREFIX = "_jobrunner_"
+JOBS = "_jobrunner_jobs"  # The bookkeeping table, with a row for each running or committed job.
+RESERVED_PREFIX = "_jobrunner_"
 
 T = TypeVar("T")
 Send = Callable[[Callable[[], object]], object]  # Runs a request with the caller's retries and error handling.
@@ -38,7 +38,7 @@ class MergeSteps(NamedTuple, Generic[T]):
 
 
 class StagingArea(Protocol):
-    """The parts of one job, by the token of their attempt. After `drop`, methods raise FileNotFoundError."""
+    """The output (part) of each attempt of a job, by fencing token. After `drop`, methods raise FileNotFoundError."""
 
     location: str  # For messages.
 
@@ -46,25 +46,22 @@ class StagingArea(Protocol):
     def exists(self) -> bool: ...
     def open_new(self, token: int, send: Send) -> WritableFile:
         """Start a part. Raises FileExistsError if a part with this token exists."""
-        ...
 
     def size(self, token: int) -> int: ...
 
     def sizes(self) -> dict[int, int]:
         """Return the size in bytes of each part, by token."""
-        ...
 
     def chunks(self, token: int) -> Iterator[bytes]: ...
     def delete(self, token: int) -> None: ...
     def drop(self) -> None:
         """Delete the staging area, if it exists."""
-        ...
 
 
 class DatabaseSession(ABC):
     """A connection that operates on one table, with a timeout for locks."""
 
-    temporary: ClassVar[TableName]  # A name for a table that only this connection sees.
+    temporary_table: ClassVar[TableName]  # A name for a table that only this connection sees.
     row_id: ClassVar[str]  # The hidden column that identifies a row of that table.
 
     def __init__(self, table: TableName) -> None:
@@ -81,7 +78,7 @@ class DatabaseSession(ABC):
     def run(self, statement: str, *values: object) -> list[tuple[Any, ...]]:
         """Like `execute`, but send the statement unchanged instead of treating it as a template."""
 
-    def statement(self, template: str) -> str:
+    def expand_template(self, template: str) -> str:
         return template.format(table=self.table.sql, jobs=TableName(self.table.schema, JOBS).sql)
 
     @abstractmethod
@@ -101,7 +98,7 @@ class DatabaseSession(ABC):
         """Return the schemas that have a bookkeeping table."""
 
     @abstractmethod
-    def create_jobs(self) -> None:
+    def create_jobs_table(self) -> None:
         """Create the bookkeeping table, unless it exists."""
 
     @abstractmethod
@@ -133,7 +130,7 @@ class DatabaseSession(ABC):
     def unique_indexes(self) -> list[dict[str, str]]:
         """For each non-partial unique index, map its column names to SQL expressions with the index's collation."""
 
-    def indexed_rows(self) -> str:
+    def indexed_rows_sql(self) -> str:
         """Return SQL for the rows that the table's indexes cover, which excludes the rows of child tables."""
         return self.table.sql
 
@@ -146,11 +143,11 @@ class DatabaseSession(ABC):
         return value
 
     @abstractmethod
-    def difference(self, left: Sequence[str], right: Sequence[str]) -> str:
+    def differs_sql(self, left: Sequence[str], right: Sequence[str]) -> str:
         """Return the condition that two lists of values are not identical, whatever their collations."""
 
     @abstractmethod
-    def change(self, statements: MergeSteps[str]) -> MergeSteps[int]:
+    def run_merge(self, statements: MergeSteps[str]) -> MergeSteps[int]:
         """Run the statements that are not empty, and count their rows. Foreign keys are not checked in between."""
 
     def has_rows(self) -> bool:
@@ -162,12 +159,12 @@ class DatabaseSession(ABC):
         return SpecError(f"{self.table} cannot be overwritten, because {reason}; append, or change its ON DELETE")
 
 
-def definition(columns: Sequence[TargetColumn], key: Sequence[str]) -> str:
+def table_definition(columns: Sequence[TargetColumn], key: Sequence[str]) -> str:
     parts = [f"{quoted(column.name)} {column.type}" for column in columns]
     if key:
         parts.append(f"PRIMARY KEY ({', '.join(map(quoted, key))})")
     return ", ".join(parts)
 
 
-def names(columns: Sequence[TargetColumn]) -> str:
+def column_list(columns: Sequence[TargetColumn]) -> str:
     return ", ".join(quoted(column.name) for column in columns)

@@ -15,12 +15,12 @@ import msgspec
 from jobrunner.commit.database.session import (
     CREATE_JOBS,
     JOBS,
-    OWN_PREFIX,
+    RESERVED_PREFIX,
     DatabaseSession,
     MergeSteps,
     Send,
-    definition,
-    names,
+    column_list,
+    table_definition,
 )
 from jobrunner.commit.directory.disk import PosixDisk, WritableFile
 from jobrunner.data.formats.database import sqlite
@@ -46,7 +46,7 @@ SELECT 1 FROM pragma_foreign_key_list($1) WHERE "table" = $1 COLLATE NOCASE AND 
 
 
 class SqliteSession(DatabaseSession):
-    temporary = TableName("temp", f"{OWN_PREFIX}rows")
+    temporary_table = TableName("temp", f"{RESERVED_PREFIX}rows")
     row_id = "_rowid_"
 
     def __init__(self, address: DatabaseAddress, table: TableName, *, wait_s: float, may_create: bool) -> None:
@@ -63,7 +63,7 @@ class SqliteSession(DatabaseSession):
         self._connection.close()
 
     def execute(self, template: str, *values: object) -> list[tuple[Any, ...]]:
-        return self.run(self.statement(template.replace("$", "?")), *values)
+        return self.run(self.expand_template(template.replace("$", "?")), *values)
 
     def run(self, statement: str, *values: object) -> list[tuple[Any, ...]]:
         return self._connection.execute(statement, values).fetchall()
@@ -83,9 +83,9 @@ class SqliteSession(DatabaseSession):
         return DirectoryStaging(self._address, job)
 
     def schemas_with_jobs(self) -> list[str]:
-        return ["" for _ in self.execute(_RELATION_TYPE, JOBS)]
+        return ["" for _ in self.execute(_RELATION_TYPE, JOBS)]  # SQLite has one schema, which we call "".
 
-    def create_jobs(self) -> None:
+    def create_jobs_table(self) -> None:
         # Table names are case-insensitive in SQLite.
         self.execute(CREATE_JOBS.replace("table_name text", "table_name text COLLATE NOCASE"))
 
@@ -112,10 +112,10 @@ class SqliteSession(DatabaseSession):
         return self.columns()  # The transaction has locked the whole file.
 
     def create(self, columns: Sequence[TargetColumn], *, key: Sequence[str]) -> None:
-        self._connection.execute(f"CREATE TABLE {self.table.sql} ({definition(columns, key)})")
+        self._connection.execute(f"CREATE TABLE {self.table.sql} ({table_definition(columns, key)})")
 
     def insert(self, table: TableName, columns: Sequence[TargetColumn], blocks: Iterable[RowBlock]) -> None:
-        statement = f"INSERT INTO {table.sql} ({names(columns)}) VALUES ({', '.join('?' * len(columns))})"
+        statement = f"INSERT INTO {table.sql} ({column_list(columns)}) VALUES ({', '.join('?' * len(columns))})"
         for block in blocks:
             self._connection.executemany(statement, zip(*msgspec.msgpack.decode(block.data), strict=True))
             failpoint("database.publish.inserting")
@@ -137,24 +137,24 @@ class SqliteSession(DatabaseSession):
     def canonical_term(self, value: str, column: TargetColumn) -> str:
         """Infer from the new values whether the column holds UUIDs or times, since its declared type may be TEXT."""
         name = quoted(column.name)
-        [(example,)] = self.run(f"SELECT max({name}) FROM {self.temporary.sql}")
+        [(example,)] = self.run(f"SELECT max({name}) FROM {self.temporary_table.sql}")
         if _UUID.fullmatch(str(example)):
             return f"lower(iif(typeof({value}) = 'blob', hex({value}), replace({value}, '-', '')))"
         if not (_TIME.fullmatch(str(example)) or column.type.upper().startswith(("TIMESTAMP", "DATETIME"))):
             return value
-        are_numbers = f"SELECT DISTINCT CAST({name} AS NUMERIC) = {name} FROM "
+        select_is_number = f"SELECT DISTINCT CAST({name} AS NUMERIC) = {name} FROM "
         type_queries = (
-            f"{are_numbers}{table.sql} WHERE {name} NOT IN (0, '')" for table in (self.table, self.temporary)
+            f"{select_is_number}{table.sql} WHERE {name} NOT IN (0, '')" for table in (self.table, self.temporary_table)
         )
         if len(self.run(" UNION ".join(type_queries))) > 1:  # A numeric time may be in seconds, milliseconds or days.
             raise SpecError(f"{column.name!r} would have times as both numbers and text; convert them to one spelling")
         return f"jobrunner_time({value})"
 
-    def difference(self, left: Sequence[str], right: Sequence[str]) -> str:
+    def differs_sql(self, left: Sequence[str], right: Sequence[str]) -> str:
         exact = [f"{value} COLLATE BINARY" for value in left]
         return f"(({', '.join(exact)}) IS NOT ({', '.join(right)}))"
 
-    def change(self, statements: MergeSteps[str]) -> MergeSteps[int]:
+    def run_merge(self, statements: MergeSteps[str]) -> MergeSteps[int]:
         order = list(statements)
         if self.execute(_SELF_CASCADING, self.table.name):  # Move child rows before their old parent is deleted.
             order = [statements.update, statements.delete, statements.insert]

@@ -11,9 +11,9 @@ from typing import TYPE_CHECKING
 from jobrunner.commit.committer import (
     OutputCommitter,
     OutputRequest,
-    find_in_directory,
-    own_commit,
-    refusals_need_access,
+    find_manifest_commit,
+    matching_commit,
+    verify_access_on_refusal,
 )
 from jobrunner.commit.directory import staging
 from jobrunner.commit.directory.attempt import DirectoryAttempt, open_attempt
@@ -88,7 +88,7 @@ class DirectoryCommitter(OutputCommitter):
     @classmethod
     def find_commit(cls, request: OutputRequest, key: str) -> Commit | None:
         url = cls.locate(request)
-        return find_in_directory(cls.open_location(url), request, url=url, key=key)
+        return find_manifest_commit(cls.open_location(url), request, url=url, key=key)
 
     @classmethod
     def open_location(cls, url: str) -> "ManifestLocation":
@@ -129,7 +129,7 @@ class DirectoryCommitter(OutputCommitter):
     def set_up(self) -> None:
         action = partial(staging.set_up, self.paths, self._disk, self._tested_devices)
         self.prove_access()
-        with refusals_need_access(self):
+        with verify_access_on_refusal(self):
             self._retry.run(action, step="set up", url=self.paths.output)
         self.prove_access()  # A mount can disappear during the setup.
 
@@ -143,12 +143,12 @@ class DirectoryCommitter(OutputCommitter):
     def publish(self, winners: Winners) -> RunReport:
         record = record_of(self._plan, winners)
         publisher = Publisher(self.paths, record, self._disk)
-        with refusals_need_access(self):
+        with verify_access_on_refusal(self):
             self._retry.run(publisher.publish, step="publish", url=self.paths.output)
         return report_of(record)
 
     def stored_commit(self) -> Commit | None:
-        return own_commit(inspect_output(self.paths.output, self._disk).manifest, self._plan)
+        return matching_commit(inspect_output(self.paths.output, self._disk).manifest, self._plan)
 
     def retract(self) -> CommitOutcome:
         published = self._retry.run_mandatory(

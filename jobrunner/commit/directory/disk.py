@@ -23,7 +23,7 @@ from jobrunner.support.system.files import name_in_errors
 
 T = TypeVar("T")
 
-OCCUPIED = frozenset({errno.ENOTEMPTY, errno.EEXIST, errno.ENOTDIR})  # The target of a directory rename is in use.
+_OCCUPIED_ERRORS = frozenset({errno.ENOTEMPTY, errno.EEXIST, errno.ENOTDIR})  # The rename's target is in use.
 PERMANENT_ERRORS = frozenset(
     {errno.EACCES, errno.EPERM, errno.EROFS, errno.EEXIST, errno.ENOTDIR, errno.EISDIR, errno.ELOOP, errno.EXDEV,
      errno.ENAMETOOLONG,
@@ -39,12 +39,11 @@ class WritableFile(Protocol):
     def write(self, data: memoryview) -> None: ...
     def sync(self) -> None:
         """Make all data durable."""
-        ...
 
     def close(self) -> None: ...
 
 
-def fill(sink: WritableFile, data: bytes) -> None:
+def write_and_close(sink: WritableFile, data: bytes) -> None:
     """Write `data`, then sync and close the file. The file is closed even if OSError is raised."""
     try:
         sink.write(memoryview(data))
@@ -104,43 +103,34 @@ class Disk(Protocol):
     @property
     def must_verify(self) -> bool:
         """True if the caller must check the result of a rename."""
-        ...
 
     def mkdir(self, path: str) -> None: ...
     def claim(self, path: str) -> None:
         """Create a directory exclusively: one caller succeeds, and all others get FileExistsError."""
-        ...
 
     def make_parents(self, path: str) -> None:
         """Durably create `path` and any missing parents. Does nothing if `path` exists."""
-        ...
 
     def rename(self, source: str, target: str) -> None: ...
-    def rename_record(self, source: str, target: str) -> None:
+    def rename_idempotently(self, source: str, target: str) -> None:
         """Rename a file whose target, if it exists, has identical content."""
-        ...
 
     def write_new(self, path: str, data: bytes) -> None:
         """Create a file and sync its content, but not its directory entry."""
-        ...
 
     def open_new(self, path: str) -> WritableFile:
         """Create a file for writing."""
-        ...
 
     def read(self, path: str) -> bytes: ...
     def list(self, path: str) -> list[str]:
         """Return the sorted names in a directory."""
-        ...
 
     def stat(self, path: str) -> os.stat_result | None:
         """Return a path's status without following symlinks, or None if it does not exist."""
-        ...
 
     def sync_directory(self, path: str) -> None: ...
     def remove_tree(self, path: str) -> None:
         """Delete a tree, tolerating concurrent deletion. Does nothing if it does not exist."""
-        ...
 
 
 class PosixDisk:
@@ -155,9 +145,9 @@ class PosixDisk:
         self.mkdir(path)
 
     def make_parents(self, path: str) -> None:
-        make_parents(self, path, self.list_two)
+        make_parents(self, path, self.list_up_to_two)
 
-    def list_two(self, path: str) -> list[str]:
+    def list_up_to_two(self, path: str) -> list[str]:
         """Return up to two entries of a directory, which may have millions. Sentinels are skipped."""
         with os.scandir(path) as entries:
             names = (entry.name for entry in entries if not is_sentinel(entry.name))
@@ -166,11 +156,11 @@ class PosixDisk:
     def rename(self, source: str, target: str) -> None:
         os.rename(source, target)
 
-    def rename_record(self, source: str, target: str) -> None:
+    def rename_idempotently(self, source: str, target: str) -> None:
         self.rename(source, target)
 
     def write_new(self, path: str, data: bytes) -> None:
-        fill(self.open_new(path), data)
+        write_and_close(self.open_new(path), data)
 
     def open_new(self, path: str) -> WritableFile:
         return FileSink(os.open(path, os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC, 0o666), path)
@@ -215,19 +205,19 @@ def is_directory(status: os.stat_result | None) -> bool:
     return status is not None and stat.S_ISDIR(status.st_mode)
 
 
-def make_parents(disk: Disk, path: str, list_some: Callable[[str], list[str]]) -> None:
+def make_parents(disk: Disk, path: str, list_entries: Callable[[str], list[str]]) -> None:
     """Create `path` and any missing parents, syncing each new entry before creating its children.
 
-    An existing directory that is empty, or contains only such a directory, may not be durable yet, because the process
-    that created it may not have synced it. Such entries are synced too. `list_some` may stop after two names that are
-    not sentinels.
+    Another process may have just created some of the ancestors without syncing them. Those form a chain of otherwise
+    empty directories, so the entries of such a chain are synced too. To recognize the chain, `list_entries` needs to
+    return only two names, not counting sentinels.
     """
     missing = []
     while disk.stat(path) is None:
         missing.append(path)
         path = os.path.dirname(path)
     expected_names: list[str] = []
-    while path != os.path.dirname(path) and _holds_only(list_some, path, expected_names):
+    while path != os.path.dirname(path) and _holds_only(list_entries, path, expected_names):
         expected_names = [os.path.basename(path)]
         path = os.path.dirname(path)
         _sync_if_allowed(disk, path)
@@ -236,10 +226,10 @@ def make_parents(disk: Disk, path: str, list_some: Callable[[str], list[str]]) -
         _sync_if_allowed(disk, os.path.dirname(path))
 
 
-def _holds_only(list_some: Callable[[str], list[str]], path: str, names: list[str]) -> bool:
+def _holds_only(list_entries: Callable[[str], list[str]], path: str, names: list[str]) -> bool:
     """Return whether a directory has exactly these entries, ignoring sentinels."""
     try:
-        return [name for name in list_some(path) if not is_sentinel(name)] == names
+        return [name for name in list_entries(path) if not is_sentinel(name)] == names
     except PermissionError:
         return False
 
@@ -259,7 +249,7 @@ def rename_unless_occupied(disk: Disk, source: str, target: str) -> bool:
     try:
         disk.rename(source, target)
     except OSError as error:
-        if error.errno in OCCUPIED:
+        if error.errno in _OCCUPIED_ERRORS:
             return False
         raise
     return True

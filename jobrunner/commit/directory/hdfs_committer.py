@@ -1,4 +1,4 @@
-"""The directory protocol on HDFS, with a manifest as the fallback for servers whose renames are unreliable."""
+"""The directory protocol on HDFS, which falls back to the object store protocol if renames are unreliable."""
 
 from jobrunner.commit.committer import OutputRequest
 from jobrunner.commit.directory.committer import DirectoryCommitter
@@ -29,7 +29,6 @@ class RenameCommitter(DirectoryCommitter):
 
     @classmethod
     def validate(cls, request: OutputRequest) -> OutputTarget:
-        """Fall back to a manifest if the server's renames are unreliable."""
         target = check_tree_output(request.url, request.mode, request.inputs)
         return target or ObjectStoreCommitter.validate(request)
 
@@ -45,4 +44,4 @@ class RenameCommitter(DirectoryCommitter):
         if store.list_files(f"{path}/{ROOT}"):  # The job used the manifest protocol.
             return ObjectStoreCommitter.open_location(url)
         tree, _ = open_tree(output)
-        return DirectoryLocation(path, RenameDisk(tree, can_replace=False))  # False is always safe.
+        return DirectoryLocation(path, RenameDisk(tree, can_replace=False))  # Safe without probing the server.

@@ -6,7 +6,7 @@ The differences, and how they are handled:
   after succeeding. Each rename is therefore verified, and undone if it moved into a directory (storage/hdfs.py).
 - A rename cannot overwrite a file. COMMIT.json and _SUCCESS are deterministic, so an existing copy is kept.
 - mkdir creates missing parents, so a stale attempt can leave an empty staging directory, which `jobrunner gc` deletes.
-  It cannot be published, because it has no `final`, which only the job's setup creates.
+  It cannot be published, because it lacks the directory final/ (see paths.py), which only the job's setup creates.
 - A closed file is as durable as the store guarantees, so there is nothing to sync.
 
 `can_replace` means that a probe has shown that the store rejects a rename onto an existing directory. Only then can an
@@ -19,13 +19,13 @@ import posixpath
 import stat
 import uuid
 
-from jobrunner.commit.directory.disk import WritableFile, fill
+from jobrunner.commit.directory.disk import WritableFile, write_and_close
 from jobrunner.data.storage.hdfs import FileTree, RenameResult, rename_and_check
 from jobrunner.data.storage.object_store import os_errors
 from jobrunner.support.errors import CommitRefused
 
 _TRIES = 3  # For renames that report success but have no effect.
-_MODES = {True: stat.S_IFDIR | 0o755, False: stat.S_IFREG | 0o644}
+_MODES = {True: stat.S_IFDIR | 0o755, False: stat.S_IFREG | 0o644}  # Keyed by `is_directory`.
 
 
 class RenameDisk:
@@ -77,7 +77,7 @@ class RenameDisk:
         if result is not RenameResult.DONE:
             raise OSError(errno.ENOTEMPTY, os.strerror(errno.ENOTEMPTY), target)
 
-    def rename_record(self, source: str, target: str) -> None:
+    def rename_idempotently(self, source: str, target: str) -> None:
         try:
             self.rename(source, target)
         except OSError as error:
@@ -86,7 +86,7 @@ class RenameDisk:
             self._tree.delete(source)  # The target exists and has the same content.
 
     def write_new(self, path: str, data: bytes) -> None:
-        fill(self.open_new(path), data)
+        write_and_close(self.open_new(path), data)
 
     def open_new(self, path: str) -> WritableFile:
         self._require_parent(path)
@@ -105,7 +105,7 @@ class RenameDisk:
         entry = self._tree.info(path)
         if entry is None:
             return None
-        return os.stat_result((_MODES[entry.is_directory], 0, 0, 1, 0, 0, entry.bytes, 0, 0, 0))
+        return os.stat_result((_MODES[entry.is_directory], 0, 0, 1, 0, 0, entry.bytes, 0, 0, 0))  # Mode and size.
 
     def sync_directory(self, path: str) -> None:
         if self._tree.info(path) is None:

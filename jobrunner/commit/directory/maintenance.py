@@ -1,4 +1,4 @@
-"""`recover` and `gc` on a file system with atomic renames."""
+"""`recover` and `gc` on a file system with atomic renames. A job is "decided" once it has a COMMIT.json."""
 
 import contextlib
 import os
@@ -16,7 +16,7 @@ from jobrunner.commit.directory.paths import (
 from jobrunner.commit.directory.publish import Publisher, inspect_output, retract
 from jobrunner.commit.directory.staging import clean_up, delete_sentinel, find_instance, find_sentinel, move_to_trash
 from jobrunner.commit.manifest import Manifest, decode_record
-from jobrunner.commit.recovery import RETRY, Leftover, RecoveryOutcome, RecoveryResult, refuse_older
+from jobrunner.commit.recovery import RETRY, Leftover, RecoveryOutcome, RecoveryResult, refuse_if_older
 from jobrunner.data.storage.urls import local_path
 from jobrunner.support.errors import CommitRefused, CorruptData
 from jobrunner.support.ids import JobId
@@ -32,7 +32,7 @@ class DirectoryLocation(msgspec.Struct, frozen=True):
 
     def leftovers(self) -> list[Leftover]:
         leftovers = []
-        for job, paths in sorted(_staging_of(self.path, self.disk).items()):
+        for job, paths in sorted(_staging_paths_by_job(self.path, self.disk).items()):
             files = self._count_staged(paths)
             candidates = (paths.staging, paths.trash, next(paths.sentinels()))
             path = next((path for path in candidates if self.disk.stat(path) is not None), paths.staging)
@@ -50,14 +50,14 @@ class DirectoryLocation(msgspec.Struct, frozen=True):
             return
         if self._is_decided(paths):
             return
-        # A publisher may briefly outlive its masters. The rename fences it, so check again afterwards.
+        # A publisher may outlive its masters and write COMMIT.json now. The rename stops it, so check again afterwards.
         is_moved = self.disk.stat(paths.staging) is not None and move_to_trash(paths, self.disk)
         if is_moved and self.disk.stat(paths.trashed(paths.record)) is not None:
             self.disk.rename(paths.trash, paths.staging)
         else:
             clean_up(paths, self.disk)
 
-    def delete_if_over(self, job: JobId) -> bool:
+    def delete_if_ended(self, job: JobId) -> bool:
         paths = staging_paths_at(self.path, job)
         # In a shared directory, another user could plant these directories, and a cleanup would restore their content
         # as the output.
@@ -73,9 +73,9 @@ class DirectoryLocation(msgspec.Struct, frozen=True):
     def recover(self) -> list[RecoveryResult]:
         return recover(self.path, disk=self.disk)
 
-    def finish_key(self, key: str) -> None:
+    def recover_key(self, key: str) -> None:
         with contextlib.suppress(FileNotFoundError, NotADirectoryError):  # There is no parent, or a job has ended.
-            for _, paths in sorted(_staging_of(self.path, self.disk).items()):
+            for _, paths in sorted(_staging_paths_by_job(self.path, self.disk).items()):
                 if self._decided_key(paths) == key:
                     _recover_job(paths, self.disk, RETRY)
 
@@ -93,6 +93,7 @@ class DirectoryLocation(msgspec.Struct, frozen=True):
     def _is_published(self, paths: StagingPaths) -> bool:
         if inspect_output(self.path, self.disk).job == paths.job:
             return True
+        # The output may have been replaced since. Publishing moves final/ away, which leaves only old/.
         return any(self._names_in(instance.path) == ["old"] for instance in self._instances(paths))
 
     def _is_decided(self, paths: StagingPaths) -> bool:
@@ -141,11 +142,11 @@ def recover(output_or_staging: str, *, disk: Disk | None = None, retry: RetryPol
     parsed = parse_staging_path(path)
     if parsed is not None:
         return [_recover_job(parsed, disk, retry)]
-    jobs = _staging_of(path, disk)
+    jobs = _staging_paths_by_job(path, disk)
     return [_recover_job(paths, disk, retry) for _, paths in sorted(jobs.items())]
 
 
-def _staging_of(output: str, disk: Disk) -> dict[JobId, StagingPaths]:
+def _staging_paths_by_job(output: str, disk: Disk) -> dict[JobId, StagingPaths]:
     """Return the jobs that have a staging or trash directory next to an output."""
     parent = os.path.dirname(output)
     parsed = (parse_staging_path(os.path.join(parent, name)) for name in disk.list(parent))
@@ -169,7 +170,7 @@ def _recover_job(paths: StagingPaths, disk: Disk, retry: RetryPolicy) -> Recover
     if was_published and current_job != paths.job:
         clean_up(paths, disk)
         return RecoveryResult(paths.job, paths.output, RecoveryOutcome.PUBLISHED, "and replaced or removed since")
-    refusal = refuse_older(record, current_job, output=paths.output, staging=paths.staging)
+    refusal = refuse_if_older(record, current_job, output=paths.output, staging=paths.staging)
     if refusal is not None:
         return refusal
     try:  # Publish next to the staging directory, not at the recorded path: mount points may differ between hosts.

@@ -41,7 +41,7 @@ _STAGING_NAME = re.compile(rf"\.(?P<name>.+)\.jr-(?P<job>{JOB_ID_PATTERN})(?:-tr
 
 
 class InstanceDirectory(msgspec.Struct, frozen=True):
-    """The `commit/<instance>/` directory. It is created atomically by one rename and never recreated."""
+    """The directory `commit/<instance>/`. Its name is random, so a repeated setup can never recreate the same path."""
 
     path: str
 
@@ -81,7 +81,7 @@ class StagingPaths(msgspec.Struct, frozen=True):
             child = directory
 
     @property
-    def set_aside(self) -> str:
+    def fallback_output(self) -> str:
         """The fallback path for restoring a replaced output when its original path is occupied."""
         return f"{self.output}.before-{self.job}"
 

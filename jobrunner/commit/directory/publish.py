@@ -1,4 +1,4 @@
-"""Publication and retraction of a decided output on a file system. Runs in worker processes.
+"""Publication of a job's output on a file system, and its rollback (retraction). Runs in worker processes.
 
     COMMIT.json ──► winners' files into final/ ──► _SUCCESS ──► (old output moved away) ──► rename(final, output)
 
@@ -84,10 +84,10 @@ def inspect_output(path: str, disk: Disk) -> OutputState:
         return OutputState(is_free=True)
     if not is_directory(status):
         return OutputState()
-    success = os.path.join(path, SUCCESS)
+    success_path = os.path.join(path, SUCCESS)
     for _ in range(2):  # The output may be published between the read and the listing.
         try:
-            return OutputState(manifest=decode_manifest(disk.read(success), where=success))
+            return OutputState(manifest=decode_manifest(disk.read(success_path), where=success_path))
         except (CorruptData, IsADirectoryError):
             return OutputState()
         except (FileNotFoundError, NotADirectoryError):
@@ -216,7 +216,7 @@ class Publisher:
         """Write COMMIT.json, after which any process can finish the job without the masters. Idempotent."""
         temporary = self._write_temporary(encode_record(self._record))
         failpoint("commit.record.temp")
-        self._disk.rename_record(temporary, self._paths.record)
+        self._disk.rename_idempotently(temporary, self._paths.record)
         self._disk.sync_directory(self._paths.staging)
         failpoint("commit.record.after")
 
@@ -232,11 +232,11 @@ class Publisher:
         map_concurrently(self._disk.sync_directory, sorted(set(map(os.path.dirname, directories))))
         files = [(winner, file) for winner in self._record.winners for file in winner.files]
         sources = map_concurrently(lambda entry: self._find_file(*entry, instance), files)
-        success = self._write_temporary(encode_manifest(make_manifest(self._record)))
+        success_path = self._write_temporary(encode_manifest(make_manifest(self._record)))
         failpoint("commit.success.temp")
         map_concurrently(lambda number: self._move_file(sources[number], *files[number], instance), range(len(files)))
         failpoint("commit.move.all")
-        self._disk.rename_record(success, os.path.join(instance.final, SUCCESS))
+        self._disk.rename_idempotently(success_path, os.path.join(instance.final, SUCCESS))
         # Without these syncs, a power failure could keep the rename of final/ but lose some of the moves into it.
         map_concurrently(self._disk.sync_directory, [*directories, instance.final])
         failpoint("commit.success.after")

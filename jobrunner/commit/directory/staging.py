@@ -149,7 +149,7 @@ def restore_old_output(paths: StagingPaths, disk: Disk) -> bool:
         is_occupied = bool(disk.list(os.path.dirname(instance.old)))
         if is_occupied and disk.list(instance.old) not in ([], [PLACEHOLDER]):
             if not rename_unless_occupied(disk, instance.old, paths.output):
-                disk.rename(instance.old, paths.set_aside)
+                disk.rename(instance.old, paths.fallback_output)
             # The trash is deleted next. A power failure must not keep that deletion and undo this rename.
             disk.sync_directory(paths.parent)
     return is_unpublished

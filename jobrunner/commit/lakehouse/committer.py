@@ -16,8 +16,8 @@ from jobrunner.commit.committer import (
     OutputRequest,
     already_appended,
     mandatory_step,
-    refusals_need_access,
     trial_refusal,
+    verify_access_on_refusal,
 )
 from jobrunner.commit.directory.attempt import AttemptFiles, OutputWriter
 from jobrunner.commit.directory.checks import check_placement
@@ -40,7 +40,7 @@ from jobrunner.data.formats.lakehouse.formats import (
     require_library,
 )
 from jobrunner.data.formats.lakehouse.table import (
-    OVERWRITING,
+    OVERWRITE_MODES,
     JobOutcome,
     LakehouseTarget,
     TableAddress,
@@ -71,7 +71,7 @@ class LakehouseCommitter(OutputCommitter):
         self._job = TableJob(self._directory, self._target.address, plan.job, plan.output_settings)
 
     @classmethod
-    def early_calls(cls, request: OutputRequest) -> list[Callable[[], object]]:
+    def prefetch_calls(cls, request: OutputRequest) -> list[Callable[[], object]]:
         assert isinstance(request.format, LakehouseFormat)
         address = request.format._address(request.url)
         open_table(address)  # Imports the library, which threads should not do concurrently.
@@ -86,7 +86,7 @@ class LakehouseCommitter(OutputCommitter):
         address = format._address(request.url)
         with table_errors("write to", address):
             snapshot = planned_snapshot(address)
-            if snapshot and format.mode in (*OVERWRITING, "merge"):
+            if snapshot and format.mode in (*OVERWRITE_MODES, "merge"):
                 snapshot = _snapshot_read_by_job(snapshot, request)
             if snapshot:
                 location = snapshot.location
@@ -104,7 +104,7 @@ class LakehouseCommitter(OutputCommitter):
             layout = None
             if snapshot:
                 layout = snapshot.layout(format.mode)
-            overwrites_input = format.mode in OVERWRITING and location in _input_locations(request)
+            overwrites_input = format.mode in OVERWRITE_MODES and location in _input_locations(request)
         version = snapshot.version if snapshot else None
         target = LakehouseTarget(
             address=address,
@@ -142,7 +142,7 @@ class LakehouseCommitter(OutputCommitter):
         address = request.format._address(request.url)
         location = TableLocation(cls.locate(request))
         if not request.needs_lock:
-            location.finish_key(address, key)
+            location.recover_key(address, key)
         return location.find_commit(address, key)
 
     @classmethod
@@ -206,7 +206,7 @@ class LakehouseCommitter(OutputCommitter):
         if is_local(self._directory.url):  # If the mount is missing, `claim` must not create directories.
             job.check_gate()
         claim = f"{job.staging}/attempts/{token}"
-        is_new = self._directory.claim(claim)
+        is_new = self._directory.claim(claim)  # Only the first run of this attempt can create the file.
         try:
             job.check_gate()  # Cleanup may have deleted the claim of an earlier run of this attempt.
         except StageGone:
@@ -223,7 +223,7 @@ class LakehouseCommitter(OutputCommitter):
         if self._is_empty_first_load(report):
             self.prove_access()
             return replace(report, outcome=RunOutcome.NOTHING_NEW, committed_by=None)
-        with refusals_need_access(self):
+        with verify_access_on_refusal(self):
             commit = self._job.publish(self._target, record, self._plan.output.table_version)
         commit = commit or self._job.stored_commit()
         if commit is None:  # The table has just been deleted.
@@ -338,6 +338,6 @@ def _check_location(address: TableAddress, location: str, request: OutputRequest
         if is_new:
             refuse_nested(location)
             names = [path.partition("/")[0] for path in open_directory(location).files("")]
-    foreign = [name for name in names if name not in (ROOT, "_delta_log") and not name.startswith("j-")]
-    if foreign and address.kind == "delta":  # A vacuum would delete them.
-        raise SpecError(f"output: {shown_url(location)} is neither a Delta table nor empty (it has {foreign[0]})")
+    foreign_names = [name for name in names if name not in (ROOT, "_delta_log") and not name.startswith("j-")]
+    if foreign_names and address.kind == "delta":  # Delta's VACUUM would delete these files.
+        raise SpecError(f"output: {shown_url(location)} is neither a Delta table nor empty (it has {foreign_names[0]})")

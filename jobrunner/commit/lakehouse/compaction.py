@@ -26,7 +26,7 @@ from jobrunner.data.columns.conversion import conform
 from jobrunner.data.columns.types import contains_type
 from jobrunner.data.formats.lakehouse.formats import LakehouseFormat, load_snapshot
 from jobrunner.data.formats.lakehouse.scan import ScanFile, SnapshotScan, read_scan
-from jobrunner.data.formats.lakehouse.schemas import encode_schema, mismatch
+from jobrunner.data.formats.lakehouse.schemas import encode_schema, schema_mismatch
 from jobrunner.data.formats.lakehouse.table import (
     DataFile,
     FilePartition,
@@ -53,8 +53,8 @@ from jobrunner.support.system.clock import wall_ms
 
 logger = logging.getLogger(__name__)
 
-_SMALL_BYTES = 32 << 20
-_FILE_BYTES = 64 << 20  # Larger files would make each merge rewrite more rows.
+_SMALL_FILE_BYTES = 32 << 20
+_TARGET_FILE_BYTES = 64 << 20  # Larger files would make each merge rewrite more rows.
 _ROW_GROUP_BYTES = 32 << 20  # Measured in memory, before compression.
 _UNSUPPORTED_FEATURES = {
     "delta": "deletion vectors, or paths in a spelling that deltalake cannot remove",
@@ -102,7 +102,7 @@ def _table_named(url: str, format: OutputFormat | str | None) -> TableAddress:
     refuse_password(url, "table")
     if format is not None:
         resolved = input_format(format)
-        if not isinstance(resolved, LakehouseFormat) or resolved._pinned is not None or resolved.columns:
+        if not isinstance(resolved, LakehouseFormat) or resolved._pinned_version is not None or resolved.columns:
             raise SpecError("the format to compact must be delta or iceberg, without a version, a snapshot or columns")
         return resolved._address(url)
     with storage_errors(f"{url} cannot be read", brief=True):
@@ -162,7 +162,7 @@ class _Compaction:
         with closing(OutputWriter(self._directory.open_new(path), path)) as file:
             with closing(DataFileWriter(cast(BinaryIO, file), self._schema, target, _codec(scan.files))) as writer:
                 for batch in read_scan(scan.select(float_columns)) if float_columns else ():
-                    writer.note_nan(batch)
+                    writer.record_nan_columns(batch)
                 for batch in _row_groups(read_scan(scan)):
                     columns = [conform(batch[field.name], field.type, field.name) for field in self._schema]
                     writer.write_batch(pa.RecordBatch.from_arrays(columns, schema=self._schema))
@@ -176,7 +176,7 @@ class _Compaction:
     def _commit(self, snapshot: TableSnapshot | None, mark: JobMark) -> None:
         if snapshot is None or (snapshot.table_id, snapshot.location) != (self._snapshot.table_id, self._directory.url):
             raise SpecError(f"{self._address} was dropped, replaced or moved during the compaction")
-        if mismatch(list(self._schema), list(snapshot.compacted_schema())):
+        if schema_mismatch(list(self._schema), list(snapshot.compacted_schema())):
             raise SpecError(f"the columns of {self._address} changed during the compaction: run it again")
         # If another writer has removed a file or deleted rows from it, our copy would bring those rows back.
         live = {file.url: file for file in snapshot.scan().files}
@@ -202,11 +202,11 @@ def _file_groups(files: Iterable[ScanFile], partitions: Mapping[str, FilePartiti
     groups: dict[FilePartition, list[ScanFile]] = {}
     sizes: dict[FilePartition, int] = {}
     for file in files:
-        if file.bytes < _SMALL_BYTES and file.url in partitions:
+        if file.bytes < _SMALL_FILE_BYTES and file.url in partitions:
             partition = partitions[file.url]
             groups.setdefault(partition, []).append(file)
             sizes[partition] = sizes.get(partition, 0) + file.bytes
-            if sizes[partition] >= _FILE_BYTES:
+            if sizes[partition] >= _TARGET_FILE_BYTES:
                 del sizes[partition]
                 yield groups.pop(partition)
     yield from (group for group in groups.values() if len(group) > 1)

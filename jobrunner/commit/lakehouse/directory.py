@@ -27,36 +27,28 @@ class TableDirectory(Protocol):
     def read(self, path: str) -> bytes: ...
     def put(self, path: str, data: bytes) -> None:
         """Create or replace a file, atomically and durably."""
-        ...
 
     def put_new(self, path: str, data: bytes) -> None:
         """Like `put`, but do nothing if the file exists. If calls race, any of them may win."""
-        ...
 
     def claim(self, path: str) -> bool:
         """Create a file. Return False if it exists."""
-        ...
 
     def open_new(self, path: str) -> WritableFile: ...
     def sync_names(self, paths: Iterable[str]) -> None:
         """Sync the directory entries of files that were created with `open_new`."""
-        ...
 
     def files(self, directory: str) -> list[str]:
         """Return the files at any depth below a directory, which may not exist."""
-        ...
 
     def names(self, directory: str) -> list[str]:
         """Return the names in a directory, which may not exist. They include those of empty directories."""
-        ...
 
     def delete(self, *paths: str) -> None:
         """Delete the files in any order, ignoring missing files."""
-        ...
 
     def prune(self, directory: str) -> None:
         """Remove the empty directories in and above a directory, and abort the unfinished uploads in it."""
-        ...
 
 
 def open_directory(url: str) -> TableDirectory:
@@ -132,7 +124,7 @@ class _LocalDirectory:
 
     def delete(self, *paths: str) -> None:
         for directory, name in map(os.path.split, paths):
-            with contextlib.suppress(FileNotFoundError), self._opened(directory) as descriptor:
+            with contextlib.suppress(FileNotFoundError), self._open_without_links(directory) as descriptor:
                 os.unlink(name, dir_fd=descriptor)
 
     def prune(self, directory: str) -> None:
@@ -148,7 +140,7 @@ class _LocalDirectory:
                 raise OSError(errno.ELOOP, f"{path} is a symbolic link, which may lead out of the table", self.url)
 
     @contextlib.contextmanager
-    def _opened(self, directory: str) -> Iterator[int]:
+    def _open_without_links(self, directory: str) -> Iterator[int]:
         """Open a directory one component at a time, so that nobody can swap in a symbolic link after the check."""
         self._refuse_links(directory)
         with contextlib.ExitStack() as stack:

@@ -32,6 +32,6 @@ def key_versions(job: JobId, key: JobKey | None) -> dict[str, int]:
 
 
 def check_key(key: JobKey | None, snapshot: TableSnapshot | None, address: TableAddress) -> None:
-    """Raise SpecError if another job has committed the key. The caller's own job must have no mark in `snapshot`."""
+    """Raise SpecError if another job has committed the key. The caller's job must not be committed in `snapshot`."""
     if key is not None and snapshot is not None and snapshot.version_of(key_name(key.text)) is not None:
         raise SpecError(f"another job has committed the job_id {key.text!r} to {address}")

@@ -6,8 +6,9 @@ Segments are immutable. A publisher writes a new segment, and its transaction th
 the record changes together with the rows. The new segment absorbs any small segments before it. A record of n files
 therefore has at most log2(n) + 1 segments, and a file is rewritten only O(log n) times.
 
-A segment's number has its generation in the high bits, and random low bits, since several publishers may try to write
-the same generation. Once the table has reached a generation, unreferenced segments up to that generation are garbage.
+The high bits of a segment's number are its generation, which each load increases by one. The low bits are random, since
+several publishers may try to write the same generation. Once the table has reached a generation, unreferenced segments
+up to that generation are garbage.
 
 RECORD is a number that the first load chooses. It distinguishes successive tables in the same directory.
 
@@ -161,11 +162,11 @@ def read_loaded_files(address: TableAddress, snapshot: TableSnapshot | None) -> 
                 # the table still points to the same newest segment.
                 snapshot = open_table(address).load()
                 if snapshot is not None and snapshot.version_of(_SEGMENT_NUMBER_NAME) == record.segment:
-                    raise _damaged(address, error) from None
+                    raise _damaged_record_error(address, error) from None
     raise SpecError(f"{address}: other jobs keep replacing its record of loaded files: run the job again")
 
 
-def _damaged(address: TableAddress, error: _DamagedRecordError) -> SpecError:
+def _damaged_record_error(address: TableAddress, error: _DamagedRecordError) -> SpecError:
     return SpecError(
         f"{address} has lost its record of loaded files, so new files cannot be told from old ones: {error}; "
         'restore it, or load all files again with mode="overwrite"'
@@ -187,15 +188,15 @@ def check_not_loaded(target: LakehouseTarget, new_files: NewFiles | None, snapsh
     loaded = read_loaded_files(address, snapshot)
     for table_id, (start, end) in new_files.tables.items():
         if loaded.tables.get(table_id) != start:
-            raise _loaded_meanwhile(f"rows of {shown_url(end.names[0])}", address)
+            raise _concurrent_load_error(f"rows of {shown_url(end.names[0])}", address)
     for block in loaded:
         duplicates = new_versions.keys() & block.keys()
         duplicates.update(path for path, key in shared_paths(block, by_path) if not block[key].change_in(by_path[path]))
         if duplicates:
-            raise _loaded_meanwhile(min(duplicates), address)
+            raise _concurrent_load_error(min(duplicates), address)
 
 
-def _loaded_meanwhile(source: str, address: TableAddress) -> SpecError:
+def _concurrent_load_error(source: str, address: TableAddress) -> SpecError:
     return SpecError(f"another job loaded {source} into {address} while this one was running: run the job again")
 
 
@@ -256,7 +257,7 @@ def delete_unused_segments(address: TableAddress, job: JobId) -> None:
 
 def _record_id_of(job: JobId) -> int:
     """Return the id of the record that a job starts if the table has none."""
-    return int.from_bytes(hashlib.sha256(job.encode()).digest()[:7])
+    return int.from_bytes(hashlib.sha256(job.encode()).digest()[:7])  # 7 bytes fit in a signed 64-bit version.
 
 
 def _generation_of(segment: int) -> int:

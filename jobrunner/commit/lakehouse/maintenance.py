@@ -1,6 +1,6 @@
 """`recover`, `gc`, `verify` and `open_output` for tables. They take the URL of the table's directory.
 
-The sentinels and manifests there name the catalog and the identifier of an Iceberg table.
+For an Iceberg table, jobrunner's files there name the catalog and the identifier. protocol.py explains the gate.
 """
 
 import contextlib
@@ -36,7 +36,7 @@ from jobrunner.data.formats.lakehouse.formats import (
     stored_address,
     trusted_address,
 )
-from jobrunner.data.formats.lakehouse.table import OVERWRITING, TableAddress, table_errors
+from jobrunner.data.formats.lakehouse.table import OVERWRITE_MODES, TableAddress, table_errors
 from jobrunner.data.formats.lazy_imports import pa
 from jobrunner.data.formats.registry import input_format
 from jobrunner.data.storage.filesystem import exists, is_directory, stat_input
@@ -53,7 +53,7 @@ if TYPE_CHECKING:
     from jobrunner.data.formats.lakehouse.scan import SnapshotScan
 
 _JOB_ID = re.compile(JOB_ID_PATTERN)
-_NO_JOB = Manifest(job=JobId(""), parts=[], counters={}, inputs=[], commit="table")
+_EMPTY_MANIFEST = Manifest(job=JobId(""), parts=[], counters={}, inputs=[], commit="table")
 _LAST_JOB_DIRECTORY = re.compile(r"/(j-\w{26})/(?!.*/j-\w{26}/)")
 
 
@@ -132,13 +132,13 @@ class TableLocation:
         self._job(leftover.job).clean_up()
 
     def discard(self, job: JobId) -> None:
-        if self.delete_if_over(job):
+        if self.delete_if_ended(job):
             return
         table_job = self._job(job)
         if table_job.record() is None or not self._directory.exists(table_job.gate):
             table_job.clean_up()
 
-    def delete_if_over(self, job: JobId) -> bool:
+    def delete_if_ended(self, job: JobId) -> bool:
         staging = f"{STAGING}/{job}"
         if not self._directory.files(staging):
             self._directory.prune(staging)  # Unlike a cleanup, this cannot stop a job that is being submitted.
@@ -156,7 +156,7 @@ class TableLocation:
     def recover(self) -> list[RecoveryResult]:
         return [self._recover(self._job(leftover.job)) for leftover in self.leftovers()]
 
-    def finish_key(self, address: TableAddress, key: str) -> None:
+    def recover_key(self, address: TableAddress, key: str) -> None:
         """Finish the decided commits of jobs with this key, unless the table no longer accepts them."""
         for name in sorted(filter(_JOB_ID.fullmatch, self._directory.names(STAGING))):
             job = TableJob(self._directory, address, JobId(name), OutputSection())
@@ -190,7 +190,7 @@ class TableLocation:
             if version is None:
                 version = job.committed_version()
             return commit_of(stored.manifest, self._directory.url, version)
-        return Commit(None, _lost_report(self._directory.url, key))
+        return Commit(None, _report_without_manifest(self._directory.url, key))
 
     def _recover(self, job: TableJob) -> RecoveryResult:
         url = self._directory.url
@@ -220,7 +220,7 @@ class TableLocation:
         return TableJob(self._directory, address, job, OutputSection())
 
 
-def _lost_report(url: str, key: str) -> RunReport:
+def _report_without_manifest(url: str, key: str) -> RunReport:
     """Return the report of a committed job whose manifest has been deleted."""
     return RunReport(
         outcome=RunOutcome.COMMITTED,
@@ -251,7 +251,7 @@ def _why_unpublishable(job: TableJob, stored: TableRecord | None) -> str:
             return f"{error.message}; `jobrunner gc --delete` deletes the files of this run"
     # An operator may run `recover` days after the cluster was lost. Finishing an overwrite then would silently discard
     # rows that have been written since.
-    is_overwrite = stored.target.mode in OVERWRITING
+    is_overwrite = stored.target.mode in OVERWRITE_MODES
     if is_overwrite and snapshot is not None and not snapshot.is_unchanged_since(stored.version, job.job):
         return f"{job.address} has newer commits, which the job would overwrite; `jobrunner gc --delete` abandons it"
     return ""
@@ -298,11 +298,11 @@ def open_table_output(url: str, given_format: object = None) -> TableOutput | No
     if address is None:
         return None
     with table_errors("read", address):
-        snapshot = load_snapshot(address, format._pinned if format else None)
+        snapshot = load_snapshot(address, format._pinned_version if format else None)
         scan = snapshot.scan().select(format.columns if format else ())
         manifests = _manifests(open_directory(snapshot.location), scan)
     if not manifests:  # Other programs wrote all the files.
-        manifests = [_NO_JOB]
+        manifests = [_EMPTY_MANIFEST]
     return TableOutput(snapshot.location, manifests[-1], scan=scan)
 
 
@@ -316,7 +316,7 @@ def open_kept_records(url: str, given_format: object = None) -> KeptRecords | No
     names = filter(_JOB_ID.fullmatch, directory.names(BAD_RECORDS_ROOT))
     stored = (TableJob(directory, address, JobId(name), OutputSection()).committed_manifest() for name in names)
     in_order = sorted(filter(None, stored), key=lambda commit: commit.committed_ms)
-    return KeptRecords(directory.url, [commit.manifest for commit in in_order] or [_NO_JOB])
+    return KeptRecords(directory.url, [commit.manifest for commit in in_order] or [_EMPTY_MANIFEST])
 
 
 def _address_of(url: str, format: LakehouseFormat | None) -> TableAddress | None:
@@ -343,7 +343,7 @@ def _find_part(url: str, parts: dict[str, Part]) -> Part | None:
     return parts.get(path) or parts.get(f"data/{path}")
 
 
-def _record_problems(url: str) -> list[str]:
+def _loaded_files_problems(url: str) -> list[str]:
     address = find_table(url)
     assert address is not None
     try:
@@ -381,7 +381,7 @@ def verify_table(url: str) -> VerifyReport:
         return VerifyReport(url, problems=[error.message])
     assert output is not None
     scan = output._scan
-    problems = file_problems(output.url, scan) + _record_problems(url)
+    problems = file_problems(output.url, scan) + _loaded_files_problems(url)
     records = sum(file.records for file in scan.files)
     size = sum(file.bytes for file in scan.files)
     return VerifyReport(

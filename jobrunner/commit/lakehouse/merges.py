@@ -2,6 +2,7 @@
 
 A merge reads one version of the table, and may commit on a later version if the result would be the same. This is the
 case if the files that hold its keys are unchanged, and no file that is new or changed can hold any of its keys.
+A `Footprint` is the read set for this check: the merge's keys, and the files that hold them.
 """
 
 from __future__ import annotations
@@ -34,7 +35,7 @@ def plan_merge(
     if target.mode == "overwrite":
         snapshot = None
     if snapshot is None or target.schema_mode is not None:
-        _check_declared(target, rule)
+        _check_row_schema(target, rule)
     if snapshot is None:
         return replace(target, merge=rule), msgspec.msgpack.encode(NO_FILES)
     files = table_files(snapshot, rule.on)
@@ -43,7 +44,7 @@ def plan_merge(
     return replace(target, merge=rule, merged_version=snapshot.version), msgspec.msgpack.encode(files)
 
 
-def _check_declared(target: LakehouseTarget, rule: MergeRule) -> None:
+def _check_row_schema(target: LakehouseTarget, rule: MergeRule) -> None:
     rows = target.rows
     for option, name in rule.compared_columns():
         if rows is not None and name not in rows.names:

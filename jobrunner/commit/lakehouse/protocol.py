@@ -1,6 +1,6 @@
 """The transactions that publish or abort a job in a table, and the cleanup afterwards.
 
-A job commits at most one transaction, which leaves its mark in the table: "committed" or "aborted". Every process
+A job commits at most one transaction, which stores a mark in the table's metadata: "committed" or "aborted". A process
 checks a version for the mark and bases its commit on that same version, so only one of two racing processes succeeds.
 After any error, a process reloads the table and checks again, which is also how a successor continues after a crash.
 
@@ -61,7 +61,7 @@ from jobrunner.data.formats.lakehouse.table import (
 )
 from jobrunner.data.storage.concurrency import concurrently
 from jobrunner.data.storage.filesystem import map_urls
-from jobrunner.data.storage.planning_cache import forget_results
+from jobrunner.data.storage.planning_cache import clear_planning_cache
 from jobrunner.data.storage.traffic import BackgroundCall
 from jobrunner.data.storage.urls import is_local, is_object_store, shown_url
 from jobrunner.protocol.run_report import Commit
@@ -74,7 +74,7 @@ from jobrunner.support.settings.structs import OutputSection
 from jobrunner.support.system.files import write_atomically
 
 T = TypeVar("T")
-_Loading = BackgroundCall[tuple[TableSnapshot | None, JobOutcome | None]]
+_PendingLoad = BackgroundCall[tuple[TableSnapshot | None, JobOutcome | None]]
 
 STAGING = f"{ROOT}/table/staging"
 COMMITS = f"{ROOT}/table/commits"
@@ -137,7 +137,7 @@ class TableJob:
         self.record_path = f"{self.staging}/COMMIT.json"
         self._transactions = f"{self.staging}/transactions"
         if address.kind == "iceberg":
-            self.data = f"data/{job}"
+            self.data = f"data/{job}"  # The directory of the job's data files.
         else:
             self.data = job
         self.bad_records = f"{BAD_RECORDS_ROOT}/{job}"
@@ -220,7 +220,7 @@ class TableJob:
         with loading:
             return self._publish(target, record, loading)
 
-    def _publish(self, target: LakehouseTarget, record: CommitRecord, loading: _Loading | None) -> Commit | None:
+    def _publish(self, target: LakehouseTarget, record: CommitRecord, loading: _PendingLoad | None) -> Commit | None:
         _, has_manifest = concurrently(self.directory.url, self.prove_access, self._has_manifest)
         if has_manifest:
             return None
@@ -231,9 +231,9 @@ class TableJob:
                 return None
             self._refuse_if_aborted()
             raise CorruptData(f"{shown_url(str(error.filename))} is missing", url=self.directory.url) from error
-        manifest = self._manifest(record)
-        inspect = cache(lambda: self._inspect(target, record, manifest))
-        read_footprint = cache(lambda: self._footprint(record))
+        manifest = self._make_manifest(record)
+        inspect = cache(lambda: self._inspect_files(target, record, manifest))
+        read_footprint = cache(lambda: self._read_footprint(record))
 
         def read_files() -> tuple[None, tuple[TableLayout, list[DataFile]], Footprint]:
             return concurrently(self.directory.url, self._refuse_if_aborted, inspect, read_footprint)
@@ -326,7 +326,7 @@ class TableJob:
                 self._delete_staging()
             raise CommitRefused(f"{self.address}: job {self.job} was aborted", url=self.directory.url)
 
-    def _manifest(self, record: CommitRecord) -> Manifest:
+    def _make_manifest(self, record: CommitRecord) -> Manifest:
         manifest = make_manifest(record, lambda winner, file: self.data_path(file.file, winner.token))
         return msgspec.structs.replace(manifest, parts=[part for part in manifest.parts if part.records])
 
@@ -352,7 +352,7 @@ class TableJob:
         except SpecError as error:
             raise StorageFailed(error.message, url=self.directory.url) from error
 
-    def _inspect(
+    def _inspect_files(
         self, target: LakehouseTarget, record: CommitRecord, manifest: Manifest
     ) -> tuple[TableLayout, list[DataFile]]:
         """Read the footers of the winners' files, and check them against the manifest and the layout."""
@@ -368,8 +368,8 @@ class TableJob:
 
         return layout, list(map_urls(inspect, manifest.parts, urls=[self.directory.url]))
 
-    def _footprint(self, record: CommitRecord) -> Footprint:
-        """Read and combine the footprints of a merge's winning attempts. Raises CorruptData, OSError."""
+    def _read_footprint(self, record: CommitRecord) -> Footprint:
+        """Read and combine the footprints (read sets) of a merge's winning attempts. Raises CorruptData, OSError."""
         sizes = {}
         for winner in record.winners:
             for file in winner.files:
@@ -388,10 +388,10 @@ class TableJob:
         self,
         commit: Callable[[TableSnapshot | None, JobMark], None],
         outcome: JobOutcome,
-        loading: _Loading | None = None,
+        loading: _PendingLoad | None = None,
     ) -> JobOutcome:
         """Call `commit` on the latest version until the table has a mark of the job, and return that mark."""
-        forget_results()  # A submitter that finishes an earlier job must not plan with a stale cached snapshot.
+        clear_planning_cache()  # A submitter that finishes an earlier job must not plan with a stale cached snapshot.
         failures = conflicts = 0
         error: Exception | None = None
         tried_version: int | None = None
@@ -495,11 +495,11 @@ class TableJob:
             if needs_fence:
                 raise
             self.prove_access()
-            outcome = self._mark() or JobOutcome.ABORTED
+            outcome = self._read_mark() or JobOutcome.ABORTED
         if stored.record.new_files is not None:
             delete_unused_segments(self.address, self.job)
         if outcome == JobOutcome.COMMITTED:
-            self._write_manifest(self._manifest(stored.record))
+            self._write_manifest(self._make_manifest(stored.record))
         return outcome
 
     def clean_up(self) -> bool:
@@ -542,7 +542,7 @@ class TableJob:
     def _delete_unapplied(self) -> None:
         """Delete the metadata files of the transactions that did not write the mark."""
         transactions = self._recorded_states().keys()
-        if len(transactions) < 2:
+        if len(transactions) < 2:  # A single transaction is assumed to be the one that wrote the mark.
             return
         with table_errors("clean up", self.address):
             snapshot = open_table(self.address).load()
@@ -563,14 +563,14 @@ class TableJob:
     def is_committed(self) -> bool:
         if self._has_manifest():
             return True
-        return self.directory.exists(self.record_path) and self._mark() == JobOutcome.COMMITTED
+        return self.directory.exists(self.record_path) and self._read_mark() == JobOutcome.COMMITTED
 
     def committed_manifest(self) -> TableManifest | None:
         """Return the job's manifest if it has committed, even if its publisher died before writing the manifest."""
         pending = self.record()  # Read first, because cleanup writes the manifest before it deletes the record.
         stored = read_json(self.directory, self.manifest_path, TableManifest)
-        if stored is None and pending is not None and self._mark() == JobOutcome.COMMITTED:
-            return TableManifest(self._manifest(pending.record), time.time_ns() // 1_000_000)
+        if stored is None and pending is not None and self._read_mark() == JobOutcome.COMMITTED:
+            return TableManifest(self._make_manifest(pending.record), time.time_ns() // 1_000_000)
         return stored
 
     def unlisted_files(self) -> list[str]:
@@ -585,9 +585,9 @@ class TableJob:
 
     def _has_lost_manifest(self) -> bool:
         """Return True if the job is committed although somebody has deleted its manifest."""
-        return not self._has_manifest() and self._mark() == JobOutcome.COMMITTED
+        return not self._has_manifest() and self._read_mark() == JobOutcome.COMMITTED
 
-    def _mark(self) -> JobOutcome | None:
+    def _read_mark(self) -> JobOutcome | None:
         with table_errors("read", self.address):
             return self._load()[1]
 

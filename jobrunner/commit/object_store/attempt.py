@@ -44,7 +44,7 @@ class StoreAttempt(AttemptFiles):
         self._store = store
         self._identity = {"partition": partition, "attempt": attempt, "token": token}
         self._sinks: dict[str, ObjectSink] = {}
-        self._begun: list[StagedObject] = []
+        self._begun: list[StagedObject] = []  # The uploads that this attempt has started.
         self._recorded_count = 0  # The number of uploads that are listed in `.begun` files.
         self._record_lock = threading.Lock()
 
@@ -117,7 +117,7 @@ def discard_attempt(paths: StorePaths, store: ObjectStore, *, partition: int, at
     identity = {"partition": partition, "attempt": attempt, "token": token}
     markers = store.list_files(paths.attempt(**identity))
     # Delete the markers last. Otherwise a crash would leave uploads that no retry of this step could find.
-    withdraw_begun(paths, store, markers)
+    withdraw_uploads(paths, store, markers)
     store.delete_many(store.list_files(paths.data(**identity)))
     store.delete_many(markers)
 
@@ -133,7 +133,7 @@ def is_inside_output(paths: StorePaths, store: ObjectStore, staged: StagedObject
     return all(path.startswith(prefix) and is_inside(path.removeprefix(prefix)) for path in named_paths)
 
 
-def withdraw_begun(paths: StorePaths, store: ObjectStore, markers: list[str]) -> None:
+def withdraw_uploads(paths: StorePaths, store: ObjectStore, markers: list[str]) -> None:
     """Withdraw the files described by the `.begun` markers among these paths, so that they cannot be released."""
 
     def read(path: str) -> list[StagedObject]:

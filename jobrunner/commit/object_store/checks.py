@@ -29,7 +29,7 @@ from jobrunner.data.storage.concurrency import concurrently
 from jobrunner.data.storage.filesystem import is_file_server, storage_errors
 from jobrunner.data.storage.hdfs import FileTree, RenameResult, open_tree, probe_renames
 from jobrunner.data.storage.object_store import ObjectStore
-from jobrunner.data.storage.planning_cache import shared_result
+from jobrunner.data.storage.planning_cache import cached_for_planning
 from jobrunner.data.storage.urls import canonical_url, is_local, shown_url
 from jobrunner.support.errors import SpecError
 from jobrunner.support.ids import job_id_from_number
@@ -37,7 +37,7 @@ from jobrunner.support.spec.plan_values import FileMode, OutputTarget
 
 T = TypeVar("T")
 
-_NO_JOB = job_id_from_number(0)
+_PLACEHOLDER_JOB = job_id_from_number(0)
 _NO_REPLACE = "an existing output cannot be replaced"
 
 
@@ -46,14 +46,14 @@ def check_store_output(
 ) -> OutputTarget:
     """Validate an output on an object store, and probe the store. Raises SpecError if a job cannot write there.
 
-    With `as_manifest`, files stay where the attempts wrote them, even if the store could release them.
+    With `as_manifest`, files stay where the attempts wrote them, even if the store could move them to final paths.
     """
-    with _checking(url, inputs) as output:
+    with _checked_output_url(url, inputs) as output:
         store, path = open_store(output)
         capabilities, _, _ = concurrently(
             output,
             lambda: probe_location(capabilities_of, url, inputs),
-            lambda: _check_existing(StorePaths(output, path, _NO_JOB), store, mode),
+            lambda: _check_existing(StorePaths(output, path, _PLACEHOLDER_JOB), store, mode),
             lambda: refuse_nested(output),
         )
     if mode != "error" and not capabilities.swap:
@@ -75,9 +75,9 @@ def check_store_output(
 
 def probe_location(probe: Callable[[ObjectStore, str], T], url: str, inputs: Iterable[str]) -> T:
     """Probe the store of a directory, once for each job. Raises SpecError if a job cannot write there."""
-    with _checking(url, inputs) as output:
+    with _checked_output_url(url, inputs) as output:
         store, path = open_store(output)
-        return shared_result((probe, output), lambda: probe(store, f"{path}/{PROBE}{uuid.uuid4().hex}"))
+        return cached_for_planning((probe, output), lambda: probe(store, f"{path}/{PROBE}{uuid.uuid4().hex}"))
 
 
 def caveats(store: StoreCapabilities) -> list[str]:
@@ -95,7 +95,7 @@ def caveats(store: StoreCapabilities) -> list[str]:
 
 def check_tree_output(url: str, mode: FileMode, inputs: Iterable[str] = ()) -> OutputTarget | None:
     """Validate an output on HDFS. Return None if the server's renames are unreliable. Raises SpecError."""
-    with _checking(url, inputs) as output:
+    with _checked_output_url(url, inputs) as output:
         tree, path = open_tree(output)
         result = _try_renames(tree, path)
         if result not in (RenameResult.OCCUPIED, RenameResult.INSIDE):
@@ -118,7 +118,7 @@ def canonical_store_output(url: str) -> str:
 
 
 @contextmanager
-def _checking(url: str, inputs: Iterable[str]) -> Iterator[str]:
+def _checked_output_url(url: str, inputs: Iterable[str]) -> Iterator[str]:
     """Validate and yield the canonical URL. Convert storage errors in the body into SpecError."""
     output = canonical_store_output(url)
     _check_inputs(output, inputs)
@@ -137,7 +137,7 @@ def _try_renames(tree: FileTree, path: str) -> RenameResult:
 
 
 def _check_tree(tree: FileTree, path: str, shown: str, mode: FileMode, *, can_replace: bool) -> None:
-    staging_paths_at(path, _NO_JOB)
+    staging_paths_at(path, _PLACEHOLDER_JOB)
     if mode != "error" and not can_replace:
         raise SpecError(
             f"output: {shown}: a rename there moves into an existing directory, so overwriting could "

@@ -8,9 +8,9 @@ from functools import partial
 from jobrunner.commit.committer import (
     OutputCommitter,
     OutputRequest,
-    find_in_directory,
-    own_commit,
-    refusals_need_access,
+    find_manifest_commit,
+    matching_commit,
+    verify_access_on_refusal,
 )
 from jobrunner.commit.directory.disk import RetryPolicy
 from jobrunner.commit.manifest import record_of, report_of
@@ -31,7 +31,7 @@ from jobrunner.support.spec.plan_values import CommitPlan, OutputTarget
 
 
 class ObjectStoreCommitter(OutputCommitter):
-    """A committer that releases staged files and then writes the manifest. It uses the store's best release method."""
+    """A committer that releases staged files (moves them to their final paths), and then writes the manifest."""
 
     def __init__(
         self, plan: CommitPlan, *, store: ObjectStore | None = None, sleep: Callable[[float], None] = time.sleep
@@ -54,7 +54,7 @@ class ObjectStoreCommitter(OutputCommitter):
         return not is_local(url)
 
     @classmethod
-    def early_calls(cls, request: OutputRequest) -> list[Callable[[], object]]:
+    def prefetch_calls(cls, request: OutputRequest) -> list[Callable[[], object]]:
         return [lambda: probe_location(capabilities_of, request.url, request.inputs)]
 
     @classmethod
@@ -68,7 +68,7 @@ class ObjectStoreCommitter(OutputCommitter):
     @classmethod
     def find_commit(cls, request: OutputRequest, key: str) -> Commit | None:
         url = cls.locate(request)
-        return find_in_directory(cls.open_location(url), request, url=url, key=key)
+        return find_manifest_commit(cls.open_location(url), request, url=url, key=key)
 
     @classmethod
     def open_location(cls, url: str) -> ManifestLocation:
@@ -97,7 +97,7 @@ class ObjectStoreCommitter(OutputCommitter):
 
     def set_up(self) -> None:
         action = partial(set_up_store, self.paths, self.store, self._plan.output, self.prove_access)
-        with refusals_need_access(self):
+        with verify_access_on_refusal(self):
             self._retry.run(action, step="set up", url=self._shown_url)
 
     def open_attempt(self, partition: int, attempt: int, token: int) -> StoreAttempt:
@@ -109,12 +109,12 @@ class ObjectStoreCommitter(OutputCommitter):
     def publish(self, winners: Winners) -> RunReport:
         record = record_of(self._plan, winners)
         publisher = StorePublisher(self.paths, record, self.store)
-        with refusals_need_access(self):
+        with verify_access_on_refusal(self):
             self._retry.run(publisher.publish, step="publish", url=self._shown_url)
         return report_of(record)
 
     def stored_commit(self) -> Commit | None:
-        return own_commit(inspect_store_output(self.paths, self.store).manifest, self._plan)
+        return matching_commit(inspect_store_output(self.paths, self.store).manifest, self._plan)
 
     def retract(self) -> CommitOutcome:
         def action() -> bool:

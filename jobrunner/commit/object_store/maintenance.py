@@ -1,4 +1,4 @@
-"""`recover` and `gc` on an object store."""
+"""`recover` and `gc` on an object store. A job is "decided" once it has a COMMIT.json. See also publish.py."""
 
 import contextlib
 from functools import partial
@@ -9,7 +9,7 @@ from jobrunner.commit.manifest import Manifest, decode_record
 from jobrunner.commit.object_store.paths import ROOT, StorePaths, job_of_staging_path
 from jobrunner.commit.object_store.publish import StorePublisher, clean_up_store, find_lock_holder, retract_store
 from jobrunner.commit.object_store.staging import inspect_store_output, read_marker, withdraw_all
-from jobrunner.commit.recovery import RETRY, Leftover, RecoveryOutcome, RecoveryResult, refuse_older
+from jobrunner.commit.recovery import RETRY, Leftover, RecoveryOutcome, RecoveryResult, refuse_if_older
 from jobrunner.data.storage.concurrency import concurrently
 from jobrunner.data.storage.object_store import ManifestStore, ObjectStore
 from jobrunner.data.storage.urls import shown_url
@@ -60,12 +60,12 @@ class StoreLocation(msgspec.Struct, frozen=True):
         if self._is_published(job):
             self.delete(Leftover(job))
         elif is_undecided():
-            # A publisher may briefly outlive its masters. Without its reservation it cannot touch the old output.
+            # A publisher may outlive its masters. Cancel its pending _SUCCESS, so that it cannot touch the old output.
             withdraw_all(self._paths(job), self.store)
             if is_undecided():
                 self.delete(Leftover(job))
 
-    def delete_if_over(self, job: JobId) -> bool:
+    def delete_if_ended(self, job: JobId) -> bool:
         paths = self._paths(job)
         staged = set(self.store.list_files(paths.staging))
         was_cleaning_up = paths.marker not in staged and self._is_published(job)
@@ -82,7 +82,7 @@ class StoreLocation(msgspec.Struct, frozen=True):
         """Publish every decided job and return the results by job id. Idempotent. Raises CorruptData or OSError."""
         return [self._recover_job(leftover) for leftover in self.leftovers() if leftover.job]
 
-    def finish_key(self, key: str) -> None:
+    def recover_key(self, key: str) -> None:
         for leftover in self.leftovers():
             if not leftover.job:
                 continue
@@ -114,7 +114,7 @@ class StoreLocation(msgspec.Struct, frozen=True):
             return RecoveryResult(job, self.url, RecoveryOutcome.UNDECIDED, detail)
         record = decode_record(self.store.read(paths.record)[0], where=paths.record)
         current_job = inspect_store_output(paths, self.store).job
-        refusal = refuse_older(record, current_job, output=self.url, staging=paths.staging)
+        refusal = refuse_if_older(record, current_job, output=self.url, staging=paths.staging)
         if refusal is not None:
             return refusal
         if record.commit == self.store.kind:

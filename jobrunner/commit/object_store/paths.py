@@ -5,12 +5,14 @@
 <output>/_jobrunner/LOCK                     the job that may currently release files here (publish.py)
 <output>/_jobrunner/<job>/                   staging files; readers skip names that start with `_`
     SUBMITTED                                the sentinel; seeing it proves access to the submitter's store
-    STAGE.json                               the reservation made by setup; a step that finds it missing is stale
+    STAGE.json                               written by setup; a step that finds it missing is stale
     attempts/<partition>-<attempt>-<token>/  `claim`; `<n>.begun`, to withdraw files; `sealed.json`, to release them
     data/<partition>-<attempt>-<token>/      files with hidden names, until they move; with `manifest` they stay here
     COMMIT.json                              the winners
     REPLACED.json                            manifest of the output that this job replaces
     SUCCESS                                  _SUCCESS before it is moved
+
+To release a staged file is to move it to its final path. To withdraw it is to make that impossible.
 """
 
 import msgspec
@@ -84,12 +86,12 @@ class StorePaths(msgspec.Struct, frozen=True):
     def sealed(self, *, partition: int, attempt: int, token: int) -> str:
         return f"{self.attempt(partition=partition, attempt=attempt, token=token)}/sealed.json"
 
-    def of(self, job: JobId) -> "StorePaths":
+    def for_job(self, job: JobId) -> "StorePaths":
         """Return the paths of another job at the same output."""
         return StorePaths(self.url, self.output, job)
 
 
-def kept_path(job: JobId, winner: Winner, file: str) -> str:
+def in_place_path(job: JobId, winner: Winner, file: str) -> str:
     """Return the final path of a file in a `manifest` output, relative to the output."""
     directory = attempt_directory(partition=winner.partition, attempt=winner.attempt, token=winner.token)
     return f"{ROOT}/{job}/data/{directory}/{hidden_name(file)}"

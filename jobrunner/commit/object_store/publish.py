@@ -3,7 +3,9 @@
     lock ──► COMMIT.json ──► (old _SUCCESS deleted) ──► winners' files released ──► _SUCCESS
 
 Releasing a file means moving it to its final path. A reservation is the upload or staged object from which _SUCCESS is
-released. Any process may run or repeat any step after an arbitrary pause:
+released. Withdrawing a staged file or a reservation deletes it, so that it can never be released.
+
+Any process may run or repeat any step after an arbitrary pause:
 
 - Releasing consumes the file's source (an upload or a staged object), so a second release is a no-op. Until cleanup,
   the lock excludes other jobs, including those of other clusters.
@@ -41,7 +43,7 @@ from jobrunner.commit.manifest import (
     with_all_files,
 )
 from jobrunner.commit.object_store.attempt import JOB, TOKEN, read_sealed, read_store_listing
-from jobrunner.commit.object_store.paths import StorePaths, kept_path
+from jobrunner.commit.object_store.paths import StorePaths, in_place_path
 from jobrunner.commit.object_store.staging import (
     StoreOutputState,
     delete_replaced,
@@ -53,7 +55,7 @@ from jobrunner.commit.object_store.staging import (
 )
 from jobrunner.data.storage.concurrency import concurrently, map_concurrently
 from jobrunner.data.storage.filesystem import map_urls
-from jobrunner.data.storage.object_store import UNKNOWN_REQUEST, ObjectStatus, ObjectStore, StagedObject, create_or_read
+from jobrunner.data.storage.object_store import NOT_SUPPORTED, ObjectStatus, ObjectStore, StagedObject, create_or_read
 from jobrunner.data.storage.urls import shown_url
 from jobrunner.protocol.values import OutputFile
 from jobrunner.protocol.worker import Winner
@@ -71,7 +73,7 @@ from jobrunner.support.ids import JobId
 # concurrent conditional completions of `_SUCCESS`. `_jobrunner/LOCK` therefore names the one job that may release
 # files. It is created by a single conditional request, which is atomic on every store that supports conditions.
 #
-# A lock is void once its job can no longer release anything. Locks never time out, because one of the job's requests
+# A lock is stale once its job can no longer release anything. Locks never time out, because one of the job's requests
 # may still be in flight. `jobrunner recover` finishes such a job.
 
 _ROUNDS_MAX = 20
@@ -89,10 +91,10 @@ def lock_output(paths: StorePaths, store: ObjectStore) -> None:
         content, version = create_or_read(store, paths.lock, data)
         if content == data:
             return
-        holder = _job_in(content)
-        if not _is_void(paths.of(holder), store):
+        holder = _decode_holder(content)
+        if not _is_lock_stale(paths.for_job(holder), store):
             raise OSError(errno.EBUSY, describe_lock_holder(paths, holder), paths.output)
-        # Two jobs may both have found the lock void. The version lets only one of them take it over.
+        # Two jobs may both have found the lock stale. The version lets only one of them take it over.
         if store.replace(paths.lock, data, version):
             return
     raise OSError(errno.EAGAIN, "the output keeps changing", paths.output)
@@ -105,15 +107,15 @@ def _unlock_output(paths: StorePaths, store: ObjectStore, lock: _OutputLock | No
     try:
         # An unconditional delete could arrive late, and remove the lock of the next job.
         store.delete_version(paths.lock, lock.version)
-    except OSError as error:  # If the store lacks conditional deletes, the void lock remains.
-        if error.errno not in UNKNOWN_REQUEST:
+    except OSError as error:  # If the store lacks conditional deletes, the stale lock remains.
+        if error.errno not in NOT_SUPPORTED:
             raise
 
 
 def find_lock_holder(paths: StorePaths, store: ObjectStore) -> JobId | None:
     """Return the other job that holds a valid lock on the output, or None."""
     lock = _read_lock(paths, store)
-    if lock is None or lock.holder == paths.job or _is_void(paths.of(lock.holder), store):
+    if lock is None or lock.holder == paths.job or _is_lock_stale(paths.for_job(lock.holder), store):
         return None
     return lock.holder
 
@@ -128,22 +130,22 @@ def _read_lock(paths: StorePaths, store: ObjectStore) -> _OutputLock | None:
         data, version = store.read(paths.lock)
     except FileNotFoundError:
         return None
-    return _OutputLock(_job_in(data), version)
+    return _OutputLock(_decode_holder(data), version)
 
 
-def _job_in(data: bytes) -> JobId:
+def _decode_holder(data: bytes) -> JobId:
     return JobId(data.decode(errors="replace"))
 
 
-def _is_void(paths: StorePaths, store: ObjectStore) -> bool:
+def _is_lock_stale(paths: StorePaths, store: ObjectStore) -> bool:
     """Return True if the job of `paths` can no longer release anything."""
-    reserved = read_reservation(paths, store)
-    if reserved is None:  # Retracted or cleaned up. A retraction in progress keeps REPLACED.json until cleanup.
+    reservation = read_reservation(paths, store)
+    if reservation is None:  # Retracted or cleaned up. A retraction in progress keeps REPLACED.json until cleanup.
         return store.head(paths.replaced) is None
     if inspect_store_output(paths, store).job != paths.job:
         return False
     # The job is published, so its parts are released. Withdrawing the reservation fences its other publishers.
-    withdraw_success(paths, store, reserved)
+    withdraw_success(paths, store, reservation)
     return True
 
 
@@ -200,8 +202,8 @@ class StorePublisher:
         """Try to publish. Return False if another process interfered and the caller should retry."""
         paths = self._paths
         store = self._store
-        reserved = read_reservation(paths, store)
-        if reserved:  # Without a reservation, no files are released, so the lock is not needed.
+        reservation = read_reservation(paths, store)
+        if reservation:  # Without a reservation, no files are released, so the lock is not needed.
             lock_output(paths, store)
         current = inspect_store_output(paths, store)
         if current.job == paths.job:
@@ -210,8 +212,8 @@ class StorePublisher:
         if not current.is_free:
             # Read STAGE.json after the output. Otherwise a publisher could pause between the reads until its job is
             # over, and then mistake a later job's output for the output that it should replace.
-            reserved = read_reservation(paths, store)
-        if reserved is None:
+            reservation = read_reservation(paths, store)
+        if reservation is None:
             # Another worker may have published the job and cleaned up between the two reads above.
             if self._confirm_published():
                 return True
@@ -223,17 +225,17 @@ class StorePublisher:
         refuse_dropped_partitions(self._record, current.parts)
         failpoint("commit.record.temp")
         # Write COMMIT.json before any visible change, so that `recover` can finish the job if its cluster is lost.
-        _, staged, files, present = concurrently(
+        _, staged, files, existing_sizes = concurrently(
             paths.url,
             lambda: store.put(paths.record, encode_record(self._record)),
-            lambda: self._stage_success(reserved),
+            lambda: self._stage_success(reservation),
             self._winners_files,
             lambda: store.list_sizes(paths.output),
         )
         failpoint("commit.record.after")
         failpoint("commit.success.temp")
         failpoint("commit.success.after")
-        is_reservation_gone = bool(reserved) and staged is None
+        is_reservation_gone = bool(reservation) and staged is None
         if current.job is not None:
             if is_reservation_gone:  # This job can no longer publish, so keep the old output.
                 return self._refuse_unless_published()
@@ -244,7 +246,7 @@ class StorePublisher:
             if not self._is_manifest and not store.delete_version(paths.success, current.version):
                 return False
             failpoint("commit.replace.moved")
-        self._release_winners(files, present)
+        self._release_winners(files, existing_sizes)
         failpoint("commit.move.all")
         if not self._is_manifest and self._record.mode != "error":
             # This cannot wait for cleanup. A reader that lists the directory once _SUCCESS is there would mistake the
@@ -267,7 +269,7 @@ class StorePublisher:
         self._record = record
 
         def path_of(winner: Winner, file: OutputFile) -> str:
-            return kept_path(record.job, winner, file.file)
+            return in_place_path(record.job, winner, file.file)
 
         if self._is_manifest:
             manifest = make_manifest(record, path_of)
@@ -300,12 +302,12 @@ class StorePublisher:
         reasons = "this job was withdrawn, or replaced since, or the store deletes unfinished uploads"
         raise CommitRefused(f"{shown_url(url)}: the reservation for _SUCCESS is gone: {reasons}", url=url)
 
-    def _stage_success(self, reserved: str) -> StagedObject | None:
+    def _stage_success(self, reservation: str) -> StagedObject | None:
         """Write the manifest to the reserved upload or object. Return None if there is no reservation."""
         try:
-            if not reserved:
+            if not reservation:
                 return None
-            return self._store.fill(self._paths.success, reserved, self._manifest)
+            return self._store.fill(self._paths.success, reservation, self._manifest)
         except FileNotFoundError:
             return None
 
@@ -343,27 +345,27 @@ class StorePublisher:
         winners = self._record.winners
         for winner, sealed in zip(winners, map_urls(read, winners, urls=[paths.url]), strict=True):
             for file in winner.files:
-                name = kept_path(paths.job, winner, file.file) if self._is_manifest else file.file
+                name = in_place_path(paths.job, winner, file.file) if self._is_manifest else file.file
                 files[paths.part(name)] = _WinnerFile(winner, file, sealed.get(file.file))
         return files
 
-    def _release_winners(self, files: dict[str, _WinnerFile], present: dict[str, int]) -> None:
-        """Release the files and check their sizes. `present` is a listing of the output, made under the lock.
+    def _release_winners(self, files: dict[str, _WinnerFile], existing_sizes: dict[str, int]) -> None:
+        """Release the files and check their sizes. `existing_sizes` is a listing of the output, made under the lock.
 
         Files whose final path is free take one request each, and a second listing confirms them together. The others
         are checked one by one.
         """
         url = self._paths.url
         if self._is_manifest:
-            confirmed = present
+            confirmed_sizes = existing_sizes
             failpoint("commit.move.one")
         else:
-            free_targets = [target for target in files if target not in present]
+            free_targets = [target for target in files if target not in existing_sizes]
             results = concurrently(url, *(partial(self._release, files[target].staged) for target in free_targets))
             released = set(compress(free_targets, results))
             sizes = self._store.list_sizes(self._paths.output)
-            confirmed = {target: size for target, size in sizes.items() if target in released}
-        unconfirmed = [target for target, entry in files.items() if confirmed.get(target) != entry.file.bytes]
+            confirmed_sizes = {target: size for target, size in sizes.items() if target in released}
+        unconfirmed = [target for target, entry in files.items() if confirmed_sizes.get(target) != entry.file.bytes]
         concurrently(url, *(partial(self._release_file, target, *files[target]) for target in unconfirmed))
 
     def _release(self, staged: StagedObject | None) -> bool:
@@ -465,7 +467,7 @@ def clean_up_store(paths: StorePaths, store: ObjectStore) -> bool:
 
     Raises OSError on failure, or if the staged files are needed to finish a replacement.
     """
-    current, reserved, sentinel = concurrently(
+    current, reservation, sentinel = concurrently(
         paths.url,
         lambda: inspect_store_output(paths, store),
         lambda: read_reservation(paths, store),
@@ -487,9 +489,9 @@ def clean_up_store(paths: StorePaths, store: ObjectStore) -> bool:
         withdrawals = [partial(withdraw_unpublished, paths, store), partial(delete_replaced, paths, store)]
         # Replacing _SUCCESS leaves the reservation unused. Withdraw it while STAGE.json still records it.
         if store.kind == "manifest":
-            withdraw_success(paths, store, reserved)
+            withdraw_success(paths, store, reservation)
         else:
-            withdrawals.append(partial(withdraw_success, paths, store, reserved))
+            withdrawals.append(partial(withdraw_success, paths, store, reservation))
 
     def sweep(*steps: Callable[[], None]) -> bool:
         files, lock, *_ = concurrently(

@@ -1,7 +1,7 @@
 """Setup and cleanup of a job's staging files on an object store. Runs in worker processes.
 
 Each function may run repeatedly, concurrently with itself, or long after the job has finished. The paths are private to
-the job, and cleanup withdraws the staged files, so a stale step has nothing to release.
+the job, and cleanup withdraws (cancels) the staged files, so a stale step cannot release them to their final paths.
 """
 
 import contextlib
@@ -12,7 +12,7 @@ import msgspec
 
 from jobrunner.commit.directory.publish import OutputState
 from jobrunner.commit.manifest import Part, decode_manifest, decode_record
-from jobrunner.commit.object_store.attempt import JOB, is_inside_output, withdraw_begun
+from jobrunner.commit.object_store.attempt import JOB, is_inside_output, withdraw_uploads
 from jobrunner.commit.object_store.paths import StorePaths
 from jobrunner.data.storage.concurrency import concurrently
 from jobrunner.data.storage.object_store import ObjectStore, StagedObject
@@ -58,13 +58,14 @@ def set_up_store(paths: StorePaths, store: ObjectStore, output: OutputPlan, prov
         reserve()
         data = msgspec.json.encode(Marker(paths.job, paths.url, reserved, text_of(output.key)))
         # A repeated request fails its own condition, so only the content shows that a concurrent setup won the race.
-        has_lost = not store.create(paths.marker, data) and read_reservation(paths, store) != reserved
-        if has_lost:
+        lost_race = not store.create(paths.marker, data) and read_reservation(paths, store) != reserved
+        if lost_race:
             withdraw_success(paths, store, reserved)
 
     def check_conditions() -> None:
         if not output.can_create:
             return
+        # The sentinel normally exists, so a conditional create must fail. If it succeeds, a second one must fail.
         was_created = store.create(paths.sentinel, paths.job.encode())
         if not store.honours_create or (was_created and store.create(paths.sentinel, paths.job.encode())):
             raise CommitRefused(f"{shown_url(paths.url)}: conditional requests are not honoured here", url=paths.url)
@@ -137,7 +138,7 @@ def withdraw_all(paths: StorePaths, store: ObjectStore) -> None:
     """
     withdraw_success(paths, store, read_reservation(paths, store))
     if store.kind != "manifest":
-        withdraw_begun(paths, store, store.list_files(paths.attempts))
+        withdraw_uploads(paths, store, store.list_files(paths.attempts))
 
 
 def withdraw_success(paths: StorePaths, store: ObjectStore, reserved: str | None) -> None:
@@ -161,8 +162,8 @@ def withdraw_unpublished(paths: StorePaths, store: ObjectStore) -> None:
     for winner in winners:
         directory = paths.attempt(partition=winner.partition, attempt=winner.attempt, token=winner.token)
         expected.update(f"{directory}/{count}.begun" for count in range(1, len(winner.files) + 1))
-    attempts_with_extra_files = {posixpath.dirname(path) for path in begun_files if path not in expected}
-    withdraw_begun(paths, store, [path for path in begun_files if posixpath.dirname(path) in attempts_with_extra_files])
+    unreleased_attempts = {posixpath.dirname(path) for path in begun_files if path not in expected}
+    withdraw_uploads(paths, store, [path for path in begun_files if posixpath.dirname(path) in unreleased_attempts])
 
 
 def delete_replaced(paths: StorePaths, store: ObjectStore) -> None:

@@ -12,7 +12,7 @@ majority, so some responder would know of the group. Since masters do not start 
 bootstrapped remembers the new directories it saw at the time, and those may still bootstrap later.
 
 A stale copy of a directory, such as a restored disk image, has lost part of its state. A directory may vote only if no
-other master remembers a later acknowledgement from it.
+other master remembers an acknowledgement from it that goes beyond its log.
 """
 
 from collections.abc import Collection

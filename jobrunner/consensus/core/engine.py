@@ -53,7 +53,7 @@ from jobrunner.support.errors import Refused, Unavailable
 from jobrunner.support.ids import Epoch, MemberId
 
 # Log retention for a member that is catching up, as a multiple of the snapshot interval or the snapshot size.
-HELD_SNAPSHOTS = 10
+RETENTION_FACTOR = 10
 
 
 class Engine(MemberState, ABC):
@@ -69,7 +69,7 @@ class Engine(MemberState, ABC):
 
     @abstractmethod
     def on_deadline(self) -> None:
-        """Handle the expiry of a follower's or contender's `deadline_ms`, and set a new one."""
+        """Handle the expiry of `deadline_ms` on a member that is not the leader, and set a new deadline."""
 
     @abstractmethod
     def on_peer_gone(self, member: MemberId) -> None:
@@ -360,7 +360,7 @@ class Engine(MemberState, ABC):
     def compact(self, snapshot: SnapshotReader, trailing: int) -> None:
         """Compact the log after `snapshot` has become durable.
 
-        Keeps at most `trailing` entries before the snapshot index, and no more bytes than the size of the snapshot or
+        Keep at most `trailing` entries before the snapshot index, and no more bytes than the size of the snapshot or
         of one segment. A member that lags further receives the snapshot, which is faster, and a restart has less to
         read. The leader retains more for a member that is catching up.
         """
@@ -368,14 +368,14 @@ class Engine(MemberState, ABC):
         if self.received_snapshot is None and (self.snapshot is None or snapshot.index > previous_index):
             self.snapshot = snapshot
             bytes_max = max(snapshot.size, self.settings.segment_bytes_max)
-            index = self.log.index_before_last(snapshot.index, entries_max=trailing, bytes_max=bytes_max)
+            index = self.log.index_before_tail(snapshot.index, entries_max=trailing, bytes_max=bytes_max)
             index = min(index, self.log.durable_index, self.applied_index)
             if isinstance(self.role, Leader):
-                # Sending a large snapshot can take longer than several snapshot intervals.
-                retained_from = self.log.index_before_last(
-                    snapshot.index, entries_max=snapshot.index, bytes_max=HELD_SNAPSHOTS * bytes_max
+                # Keep more for a member that is receiving a snapshot, which can take several snapshot intervals.
+                retained_from = self.log.index_before_tail(
+                    snapshot.index, entries_max=snapshot.index, bytes_max=RETENTION_FACTOR * bytes_max
                 )
-                first = min(retained_from, snapshot.index - HELD_SNAPSHOTS * (snapshot.index - previous_index))
+                first = min(retained_from, snapshot.index - RETENTION_FACTOR * (snapshot.index - previous_index))
                 index = leader.limit_compaction(self, self.role, index, first=first)
             self.log.compact(index)
 
@@ -449,7 +449,7 @@ def _followers_of(engine: Engine) -> tuple[FollowerStatus, ...]:
     return tuple(
         FollowerStatus(
             member=member,
-            responded_ms=now_ms - progress.heard_ms if progress.heard_ms >= 0 else None,
+            silent_ms=now_ms - progress.heard_ms if progress.heard_ms >= 0 else None,
             caught_up=progress.is_caught_up(engine.log.last_index, now_ms, within_ms=within_ms),
         )
         for member, progress in role.progress.items()

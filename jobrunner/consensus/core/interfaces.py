@@ -77,7 +77,7 @@ class FollowerStatus(msgspec.Struct, frozen=True):
     """The leader's view of a follower."""
 
     member: MemberId
-    responded_ms: int | None  # Time since its last response, or None if there was none.
+    silent_ms: int | None  # Time since its last response, or None if there was none.
     caught_up: bool  # If true, a learner can be promoted.
 
 
@@ -112,20 +112,18 @@ class GroupRules(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 class ConsensusSettings(msgspec.Struct, frozen=True):
     heartbeat_ms: int = 50
     election_ms: int = 500  # Minimum election timeout. A protocol may wait up to twice this.
-    append_bytes_max: int = 65_536  # Larger messages go over the bulk connection.
+    append_bytes_max: int = 65_536  # Larger messages use a separate "bulk" connection.
     bulk_bytes_max: int = 786_432  # Also the size limit for a proposal. It must fit in a frame of the transport.
     inflight_max: int = 64  # Unacknowledged append messages per follower.
     inflight_bytes_max: int = 4_194_304
     proposals_bytes_max: int = 67_108_864  # Uncommitted bytes before proposals are refused.
     segment_bytes_max: int = 16_777_216
     cache_bytes_max: int = 33_554_432  # Recent entries in memory. Older ones are read from disk.
-    sync_hang_ms: int = 5_000
-    # Take a snapshot after applying this many bytes of entries.
-    snapshot_bytes: int = 4_194_304
+    sync_hang_ms: int = 5_000  # A member whose write takes this long stops leading and campaigning.
+    snapshot_bytes: int = 4_194_304  # Take a snapshot after applying this many bytes of entries.
     snapshot_entries: int = 100_000  # Also take a snapshot after this many entries.
     snapshot_chunk_bytes: int = 262_144
-    # Entries retained after a snapshot, so that a slow follower can catch up from the log.
-    trailing_entries: int = 10_000
+    trailing_entries: int = 10_000  # Kept after a snapshot, so that a slow follower can catch up from the log.
     # Voters that must store an entry, or 0 for a majority. Safety requires that all members always use the same value.
     commit_quorum: int = 0
     preferred_leaders: tuple[int, ...] = ()  # Master ids, most preferred first.

@@ -42,7 +42,6 @@ def become_leader(me: MemberState) -> None:
 
 
 def track_all_members(me: MemberState, role: Leader) -> None:
-    """Create a Progress for every peer that has none."""
     for member in me.members:
         if member != me.member and member not in role.progress:
             role.progress[member] = Progress(me.log.last_index + 1, advanced_ms=me.now_ms, catch_up_begun_ms=me.now_ms)
@@ -118,10 +117,10 @@ def confirm_reads(me: MemberState, role: Leader) -> None:
 
 
 def begin_transfer(me: MemberState, role: Leader, target: MemberId | None) -> MemberId:
-    refusal = Refused if target is not None else Unavailable  # Without an explicit target, a retry may succeed.
+    error_class = Refused if target is not None else Unavailable  # Without an explicit target, a retry may succeed.
     if target is None:
         others = [voter for voter in me.voters if voter != me.member]
-        target = max(others, key=lambda voter: (*_readiness(me, role.progress[voter]), voter), default=None)
+        target = max(others, key=lambda voter: (*_successor_rank(me, role.progress[voter]), voter), default=None)
     if target is None or target not in me.voters:
         raise Refused("there is no other voting master to transfer leadership to")
     if target == me.member:
@@ -129,7 +128,7 @@ def begin_transfer(me: MemberState, role: Leader, target: MemberId | None) -> Me
     elif role.transfer is None or role.transfer.target != target:
         progress = role.progress[target]
         if me.now_ms >= role.quorum_due_ms and not _is_responsive(me, progress):
-            raise refusal(f"master {me.voters[target].master_id} does not respond, so it cannot become the leader")
+            raise error_class(f"master {me.voters[target].master_id} does not respond, so it cannot become the leader")
         role.transfer = LeadershipTransfer(target, me.now_ms + me.settings.election_ms)
     return target
 
@@ -138,7 +137,7 @@ def _is_responsive(me: MemberState, progress: Progress) -> bool:
     return me.now_ms - progress.heard_ms < me.settings.election_ms
 
 
-def _readiness(me: MemberState, progress: Progress) -> tuple[bool, bool, int]:
+def _successor_rank(me: MemberState, progress: Progress) -> tuple[bool, bool, int]:
     """Rank a voter as successor: responded recently, is replicating, has the most complete log."""
     return _is_responsive(me, progress), progress.state is ProgressState.REPLICATE, progress.match
 
@@ -242,7 +241,8 @@ def advance_commit(me: MemberState, role: Leader) -> None:
         return
     me.commit_index = index
     while role.uncommitted and role.uncommitted[0][0] <= index:
-        role.uncommitted_bytes -= role.uncommitted.popleft()[1]
+        _, size = role.uncommitted.popleft()
+        role.uncommitted_bytes -= size
     retire_if_removed(me, role)
 
 
@@ -285,7 +285,7 @@ def check_for_lost_append(me: MemberState, member: MemberId, progress: Progress)
     if me.now_ms - progress.loss_checked_ms < me.settings.heartbeat_ms // 2:
         return  # Rate limit, because reads cause many heartbeats.
     progress.loss_checked_ms = me.now_ms
-    _append_to(me, member, progress, first=me.log.last_index + 1, last=progress.next - 1)
+    _append_to(me, member, progress, first=me.log.last_index + 1, last=progress.next - 1)  # An empty append.
 
 
 def send_all(me: MemberState, role: Leader) -> None:
@@ -333,7 +333,10 @@ def _send_chunk(me: MemberState, member: MemberId, progress: Progress) -> None:
 
 
 def _append_to(me: MemberState, member: MemberId, progress: Progress, *, first: int, last: int) -> bool:
-    """Send entries `first` to `last`, if any. Return False if the other connection must drain first."""
+    """Send entries `first` to `last`, if any. Return False if they must wait.
+
+    Large entries use a separate bulk connection. To keep appends in order, only one connection may have any in flight.
+    """
     settings = me.settings
     prev = progress.next - 1
     entries: list[Entry] = []

@@ -34,7 +34,7 @@ class Log:
         self.first_index = 1
         self.last_index = 0
         # Term of the entry before `first_index`, if known. A snapshot covers that entry.
-        self._before_term: int | None = 0
+        self._term_before_first: int | None = 0
         self.memberships = Memberships()  # The configurations in this log.
         self.durable_index = 0  # The last entry that this member has written and synced.
         self._unsaved_first = 1
@@ -44,12 +44,12 @@ class Log:
     def last_term(self) -> int:
         if self._runs:
             return self._runs[-1][1]
-        return self._before_term or 0
+        return self._term_before_first or 0
 
     def term_at(self, index: int) -> int | None:
         """Return the term at `index`, which may be just before the first entry, or None if it is unknown."""
         if index == self.first_index - 1:
-            return self._before_term
+            return self._term_before_first
         if not self.first_index <= index <= self.last_index:
             return None
         if index >= self._runs[-1][0]:
@@ -82,8 +82,8 @@ class Log:
             index = first - 1
             position -= 1
         before_first = self.first_index - 1
-        if index >= before_first > 0 and self._before_term is not None and self._before_term <= term:
-            return before_first, self._before_term
+        if index >= before_first > 0 and self._term_before_first is not None and self._term_before_first <= term:
+            return before_first, self._term_before_first
         return 0, 0
 
     def append(self, entry: Entry) -> None:
@@ -161,7 +161,7 @@ class Log:
         self._unsaved_first = self.last_index + 1
         self.durable_index = self._saving_last = self.last_index
 
-    def index_before_last(self, index: int, *, entries_max: int, bytes_max: int) -> int:
+    def index_before_tail(self, index: int, *, entries_max: int, bytes_max: int) -> int:
         """Return the index just before the longest sequence of entries that ends at `index` and fits both limits."""
         first = max(index - entries_max, self.first_index - 1)
         while index > first and self._sizes[index - self.first_index] <= bytes_max:
@@ -174,7 +174,7 @@ class Log:
         if index < self.first_index:
             return
         assert index <= self.durable_index, (index, self.durable_index)
-        self._before_term = self.term_at(index)
+        self._term_before_first = self.term_at(index)
         self.memberships.compact(index)
         del self._sizes[: index + 1 - self.first_index]
         self.first_index = index + 1
@@ -197,12 +197,12 @@ class Log:
         self._cached.clear()
         self._cached_bytes = 0
         self.memberships.truncate(0)
-        self._before_term = term
+        self._term_before_first = term
         self.first_index = self._cached_first = self._unsaved_first = index + 1
         self.last_index = self.durable_index = self._saving_last = index
 
     def set_term_before_first(self, term: int) -> None:
-        self._before_term = term
+        self._term_before_first = term
 
     def trim_cache(self, index: int) -> None:
         """Evict the oldest cached entries, up to `index`, if the cache is over its limit."""

@@ -87,7 +87,6 @@ class Memberships:
         self._replace([*self._known, Membership.of(entry.index, decode_configuration(entry))])
 
     def truncate(self, index: int) -> None:
-        """Drop the configurations at or after `index`."""
         if self._known and self._known[-1].index >= index:
             self._replace([membership for membership in self._known if membership.index < index])
 

@@ -13,6 +13,8 @@ import msgspec
 
 from jobrunner.consensus.core.snapshot import SnapshotReader
 
+_NEVER_MS = -(1 << 30)  # A time long before the engine started.
+
 
 class ProgressState(StrEnum):
     PROBE = "probe"
@@ -32,12 +34,12 @@ class Progress(msgspec.Struct):
     # In REPLICATE: (last index, bytes) of each in-flight message.
     inflight: deque[tuple[int, int]] = msgspec.field(default_factory=deque)
     inflight_bytes: int = 0
-    # True if the in-flight messages use the bulk connection. There is no ordering across the two connections.
+    # True if the in-flight messages use the connection for large messages, which may overtake or trail the other one.
     bulk: bool = False
-    advanced_ms: int = 0  # Time of the last acknowledgement, or when nothing was last in flight.
-    loss_checked_ms: int = -(1 << 30)  # Time of the last probe for lost messages.
+    advanced_ms: int = 0  # Time of the last acknowledgement, or of the first send after an idle period.
+    loss_checked_ms: int = _NEVER_MS  # Time of the last probe for lost messages.
     heartbeat_round: int = 0  # The highest heartbeat round acknowledged.
-    heard_ms: int = -(1 << 30)  # Time of the last response of any kind.
+    heard_ms: int = _NEVER_MS  # Time of the last response of any kind.
     catch_up_index: int = 0  # The goal of the current catch-up round: the leader's last index at its start.
     catch_up_begun_ms: int = 0  # Start time of the current round.
     catch_up_ms: int | None = None  # Duration of the previous round.
@@ -111,7 +113,6 @@ class Progress(msgspec.Struct):
             self.paused = False
 
     def send_snapshot(self, snapshot: SnapshotReader, now_ms: int) -> None:
-        """Start sending `snapshot`."""
         self.state = ProgressState.SNAPSHOT
         self.snapshot = snapshot
         self.offset = 0

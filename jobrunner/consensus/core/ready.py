@@ -18,7 +18,7 @@ class ProposalId(msgspec.Struct, frozen=True):
 class OutgoingMessage(msgspec.Struct, frozen=True):
     to: MemberId
     message: ConsensusMessage
-    bulk: bool = False
+    bulk: bool = False  # Use the separate connection for large messages.
 
 
 class HardState(msgspec.Struct, frozen=True):

@@ -78,7 +78,7 @@ class LeadershipTransfer(msgspec.Struct):
 
     target: MemberId
     deadline_ms: int
-    sent: bool = False
+    sent: bool = False  # TimeoutNow has been sent to the target.
 
 
 class LeavingMember(msgspec.Struct):

@@ -21,7 +21,7 @@ from jobrunner.support.errors import CorruptData, LogTooNew
 
 VERSION = 1
 _MAGIC = b"JRSNAP"
-_HEAD = struct.Struct("<6sHIQ")
+_HEADER = struct.Struct("<6sHIQ")
 _CRC = struct.Struct("<I")
 _encoder = msgspec.msgpack.Encoder()
 
@@ -59,35 +59,35 @@ class SnapshotReader(Protocol):
 
 def encode_head(snapshot: Snapshot) -> bytes:
     """Encode the header and metadata that precede the state machine's data."""
-    group = snapshot.membership
-    configuration = group.configuration
+    membership = snapshot.membership
+    configuration = membership.configuration
     meta = _encoder.encode(
         _SnapshotMetadata(
             index=snapshot.index,
             term=snapshot.term,
             voters=configuration.voters,
             learners=configuration.learners,
-            config_index=group.index,
+            config_index=membership.index,
         )
     )
-    head = _HEAD.pack(_MAGIC, VERSION, len(meta), len(snapshot.data))
-    crc = zlib.crc32(snapshot.data, zlib.crc32(meta, zlib.crc32(head)))
-    return b"".join((head, _CRC.pack(crc), meta))
+    header = _HEADER.pack(_MAGIC, VERSION, len(meta), len(snapshot.data))
+    crc = zlib.crc32(snapshot.data, zlib.crc32(meta, zlib.crc32(header)))
+    return b"".join((header, _CRC.pack(crc), meta))
 
 
 def decode_snapshot(data: bytes, path: str) -> Snapshot:
     """Decode a snapshot file. Raises CorruptData or LogTooNew."""
-    start = _HEAD.size + _CRC.size
+    start = _HEADER.size + _CRC.size
     if len(data) < start or not data.startswith(_MAGIC):
         raise CorruptData(f"{path} is not a snapshot", path=path, offset=0)
-    _, version, meta_length, length = _HEAD.unpack_from(data)
+    _, version, meta_length, length = _HEADER.unpack_from(data)
     if version > VERSION:
         raise LogTooNew(
             f"{path}: snapshot version {version}; this release supports {VERSION}", path=path, version=version
         )
-    (crc,) = _CRC.unpack_from(data, _HEAD.size)
+    (crc,) = _CRC.unpack_from(data, _HEADER.size)
     body = memoryview(data)[start:]
-    if len(body) != meta_length + length or zlib.crc32(body, zlib.crc32(data[: _HEAD.size])) != crc:
+    if len(body) != meta_length + length or zlib.crc32(body, zlib.crc32(data[: _HEADER.size])) != crc:
         raise CorruptData(f"{path}: the snapshot is damaged or truncated", path=path, offset=0)
     try:
         meta = _decoder.decode(body[:meta_length])

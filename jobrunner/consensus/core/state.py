@@ -34,7 +34,7 @@ def quorums_in(log: Log, commit_index: int, commit_quorum: int) -> Quorums:
 
 
 class MemberState:
-    """The state of one member. Only the rules modify it; the driver reads it."""
+    """The state of one member. The engine modifies it; the driver only reads it."""
 
     def __init__(
         self,
@@ -58,8 +58,8 @@ class MemberState:
         self.commit_index = state.commit
         self.applied_index = snapshot.index if snapshot is not None else 0
         self.now_ms = 0  # Engine time, which excludes process pauses.
-        self.durable = state
-        self.saving: SaveRequest | None = None
+        self.durable = state  # The state as of the last completed save.
+        self.saving: SaveRequest | None = None  # The save in flight.
         self.saving_since_ms = 0
         self.send_now: list[OutgoingMessage] = []
         self.after_persist: list[OutgoingMessage] = []
@@ -127,7 +127,6 @@ class MemberState:
         return self.role
 
     def enter_term(self, term: int) -> None:
-        """Advance to a later term and clear the vote."""
         assert term > self.term, (term, self.term)
         self.term = term
         self.vote = None

@@ -5,7 +5,7 @@ share, or with a snapshot chunk if it has compacted them. A copy starts after an
 only entries that conflict with the donor's. The log therefore remains a prefix of the log written by the leader of its
 last term, even if copying is interrupted. The commit index never passes the copied entries.
 
-A copy is never acknowledged, so it counts toward no commit. The protocol decides when it is safe.
+A copy is never acknowledged, so it does not count toward a commit quorum. The protocol decides when copying is safe.
 """
 
 from typing import NamedTuple
@@ -26,7 +26,6 @@ class CopyPosition(NamedTuple):
 
 
 def end_position(me: MemberState) -> CopyPosition:
-    """Return the position at the end of the local log."""
     return _position_after(me, me.log.last_index, me.log.last_term)
 
 

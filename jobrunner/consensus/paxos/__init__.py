@@ -3,7 +3,7 @@
     ballot leader election       prepare phase                         accept phase
     `ballot_election.py`         `prepare.py`                          `consensus/core/`
     who reaches a quorum?  ────► collect promises for a new ballot, ─► replicate the log; an entry is decided
-    the best-ranked continues adopt the most up-to-date log         once a commit quorum has stored it
+    the best-ranked continues    adopt the most up-to-date log         once a commit quorum has stored it
 
 `engine` is the entry point. This package is pure: it has no I/O and no clock. It keeps its state in the shared engine:
 

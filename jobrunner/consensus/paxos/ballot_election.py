@@ -25,7 +25,7 @@ from jobrunner.support.ids import MemberId
 
 BALLOTS_PER_ROUND = MEMBERS_MAX + 1  # One ballot per rank, so that simultaneous candidates never tie.
 EXPIRY_HEARTBEATS = 4  # A peer that is silent for this long counts as disconnected.
-HEAD_START_HEARTBEATS = 2  # Time for better-ranked members to find out whether they are quorum-connected.
+RANK_DELAY_HEARTBEATS = 2  # Time for better-ranked members to find out whether they are quorum-connected.
 HANDOVER_TIMEOUTS = 10  # Election timeouts between a leader's offers to a preferred leader.
 
 
@@ -42,9 +42,9 @@ def start(me: PaxosState) -> None:
 def send_heartbeats(me: PaxosState, role: Elector) -> None:
     role.deadline_ms = me.now_ms + me.settings.heartbeat_ms
     since_ms = me.now_ms - min(EXPIRY_HEARTBEATS * me.settings.heartbeat_ms, me.settings.election_ms)
-    me.replies = {member: heard for member, heard in me.replies.items() if heard[0] > since_ms}
+    me.replies = {member: (at_ms, reply) for member, (at_ms, reply) in me.replies.items() if at_ms > since_ms}
     me.requesters = {member: heard_ms for member, heard_ms in me.requesters.items() if heard_ms > since_ms}
-    _check_leader(me, role)
+    _maybe_start_prepare(me, role)
     if me.role is role:
         for member in {**me.members, **me.requesters}:
             request_ballot(me, member)
@@ -86,13 +86,13 @@ def on_request(me: PaxosState, sender: MemberId) -> None:
 def on_reply(me: PaxosState, sender: MemberId, reply: BallotReply) -> None:
     if isinstance(me.role, Elector):
         me.replies[sender] = (me.now_ms, reply)
-        _check_leader(me, me.role)
+        _maybe_start_prepare(me, me.role)
     elif _is_taking_over(me):
         me.replies[sender] = (me.now_ms, reply)
         _check_handover(me)
 
 
-def _check_leader(me: PaxosState, role: Elector) -> None:
+def _maybe_start_prepare(me: PaxosState, role: Elector) -> None:
     """Start a prepare phase if this member is quorum-connected and no better member is about to."""
     ranked, quorum = _latest_voters(me)
     available = [member for member, (_, reply) in me.replies.items() if reply.available]
@@ -105,7 +105,7 @@ def _check_leader(me: PaxosState, role: Elector) -> None:
     if any(member in me.replies and me.replies[member][1].quorum_connected for member in better_ranked):
         wait_ms = me.settings.election_ms  # Bounded, or members with different preferences would deadlock.
     elif any(member != role.lost_leader for member in better_ranked):
-        wait_ms = HEAD_START_HEARTBEATS * me.settings.heartbeat_ms
+        wait_ms = RANK_DELAY_HEARTBEATS * me.settings.heartbeat_ms
     else:
         wait_ms = 0
     if me.now_ms >= role.connected_ms + wait_ms:
@@ -118,7 +118,7 @@ def _latest_voters(me: PaxosState) -> tuple[list[MemberId], int]:
     """Return the voters of the most up-to-date log known, the best-ranked first, and their election quorum."""
     views = [(me.log_end, me.quorums.election, tuple(me.voters.values()))]
     views += [(reply.end, reply.election_quorum, reply.voters) for _, reply in me.replies.values()]
-    _, quorum, voters = max(views, key=lambda view: (view[0], -view[1]))
+    _, quorum, voters = max(views, key=lambda view: (view[0], -view[1]))  # Newest log, then smallest quorum.
     return _rank(me, voters), quorum
 
 
@@ -142,6 +142,7 @@ def _is_quorum_connected(me: PaxosState, voters: list[MemberId], quorum: int, pe
 def _take_ballot(me: PaxosState, ranked: list[MemberId]) -> None:
     highest = max([me.term, *(reply.term for _, reply in me.replies.values())])
     next_round = highest // BALLOTS_PER_ROUND + 1
+    # Within a round, a better rank gets a higher ballot.
     ballot = next_round * BALLOTS_PER_ROUND + len(ranked) - 1 - ranked.index(me.member)
     prepare.start(me, ballot, tuple(member for member in me.replies if member in ranked or member in me.requesters))
 
@@ -159,7 +160,10 @@ def start_handover(me: PaxosState) -> None:
 
 
 def _is_taking_over(me: PaxosState) -> bool:
-    return me.handover is not None and me.handover[0] == me.term and me.now_ms < me.handover[1]
+    if me.handover is None:
+        return False
+    ballot, deadline_ms = me.handover
+    return ballot == me.term and me.now_ms < deadline_ms
 
 
 def _check_handover(me: PaxosState) -> None:

@@ -74,7 +74,7 @@ class PaxosEngine(PaxosState, Engine):
         role = self.role
         match message:
             case BallotRequest() | Prepare() if self._is_removed(sender) and message.end <= self.log_end:
-                pass  # Ignore a non-member, unless its log is newer and so may contain its addition.
+                pass  # Ignore a non-member, unless its log is newer and so may contain the entry that adds it.
             case BallotRequest():
                 ballot_election.on_request(self, sender)
             case BallotReply():
@@ -82,7 +82,7 @@ class PaxosEngine(PaxosState, Engine):
             case Prepare():
                 prepare.on_prepare(self, sender, message)
             case SuffixRequest():
-                prepare.on_fetch(self, sender, message)
+                prepare.on_suffix_request(self, sender, message)
             case Promise() if isinstance(role, Proposer) and message.term == self.term:
                 prepare.on_promise(self, role, sender, message)
             case Suffix() if isinstance(role, Proposer) and message.term == self.term:

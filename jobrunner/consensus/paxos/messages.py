@@ -35,7 +35,7 @@ class Prepare(LogReport, frozen=True, tag=23):
 class Promise(LogReport, frozen=True, tag=24):
     """A durable promise. The sender's log cannot change until it hears of a leader or a higher ballot."""
 
-    decided: Count
+    decided: Count  # The sender's commit index.
 
 
 class SuffixRequest(ConsensusMessage, frozen=True, tag=25):

@@ -57,7 +57,7 @@ def _has_promised(me: PaxosState, candidate: MemberId) -> bool:
     return me.vote == candidate and me.leader is None and me.log.last_term < me.term
 
 
-def on_fetch(me: PaxosState, sender: MemberId, message: SuffixRequest) -> None:
+def on_suffix_request(me: PaxosState, sender: MemberId, message: SuffixRequest) -> None:
     if message.term != me.term or not _has_promised(me, sender) or me.installing:
         return
     me.role = Acceptor(me.election_deadline())

@@ -1,4 +1,4 @@
-"""Elections: pre-vote, vote and leader stickiness.
+"""Elections: pre-vote, vote and leader stickiness (a member with a live leader refuses to elect another).
 
 The candidate's configuration determines who votes, not the voter's. A promoted learner therefore votes even if it does
 not yet know of its promotion. A member responds to an unknown candidate only if the candidate's log is newer, because
@@ -89,7 +89,7 @@ def on_leader_gone(me: RaftState, member: MemberId) -> None:
     if isinstance(role, Follower) and role.leader == member and not role.disconnected:
         role.disconnected = True
         me.quick_election_until_ms = me.now_ms + me.settings.election_ms
-        role.deadline_ms = min(role.deadline_ms, me.soon_ms())
+        role.deadline_ms = min(role.deadline_ms, me.early_deadline())
 
 
 def start_election(me: RaftState, *, transfer: bool = False) -> None:
@@ -121,7 +121,7 @@ def enter_higher_term(me: RaftState, sender: MemberId, message: ElectionMessage)
     me.become_follower(None)  # Step down first, so that a leader records acknowledgements under the old term.
     me.enter_term(message.term)
     if was_pre_candidate and isinstance(message, PreVoteReply):
-        me.role = Follower(me.soon_ms())  # Rejected only for a stale term, so retry soon.
+        me.role = Follower(me.early_deadline())  # Rejected only for a stale term, so retry soon.
     return True
 
 
@@ -153,7 +153,7 @@ def on_pre_vote_request(me: RaftState, sender: MemberId, message: PreVoteRequest
         if granted:  # Two simultaneous candidates would split the vote.
             role.deadline_ms = max(role.deadline_ms, me.election_deadline())
     elif isinstance(role, Follower) or (isinstance(role, PreCandidate) and role.donor is None):
-        # This member may reach a majority that the sender cannot. Give the sender a head start.
+        # This member may reach a majority that the sender cannot. Campaign soon, but let the sender try first.
         heartbeat_ms = me.settings.heartbeat_ms
         role.deadline_ms = min(role.deadline_ms, me.now_ms + me.rng.randint(heartbeat_ms, 3 * heartbeat_ms))
 
@@ -165,7 +165,7 @@ def on_pre_vote_reply(me: RaftState, sender: MemberId, message: PreVoteReply) ->
     if message.missing is not None:
         _copy_from_donor(me, role, sender, message)
         return
-    if message.granted != (message.term == me.term + 1):
+    if message.granted != (message.term == me.term + 1):  # A reply to an earlier pre-vote.
         return
     role.votes.setdefault(sender, message.granted)
     if may_campaign(me):
@@ -216,7 +216,6 @@ def on_vote_reply(me: RaftState, sender: MemberId, message: VoteReply) -> None:
 
 
 def count_own_vote(me: RaftState, role: Candidate) -> None:
-    """Count the candidate's own vote if it is durable."""
     if me.has_durable_own_vote:
         role.votes[me.member] = True
         count_votes(me, role)

@@ -24,9 +24,9 @@ from jobrunner.consensus.storage.snapshot_store import StoredSnapshot
 from jobrunner.consensus.storage.store import LogStore
 from jobrunner.support.system.clock import Clock, DurationCounts
 
-SLOW_SECONDS = 0.004
+SLOW_SYNC_S = 0.004
 THREAD_SAVES_MAX = 64  # Cap on the number of saves sent to the thread after a slow one.
-LOOP_BYTES_MAX = 262_144
+LOOP_SAVE_BYTES_MAX = 262_144  # Larger saves use the thread.
 
 
 class DurableSave(msgspec.Struct, frozen=True):
@@ -62,6 +62,7 @@ class LogWriter:
         self._next_thread_saves = 1
         self._queued = 0  # Unfinished work in the thread. The loop must not write until it is 0.
         self._loop = asyncio.get_running_loop()
+        # Each item is a save with its messages, an index for `drop_prefix`, or None to stop the thread.
         self._work: queue.SimpleQueue[tuple[SaveRequest, tuple[OutgoingMessage, ...]] | int | None] = (
             queue.SimpleQueue()
         )
@@ -74,7 +75,7 @@ class LogWriter:
             self._queued += 1
             self._work.put((save, after))
             return None
-        if self._write(save) < SLOW_SECONDS:
+        if self._write(save) < SLOW_SYNC_S:
             self._next_thread_saves = 1
         else:
             self._thread_saves_left = self._next_thread_saves
@@ -98,7 +99,7 @@ class LogWriter:
         if self._thread_saves_left:
             self._thread_saves_left -= 1
             return True
-        return sum(entry.size for entry in save.entries) > LOOP_BYTES_MAX
+        return sum(entry.size for entry in save.entries) > LOOP_SAVE_BYTES_MAX
 
     def _run_thread(self) -> None:
         while (work := self._work.get()) is not None:

@@ -43,7 +43,7 @@ _FRAME = struct.Struct("<4sIII")
 _CRC = struct.Struct("<I")
 _FRAME_MAGIC = b"JRF1"
 HEADER_BYTES = _HEADER.size + _CRC.size
-FRAME_BYTES = _FRAME.size + _CRC.size
+FRAME_BYTES = _FRAME.size + _CRC.size  # Size of a frame without its payload.
 
 
 class _LogRecord(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True):
@@ -67,7 +67,7 @@ class SegmentHeader(msgspec.Struct, frozen=True):
 class LogFrame(msgspec.Struct, frozen=True):
     offset: int
     length: int  # Length of the whole frame.
-    check: int
+    check: int  # CRC of the payload.
     save: SaveRequest
 
 
@@ -124,7 +124,7 @@ def read_frames(data: bytes, header: SegmentHeader, *, path: str, is_last: bool)
     seed = header.seed
     while offset < len(data):
         length = check_frame(data, offset, header)
-        if length is None and end_of(data, offset) == offset:
+        if length is None and end_of_nonzero(data, offset) == offset:
             return  # Only zeros follow. If frames were lost here, the next segment's seed will not match.
         if length is None:
             if not (is_last and _is_torn(data, offset, header) and not _frame_follows(data, offset, header)):
@@ -139,12 +139,12 @@ def read_frames(data: bytes, header: SegmentHeader, *, path: str, is_last: bool)
         seed = check
 
 
-def end_of(data: bytes, offset: int) -> int:
+def end_of_nonzero(data: bytes, offset: int) -> int:
     """Return the position after the last non-zero byte, or `offset` if only zeros follow."""
     return offset + len(data[offset:].rstrip(b"\0"))
 
 
-def _head_length(data: bytes, offset: int, header: SegmentHeader) -> int | None:
+def _declared_length(data: bytes, offset: int, header: SegmentHeader) -> int | None:
     """Return the length of the frame at `offset`, or None if its head is corrupt."""
     if offset + FRAME_BYTES > len(data):
         return None
@@ -157,7 +157,7 @@ def _head_length(data: bytes, offset: int, header: SegmentHeader) -> int | None:
 
 def check_frame(data: bytes, offset: int, header: SegmentHeader) -> int | None:
     """Return the length of the frame at `offset`, or None if any part of it is corrupt."""
-    length = _head_length(data, offset, header)
+    length = _declared_length(data, offset, header)
     if length is None or offset + length > len(data):
         return None
     _, _, seed, check = _FRAME.unpack_from(data, offset)
@@ -170,10 +170,10 @@ def _is_torn(data: bytes, offset: int, header: SegmentHeader) -> bool:
     """Return whether the bytes from `offset` on could be a single partially written frame."""
     if offset + FRAME_BYTES > len(data):
         return True
-    length = _head_length(data, offset, header)
+    length = _declared_length(data, offset, header)
     if length is not None and offset + length > len(data):
         return True
-    written_end = end_of(data, offset)
+    written_end = end_of_nonzero(data, offset)
     if length is not None and offset + length < written_end:
         return False
     start = offset
@@ -238,15 +238,15 @@ class FrameIndex:
     """Index of entry positions: parallel arrays with one item per frame, sorted by first entry index."""
 
     def __init__(self) -> None:
-        self.firsts = array("Q")
-        self.numbers = array("I")
+        self.first_indexes = array("Q")
+        self.segment_numbers = array("I")
         self.offsets = array("Q")
         self.lengths = array("Q")
 
     def add(self, first: int, number: int, offset: int, length: int) -> None:
         """Add a frame. Its entries replace all entries from `first` on."""
-        kept_count = len(self.firsts)
-        while kept_count and self.firsts[kept_count - 1] >= first:
+        kept_count = len(self.first_indexes)
+        while kept_count and self.first_indexes[kept_count - 1] >= first:
             kept_count -= 1
         for column, value in zip(self._columns(), (first, number, offset, length), strict=True):
             del column[kept_count:]
@@ -254,10 +254,10 @@ class FrameIndex:
 
     def drop_segment(self, number: int) -> None:
         dropped_count = 0
-        while dropped_count < len(self.numbers) and self.numbers[dropped_count] <= number:
+        while dropped_count < len(self.segment_numbers) and self.segment_numbers[dropped_count] <= number:
             dropped_count += 1
         for column in self._columns():
             del column[:dropped_count]
 
     def _columns(self) -> "tuple[array[int], array[int], array[int], array[int]]":
-        return self.firsts, self.numbers, self.offsets, self.lengths
+        return self.first_indexes, self.segment_numbers, self.offsets, self.lengths

@@ -93,7 +93,6 @@ def newest_snapshot(files: FileSystem, directory: str) -> StoredSnapshot | None:
 
 
 def list_snapshots(files: FileSystem, directory: str) -> list[int]:
-    """Return the indexes of all snapshots in ascending order."""
     names = [name.removesuffix(SUFFIX) for name in files.list(directory) if name.endswith(SUFFIX)]
     return sorted(int(name) for name in names if name.isdigit())
 

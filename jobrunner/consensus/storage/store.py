@@ -56,7 +56,7 @@ from jobrunner.consensus.storage.segment import (
     decode_payload,
     encode_frame,
     encode_header,
-    end_of,
+    end_of_nonzero,
     read_frames,
 )
 from jobrunner.consensus.storage.snapshot_store import StoredSnapshot, newest_snapshot, write_snapshot
@@ -156,7 +156,7 @@ class LogStore:
         self.directory = directory
         self.identity = identity
         self.state = HardState(0, None, 0)  # As last written.
-        # `open` loads it. After that, only the Raft or Paxos engine changes it.
+        # `open` loads the log. After that, only the Raft or Paxos engine changes it.
         self.log = Log(read_older=self.read, cache_bytes_max=settings.cache_bytes_max)
         self.snapshot: StoredSnapshot | None = None  # The latest snapshot when the directory was opened.
         self._settings = settings
@@ -215,14 +215,14 @@ class LogStore:
         while first <= last:
             with self._frames_lock:
                 frames = self._frames
-                position = bisect_right(frames.firsts, first) - 1
+                position = bisect_right(frames.first_indexes, first) - 1
                 assert position >= 0, (first, "is not stored")
-                if position + 1 < len(frames.firsts):
-                    end = frames.firsts[position + 1]
+                if position + 1 < len(frames.first_indexes):
+                    end = frames.first_indexes[position + 1]
                 else:
                     end = self._next_index
                 assert first < end, (first, "is not stored")
-                segment = self._segments[frames.numbers[position] - self._segments[0].number]
+                segment = self._segments[frames.segment_numbers[position] - self._segments[0].number]
                 offset = frames.offsets[position]
                 length = frames.lengths[position]
             for entry in self._read_frame(segment, offset, length).entries:
@@ -369,7 +369,7 @@ class LogStore:
         for frame in read_frames(data, header, path=path, is_last=is_last):
             self._check_record(frame, log, path)
             if frame.save.entries:
-                self._truncate_before(frame.save.entries[0].index)
+                self._truncate_from(frame.save.entries[0].index)
             for entry in frame.save.entries:
                 log.append(entry)
             log.mark_loaded()
@@ -378,12 +378,11 @@ class LogStore:
         if segment.size == HEADER_BYTES:
             raise CorruptData(f"{path}: the log segment holds no record", path=path, offset=HEADER_BYTES)
         if is_last and segment.size < len(data):
-            if end_of(data, segment.size) > segment.size:
+            if end_of_nonzero(data, segment.size) > segment.size:
                 logger.warning("%s: truncated a torn record at offset %d", path, segment.size)
             file.truncate(segment.size)
 
-    def _truncate_before(self, first: int) -> None:
-        """Truncate the log so that the next entry has index `first`."""
+    def _truncate_from(self, first: int) -> None:
         log = self.log
         if first < log.first_index:  # The replaced entries and their predecessors were in a deleted segment.
             log.reset(first - 1, None)
@@ -505,7 +504,6 @@ class WriteGuard:
 
 @contextmanager
 def storage_errors(path: str) -> Iterator[None]:
-    """Convert OSError to StorageFailed."""
     try:
         yield
     except OSError as error:

@@ -31,18 +31,18 @@ BATCH_ROWS = 1 << 17
 _BYTES_MAX = (1 << 31) - 1  # The size limit of a column with 32-bit offsets.
 _BINARY = pa.binary()
 _SHORT_TEXT_CHARS = 48
-_COMMON_DAYS = 36_525  # The `date` objects for this many days since 1970 are created once and shared.
+_CACHED_DAYS = 36_525  # The `date` objects for this many days since 1970 are created once and shared.
 _SHARED_DATES_ROWS_MIN = 512  # Building the shared dates does not pay off for shorter columns.
 EXACT = Context(prec=MAX_PREC, Emin=MIN_EMIN, Emax=MAX_EMAX)  # The default context rounds to 28 digits.
 _EPOCH = datetime(1970, 1, 1, tzinfo=UTC)
 _FIRST_DAY, _END_DAY = np.datetime64("0001-01-01"), np.datetime64("10000-01-01")  # The range of Python's dates.
-_TYPES = {np.dtype(kind): pa.from_numpy_dtype(kind) for kind in (np.int32, np.int64, np.uint64, np.float64)}
+_TYPE_BY_DTYPE = {np.dtype(kind): pa.from_numpy_dtype(kind) for kind in (np.int32, np.int64, np.uint64, np.float64)}
 
 
 def number_column(values: np.ndarray) -> pa.Array:
     """Wrap a numpy array (int32, int64, uint64 or float64) as a zero-copy column."""
     values = np.ascontiguousarray(values)
-    return pa.Array.from_buffers(_TYPES[values.dtype], len(values), [None, pa.py_buffer(values)])
+    return pa.Array.from_buffers(_TYPE_BY_DTYPE[values.dtype], len(values), [None, pa.py_buffer(values)])
 
 
 def array_of(values: np.ndarray, data_type: pa.DataType, valid: Mask | None = None) -> pa.Array:
@@ -81,8 +81,8 @@ def validity(array: pa.Array) -> Mask | None:
 
 def struct_of(columns: Mapping[str, pa.Array], length: int) -> pa.StructArray:
     """Return a struct array without nulls. Unlike `from_arrays`, this keeps the length if there are no columns."""
-    kind = pa.struct([(str.__str__(name), column.type) for name, column in columns.items()])
-    return pa.Array.from_buffers(kind, length, [None], children=list(columns.values()))
+    data_type = pa.struct([(str.__str__(name), column.type) for name, column in columns.items()])
+    return pa.Array.from_buffers(data_type, length, [None], children=list(columns.values()))
 
 
 def batch_of(
@@ -114,8 +114,8 @@ def pieces(sizes: Integers, bytes_max: int, *, rows_max: int = BATCH_ROWS) -> It
     start = 0
     while start < len(ends):
         bytes_before = ends[start] - sizes[start]
-        fitting = int(np.searchsorted(ends, bytes_before + bytes_max, side="right"))
-        stop = min(max(fitting, start + 1), start + rows_max)
+        fitting_end = int(np.searchsorted(ends, bytes_before + bytes_max, side="right"))
+        stop = min(max(fitting_end, start + 1), start + rows_max)
         yield slice(start, stop)
         start = stop
 
@@ -218,15 +218,15 @@ def python_values(column: pa.Array | pa.ChunkedArray) -> list[Any]:
 
     The result does not depend on whether pandas is installed, although pyarrow would use it for nanoseconds.
     """
-    kind = in_microseconds(column.type)
+    data_type = in_microseconds(column.type)
     try:
-        if kind == column.type:
+        if data_type == column.type:
             microsecond_column = column
         else:
-            microsecond_column = column.cast(kind)
+            microsecond_column = column.cast(data_type)
         values: list[Any] = _fast_values(microsecond_column) or microsecond_column.to_pylist()
-        if kind.num_fields and contains_type(kind, is_tensor):
-            return [with_typed_lists(value, kind, is_tensor) for value in values]
+        if data_type.num_fields and contains_type(data_type, is_tensor):
+            return [with_typed_lists(value, data_type, is_tensor) for value in values]
         return values
     except UnicodeDecodeError:
         return list(map(_with_surrogates, microsecond_column))
@@ -236,17 +236,17 @@ def python_values(column: pa.Array | pa.ChunkedArray) -> list[Any]:
 
 def _fast_values(column: pa.Array | pa.ChunkedArray) -> list[Any] | None:
     """Convert a column as `to_pylist` does, which is much slower for some types. Return None to fall back to it."""
-    kind = column.type
+    data_type = column.type
     convert: Callable[[pa.Array], list[Any] | None]
-    if pa.types.is_decimal128(kind):
+    if pa.types.is_decimal128(data_type):
         convert = _decimals
-    elif is_tensor(kind):
+    elif is_tensor(data_type):
         convert = _tensors
-    elif pa.types.is_date32(kind):
+    elif pa.types.is_date32(data_type):
         convert = _dates
-    elif pa.types.is_timestamp(kind):
+    elif pa.types.is_timestamp(data_type):
         convert = _datetimes
-    elif (pa.types.is_integer(kind) or pa.types.is_floating(kind)) and not column.null_count:
+    elif (pa.types.is_integer(data_type) or pa.types.is_floating(data_type)) and not column.null_count:
         convert = _numbers
     else:
         return None
@@ -256,11 +256,11 @@ def _fast_values(column: pa.Array | pa.ChunkedArray) -> list[Any] | None:
         column = pa.concat_arrays(column.chunks)
     if not column.null_count:
         return convert(column)
-    present = convert(column.drop_null())
-    if present is None:
+    non_null_values = convert(column.drop_null())
+    if non_null_values is None:
         return None
     values = np.full(len(column), None)
-    values[numbers_of(column.is_valid()).view(bool)] = _object_array(present)
+    values[numbers_of(column.is_valid()).view(bool)] = _object_array(non_null_values)
     return cast("list[Any]", values.tolist())
 
 
@@ -269,7 +269,7 @@ def _object_array(values: list[Any]) -> np.ndarray:
 
 
 class Float32List(list[float]):
-    """A vector that passes through a sort or a join as a Python list, and is then written as float32 again."""
+    """A list that came from a float32 vector. The class marks it, so that it is written as float32 again."""
 
 
 def with_typed_lists(value: Any, data_type: pa.DataType, is_wanted: Callable[[pa.DataType], bool]) -> Any:
@@ -302,7 +302,7 @@ def _numbers(column: pa.Array) -> list[Any]:
 
 def _decimals(column: pa.Array) -> list[Any]:
     """Convert each distinct value only once. Decimals are immutable, so rows can share them."""
-    words = np.frombuffer(column.buffers()[1], np.int64, 2 * len(column), 16 * column.offset)
+    words = np.frombuffer(column.buffers()[1], np.int64, 2 * len(column), 16 * column.offset)  # Two words per value.
     low = words[::2]
     high = words[1::2]
     if not np.array_equal(high, low >> 63):  # Some value needs more than 64 bits.
@@ -319,16 +319,16 @@ def _decimals(column: pa.Array) -> list[Any]:
 
 def _dates(column: pa.Array) -> list[Any] | None:
     days = stored(column, np.int32)
-    if len(days) >= _SHARED_DATES_ROWS_MIN and days.min() >= 0 and days.max() < _COMMON_DAYS:
-        return cast("list[Any]", _common_dates().take(days).tolist())
+    if len(days) >= _SHARED_DATES_ROWS_MIN and days.min() >= 0 and days.max() < _CACHED_DAYS:
+        return cast("list[Any]", _cached_dates().take(days).tolist())
     if not _fit_python_dates(days, "D"):
         return None
     return cast("list[Any]", days.astype("M8[D]").tolist())
 
 
 @cache
-def _common_dates() -> np.ndarray:
-    return np.arange(_COMMON_DAYS).astype("M8[D]").astype(object)
+def _cached_dates() -> np.ndarray:
+    return np.arange(_CACHED_DAYS).astype("M8[D]").astype(object)
 
 
 def _datetimes(column: pa.Array) -> list[Any] | None:
@@ -476,10 +476,10 @@ def binary_contents(column: pa.Array) -> tuple[Bytes, Integers]:
 
 def binary_spans(data: bytes | bytearray | Bytes, starts: Integers, ends: Integers) -> pa.Array:
     """Return the binary column whose row i is data[starts[i]:ends[i]]. The spans must be in order and not overlap."""
-    cuts = np.zeros(2 * len(starts) + 1, np.int32)  # The offsets of alternating gaps and spans.
-    cuts[1::2] = starts
-    cuts[2::2] = ends
-    return wrap_binary(data, cuts).take(number_column(np.arange(1, len(cuts), 2, dtype=np.int32)))
+    offsets = np.zeros(2 * len(starts) + 1, np.int32)  # The offsets of alternating gaps and spans.
+    offsets[1::2] = starts
+    offsets[2::2] = ends
+    return wrap_binary(data, offsets).take(number_column(np.arange(1, len(offsets), 2, dtype=np.int32)))
 
 
 def binary_scalar(value: bytes, data_type: pa.DataType = _BINARY) -> pa.Scalar:

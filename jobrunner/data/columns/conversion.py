@@ -14,6 +14,7 @@ from jobrunner.data.columns.types import (
     NUMBERS,
     ColumnTypeError,
     Family,
+    child_path_of,
     children,
     contains_type,
     family,
@@ -21,7 +22,6 @@ from jobrunner.data.columns.types import (
     is_list,
     is_nested,
     is_tensor,
-    path_below,
     plain_type,
 )
 from jobrunner.support.system.imports import pc
@@ -37,11 +37,11 @@ class UnknownField(ColumnTypeError):
 
 def conform_batch(batch: pa.RecordBatch, schema: pa.Schema, constants: Mapping[str, pa.Scalar] = {}) -> pa.RecordBatch:
     """Return a batch with exactly this schema. `constants` fill the columns that it lacks. Raises ColumnTypeError."""
-    present = dict(zip(batch.schema.names, batch.columns, strict=True))
+    batch_columns = dict(zip(batch.schema.names, batch.columns, strict=True))
     columns = []
     for field in schema:
-        if field.name in present:
-            column = present[field.name]
+        if field.name in batch_columns:
+            column = batch_columns[field.name]
         elif field.name in constants:
             column = pa.repeat(constants[field.name], len(batch))
         else:
@@ -53,23 +53,23 @@ def conform_batch(batch: pa.RecordBatch, schema: pa.Schema, constants: Mapping[s
 def conform(column: pa.Array, target: pa.DataType, path: str = "", *, is_stored: bool = False) -> pa.Array:
     """Convert an array to an Arrow type. Missing fields become null. Raises ColumnTypeError.
 
-    Only conversions within a family of types or between numbers are allowed, so text is not parsed and numbers are not
-    formatted. They must be exact, except that floats are rounded to a narrower float.
+    Only conversions within a `Family` of types or between numbers are allowed, so text is not parsed and numbers are
+    not formatted. Conversions must be exact, except that floats are rounded to a narrower float.
 
     is_stored: `target` is the declared type of a file's column, as in a table's schema. Other fields are then dropped,
                nulls are not checked, and any of Arrow's casts is allowed, such as from bytes to text.
     """
-    kind = column.type
-    if kind == target and (is_stored or _allows_nulls(target)):
+    data_type = column.type
+    if data_type == target and (is_stored or _allows_nulls(target)):
         return column
     try:
-        if pa.types.is_null(kind):
+        if pa.types.is_null(data_type):
             return pa.nulls(len(column), target)
-        if isinstance(kind, _ENCODINGS) or isinstance(target, _ENCODINGS):
+        if isinstance(data_type, _ENCODINGS) or isinstance(target, _ENCODINGS):
             return _conform_encoded(column, target, path, is_stored=is_stored)
-        if pa.types.is_union(target) and not pa.types.is_union(kind):
+        if pa.types.is_union(target) and not pa.types.is_union(data_type):
             return _as_union(column, target, path)
-        if is_nested(kind) and is_nested(target) and family(kind) is family(target):
+        if is_nested(data_type) and is_nested(target) and family(data_type) is family(target):
             return _conform_nested(column, target, path, is_stored=is_stored)
         return _conform_scalars(column, target, path, is_stored=is_stored)
     except pa.ArrowException as error:
@@ -77,15 +77,15 @@ def conform(column: pa.Array, target: pa.DataType, path: str = "", *, is_stored:
 
 
 def _conform_encoded(column: pa.Array, target: pa.DataType, path: str, *, is_stored: bool) -> pa.Array:
-    kind = column.type
+    data_type = column.type
     convert = partial(conform, path=path, is_stored=is_stored)
-    if pa.types.is_dictionary(kind):
+    if pa.types.is_dictionary(data_type):
         if pa.types.is_dictionary(target) and (is_stored or target.ordered):  # The categories keep their order.
             categories = convert(column.dictionary, target.value_type)
             indices = column.indices.cast(target.index_type)
             return pa.DictionaryArray.from_arrays(indices, categories, ordered=target.ordered)
         return convert(in_plain_layout(column.dictionary).take(column.indices), target)
-    if pa.types.is_run_end_encoded(kind):
+    if pa.types.is_run_end_encoded(data_type):
         positions = np.arange(column.offset, column.offset + len(column))
         runs = np.searchsorted(numbers_of(column.run_ends), positions, side="right")
         return convert(in_plain_layout(column.values).take(number_column(runs)), target)
@@ -95,15 +95,15 @@ def _conform_encoded(column: pa.Array, target: pa.DataType, path: str, *, is_sto
         return convert(column, target.value_type).dictionary_encode().cast(target)
     if pa.types.is_run_end_encoded(target):
         return pc.run_end_encode(convert(column, target.value_type), run_end_type=target.run_end_type)
-    if isinstance(kind, pa.BaseExtensionType):
+    if isinstance(data_type, pa.BaseExtensionType):
         if not is_stored:
-            raise _wrong_family(column, target, path)
+            raise _type_mismatch_error(column, target, path)
         return convert(column.storage, target)
-    if target.extension_name == "arrow.uuid" and family(kind) is Family.TEXT:  # `capture_rows` converts UUIDs to text.
+    if target.extension_name == "arrow.uuid" and family(data_type) is Family.TEXT:  # Rows hold UUIDs as text.
         column = _uuid_bytes(column, path)
-    if target.extension_name == "arrow.bool8" and pa.types.is_boolean(kind):
+    if target.extension_name == "arrow.bool8" and pa.types.is_boolean(data_type):
         column = column.cast(pa.int8())
-    if is_tensor(target) and is_list(kind) and is_list(kind.value_type):
+    if is_tensor(target) and is_list(data_type) and is_list(data_type.value_type):
         column = _flat_tensors(column, target, path)
     return pa.ExtensionArray.from_storage(target, convert(column, target.storage_type))
 
@@ -135,14 +135,14 @@ def without_unused_categories(batch: pa.RecordBatch) -> pa.RecordBatch:
 
 
 def _trim_dictionaries(column: pa.Array) -> pa.Array:
-    kind = column.type
-    if pa.types.is_dictionary(kind) and not kind.ordered:
+    data_type = column.type
+    if pa.types.is_dictionary(data_type) and not data_type.ordered:
         used = column.indices.unique().drop_null().sort()
         if len(used) < len(column.dictionary):
-            indices = pc.index_in(column.indices, used).cast(kind.index_type)
+            indices = pc.index_in(column.indices, used).cast(data_type.index_type)
             return pa.DictionaryArray.from_arrays(indices, column.dictionary.take(used))
-    if is_nested(kind) and contains_type(kind, pa.types.is_dictionary):
-        return with_child_arrays(column, kind, list(map(_trim_dictionaries, child_arrays(column))))
+    if is_nested(data_type) and contains_type(data_type, pa.types.is_dictionary):
+        return with_child_arrays(column, data_type, list(map(_trim_dictionaries, child_arrays(column))))
     return column
 
 
@@ -178,12 +178,12 @@ def _conform_fields(column: pa.StructArray, target: pa.StructType, path: str, *,
     unmatched = {field.name: child for field, child in zip(column.type, arrays, strict=True)}
     columns = []
     for field in target:
-        name = path_below(path, field.name)
+        name = child_path_of(path, field.name)
         columns.append(conform(unmatched.pop(field.name, pa.nulls(len(column))), field.type, name, is_stored=is_stored))
         if not (field.nullable or is_stored) and columns[-1].null_count > column.null_count:
             raise field_error(name, "it is missing or None, but the schema does not allow nulls")
     if unmatched and not is_stored:
-        unknown = path_below(path, next(iter(unmatched)))
+        unknown = child_path_of(path, next(iter(unmatched)))
         raise UnknownField(f"field {unknown!r}: the schema has no such field, only {[field.name for field in target]}")
     return columns
 
@@ -232,7 +232,7 @@ def _as_union(column: pa.Array, target: pa.UnionType, path: str) -> pa.Array:
 
     A Python value does not record the member that it came from, so exactly one member must match.
     """
-    matches = [number for number, member in enumerate(target) if _are_one_family(member.type, column.type)]
+    matches = [number for number, member in enumerate(target) if _are_same_family(member.type, column.type)]
     if len(matches) != 1:
         problem = f"{column.type}{_example(column)} matches {len(matches)} members of the union {target}"
         raise field_error(path, f"{problem}; drop() the column, or convert it to one type with jr.apply()")
@@ -255,8 +255,8 @@ def _conform_scalars(column: pa.Array, target: pa.DataType, path: str, *, is_sto
     target_family = family(target)
     is_float_to_decimal = source_family is Family.FLOAT and target_family is Family.DECIMAL
     are_numbers = {source_family, target_family} <= NUMBERS and not is_float_to_decimal
-    if not (are_numbers or is_stored or _are_one_family(column.type, target)):
-        raise _wrong_family(column, target, path)
+    if not (are_numbers or is_stored or _are_same_family(column.type, target)):
+        raise _type_mismatch_error(column, target, path)
     if not are_numbers:
         return cast_bytes(column, target)
     if target_family is Family.FLOAT:
@@ -287,23 +287,23 @@ def _conform_decimals(column: pa.Array, target: pa.DataType, path: str) -> pa.Ar
 
 def _example(column: pa.Array) -> str:
     """Return the part of a message that shows a column's first value, if it has one."""
-    present = column.drop_null()
-    if not len(present):
+    non_null = column.drop_null()
+    if not len(non_null):
         return ""
     try:
-        shown = present[0].as_py()
+        shown = non_null[0].as_py()
     except (ValueError, OverflowError):
         shown = column.type
     return f" such as {shown!r:.100}"
 
 
-def _are_one_family(data_type: pa.DataType, other: pa.DataType) -> bool:
+def _are_same_family(data_type: pa.DataType, other: pa.DataType) -> bool:
     if family(data_type) in (Family.LIST, Family.STRUCT, Family.OTHER):
         return bool(data_type == other)
     return family(data_type) is family(other)
 
 
-def _wrong_family(column: pa.Array, target: pa.DataType, path: str) -> ColumnTypeError:
+def _type_mismatch_error(column: pa.Array, target: pa.DataType, path: str) -> ColumnTypeError:
     return field_error(path, f"it is {column.type}{_example(column)}, but the schema has {target}")
 
 

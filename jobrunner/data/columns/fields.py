@@ -13,14 +13,14 @@ def as_row(record: Any) -> Fields | None:
 
     A dict is returned without a copy. A model's fields come from `model_dump()`, so excluded fields are omitted.
     """
-    kind: Any = type(record)
-    if kind is dict:
+    record_type: Any = type(record)
+    if record_type is dict:
         return record  # type: ignore[no-any-return]
     if isinstance(record, Mapping):
         return dict(record)
-    if hasattr(kind, "__dataclass_fields__"):
-        return {name: getattr(record, name) for name in _field_names(kind)}
-    if hasattr(kind, "model_dump"):
+    if hasattr(record_type, "__dataclass_fields__"):
+        return {name: getattr(record, name) for name in _field_names(record_type)}
+    if hasattr(record_type, "model_dump"):
         dumped = record.model_dump()
         if isinstance(dumped, dict):  # A root model may hold any value.
             return dumped
@@ -28,5 +28,5 @@ def as_row(record: Any) -> Fields | None:
 
 
 @lru_cache(maxsize=256)
-def _field_names(kind: Any) -> tuple[str, ...]:
-    return tuple(field.name for field in dataclasses.fields(kind))
+def _field_names(record_type: Any) -> tuple[str, ...]:
+    return tuple(field.name for field in dataclasses.fields(record_type))

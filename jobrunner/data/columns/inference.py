@@ -19,7 +19,7 @@ from jobrunner.data.columns.arrow import EXACT, NUMPY, NoPythonValue, decimal_co
 from jobrunner.data.columns.types import DIGITS_MAX, WIDE_DIGITS_MAX, ColumnTypeError
 from jobrunner.support.spec.column_types import SCALE, ColumnType, decimal_scale, merge_types
 
-NO_TEXT = (
+UNDECODABLE_TEXT = (
     "it contains undecodable input bytes, which only text and CSV output can preserve; set the encoding of the "
     "input (input.encoding), or replace them (input.errors = replace)"
 )
@@ -54,7 +54,7 @@ def type_of(values: Sequence[object]) -> ColumnType | None:
     return merge_types([_type_of_class(kind, [v for v in values if type(v) is kind]) for kind in ordered])
 
 
-def type_as_written(value: Decimal | datetime) -> pa.DataType:
+def literal_arrow_type(value: Decimal | datetime) -> pa.DataType:
     """Return the Arrow type of a literal in an expression, preserving its exact scale or UTC offset.
 
     Raises ColumnTypeError.
@@ -97,23 +97,23 @@ def _type_of_class(kind: type, values: Sequence[Any]) -> ColumnType | None:
         return _COLUMN_TYPE_BY_CLASS[kind]
     if kind is int:
         return _int_type(values)
-    present = [value for value in values if value is not None]
+    non_null = [value for value in values if value is not None]
     if kind is Decimal:
-        return _decimal_type(present)
+        return _decimal_type(non_null)
     if kind is datetime:
-        return merge_types(sorted(datetime_types(present)))
-    if kind is tuple and len(set(map(len, present))) == 1 and present[0]:
-        return _unless_any_none(["tuple", *map(type_of, zip(*present, strict=True))])
+        return merge_types(sorted(datetime_types(non_null)))
+    if kind is tuple and len(set(map(len, non_null))) == 1 and non_null[0]:
+        return _none_if_conflicting(["tuple", *map(type_of, zip(*non_null, strict=True))])
     if kind in (list, tuple):
-        return _unless_any_none(["list", type_of(list(chain.from_iterable(present)))])
+        return _none_if_conflicting(["list", type_of(list(chain.from_iterable(non_null)))])
     if kind is dict:
-        return _dict_type(present)
-    if items := _vector_item_type(present):
+        return _dict_type(non_null)
+    if items := _vector_item_type(non_null):
         return ["list", items]
-    return type_of(list(map(plain_value, present)))
+    return type_of(list(map(plain_value, non_null)))
 
 
-def _unless_any_none(kind: list[Any]) -> ColumnType | None:
+def _none_if_conflicting(kind: list[Any]) -> ColumnType | None:
     return None if None in kind else kind
 
 
@@ -124,7 +124,7 @@ def _dict_type(values: Sequence[dict[Any, Any]]) -> ColumnType | None:
     try:
         "".join(names).encode()
     except UnicodeError as error:
-        raise ColumnTypeError(NO_TEXT) from error
+        raise ColumnTypeError(UNDECODABLE_TEXT) from error
     if len(names) > _NAMES_MAX:
         raise ColumnTypeError(f"dicts with more than {_NAMES_MAX} distinct keys; use a list of pairs instead")
     fields = {name: type_of([value.get(name) for value in values]) for name in sorted(names)}
@@ -180,12 +180,12 @@ def _datetime_type(zone: Any) -> str:
     return f"datetime {name}"
 
 
-PLAIN = {*_COLUMN_TYPE_BY_CLASS, int, Decimal, datetime, tuple, list, dict}
+PLAIN_CLASSES = {*_COLUMN_TYPE_BY_CLASS, int, Decimal, datetime, tuple, list, dict}
 
 
 def plain_value(value: Any) -> Any:
     """Convert a subclass instance or a third-party scalar or array to a built-in type. Raises ColumnTypeError."""
-    if type(value) in PLAIN:
+    if type(value) in PLAIN_CLASSES:
         return value
     if getattr(value, "nanosecond", 0) or (isinstance(value, timedelta) and getattr(value, "nanoseconds", 0)):
         raise ColumnTypeError(f"{value!r} has nanoseconds; datetimes have microseconds, so round it")
@@ -201,7 +201,7 @@ def plain_value(value: Any) -> Any:
                 converted = from_numpy(value)
             else:
                 converted = convert()
-            if type(converted) in PLAIN:
+            if type(converted) in PLAIN_CLASSES:
                 return converted
     except NoPythonValue as error:
         raise ColumnTypeError(str(error)) from error
@@ -222,12 +222,12 @@ def _vector_item_type(values: Sequence[Any]) -> str | None:
     return None
 
 
-def _datetime(value: datetime) -> datetime:
+def _plain_datetime(value: datetime) -> datetime:
     return datetime.combine(value.date(), value.timetz(), value.tzinfo)
 
 
 _CONVERTERS_BY_BASE_CLASS: tuple[tuple[type, Callable[[Any], Any]], ...] = (
     (str, str.__str__), (int, int), (float, float), (bytes, bytes), (bytearray, bytes), (Decimal, Decimal),
-    (datetime, _datetime), (tuple, tuple), (list, list), (dict, dict),
+    (datetime, _plain_datetime), (tuple, tuple), (list, list), (dict, dict),
     (timedelta, lambda value: timedelta(value.days, value.seconds, value.microseconds)),
 )  # fmt: skip

@@ -16,7 +16,7 @@ from jobrunner.data.columns.types import children, with_fields
 from jobrunner.support.errors import SpecError
 
 FieldPath = tuple[str | int, ...]  # The names or positions that lead from a column to a nested field.
-ColumnMetadata = dict[tuple[FieldPath, bytes], bytes]
+ColumnMetadata = dict[tuple[FieldPath, bytes], bytes]  # Maps (field path, metadata key) to the metadata value.
 
 _FEATURE = ((), b"jobrunner:feature")
 _GEOMETRY = ((), b"jobrunner:geometry")
@@ -49,7 +49,7 @@ def metadata_of(schema: pa.Schema) -> dict[str, ColumnMetadata]:
     return columns
 
 
-def has_meaning(column: ColumnMetadata) -> bool:
+def has_semantic_metadata(column: ColumnMetadata) -> bool:
     """Return whether a column's values cannot be interpreted without its metadata."""
     return any(key in _DESCRIPTIONS_BY_KEY for _, key in column)
 
@@ -103,7 +103,7 @@ def common_metadata(name: str, sources: Sequence[tuple[str, ColumnMetadata]]) ->
         meaning = _DESCRIPTIONS_BY_KEY.get(entry[1])
         origins = {column[entry]: origin for origin, column in sources if entry in column}
         first, *others = origins
-        differing = [origins[value] for value in others if _comparable(value) != _comparable(first)]
+        differing = [origins[value] for value in others if _normalize_metadata(value) != _normalize_metadata(first)]
         lacking = [origin for origin, column in sources if entry not in column]
         if meaning and differing:
             raise SpecError(
@@ -117,7 +117,7 @@ def common_metadata(name: str, sources: Sequence[tuple[str, ColumnMetadata]]) ->
     return common
 
 
-def _comparable(value: bytes) -> object:
+def _normalize_metadata(value: bytes) -> object:
     """Normalize metadata for comparison, dropping details that vary by writer, such as an EPSG code's description."""
 
     def normalize(fields: dict[str, Any]) -> object:

@@ -36,7 +36,7 @@ class RefilledList(TaskError):
     """A map or reduce function yielded the same list object, with new contents, as several pairs."""
 
 
-def check_lists(pairs: list[Any], kinds: set[type]) -> None:
+def check_no_reused_lists(pairs: list[Any], kinds: set[type]) -> None:
     """Raise RefilledList if the same list occurs as several pairs. `kinds` has the types of the pairs."""
     if list not in kinds:
         return
@@ -89,13 +89,13 @@ def copy_if_mutable(value: Any) -> Any:
     if is_immutable(value) or isinstance(value, str | bytes):  # Copying would call a subclass's constructor again.
         return value
     with suppress(Exception):
-        return pickle.loads(pickle.dumps(value, 5))  # Several times faster than deepcopy.
+        return pickle.loads(pickle.dumps(value, protocol=5))  # Several times faster than deepcopy.
     with suppress(Exception):
         return copy.deepcopy(value)
     return value
 
 
-def own_copy(record: Any) -> Any:
+def defensive_copy(record: Any) -> Any:
     """Like `copy_if_mutable`, with a fast path for dicts."""
     if type(record) is not dict:
         return copy_if_mutable(record)

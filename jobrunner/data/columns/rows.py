@@ -42,18 +42,18 @@ from jobrunner.data.columns.arrow import (
 )
 from jobrunner.data.columns.conversion import conform
 from jobrunner.data.columns.fields import as_row
-from jobrunner.data.columns.inference import NO_TEXT
+from jobrunner.data.columns.inference import UNDECODABLE_TEXT
 from jobrunner.data.columns.metadata import metadata_of, with_metadata
 from jobrunner.data.columns.object_reuse import IMMUTABLE, MIXED_RESULTS, is_pair, is_row
 from jobrunner.data.columns.types import (
     DIGITS_MAX,
     ColumnTypeError,
     Family,
+    child_path_of,
     family,
     field_error,
     is_list,
     map_children,
-    path_below,
     with_fields,
 )
 from jobrunner.support.error_text import DROP_RECORDS
@@ -67,7 +67,7 @@ FIELDS_MAX = 4_000  # The limit for each struct, which is needed because the mas
 _NONE = type(None)
 _NARROW_TYPES = ("int8", "int16", "int32", "uint8", "uint16", "uint32", "float16", "float32")
 _NARROW_TYPE_NAMES = {pa.type_for_alias(name): name for name in _NARROW_TYPES}
-_NUMPY_SCALARS = frozenset(np.dtype(code).type for code in "?bBhHiIlLqQefd")
+_NUMPY_SCALARS = frozenset(np.dtype(code).type for code in "?bBhHiIlLqQefd")  # Booleans, integers and floats.
 _SCALARS = IMMUTABLE | _NUMPY_SCALARS
 _EPOCH = datetime(1970, 1, 1)
 _MICROSECOND = timedelta(microseconds=1)
@@ -152,7 +152,7 @@ def plain_copy(value: Any) -> Any:
         return plain_copy(value._asdict())
     if (row := as_row(value)) is not None:
         return plain_copy(row)
-    if is_row(value):  # A root model.
+    if is_row(value):  # A pydantic RootModel.
         return plain_copy(value.model_dump())
     return plain_copy(inference.plain_value(value))
 
@@ -268,7 +268,7 @@ def check_widths(kind: ColumnType, path: str = "") -> None:
     if isinstance(kind, dict):
         _check_width(kind, path)
         for name, item in kind.items():
-            check_widths(item, path_below(path, name))
+            check_widths(item, child_path_of(path, name))
     elif isinstance(kind, list):
         for item in kind[1:]:
             check_widths(item, path)
@@ -301,11 +301,11 @@ def column_of(values: Sequence[object], target: pa.DataType | None = None, path:
         if not kinds:
             column = pa.nulls(0, target or pa.null())
         elif len(kinds) == 1:
-            column = _column_of_kind(kinds.pop(), values, _value_type(target), path)
+            column = _column_of_class(kinds.pop(), values, _value_type(target), path)
         else:
             column = _mixed_column(values, target, path)
     except UnicodeError as error:
-        raise field_error(path, NO_TEXT) from error
+        raise field_error(path, UNDECODABLE_TEXT) from error
     except (pa.ArrowException, OverflowError) as error:
         raise field_error(path, error) from error
     if valid is not None:
@@ -341,14 +341,14 @@ def check_text(column: pa.Array, path: str = "") -> None:
     kind = column.type
     if pa.types.is_struct(kind):
         for field, child in zip(kind, column.flatten(), strict=True):
-            check_text(child, path_below(path, field.name))
+            check_text(child, child_path_of(path, field.name))
     elif is_list(kind):
         check_text(column.flatten(), path)
     elif "string" in str(kind) and not _is_ascii(column):
         try:
             column.validate(full=True)
         except pa.ArrowInvalid as error:
-            raise field_error(path, NO_TEXT) from error
+            raise field_error(path, UNDECODABLE_TEXT) from error
 
 
 def _is_ascii(column: pa.Array) -> bool:
@@ -358,7 +358,7 @@ def _is_ascii(column: pa.Array) -> bool:
     return bool(np.frombuffer(column.buffers()[2] or b"", np.uint8).max(initial=0) < 0x80)
 
 
-def _column_of_kind(kind: type, values: Sequence[Any], target: pa.DataType | None, path: str) -> pa.Array:
+def _column_of_class(kind: type, values: Sequence[Any], target: pa.DataType | None, path: str) -> pa.Array:
     if kind is dict:
         if target is not None and pa.types.is_map(target):
             return _map_column(list(map(dict.items, values)), target, path)
@@ -383,7 +383,7 @@ def _column_of_kind(kind: type, values: Sequence[Any], target: pa.DataType | Non
         with suppress(pa.ArrowInvalid):  # Most values fit the default scale, so try it before inferring a scale.
             return decimal_column(values, _DEFAULT_DECIMAL)
     try:
-        if kind in inference.PLAIN:
+        if kind in inference.PLAIN_CLASSES:
             return _inferred_scalars(kind, values)
         if kind in IMMUTABLE:  # `plain_copy` would return these values unconverted.
             plain = list(map(inference.plain_value, values))
@@ -421,16 +421,16 @@ def _microsecond_of_day(value: time) -> int:
 
 def _mixed_column(values: Sequence[object], target: pa.DataType | None, path: str) -> pa.Array:
     """Convert the values of each class separately, and interleave the results."""
-    rows: dict[type, list[int]] = {kind: [] for kind in dict.fromkeys(map(type, values))}
+    indices_by_class: dict[type, list[int]] = {kind: [] for kind in dict.fromkeys(map(type, values))}
     for number, value in enumerate(values):
-        rows[type(value)].append(number)
-    columns = [column_of([values[number] for number in numbers], target, path) for numbers in rows.values()]
+        indices_by_class[type(value)].append(number)
+    columns = [column_of([values[number] for number in numbers], target, path) for numbers in indices_by_class.values()]
     if target is None:
         merged: ColumnType = "null"
         for column in columns:
             merged = widened(merged, row_type(column.type), path)
         columns = [conform(column, arrow_type(merged), path) for column in columns]
-    original_order = np.argsort(np.concatenate(list(rows.values())))
+    original_order = np.argsort(np.concatenate(list(indices_by_class.values())))
     return pa.concat_arrays(columns).take(number_column(original_order))
 
 
@@ -471,12 +471,11 @@ def _struct_of_fields(
     targets = {}
     if target is not None and pa.types.is_struct(target):
         targets = {field.name: field.type for field in target}
-    columns = {name: column_of(values, targets.get(name), path_below(path, name)) for name, values in fields.items()}
+    columns = {name: column_of(values, targets.get(name), child_path_of(path, name)) for name, values in fields.items()}
     return struct_of(columns, length)
 
 
 def _map_column(values: Sequence[Collection[Any]], target: pa.MapType, path: str) -> pa.Array:
-    """Convert collections of pairs to maps."""
     pairs = list(chain.from_iterable(values))
     if not all(map(is_pair, pairs)):
         raise field_error(path, f"expected a dict or a list of pairs for {target}")

@@ -35,7 +35,7 @@ def field_error(path: str, reason: object) -> ColumnTypeError:
     return ColumnTypeError(f"field {path!r}: {reason}")
 
 
-def path_below(path: str, name: str) -> str:
+def child_path_of(path: str, name: str) -> str:
     return f"{path}.{name}" if path else name
 
 
@@ -61,8 +61,8 @@ class Family(Enum):
 
 EXACT = frozenset({Family.INTEGER, Family.DECIMAL})
 NUMBERS = EXACT | {Family.FLOAT}
-WALL_CLOCK = frozenset({Family.DATE, Family.DATETIME})
-MOMENTS = WALL_CLOCK | {Family.INSTANT}
+WALL_CLOCK = frozenset({Family.DATE, Family.DATETIME})  # Points in time without a time zone.
+MOMENTS = WALL_CLOCK | {Family.INSTANT}  # All points in time.
 TEMPORAL = MOMENTS | {Family.TIME, Family.DURATION}
 _FAMILY_TESTS = {
     Family.NULL: (pa.types.is_null,),
@@ -254,7 +254,7 @@ def _wider_number(pair: Sequence[pa.DataType], *, is_computed: bool) -> pa.DataT
             return pa.decimal128(DIGITS_MAX, 0)
         return pa.from_numpy_dtype(common)
     scale = max(getattr(kind, "scale", 0) for kind in pair)
-    precision = scale + max(map(_whole_digits, pair))
+    precision = scale + max(map(_integer_digits, pair))
     if is_computed:
         precision = WIDE_DIGITS_MAX if any(map(pa.types.is_decimal256, pair)) else DIGITS_MAX
     decimal = decimal_with(precision, scale)
@@ -263,7 +263,7 @@ def _wider_number(pair: Sequence[pa.DataType], *, is_computed: bool) -> pa.DataT
     return decimal
 
 
-def _whole_digits(data_type: pa.DataType) -> int:
+def _integer_digits(data_type: pa.DataType) -> int:
     if pa.types.is_decimal(data_type):
         return int(data_type.precision - data_type.scale)
     return len(str(np.iinfo(str(data_type)).max))

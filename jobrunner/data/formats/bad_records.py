@@ -31,23 +31,23 @@ _LOGGED_MAX = 10  # Bad records logged per attempt.
 _BUFFER_BYTES_MAX = 16 << 20  # Each flush scans the file for line numbers, so flushes should be rare.
 _ENTRY_OVERHEAD_BYTES = 300  # The memory overhead of a kept record, excluding its content and reason.
 _NO_POSITION = RecordPosition("", -1)
-_NUMBERED_BYTES_MAX = 1 << 32  # Line numbers require a scan from the start, so they are omitted past this offset.
+_SCANNED_BYTES_MAX = 1 << 32  # Line numbers require a scan from the start, so they are omitted past this offset.
 
 
 class _KeptRecord(msgspec.Struct, frozen=True):
     position: RecordPosition
-    function: str  # "" if the record could not be parsed.
+    function: str  # The name of the function that raised, or "" if the record could not be parsed.
     plan: InputPlan
     reason: str
     record: bytes  # As JSON.
-    is_cut: bool
+    is_cut: bool  # Whether `record` was truncated.
 
 
 class BadRecords:
     """The bad records of one attempt. The first few are logged unless `quiet` is set.
 
-    `plan` is the plan of the file that is being read. `store` receives the kept records as rows for KeptRecordFormat,
-    on `flush` and whenever too many are buffered.
+    `plan` is the plan of the file that is being read. Under the policy "keep", records are buffered. They are passed
+    to the callback `store`, as rows for KeptRecordFormat, on `flush` and whenever the buffer is full.
     """
 
     def __init__(self, plan: InputPlan, *, quiet: bool = False) -> None:
@@ -61,7 +61,7 @@ class BadRecords:
         self._buffer_bytes = 0
 
     def calls_of(self, policy: ErrorPolicy) -> CallCounts:
-        """Return the call counts of the policy's function, for the caller to update."""
+        """Return the call counts of the function to which `policy` applies, for the caller to update."""
         return self.calls.setdefault(policy.name, CallCounts(are_kept=policy.on_error == "keep"))
 
     def unread(self, position: RecordPosition, text: str, reason: str) -> None:
@@ -148,7 +148,7 @@ def _describe_position(position: RecordPosition | None) -> str:
 def _encode_record(record: object) -> tuple[bytes, bool]:
     """Return a record as JSON, and whether it was truncated. A record that JSON cannot hold becomes text."""
     with suppress(Exception):  # Lone surrogates raise ValueError, and the conversion of an object may be user code.
-        encoded = msgspec.json.encode(record, enc_hook=_serializable)
+        encoded = msgspec.json.encode(record, enc_hook=_to_serializable)
         if len(encoded) <= SKIPPED_CHARS_MAX or len(encoded.decode()) <= SKIPPED_CHARS_MAX:
             return encoded, False
     shown = f"an object of type {type(record).__name__}"
@@ -160,7 +160,7 @@ def _encode_record(record: object) -> tuple[bytes, bool]:
     return msgspec.json.encode(escape_surrogates(shown[:SKIPPED_CHARS_MAX])), len(shown) > SKIPPED_CHARS_MAX
 
 
-def _serializable(value: object) -> object:
+def _to_serializable(value: object) -> object:
     return as_row(value) or repr(value)
 
 
@@ -192,12 +192,12 @@ def line_numbers(url: str, format: object, offsets: Iterable[int], *, encoding: 
         return
     with open_input(url) as file:
         text = open_text(file, url, encoding=format.encoding or encoding)
-        position = text.first
+        position = text.start_offset
         line = 1
-        data = text.ahead
+        data = text.head
         previous_byte = b""
         for offset in offsets:
-            if not 0 <= offset <= _NUMBERED_BYTES_MAX:
+            if not 0 <= offset <= _SCANNED_BYTES_MAX:
                 yield None
                 continue
             while position < offset:

@@ -26,10 +26,10 @@ class ColumnOptions(FileInputFormat):
     types: dict[str, Any]  # `_check_column_options` replaces each type with its name.
     _hints: ClassVar[PlannerHints]
 
-    def _check_column_options(self, *other_lists: str) -> None:
+    def _check_column_options(self, *other_list_options: str) -> None:
         """Validate the options and normalize them for storage in a plan. Raises SpecError."""
         format_name = type(self).__name__
-        for option in ("columns", *other_lists):
+        for option in ("columns", *other_list_options):
             texts = getattr(self, option)
             is_list = isinstance(texts, list | tuple) and all(isinstance(text, str) for text in texts)
             if not is_list or len(set(texts)) < len(texts):
@@ -65,7 +65,7 @@ def _type_name(format_name: str, column: str, kind: object) -> str:
         if kind.lower() == "float":
             raise SpecError(f"{format_name}: column {column!r}: {AMBIGUOUS_FLOAT}")
         with suppress(ValueError):
-            if kind not in ("int64", "float64", "string"):  # The submitter of a Job needs no pyarrow for these.
+            if kind not in ("int64", "float64", "string"):  # Accept these common names without importing pyarrow.
                 value_texts.named_type(kind)
             return kind
     elif isinstance(kind, pa.DataType):

@@ -1,10 +1,10 @@
 """Detection of a file's compression, encoding or binary format from its first bytes, and decoding of text files.
 
 The client runs the detection before the job starts, so that unsplittable files are not split and unreadable files are
-rejected by name. Readers repeat it for every file that they read from the start.
+rejected early. Readers repeat the detection for every file that they read from the start.
 
-Readers split text at 0x0a. In some encodings, such as UTF-16, that byte can be part of another character. Such files
-are transcoded to UTF-8 on the fly. Undecodable bytes are preserved as lone surrogates, as with `surrogateescape`.
+Readers split text at the byte 0x0a (newline). In encodings such as UTF-16, it can be part of another character, so the
+text is transcoded to UTF-8 first. Undecodable bytes are preserved as lone surrogates, as with `surrogateescape`.
 """
 
 import bz2
@@ -40,33 +40,34 @@ _COMPRESSION_MAGIC = (
     (b"\xfd7zXZ\x00", "xz"),
     (b"\x04\x22\x4d\x18", "lz4"),
 )
-_USE_FILES = 'input_format = "files" passes each file to the map function'
-UNPACK = f"unpack it, or {_USE_FILES}"
+_FILES_ADVICE = 'input_format = "files" passes each file to the map function'
+UNPACK_ADVICE = f"unpack it, or {_FILES_ADVICE}"
 _BINARY_MAGIC = (  # The magic number, description and advice for each binary format.
-    (b"PK\x03\x04", "a ZIP archive (possibly a spreadsheet)", UNPACK),
-    (b"PK\x05\x06", "a ZIP archive", UNPACK),
-    (b"7z\xbc\xaf\x27\x1c", "a 7z archive", UNPACK),
-    (b"Rar!\x1a\x07", "a RAR archive", UNPACK),
-    (b"\x1f\x8b\x08", "compressed twice", UNPACK),
-    (b"\x1f\x9d", "compressed by `compress`", UNPACK),
-    (b"\x89LZO\x00", "compressed by lzop", UNPACK),
-    (b"\x02\x21\x4c\x18", "compressed in the legacy lz4 format", UNPACK),
-    (b"\xff\x06\x00\x00sNaPpY", "compressed as framed snappy", UNPACK),
+    (b"PK\x03\x04", "a ZIP archive (possibly a spreadsheet)", UNPACK_ADVICE),
+    (b"PK\x05\x06", "a ZIP archive", UNPACK_ADVICE),
+    (b"7z\xbc\xaf\x27\x1c", "a 7z archive", UNPACK_ADVICE),
+    (b"Rar!\x1a\x07", "a RAR archive", UNPACK_ADVICE),
+    (b"\x1f\x8b\x08", "compressed twice", UNPACK_ADVICE),
+    (b"\x1f\x9d", "compressed by `compress`", UNPACK_ADVICE),
+    (b"\x89LZO\x00", "compressed by lzop", UNPACK_ADVICE),
+    (b"\x02\x21\x4c\x18", "compressed in the legacy lz4 format", UNPACK_ADVICE),
+    (b"\xff\x06\x00\x00sNaPpY", "compressed as framed snappy", UNPACK_ADVICE),
     (b"SEQ\x06", "a Hadoop SequenceFile", 'input_format = "sequence" reads it'),
     (b"PAR1\x15", "a Parquet file", 'input_format = "parquet" reads it'),
     (b"ARROW1\x00\x00", "an Arrow file", 'input_format = "arrow" reads it'),
     (b"\xff\xff\xff\xff", "an Arrow stream", 'input_format = "arrow" reads it'),
     (b"FEA1\x00", "a Feather file of version 1", "write it again as version 2"),
     (b"Obj\x01", "an Avro file", 'input_format = "avro" reads it'),
-    (b"SQLite format 3\x00", "an SQLite database", f"export its tables, or {_USE_FILES}"),
-    (b"\xd0\xcf\x11\xe0\xa1\xb1\x1a\xe1", "a legacy Excel or Word document", f"save it as CSV, or {_USE_FILES}"),
-    (b"\x89PNG\r\n\x1a\n", "an image", _USE_FILES),
-    (b"\xff\xd8\xff", "an image", _USE_FILES),
-    (b"\x7fELF", "a program", _USE_FILES),
+    (b"SQLite format 3\x00", "an SQLite database", f"export its tables, or {_FILES_ADVICE}"),
+    (b"\xd0\xcf\x11\xe0\xa1\xb1\x1a\xe1", "a legacy Excel or Word document", f"save it as CSV, or {_FILES_ADVICE}"),
+    (b"\x89PNG\r\n\x1a\n", "an image", _FILES_ADVICE),
+    (b"\xff\xd8\xff", "an image", _FILES_ADVICE),
+    (b"\x7fELF", "a program", _FILES_ADVICE),
 )
 _TEXT = re.compile(rb"[\t\n\r -~]{2}[\t\n\r -\xff]*+")  # Matches most text, and no other format except bzip2.
 _WARC = re.compile(rb"WARC/[01]\.[0-9]+\r?\n")
-_BINARY_IF_NUL = ((b"ORC", "an ORC file", 'input_format = "orc" reads it'), (b"%PDF-", "a PDF", _USE_FILES))
+# Text can also start with these magic numbers, so they count only if the first bytes include a NUL.
+_AMBIGUOUS_MAGIC = ((b"ORC", "an ORC file", 'input_format = "orc" reads it'), (b"%PDF-", "a PDF", _FILES_ADVICE))
 
 
 class DetectedContent(msgspec.Struct, frozen=True):
@@ -80,20 +81,20 @@ class DetectedContent(msgspec.Struct, frozen=True):
         return not self.compression and is_splittable(self.encoding or "utf-8")
 
 
-_PLAIN = DetectedContent()
+_PLAIN_TEXT = DetectedContent()
 
 
-def recognise(head: bytes, url: str, *, encoding: str = "") -> DetectedContent:
+def detect_content(head: bytes, url: str, *, encoding: str = "") -> DetectedContent:
     """Detect a file's format from its first HEAD_BYTES. `encoding` is the user's setting, or ""."""
     if is_zip(url):
         return DetectedContent("zip")
     is_plain_text = _TEXT.fullmatch(head) and not head.startswith((b"BZh", b"WARC"))
     if is_plain_text and not encoding and not compression_of(url):
-        return _PLAIN
+        return _PLAIN_TEXT
     codec = detect_compression(head, url)
     if codec:
         return DetectedContent(codec)
-    return recognise_text(head, encoding=encoding)
+    return detect_uncompressed(head, encoding=encoding)
 
 
 def is_zip(url: str) -> bool:
@@ -101,13 +102,13 @@ def is_zip(url: str) -> bool:
     return url.lower().endswith(".zip")
 
 
-def recognise_text(head: bytes, *, encoding: str = "") -> DetectedContent:
+def detect_uncompressed(head: bytes, *, encoding: str = "") -> DetectedContent:
     """Detect the format of uncompressed data. A byte order mark overrides `encoding`."""
     for magic, description, advice in _BINARY_MAGIC:
         if head.startswith(magic):
             return DetectedContent(other_format=f"{description}: {advice}")
     if head[257:262] == b"ustar":
-        return DetectedContent(other_format=f"a tar archive: {UNPACK}")
+        return DetectedContent(other_format=f"a tar archive: {UNPACK_ADVICE}")
     for mark, name in _BYTE_ORDER_MARKS:
         if head.startswith(mark):
             return DetectedContent(bom_bytes=len(mark), encoding=name)
@@ -116,7 +117,7 @@ def recognise_text(head: bytes, *, encoding: str = "") -> DetectedContent:
             other_format='a WARC file: input_format = "warc" reads it, or input.encoding = utf-8 its lines'
         )
     if not encoding and b"\x00" in head:
-        for magic, description, advice in _BINARY_IF_NUL:
+        for magic, description, advice in _AMBIGUOUS_MAGIC:
             if head.startswith(magic):
                 return DetectedContent(other_format=f"{description}: {advice}")
         if name := _guess_utf16(head):
@@ -140,7 +141,7 @@ def detect_compression(head: bytes, url: str) -> str:
 
 
 def decompress_head(head: bytes, url: str) -> bytes:
-    """Return the first bytes of a file's content, or b"" if they are unknown because the codec is not gzip."""
+    """Return the first bytes of a file's content. Only gzip is decompressed here; for other codecs, return b""."""
     codec = detect_compression(head, url)
     if not codec:
         return head
@@ -156,9 +157,9 @@ def require_magic(head: bytes, magic: bytes | tuple[bytes, ...], *, what: str) -
     """Raise ValueError unless a file starts with a magic number. The message names the file's format if it is known."""
     if head.startswith(magic):
         return
-    detected_format = recognise_text(decompress_head(head, "")).other_format
-    may_hold_format = not detected_format or detected_format.startswith(what)
-    if may_hold_format and detect_compression(head, ""):
+    detected_format = detect_uncompressed(decompress_head(head, "")).other_format
+    may_contain_expected_format = not detected_format or detected_format.startswith(what)
+    if may_contain_expected_format and detect_compression(head, ""):
         raise ValueError("compressed: unpack it")
     raise ValueError(detected_format or f"not {what}")
 
@@ -184,8 +185,8 @@ def is_splittable(encoding: str) -> bool:
         return True
     if name.startswith(("iso2022", "hz", "utf-7", "unicode_escape", "raw_unicode_escape", "punycode")):
         return False
-    ends = (bytes([byte, 10]).decode(name, "replace") for byte in range(256))
-    return all(text.endswith("\n") for text in ends)
+    decoded_pairs = (bytes([byte, 10]).decode(name, "replace") for byte in range(256))
+    return all(text.endswith("\n") for text in decoded_pairs)
 
 
 def check_encoding(keyword: str, encoding: str) -> None:
@@ -247,15 +248,15 @@ def estimate_text_bytes(file: BinaryIO, size: int, codec: str) -> int:
     # A gzip member ends with its decompressed size modulo 2**32. If that is far below the estimate, the file probably
     # has several members.
     file.seek(size - 4)
-    recorded = int.from_bytes(read_exactly(file, 4), "little")
-    overflows = round((estimate - recorded) / (1 << 32))
-    recorded += max(0, overflows) << 32
-    if recorded > 0.6 * estimate:
-        return recorded
+    trailer_size = int.from_bytes(read_exactly(file, 4), "little")
+    overflows = round((estimate - trailer_size) / (1 << 32))
+    trailer_size += max(0, overflows) << 32
+    if trailer_size > 0.6 * estimate:
+        return trailer_size
     return estimate
 
 
-ENDLESS = 1 << 62  # Sentinel for an unknown size.
+UNBOUNDED_SIZE = 1 << 62  # Sentinel for an unknown size.
 _BLOCK_BYTES = 1 << 20
 _SURROGATE_LINE = re.compile("[\ud800-\udfff][^\n]*")
 _SURROGATE = re.compile("[\ud800-\udfff]")
@@ -265,56 +266,56 @@ class TextFile(msgspec.Struct, frozen=True):
     """An open text file."""
 
     file: BinaryIO
-    ahead: bytes = b""  # Text that was already read; `file` is positioned after it.
+    head: bytes = b""  # Text that was already read; `file` is positioned after it.
     encoding: str = "utf-8"
-    first: int = 0  # File offset of the text, after any byte order mark.
+    start_offset: int = 0  # File offset of the text, after any byte order mark.
     is_splittable: bool = True
     other_format: str = ""  # If the file is not readable as text: a description of its format, with advice.
-    recoded: bool = False  # `file` yields UTF-8 with lone surrogates, regardless of the original encoding.
+    is_transcoded: bool = False  # `file` yields UTF-8 with lone surrogates, regardless of the original encoding.
 
     def decode_losslessly(self, data: bytes) -> tuple[str, int]:
         """Decode complete lines, mapping undecodable bytes to lone surrogates. Also count the affected lines."""
-        text = data.decode(self.encoding, "surrogatepass" if self.recoded else _KEEP_BYTES_HANDLER)
+        text = data.decode(self.encoding, "surrogatepass" if self.is_transcoded else _KEEP_BYTES_HANDLER)
         return text, len(_SURROGATE_LINE.findall(text))
 
     def decode_with_replacement(self, data: bytes) -> str:
         """Decode complete lines, replacing undecodable bytes with U+FFFD."""
-        if self.recoded:
+        if self.is_transcoded:
             return _SURROGATE.sub("\ufffd", data.decode(self.encoding, "surrogatepass"))
         return data.decode(self.encoding, "replace")
 
 
-def open_text(file: BinaryIO, url: str, *, encoding: str = "", ahead_bytes: int = HEAD_BYTES) -> TextFile:
+def open_text(file: BinaryIO, url: str, *, encoding: str = "", head_bytes: int = HEAD_BYTES) -> TextFile:
     """Open a text file. `encoding` is the user's setting ("" means UTF-8); a byte order mark overrides it.
 
-    Reads `ahead_bytes` up front to detect the format. That must be at least HEAD_BYTES, or the size of a smaller file.
+    Reads `head_bytes` up front to detect the format. That must be at least HEAD_BYTES, or the size of a smaller file.
     Raises BadCompression.
     """
-    head = read_exactly(file, ahead_bytes)
-    content = recognise(head[:HEAD_BYTES], url, encoding=encoding)
+    head = read_exactly(file, head_bytes)
+    content = detect_content(head[:HEAD_BYTES], url, encoding=encoding)
     is_compressed = bool(content.compression)
     if is_compressed:
         file.seek(0)
         file = cast(BinaryIO, compression.DecompressedFile(file, url, content.compression))
         head = read_exactly(file, HEAD_BYTES)
-        content = recognise_text(head, encoding=encoding)
+        content = detect_uncompressed(head, encoding=encoding)
     if content.other_format:
         return TextFile(file, other_format=content.other_format)
-    ahead = head[content.bom_bytes :]
+    head = head[content.bom_bytes :]
     encoding = "utf-8"
     if content.encoding:
         encoding = codecs.lookup(content.encoding).name.replace("utf-8-sig", "utf-8")
     if encoding == "utf-8" or is_splittable(encoding):
-        return TextFile(file, ahead=ahead, encoding=encoding, first=content.bom_bytes, is_splittable=not is_compressed)
-    recoded = cast(BinaryIO, BlockStream(_transcoded(ahead, file, encoding)))
-    ahead = read_exactly(recoded, HEAD_BYTES)
-    return TextFile(recoded, ahead=ahead, first=content.bom_bytes, is_splittable=False, recoded=True)
+        return TextFile(file, head, encoding, start_offset=content.bom_bytes, is_splittable=not is_compressed)
+    utf8_file = cast(BinaryIO, BlockStream(_transcode_blocks(head, file, encoding)))
+    head = read_exactly(utf8_file, HEAD_BYTES)
+    return TextFile(utf8_file, head, start_offset=content.bom_bytes, is_splittable=False, is_transcoded=True)
 
 
-def _transcoded(ahead: bytes, file: BinaryIO, encoding: str) -> Iterator[bytes]:
-    """Transcode `ahead`, then `file`, to UTF-8. Undecodable bytes become lone surrogates."""
+def _transcode_blocks(head: bytes, file: BinaryIO, encoding: str) -> Iterator[bytes]:
+    """Transcode `head`, then `file`, to UTF-8. Undecodable bytes become lone surrogates."""
     decoder = codecs.getincrementaldecoder(encoding)(_KEEP_BYTES_HANDLER)
-    yield decoder.decode(ahead).encode("utf-8", "surrogatepass")
+    yield decoder.decode(head).encode("utf-8", "surrogatepass")
     while data := read_exactly(file, _BLOCK_BYTES):
         yield decoder.decode(data).encode("utf-8", "surrogatepass")
     yield decoder.decode(b"", final=True).encode("utf-8", "surrogatepass")

@@ -21,13 +21,13 @@ from typing import TYPE_CHECKING, Any, BinaryIO, ClassVar, NamedTuple, TypeVar, 
 
 import msgspec
 
-from jobrunner.data.formats.detection import ENDLESS, HEAD_BYTES, detect_compression
+from jobrunner.data.formats.detection import HEAD_BYTES, UNBOUNDED_SIZE, detect_compression
 from jobrunner.data.formats.lazy_imports import arrow, compression, object_reuse, pa, value_batches, value_texts
 from jobrunner.data.formats.options import PublicStructMeta
 from jobrunner.data.storage.blobs import read_stored
 from jobrunner.data.storage.filesystem import (
     changed,
-    check_read,
+    check_unchanged_if_needed,
     has_checked_reads,
     map_urls,
     open_input,
@@ -58,15 +58,15 @@ if TYPE_CHECKING:
 
 logger = logging.getLogger(__name__)
 
-_LOCAL_OPENING_BYTES = 16 << 10
-_REMOTE_OPENING_BYTES = 128 << 10
-SHARED_BYTES_MAX = 16 << 20  # Up to this size, a file may be divided among tasks by records. See `_RecordShare`.
+_LOCAL_OPEN_COST_BYTES = 16 << 10
+_REMOTE_OPEN_COST_BYTES = 128 << 10
+RECORD_SPLIT_BYTES_MAX = 16 << 20  # Up to this size, tasks may divide a file by records. See `_RecordRangeReader`.
 
 _SAMPLE_MAX = 500  # Maximum number of small (unsplit) files to validate.
 _REMOTE_SAMPLE_MAX = 16  # The same for remote files, each of which costs a request.
 _PROBLEMS_SHOWN_MAX = 5
-_LARGE_SPLITS = 4  # Warn about unsplittable files larger than this many splits.
-_ARCHIVES = (".zip", ".7z", ".tar", ".tgz", ".tar.gz", ".tar.bz2", ".tar.xz", ".tar.zst")
+_WARNING_SPLITS = 4  # Warn about unsplittable files larger than this many splits.
+_ARCHIVE_EXTENSIONS = (".zip", ".7z", ".tar", ".tgz", ".tar.gz", ".tar.bz2", ".tar.xz", ".tar.zst")
 _BUFFER_BYTES = 1 << 16
 # The size limits of the lists into which individually yielded records are collected.
 _CHUNK_RECORDS = 4_096
@@ -101,12 +101,12 @@ class ScanWork(msgspec.Struct, frozen=True, kw_only=True):
     share: float  # The fraction of the stored bytes that is in the columns to read.
     groups: int  # The number of row groups to read. With more tasks than this, tasks share row groups.
     rows: int = 0  # The estimated number of rows to read.
-    opening_bytes: int = 0  # The result of the function `opening_bytes` for the files to read.
+    opening_bytes: int = 0  # The cost of opening the files, as an equivalent number of bytes to read.
 
 
 def opening_bytes(urls: Iterable[str]) -> int:
     """Return the cost of opening these files, expressed as the number of bytes that take equally long to process."""
-    return sum(_LOCAL_OPENING_BYTES if is_local(url) else _REMOTE_OPENING_BYTES for url in urls)
+    return sum(_LOCAL_OPEN_COST_BYTES if is_local(url) else _REMOTE_OPEN_COST_BYTES for url in urls)
 
 
 class ExpectedColumns(msgspec.Struct, frozen=True, kw_only=True):
@@ -114,7 +114,7 @@ class ExpectedColumns(msgspec.Struct, frozen=True, kw_only=True):
 
     types: Mapping[str, pa.DataType] = {}  # For the columns that reach the table unchanged.
     is_lenient: bool = False  # If true, `types` are parsed like declared types, which accept strings such as "007".
-    sequences: frozenset[str] = frozenset()  # The source's names for the `sequence_by` column.
+    sequences: frozenset[str] = frozenset()  # The source columns that become a merge's `sequence_by` column.
     optional: frozenset[str] = frozenset()  # The columns that are None if no file has them.
     unparsed: frozenset[str] = frozenset()  # The CSV columns that stay text until they are written.
 
@@ -153,7 +153,7 @@ class ReadContext(msgspec.Struct, metaclass=PublicStructMeta, frozen=True, kw_on
         progress: A function that resets the task's timeout.
     """
 
-    split_bytes: int = ENDLESS
+    split_bytes: int = UNBOUNDED_SIZE
     encoding: str = ""
     errors: str = "strict"
     line_bytes_max: int = 1 << 30
@@ -164,7 +164,7 @@ class ReadContext(msgspec.Struct, metaclass=PublicStructMeta, frozen=True, kw_on
     skip_record: SkipRecord | None = None
     progress: Callable[[], None] | None = None
     _scan_tasks: Callable[[int, ScanWork], int] | None = None  # Returns the task count for a scan of this many bytes.
-    _grown: Callable[[int], int] | None = None  # Implements `split_bytes_for`.
+    _scale_split_bytes: Callable[[int], int] | None = None  # Implements `split_bytes_for`.
     _expected: ExpectedColumns = ExpectedColumns()
     _has_read_footers: bool = False  # A dataset has already found all files to be valid Parquet.
     _table_scans: Mapping[str, object] = {}  # A `SnapshotScan` of each incremental table's new rows, by location.
@@ -172,9 +172,9 @@ class ReadContext(msgspec.Struct, metaclass=PublicStructMeta, frozen=True, kw_on
 
     def split_bytes_for(self, input_bytes: int) -> int:
         """Return the split size in bytes for an input of `input_bytes`. It exceeds `split_bytes` for a huge input."""
-        if self._grown is None:
+        if self._scale_split_bytes is None:
             return self.split_bytes
-        return self._grown(input_bytes)
+        return self._scale_split_bytes(input_bytes)
 
     def bad_record(self, url: str, offset: int, *, text: str, reason: str) -> None:
         """Report a record that cannot be parsed, and return if the job skips or keeps bad records.
@@ -271,11 +271,11 @@ class InputFormat:
     preload: ClassVar[tuple[str, ...]] = ()
     _one_record_per_file: ClassVar[bool] = False  # Files are neither split nor opened, and empty files are records too.
     _required_extra: ClassVar[Extra | None] = None
-    _has_unsized_work: ClassVar[bool] = False  # The input's size does not predict the work, so each slot gets a task.
+    _has_unsized_work: ClassVar[bool] = False  # If true, size does not predict work, so each slot gets a task.
     _pins_versions: ClassVar[bool] = True  # If false, a later run may read different records from the same split.
 
     @property
-    def _own_urls(self) -> tuple[str, ...]:
+    def _default_urls(self) -> tuple[str, ...]:
         """The input to read if the run does not name any."""
         return ()
 
@@ -295,7 +295,7 @@ class InputFormat:
         return self
 
     @property
-    def _shares_rows(self) -> bool:
+    def _can_seek_to_row(self) -> bool:
         """True if the reader can find a task's fraction of the records (`RecordShares`) without reading them all."""
         return False
 
@@ -378,13 +378,13 @@ class FileInputFormat(InputFormat):
         raise NotImplementedError
 
     def _range_reader(self, byte_range: ByteRange) -> RecordReader:
-        """Implement the function `open_range`."""
-        is_whole = byte_range.end - byte_range.start >= byte_range.file.bytes
-        if isinstance(byte_range.file.cut, RecordShares) and not (is_whole or self._underlying._shares_rows):
-            return _RecordShare(self, byte_range)
+        """Return the reader for `open_range`. Formats that do not need the file opened for them override this."""
+        is_whole_file = byte_range.end - byte_range.start >= byte_range.file.bytes
+        if isinstance(byte_range.file.cut, RecordShares) and not (is_whole_file or self._underlying._can_seek_to_row):
+            return _RecordRangeReader(self, byte_range)
         return _FileReader(self, byte_range)
 
-    def _request_ahead(self, stream: RemoteFile, byte_range: ByteRange) -> None:
+    def _prefetch_range(self, stream: RemoteFile, byte_range: ByteRange) -> None:
         """Prefetch the first bytes that `read` will need from a remote file, while earlier files are being read."""
         if byte_range.file.cut is None:
             stream.range_end = byte_range.end
@@ -426,17 +426,17 @@ class FileInputFormat(InputFormat):
         if context._has_read_footers:
             return unsplittable
         problems = []
-        for number, head in _read_heads(self, files, context.split_bytes):
+        for index, head in _read_heads(self, files, context.split_bytes):
             try:
                 if head is not None:
-                    self.validate(files[number], head)
+                    self.validate(files[index], head)
             except ValueError as error:
-                problems.append(f"{shown_url(files[number].url)} is {error}")
+                problems.append(f"{shown_url(files[index].url)} is {error}")
                 continue
-            if not self.is_splittable(files[number], head or b""):
-                unsplittable.add(number)
+            if not self.is_splittable(files[index], head or b""):
+                unsplittable.add(index)
         refuse_files(problems, self.description or f"{type(self).__name__} files")
-        read_by_one_task = [files[number] for number in unsplittable if not isinstance(files[number].cut, TextRanges)]
+        read_by_one_task = [files[index] for index in unsplittable if not isinstance(files[index].cut, TextRanges)]
         _warn_if_large(read_by_one_task, context)
         return unsplittable
 
@@ -479,7 +479,7 @@ def map_files(read: Callable[[InputFile], T], files: Sequence[InputFile]) -> Ite
 
 
 def is_archive(url: str) -> bool:
-    return url.lower().endswith(_ARCHIVES)
+    return url.lower().endswith(_ARCHIVE_EXTENSIONS)
 
 
 def refuse_files(problems: list[str], expected: str) -> None:
@@ -495,9 +495,9 @@ def _decompresses(format: FileInputFormat, file: InputFile) -> bool:
 
 
 def _warn_if_large(unsplittable: Sequence[InputFile], context: ReadContext) -> None:
-    size_max = _LARGE_SPLITS * context.split_bytes_for(0)
+    size_max = _WARNING_SPLITS * context.split_bytes_for(0)
     if context.tasks:  # A small file is then divided by records, even if it is not splittable.
-        size_max = max(size_max, SHARED_BYTES_MAX)
+        size_max = max(size_max, RECORD_SPLIT_BYTES_MAX)
     largest = max(unsplittable, key=lambda file: file.bytes, default=None)
     if largest and largest.bytes > size_max:
         text = "input %s is not splittable, so a single map task reads all %d MiB"
@@ -508,15 +508,15 @@ def _read_heads(
     format: FileInputFormat, files: Sequence[InputFile], split_bytes: int
 ) -> Iterable[tuple[int, bytes | None]]:
     """Return the index and first bytes of each file to validate, or None for an unreadable file."""
-    uncompressed = [number for number, file in enumerate(files) if file.bytes and not _decompresses(format, file)]
-    small = [files[number] for number in uncompressed if files[number].bytes <= split_bytes]
+    uncompressed = [index for index, file in enumerate(files) if file.bytes and not _decompresses(format, file)]
+    small = [files[index] for index in uncompressed if files[index].bytes <= split_bytes]
     sample = {file.url for file in sample_of(small)}
-    selected = [number for number in uncompressed if files[number].bytes > split_bytes or files[number].url in sample]
+    selected = [index for index in uncompressed if files[index].bytes > split_bytes or files[index].url in sample]
 
     if not format.head_bytes:
-        return [(number, b"") for number in selected]
+        return [(index, b"") for index in selected]
 
-    def head(file: InputFile) -> bytes | None:
+    def head_of(file: InputFile) -> bytes | None:
         size = format.head_bytes
         if file.bytes != UNSIZED:
             size = min(size, file.bytes)
@@ -525,8 +525,8 @@ def _read_heads(
         except PermissionError:  # Workers may have permissions that this client lacks.
             return None
 
-    files_to_open = [files[number] for number in selected]
-    return zip(selected, map_urls(head, files_to_open, urls=[file.url for file in files_to_open]), strict=True)
+    files_to_open = [files[index] for index in selected]
+    return zip(selected, map_urls(head_of, files_to_open, urls=[file.url for file in files_to_open]), strict=True)
 
 
 # --- reading in a task -----------------------------------------------------------------------------------------------
@@ -568,12 +568,12 @@ def open_file_range(
 
 def reading_ranges(ranges: Iterable[tuple[FileInputFormat, ByteRange]]) -> FileQueue:
     """Return a context manager that prefetches these ranges. They must be opened in the same order."""
-    return reading_ahead((span.file, partial(format._request_ahead, byte_range=span)) for format, span in ranges)
+    return reading_ahead((span.file, partial(format._prefetch_range, byte_range=span)) for format, span in ranges)
 
 
 def open_split(format: InputFormat, split: InputSplit, context: ReadContext) -> RecordReader:
     """Open a split that is not a file. Nothing is read until the result is iterated."""
-    return _SourceReader(format, split, context)
+    return _InputSplitReader(format, split, context)
 
 
 def open_range(format: FileInputFormat, byte_range: ByteRange) -> RecordReader:
@@ -600,11 +600,12 @@ class _FormatReader(RecordReader):
         return self._reader.position(record) or RecordPosition(self._start.url, -1)
 
     def positions(self, count: int) -> RecordReader:
-        frozen = copy(self)
-        frozen._reader = self._reader.positions(count)
-        return frozen
+        snapshot = copy(self)
+        snapshot._reader = self._reader.positions(count)
+        return snapshot
 
     def _read(self, iterate: Callable[[Any], Iterator[T]]) -> Iterator[T]:
+        """Read the input. `iterate` takes the format's RecordReader, and yields either its lists or its batches."""
         raise NotImplementedError
 
     def _call(self, read: Callable[[], Iterable[Any]], iterate: Callable[[Any], Iterator[T]]) -> Iterator[T]:
@@ -626,7 +627,7 @@ class _FormatReader(RecordReader):
             raise
 
 
-class _SourceReader(_FormatReader):
+class _InputSplitReader(_FormatReader):
     def __init__(self, format: InputFormat, split: InputSplit, context: ReadContext) -> None:
         super().__init__(format, RecordPosition(split.name, 0), context)
         self._split = split
@@ -660,18 +661,18 @@ class _FileReader(_FormatReader):
         planned = self._range.file
         if self._range.end > self._range.start:
             with _open_planned(planned) as file:
-                yield from self.read_open(file, planned.url, iterate)
-        check_read(planned)
+                yield from self.read_open_file(file, planned.url, iterate)
+        check_unchanged_if_needed(planned)
 
-    def read_open(self, file: BinaryIO, name: str, iterate: Callable[[Any], Iterator[T]]) -> Iterator[T]:
+    def read_open_file(self, file: BinaryIO, name: str, iterate: Callable[[Any], Iterator[T]]) -> Iterator[T]:
         """Read the range from an open file. The extension of `name` indicates whether it is compressed."""
         planned = self._range.file
         byte_range = self._range
         is_compressed = self._format.decompress and bool(compression_of(name))
         if is_compressed or planned.bytes == UNSIZED:
             if byte_range.end - byte_range.start < planned.bytes:
-                raise wrongly_split(planned.url)
-            byte_range = msgspec.structs.replace(byte_range, end=ENDLESS)
+                raise unsplittable_error(planned.url)
+            byte_range = msgspec.structs.replace(byte_range, end=UNBOUNDED_SIZE)
         if is_compressed:
             codec = detect_compression(read_exactly(file, HEAD_BYTES), name)
             file.seek(0)
@@ -723,7 +724,7 @@ def path_value(format: FileInputFormat, file: InputFile, name: str, data_type: p
         raise BadInput(f"{file.url}: {reason}", url=file.url, offset=0) from error
 
 
-def record_share(byte_range: ByteRange, count: int) -> tuple[int, int]:
+def record_index_range(byte_range: ByteRange, count: int) -> tuple[int, int]:
     """Map a byte range proportionally to a range of indices among its file's `count` records."""
     size = byte_range.file.bytes
     # This is count * offset / size, rounded to the nearest integer.
@@ -731,7 +732,7 @@ def record_share(byte_range: ByteRange, count: int) -> tuple[int, int]:
     return first, end
 
 
-class _RecordShare(RecordReader):
+class _RecordRangeReader(RecordReader):
     """A reader of a fraction of a small file's records: the same fraction that the byte range covers of the file.
 
     This divides any file evenly, such as a compressed one or a single row group. It costs each task two passes over the
@@ -742,7 +743,7 @@ class _RecordShare(RecordReader):
         self._format = format
         self._range = byte_range
         self._reader = RecordReader()
-        self._skipped = 0
+        self._skipped = 0  # How many records were dropped from the start of the current list or batch.
 
     def __iter__(self) -> Iterator[list[Any]]:
         return self._read(iter)
@@ -755,14 +756,14 @@ class _RecordShare(RecordReader):
 
     def _read(self, iterate: Callable[[RecordReader], Iterator[Any]]) -> Iterator[Any]:
         byte_range = self._range
-        count = sum(map(len, iterate(self._open(reports=byte_range.start == 0))))
-        first, end = record_share(byte_range, count)
-        self._reader = self._open(reports=False)
+        count = sum(map(len, iterate(self._open(is_reporting=byte_range.start == 0))))
+        first, end = record_index_range(byte_range, count)
+        self._reader = self._open(is_reporting=False)
         if first < end:
-            yield from self._between(iterate(self._reader), first=first, end=end)
-        check_read(byte_range.file)
+            yield from self._slice_chunks(iterate(self._reader), first=first, end=end)
+        check_unchanged_if_needed(byte_range.file)
 
-    def _between(self, chunks: Iterator[Any], *, first: int, end: int) -> Iterator[Any]:
+    def _slice_chunks(self, chunks: Iterator[Any], *, first: int, end: int) -> Iterator[Any]:
         """Yield the slices of lists or batches that hold the records [first, end)."""
         position = 0
         for records in chunks:
@@ -773,11 +774,11 @@ class _RecordShare(RecordReader):
             if position >= end:
                 break
 
-    def _open(self, *, reports: bool) -> RecordReader:
-        """Open the whole file. Only the pass with `reports` set updates counters and reports bad records."""
+    def _open(self, *, is_reporting: bool) -> RecordReader:
+        """Open the whole file. Only the pass with `is_reporting` set updates counters and reports bad records."""
         file = self._range.file
         context = self._range.context
-        if not reports:
+        if not is_reporting:
             context = msgspec.structs.replace(context, counters={})
             if context.skip_record is not None:
                 context = msgspec.structs.replace(context, skip_record=ignore_record)
@@ -791,7 +792,7 @@ def ignore_record(position: RecordPosition, text: str, reason: str) -> None:
 def read_whole(format: FileInputFormat, stream: BinaryIO, file: InputFile, name: str) -> Iterator[Any]:
     """Yield all records of an open file, without partition columns. `name` has the file's extension."""
     reader = _FileReader(format, ByteRange(file, 0, file.bytes, ReadContext(partitioned=False)))
-    return chain.from_iterable(reader.read_open(stream, name, iter))
+    return chain.from_iterable(reader.read_open_file(stream, name, iter))
 
 
 class _ErrorRecordingFile(io.RawIOBase):
@@ -876,7 +877,8 @@ class _YieldedRecords(RecordReader):
                 continue
             records.append(object_reuse.copy_if_mutable(item))
             size += _size_of(item)
-            is_shared = records[-1] is item and not object_reuse.is_immutable(item)  # Copying has failed.
+            # A mutable record that could not be copied must be yielded before the format can modify it.
+            is_shared = records[-1] is item and not object_reuse.is_immutable(item)
             if is_shared or len(records) >= _CHUNK_RECORDS or size >= _CHUNK_BYTES:
                 yield records
                 records = []
@@ -944,7 +946,7 @@ def dicts_of(names: Sequence[str], columns: Sequence[Iterable[object]]) -> list[
 
 @lru_cache(maxsize=64)
 def _dict_builder(width: int) -> Callable[..., list[dict[str, Any]]]:
-    """Compile a row builder with a dict literal, twice as fast as dict(zip()). Column names are never evaluated."""
+    """Compile a row builder with a dict literal, twice as fast as dict(zip()). Column names never reach `eval`."""
     names = "".join(f"k{number}, " for number in range(width))
     values = "".join(f"v{number}, " for number in range(width))
     items = ", ".join(f"k{number}: v{number}" for number in range(width))
@@ -960,8 +962,8 @@ def repeated_name(fields: list[pa.Field]) -> str:
             return repr(field.name)
         names.add(field.name)
         children = [field.type.field(number) for number in range(field.type.num_fields)]
-        if inner := repeated_name(children):
-            return f"{inner} in {field.name!r}"
+        if nested_duplicate := repeated_name(children):
+            return f"{nested_duplicate} in {field.name!r}"
     return ""
 
 
@@ -971,7 +973,7 @@ def repeated_name(fields: list[pa.Field]) -> str:
 @contextmanager
 def _open_planned(planned: InputFile) -> Iterator[BinaryIO]:
     """Open an input file. Raises InputChanged if it has changed, or OSError with the filename set."""
-    check_read(planned)
+    check_unchanged_if_needed(planned)
     try:
         opened = open_input(planned)
     except FileNotFoundError as error:
@@ -985,7 +987,7 @@ def _open_planned(planned: InputFile) -> Iterator[BinaryIO]:
             raise
 
 
-def wrongly_split(url: str) -> BadInput:
+def unsplittable_error(url: str) -> BadInput:
     """Return the error for a partial range of a file that turns out to be unsplittable."""
     reason = "can only be read from its start, but was split during planning"
     return BadInput(f"{shown_url(url)} {reason}: increase input.split_bytes", url=url, offset=0)

@@ -9,9 +9,8 @@ from typing import TYPE_CHECKING
 from jobrunner.support.system.imports import LazyModule, pa, pc
 
 __all__ = [
-    "arrow", "arrow_types", "compression", "conversion", "fastavro", "inference", "json_columns", "np",
-    "object_reuse", "pa", "pa_csv", "pc", "pq", "row_values", "table_columns", "value_batches", "value_texts",
-    "value_types",
+    "arrow", "arrow_types", "compression", "conversion", "fastavro", "inference", "json_columns", "known_columns", "np",
+    "object_reuse", "pa", "pa_csv", "pc", "pq", "row_values", "value_batches", "value_texts", "value_types",
 ]  # fmt: skip
 
 
@@ -25,8 +24,7 @@ if TYPE_CHECKING:
     from jobrunner.data.columns import rows as row_values
     from jobrunner.data.columns import types as arrow_types
     from jobrunner.data.formats.values import batches as value_batches
-    from jobrunner.data.formats.values import json_columns
-    from jobrunner.data.formats.values import known_columns as table_columns
+    from jobrunner.data.formats.values import json_columns, known_columns
     from jobrunner.data.formats.values import text_types as value_texts
     from jobrunner.data.formats.values import types as value_types
     from jobrunner.data.storage import compression
@@ -46,4 +44,4 @@ else:
     value_texts = LazyModule("jobrunner.data.formats.values.text_types")
     value_types = LazyModule("jobrunner.data.formats.values.types")
     compression = LazyModule("jobrunner.data.storage.compression")
-    table_columns = LazyModule("jobrunner.data.formats.values.known_columns")
+    known_columns = LazyModule("jobrunner.data.formats.values.known_columns")

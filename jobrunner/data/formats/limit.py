@@ -14,7 +14,7 @@ from jobrunner.support.spec.plan_values import FileRange, InputPlan, PlannedInpu
 
 
 class RecordBudget:
-    """A number of records that may be read from any number of file ranges."""
+    """A limit on the total number of records that are read from several file ranges."""
 
     def __init__(self, count: int) -> None:
         self.left = count
@@ -32,7 +32,7 @@ class RecordBudget:
     ) -> RecordReader:
         """Like `formats.inputs.open_file_range`, but the reader stops when the budget is used up."""
         bad_records_seen: list[tuple[RecordPosition, str, str]] = []
-        skipping_plan = msgspec.structs.replace(plan, bad_records="skip")
+        skipping_plan = msgspec.structs.replace(plan, bad_records="skip")  # `_LimitedReader` applies the real policy.
         reader = open_file_range(
             skipping_plan,
             files,
@@ -49,7 +49,7 @@ class RecordBudget:
 
 
 class _LimitedReader(RecordReader):
-    """A reader that stops at the budget. Blocks are parsed whole, so it ignores bad records beyond that point."""
+    """A reader that stops when the budget is used up. It ignores bad records that were parsed beyond that point."""
 
     def __init__(
         self,

@@ -11,25 +11,23 @@ from jobrunner.support.errors import SpecError
 
 
 class MergeRule(msgspec.Struct, frozen=True):
-    """The options of the mode "merge"."""
-
-    on: tuple[str, ...]
-    sequence_by: str | None = None
-    delete_if: str | None = None
+    on: tuple[str, ...]  # The key columns.
+    sequence_by: str | None = None  # Among the rows of one key, the row with the greatest value in this column wins.
+    delete_if: str | None = None  # A boolean column that marks the keys to delete. It is not stored.
 
     def check(self, name: str, *, mode: str) -> None:
         """Raise SpecError unless these options are valid in this mode. `name` is the format's name, for messages."""
-        extras = [column for column in (self.sequence_by, self.delete_if) if column is not None]
+        non_keys = [column for column in (self.sequence_by, self.delete_if) if column is not None]
         if mode != "merge":
-            if self.on or extras:
+            if self.on or non_keys:
                 raise SpecError(f'{name}: on=, sequence_by= and delete_if= are for merging; pass mode="merge"')
             return
         if not self.on:
             raise SpecError(f'{name}: mode="merge" needs the key columns, as in on="id"')
-        if not all(isinstance(column, str) and column for column in extras):
-            raise SpecError(f"{name}: sequence_by= and delete_if= must each name one column, but they are {extras}")
-        if len({*self.on, *extras}) < len(self.on) + len(extras):
-            names = [*self.on, *extras]
+        if not all(isinstance(column, str) and column for column in non_keys):
+            raise SpecError(f"{name}: sequence_by= and delete_if= must each name one column, but they are {non_keys}")
+        if len({*self.on, *non_keys}) < len(self.on) + len(non_keys):
+            names = [*self.on, *non_keys]
             raise SpecError(f"{name}: on=, sequence_by= and delete_if= must name different columns, not {names}")
 
     def compared_columns(self) -> Iterator[tuple[str, str]]:
@@ -45,5 +43,5 @@ class MergeRule(msgspec.Struct, frozen=True):
         if self.delete_if is not None:
             yield "delete_if", self.delete_if
 
-    def stored_schema(self, rows: pa.Schema) -> pa.Schema:
-        return pa.schema([field for field in rows if field.name != self.delete_if])
+    def stored_schema(self, row_schema: pa.Schema) -> pa.Schema:
+        return pa.schema([field for field in row_schema if field.name != self.delete_if])

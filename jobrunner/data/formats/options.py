@@ -24,13 +24,13 @@ class PublicStructMeta(msgspec.StructMeta):
 class PlannerHints(msgspec.Struct, frozen=True, omit_defaults=True):
     """Internal options that a dataset sets. They ship with the format, in its private field `_hints`."""
 
-    path_column: str | None = None  # The source's `include_file_paths`.
+    path_column: str | None = None  # The column that receives each file's path (the option `include_file_paths`).
     typed_columns: tuple[tuple[str, str], ...] | None = None  # CSV: the name and type of each column to read.
-    table_columns: tuple[str, ...] = ()  # CSV: the columns whose errors the destination's `on_error` could handle.
+    table_columns: tuple[str, ...] = ()  # CSV: a type error in these columns suggests the output table's `on_error`.
     used_fields: tuple[str, ...] | None = None  # JSON: the reader may omit all other fields.
     path_types: dict[str, str] = {}  # JSON: the destination's types for partition columns.
-    wants_long_lists: bool = False  # JSON: each list of records, or of JsonStructs, will be converted to a batch.
-    checked_columns: tuple[str, ...] | None = ()  # Tables: the columns that data checks read, or None for all.
+    wants_long_lists: bool = False  # JSON: each list of records becomes a record batch, so it should be long.
+    checked_columns: tuple[str, ...] | None = ()  # Delta, Iceberg: the columns that data checks read (None: all).
 
 
 def with_hints(format: Format, **hints: object) -> Format:

@@ -114,8 +114,8 @@ class RowWriter:
         """Write any buffered data and the footer, and close wrappers of the stream. Not called if the task fails."""
 
 
-class RowTexts:
-    """A converter of one attempt's rows to text, for the built-in formats whose columns need no common type."""
+class RowTextEncoder:
+    """A converter of one attempt's rows to text, for CSV and JSON, in which a column may mix types."""
 
     def __init__(self) -> None:
         self._types: dict[str, ColumnType] = {}
@@ -129,7 +129,7 @@ class RowTexts:
         raise NotImplementedError
 
     def declare(self, schema: pa.Schema) -> None:
-        """Include the types of fields that may never have a value."""
+        """Record the types in `schema`, so that they are known even for fields whose values are all None."""
         self._merge({field.name: row_values.scalar_type(field.type) for field in schema})
 
     def encoded_types(self) -> str:
@@ -141,7 +141,7 @@ class RowTexts:
         self._merge(json.loads(encoded))
 
     def _record_types(self, columns: dict[str, list[Any]]) -> None:
-        self._merge({name: value_types.noted_type(values) for name, values in columns.items()})
+        self._merge({name: value_types.restorable_type(values) for name, values in columns.items()})
 
     def _merge(self, kinds: dict[str, ColumnType]) -> None:
         self._types = merge_text_types(self._types, kinds)
@@ -149,7 +149,7 @@ class RowTexts:
 
     def _captured_rows(self, batch: pa.RecordBatch) -> list[dict[str, Any]]:
         rows = rows_of(batch)
-        if "extension<" in str(batch.schema.types):  # Its values may be objects, such as UUIDs.
+        if "extension<" in str(batch.schema.types):  # Extension types yield objects, such as UUIDs, to convert.
             return row_values.capture_rows(rows)
         return rows
 
@@ -213,7 +213,7 @@ class OutputFormat:
         return None
 
     def _known_columns(self) -> KnownColumns | None:
-        """Return the converter of rows for an existing table, or None."""
+        """Return an object that converts rows to the column types of the output table, or None."""
         return None
 
     def stored_schema(self, schema: pa.Schema) -> pa.Schema:
@@ -249,7 +249,7 @@ class OutputFormat:
     def _writes_rows(self) -> bool:
         return type(self).open_rows is not OutputFormat.open_rows
 
-    def _rows_required(self) -> str:
+    def _rows_only_reason(self) -> str:
         """Return why the format cannot write pairs, or "" if it can."""
         if self.partitioning():
             return "partition_by needs rows"
@@ -261,7 +261,7 @@ class OutputFormat:
             return ""
         return f"{type(self).__name__} writes only rows"
 
-    def _row_texts(self) -> RowTexts | None:
+    def _row_text_encoder(self) -> RowTextEncoder | None:
         """Return a new converter if the format's RowWriter expects text."""
         return None
 
@@ -290,7 +290,7 @@ class OutputFormat:
         """Raise SpecError if an option cannot be used for output."""
 
     def _dataset_format(self, columns: dict[str, Any] | None) -> Any:
-        """Return the `format` with which `pyarrow.dataset` reads the parts, or None. Pairs have no `columns`."""
+        """Return the `format` for reading the parts with `pyarrow.dataset`, or None. `columns` is None for pairs."""
         return None
 
     def _reading_hint(self, parts: str, *, has_rows: bool) -> str:
@@ -337,7 +337,7 @@ def refuse_durations(schema: pa.Schema, format_name: str) -> None:
 
 
 def refuse_input_options(format: Any, *allowed: str) -> None:
-    """Raise SpecError if a format that is a struct has options other than `allowed` set."""
+    """Raise SpecError if an option of a built-in format differs from its default, and is not in `allowed`."""
     for name in format.__struct_fields__:
         if name not in (*allowed, "partition_by") and getattr(format, name) != getattr(type(format)(), name):
             raise SpecError(f"output_format: {type(format).__name__}({name}=...) is only for input")
@@ -365,7 +365,6 @@ class ChunkedWriter(RecordWriter):
         raise NotImplementedError
 
     def _write_chunk(self, converted_pairs: list[Any]) -> None:
-        """Write converted pairs."""
         raise NotImplementedError
 
 
@@ -373,7 +372,7 @@ class ChunkedWriter(RecordWriter):
 
 
 class PartWriter:
-    """A task's handle on a RecordWriter or RowWriter. It counts the records, and has the `stats` once it is closed."""
+    """A task's handle on a RecordWriter or RowWriter. It counts the records. `close` sets `stats`."""
 
     def __init__(self, writer: Any) -> None:
         self.records = 0
@@ -394,7 +393,7 @@ class PartWriter:
     def write_pairs(self, pairs: Iterable[Any]) -> None:
         """Write (key, value) pairs (tuples or lists). Raises BadOutput, OSError."""
         if self.copies is not None:
-            pairs = _copied_to(self.copies, pairs)
+            pairs = _collect_copies(self.copies, pairs)
         self.records += self._writer.write_pairs(pairs)
 
     def write_columns(self, keys: pa.Array, values: pa.Array) -> bool:
@@ -409,11 +408,11 @@ class PartWriter:
             self.stats = stats
 
     def release(self) -> None:
-        """Drop the last reference to the writer."""
+        """Drop the last reference to the writer, so that any stream wrappers that it left open are finalized."""
         del self._writer
 
 
-def _copied_to(copies: list[Any], pairs: Iterable[Any]) -> Iterator[Any]:
+def _collect_copies(copies: list[Any], pairs: Iterable[Any]) -> Iterator[Any]:
     for pair in pairs:
         copies.append(tuple(map(object_reuse.copy_if_mutable, as_pair(pair))))
         yield pair
@@ -424,7 +423,7 @@ def writing(
 ) -> AbstractContextManager[PartWriter]:
     """Open a writer of pairs on `file`, compressing if the plan calls for it. The caller closes `file` afterwards.
 
-    For table formats, `schema` is the schema of the parts sealed so far.
+    For formats with typed columns, `schema` is the schema of the parts completed so far.
     """
     return _writing(plan, file, "open", RecordWriter, schema, workspace)
 
@@ -472,11 +471,11 @@ def _writing(
 
 
 def _open_writer(
-    format: OutputFormat, opener: str, writer_class: type, stream: _WriterStream, schema: str | pa.Schema
+    format: OutputFormat, method_name: str, writer_class: type, stream: _WriterStream, schema: str | pa.Schema
 ) -> tuple[PartWriter, weakref.ref[_WriterStream]]:
-    writer = getattr(format, opener)(stream, schema)
+    writer = getattr(format, method_name)(stream, schema)
     if not isinstance(writer, writer_class):
-        problem = f"{type(format).__name__}.{opener}() returned {writer!r:.100}"
+        problem = f"{type(format).__name__}.{method_name}() returned {writer!r:.100}"
         raise TaskError(f"{problem}, expected a jobrunner.{writer_class.__name__}")
     names = ["write", "close"]
     if writer_class is RowWriter:

@@ -70,18 +70,18 @@ class NarrowedFiles(FileInputFormat):
     def _scan_listing(self) -> Listing | None:
         return self._listing
 
-    def _request_ahead(self, stream: RemoteFile, byte_range: ByteRange) -> None:
+    def _prefetch_range(self, stream: RemoteFile, byte_range: ByteRange) -> None:
         if not self._is_excluded(byte_range):
-            self._format._request_ahead(stream, byte_range)
+            self._format._prefetch_range(stream, byte_range)
 
     def _is_excluded(self, byte_range: ByteRange) -> bool:
-        """Return whether a value in the file's path is outside one of the task's key ranges."""
+        """Return True if the file can be skipped, because a join has no match for a partition value in its path."""
         format = self._underlying
         assert isinstance(format, FileInputFormat)
-        for keys in byte_range.context._hints.key_ranges:
-            if keys.column in self._path_columns and keys.column in format._path_texts(byte_range.file):
-                kind = pa.ipc.read_schema(pa.py_buffer(self._encoded_schema)).field(keys.column).type
-                if keys.excludes_constant(path_value(format, byte_range.file, keys.column, kind)):
+        for key_range in byte_range.context._hints.key_ranges:
+            if key_range.column in self._path_columns and key_range.column in format._path_texts(byte_range.file):
+                data_type = pa.ipc.read_schema(pa.py_buffer(self._encoded_schema)).field(key_range.column).type
+                if key_range.excludes_constant(path_value(format, byte_range.file, key_range.column, data_type)):
                     return True
         return False
 
@@ -96,19 +96,19 @@ class NarrowedFiles(FileInputFormat):
 class NarrowedSplits(InputFormat):
     """A wrapper that reads only the columns of `encoded_schema` from an input that does not consist of files.
 
-    `divide` returns the splits. `snapshots` are the table versions to read, unless the user has pinned a version.
+    `plan_splits` returns the splits. `snapshots` are the table versions to read, unless the user has pinned a version.
     """
 
     def __init__(
         self,
         format: InputFormat,
         encoded_schema: bytes,
-        divide: Callable[[ReadContext], Iterable[InputSplit]] | None = None,
+        plan_splits: Callable[[ReadContext], Iterable[InputSplit]] | None = None,
         snapshots: Sequence[TableSnapshot] = (),
     ) -> None:
         self._format = format
         self._encoded_schema = encoded_schema
-        self._divide = divide
+        self._plan_splits = plan_splits
         self.snapshots = snapshots
 
     def __reduce__(self) -> tuple[object, ...]:
@@ -119,8 +119,8 @@ class NarrowedSplits(InputFormat):
         return self._format._underlying
 
     def splits(self, urls: Sequence[str], context: ReadContext) -> Iterable[InputSplit]:
-        assert self._divide is not None
-        return self._divide(context)
+        assert self._plan_splits is not None
+        return self._plan_splits(context)
 
     def read_split(self, split: InputSplit, context: ReadContext) -> RecordReader:
         reader = open_split(self._format, split, msgspec.structs.replace(context, batches=True))

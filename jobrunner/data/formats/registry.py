@@ -2,7 +2,7 @@
 
     kind of format   name                 how workers get it          how `open_output` gets it
     built-in         in BUILT_IN          by name and options         by name and options
-    installed        of its entry point   pickled in the code bundle  by name and options
+    installed        its entry point's    pickled in the code bundle  by name and options
     any other        none                 pickled in the code bundle  from its `format` argument
 
 A format's module is imported only when the format is used.
@@ -22,7 +22,7 @@ from jobrunner.data.formats.inputs import FileInputFormat, InputFormat
 from jobrunner.data.formats.lazy_imports import row_values
 from jobrunner.data.formats.options import check_choice
 from jobrunner.data.formats.outputs import BadOutput, OutputFormat
-from jobrunner.data.formats.schemas import describe_schema
+from jobrunner.data.formats.schemas import serialize_schema
 from jobrunner.data.storage.partition_columns import check_partition_names
 from jobrunner.data.storage.urls import shown_url
 from jobrunner.support.errors import SpecError
@@ -176,7 +176,7 @@ def _with_options(key: str, format: Any, text: str) -> Any:
         if not equals or name not in types or is_repeated:
             fix = f"write NAME=VALUE once for any of {', '.join(types)}" if types else "this format has no options"
             raise SpecError(f"{key}: the option {shown_url(item)!r} is invalid; {fix}")
-        if choices := _choices(types[name]):
+        if choices := _literal_choices(types[name]):
             check_choice(key, name, value, choices)
         if is_list:
             items = re.split(r",(?![^(]*\))", value)  # A comma in parentheses does not separate items.
@@ -189,7 +189,7 @@ def _with_options(key: str, format: Any, text: str) -> Any:
         raise SpecError(f"{key}: the options {shown_url(text)!r} are invalid: {error}") from None
 
 
-def _choices(annotation: object) -> list[str]:
+def _literal_choices(annotation: object) -> list[str]:
     """Return the values of a Literal or optional Literal type, or an empty list for any other type."""
     alternatives = get_args(annotation)
     if alternatives[1:] == (type(None),):
@@ -238,10 +238,10 @@ def _class_named(name: str) -> type | None:
     if name in BUILT_IN:
         built_in: type = _load_class(BUILT_IN[name])
         return built_in
-    points = {point.value: point for point in _entry_points() if point.name == name}
-    if len(points) > 1:
-        raise SpecError(f"format {name!r} is registered by several packages ({', '.join(sorted(points))})")
-    for value, point in points.items():
+    entry_points = {point.value: point for point in _entry_points() if point.name == name}
+    if len(entry_points) > 1:
+        raise SpecError(f"format {name!r} is registered by several packages ({', '.join(sorted(entry_points))})")
+    for value, point in entry_points.items():
         try:
             loaded = point.load()
         except Exception as error:  # Importing runs third-party code.
@@ -257,7 +257,7 @@ def _class_path(format: object) -> str:
 
 
 def is_built_in(format: object) -> bool:
-    """Return True if workers can rebuild a format from its description, which excludes users' subclasses."""
+    """Return True if workers can rebuild a format from its description. A user's subclass is not built in."""
     return _class_path(format) in _NAMES_BY_CLASS_PATH
 
 
@@ -267,9 +267,9 @@ def describe_format(format: Any) -> dict[str, Any]:
         return format
     if is_built_in(format):
         options = msgspec.structs.asdict(format)
-        options["schema"] = describe_schema(options.get("schema"))
+        options["schema"] = serialize_schema(options.get("schema"))
         options["_hints"] = msgspec.to_builtins(options.get("_hints"))
-        for name in ("schema", "partition_by", "max_file_bytes", "types", "_hints"):  # Most outputs use none.
+        for name in ("schema", "partition_by", "max_file_bytes", "types", "_hints"):  # Omit these if empty.
             if not options.get(name):
                 options.pop(name, None)
         if format.__struct_config__.omit_defaults:
@@ -334,7 +334,7 @@ def _has_same_attributes(format: object, other: object) -> bool:
 def stored_format(entry: FormatEntry, part_name: str) -> OutputFormat:
     """Return the format of a part from its manifest entry. Raises SpecError."""
     options = msgspec.json.decode(entry.options)
-    if entry.type in (*TABLES, "database"):  # Its options would name a catalog or a server.
+    if entry.type in (*TABLES, "database"):  # A manifest must not direct its reader to a catalog or a server.
         raise SpecError(f"{part_name} claims the format {entry.type}, which only a table can have")
     if entry.type in BUILT_IN:
         return output_format(load_format({**options, "type": entry.type}))

@@ -18,7 +18,7 @@ from jobrunner.support.errors import SpecError
 SchemaLike: TypeAlias = "pa.Schema | Mapping[str, object] | type | None"
 
 _SERIALIZED_PREFIX = "/////"  # Every base64-encoded Arrow message starts with this, and no type alias does.
-_EXAMPLES = {  # The Arrow type of each class is inferred from an example value.
+_EXAMPLE_VALUES = {  # The Arrow type of each class is inferred from an example value.
     bool: True, int: 0, float: 0.0, str: "", bytes: b"", Decimal: Decimal(0), UUID: "", date: date.min, time: time.min,
     datetime: datetime.min, timedelta: timedelta(0),
 }  # fmt: skip
@@ -39,23 +39,23 @@ def declared_schema(owner: str, schema: SchemaLike) -> pa.Schema | None:
     return pa.schema(fields)
 
 
-def _declared_fields(row: Any, parents: tuple[object, ...]) -> list[pa.Field]:
+def _declared_fields(model: Any, parents: tuple[object, ...]) -> list[pa.Field]:
     """Return the fields of a dict of types, a dataclass or a pydantic model, or [] for anything else."""
-    if any(row is parent for parent in parents):
+    if any(model is parent for parent in parents):
         raise ValueError("a type cannot contain itself")
     hints: Mapping[str, object] = {}
-    if isinstance(row, Mapping):
-        hints = row
-    elif isinstance(row, type) and dataclasses.is_dataclass(row):
-        resolved = get_type_hints(row)
-        hints = {field.name: resolved[field.name] for field in dataclasses.fields(row)}
-    elif isinstance(row, type) and hasattr(row, "model_fields") and hasattr(row, "model_computed_fields"):
-        model_hints = {name: field.annotation for name, field in row.model_fields.items() if not field.exclude}
-        hints = model_hints | {name: field.return_type for name, field in row.model_computed_fields.items()}
+    if isinstance(model, Mapping):
+        hints = model
+    elif isinstance(model, type) and dataclasses.is_dataclass(model):
+        resolved = get_type_hints(model)
+        hints = {field.name: resolved[field.name] for field in dataclasses.fields(model)}
+    elif isinstance(model, type) and hasattr(model, "model_fields") and hasattr(model, "model_computed_fields"):
+        model_hints = {name: field.annotation for name, field in model.model_fields.items() if not field.exclude}
+        hints = model_hints | {name: field.return_type for name, field in model.model_computed_fields.items()}
     fields = []
     for name, hint in hints.items():
         try:
-            fields.append(pa.field(name, _declared_type(hint, (*parents, row))))
+            fields.append(pa.field(name, _declared_type(hint, (*parents, model))))
         except (ValueError, TypeError) as error:
             raise ValueError(f"field {name!r}: {error}") from None
     return fields
@@ -71,8 +71,8 @@ def _declared_type(hint: Any, parents: tuple[object, ...]) -> pa.DataType:
         return value_texts.named_type(hint)
     if fields := _declared_fields(hint, parents):
         return pa.struct(fields)
-    if isinstance(hint, type) and hint in _EXAMPLES:
-        return row_values.column_of([_EXAMPLES[hint]]).type
+    if isinstance(hint, type) and hint in _EXAMPLE_VALUES:
+        return row_values.column_of([_EXAMPLE_VALUES[hint]]).type
     origin = get_origin(hint)
     arguments = [argument for argument in get_args(hint) if argument not in (NoneType, ...)]
     if origin is Literal or isinstance(hint, EnumType):
@@ -86,19 +86,19 @@ def _declared_type(hint: Any, parents: tuple[object, ...]) -> pa.DataType:
     raise ValueError(f'{hint!r:.200} is not a column type such as "int32", str or list[float]')
 
 
-def is_described_schema(schema: object) -> bool:
+def is_serialized_schema(schema: object) -> bool:
     return type(schema) is dict and list(schema) == ["arrow"] and str(schema["arrow"]).startswith(_SERIALIZED_PREFIX)
 
 
-def describe_schema(schema: Any) -> object:
+def serialize_schema(schema: Any) -> object:
     """Serialize a schema as a JSON value, unless it is None or already serialized."""
-    if schema is None or is_described_schema(schema):
+    if schema is None or is_serialized_schema(schema):
         return schema
     return {"arrow": row_values.encode_arrow_schema(schema)}
 
 
 def load_schema(schema: Any) -> pa.Schema | None:
-    """Undo `describe_schema`. A schema that is not serialized is returned unchanged."""
-    if is_described_schema(schema):
+    """Undo `serialize_schema`. A schema that is not serialized is returned unchanged."""
+    if is_serialized_schema(schema):
         return row_values.decode_arrow_schema(schema["arrow"])
     return schema

@@ -78,7 +78,7 @@ catalog = BlobCatalog()
 
 
 class BlobRange(msgspec.Struct, frozen=True, array_like=True):
-    """A byte range of a blob. Its encoding replaces data in a plan or code bundle, and changes if the data does."""
+    """A byte range of a blob. A plan or a code bundle stores this reference in place of large data."""
 
     blob: Hash
     offset: int
@@ -110,7 +110,7 @@ class BlobSpools:
         self.by_name[name] = BlobSpool(name, self)
         return self.by_name[name]
 
-    def check_room(self, subject: str, more_bytes: int) -> None:
+    def check_size_limit(self, subject: str, more_bytes: int) -> None:
         """Raise SpecError if the blobs would exceed their limit."""
         size = sum(spool.size for spool in self.by_name.values()) + more_bytes
         if size > self._bytes_max:
@@ -135,7 +135,7 @@ class BlobSpool:
         """Append data and return its offsets. Raises SpecError, and propagates errors from `chunks`."""
         start = self.size
         for chunk in chunks:
-            self._spools.check_room(self.name, len(chunk))
+            self._spools.check_size_limit(self.name, len(chunk))
             self._write(chunk)
             self._digest.update(chunk)
             self.size += len(chunk)

@@ -16,7 +16,7 @@ import msgspec
 from jobrunner.data.storage.concurrency import concurrently, map_concurrently
 from jobrunner.data.storage.filesystem import open_filesystem
 from jobrunner.data.storage.object_store import (
-    UNKNOWN_REQUEST,
+    NOT_SUPPORTED,
     GenericStore,
     Kind,
     ObjectStore,
@@ -29,16 +29,16 @@ from jobrunner.support.system.files import user_cache, write_atomically
 
 _CACHE_TTL_S = 24 * 3600
 _RELEASE_TRIES = 2  # Any error may mean that a second release was refused, so retry to rule out a transient error.
-_OTHER_VERSION = {"multipart": '"0123456789abcdef0123456789abcdef"', "move": "1", "manifest": ""}
+_WRONG_VERSION = {"multipart": '"0123456789abcdef0123456789abcdef"', "move": "1", "manifest": ""}
 
 
 class StoreCapabilities(msgspec.Struct, frozen=True):
     """The capabilities of a store.
 
-    `kind`: how the store releases staged files, or "manifest" if it cannot do so safely.
+    `kind`: how the store releases staged files to their final paths, or "manifest" if it cannot do so safely.
     `create`: of several concurrent creates of one file, exactly one succeeds.
     `swap`: a file can be replaced or deleted conditionally on its version.
-    `withdraw`: a staged file is released at most once, and never after it was withdrawn.
+    `withdraw`: a staged file is released at most once, and never after it was withdrawn (cancelled).
     """
 
     kind: Kind
@@ -121,7 +121,7 @@ def _run_tests(store: ObjectStore, path: str, **tests: Callable[[ObjectStore, st
         except OSError as error:
             if tests[suffix] is _test_create:  # This test also checks that the store is writable.
                 raise
-            if error.errno not in (*UNKNOWN_REQUEST, errno.ENOENT):  # Some servers answer unknown requests with 404.
+            if error.errno not in (*NOT_SUPPORTED, errno.ENOENT):  # Some servers answer unknown requests with 404.
                 raise
             return False
         except CommitRefused:
@@ -145,7 +145,7 @@ def _test_create(store: ObjectStore, path: str) -> bool:
         if not store.create(path, b"second") and store.read(path)[0] == b"first" and store.honours_create:
             return True
     except OSError as error:
-        if error.errno not in UNKNOWN_REQUEST:
+        if error.errno not in NOT_SUPPORTED:
             raise
     store.put(path, b"first")
     return False
@@ -174,9 +174,9 @@ def _quick_probe(store: ObjectStore, path: str, *, reserves: bool) -> bool:
 
 
 def _test_swap(store: ObjectStore, path: str) -> bool:
-    other_version = _OTHER_VERSION[store.kind]
+    wrong_version = _WRONG_VERSION[store.kind]
     store.put(path, b"first")
-    if store.replace(path, b"second", other_version) or store.delete_version(path, other_version):
+    if store.replace(path, b"second", wrong_version) or store.delete_version(path, wrong_version):
         return False
     data, version = store.read(path)
     if data != b"first":

@@ -1,7 +1,7 @@
 """Streaming compression and decompression.
 
-A compressed file is read from its start. Output consists of concatenated members of about a megabyte, which standard
-tools read as one file, and is deterministic. Offsets in error messages refer to the decompressed data.
+A compressed file is read from its start. Output consists of independently compressed members of about 1 MiB, which
+standard tools read as one file. It is deterministic. Offsets in error messages refer to the decompressed data.
 
 Hadoop writes `.lz4` and `.snappy` files in its own block format, which has no magic number:
 
@@ -36,7 +36,7 @@ except ImportError:  # No wheel is available for this platform.
     _igzip = gzip
     _zlib = zlib
 
-DAMAGED = (EOFError, ValueError, lzma.LZMAError, zlib.error, _zlib.error)  # Raised for corrupt or truncated data.
+DECOMPRESSION_ERRORS = (EOFError, ValueError, lzma.LZMAError, zlib.error, _zlib.error)  # For corrupt data.
 MEMBER_BYTES = 1 << 20
 _STEP_BYTES = 1 << 16  # Small, because some codecs allocate this much for each value of a SequenceFile.
 _HADOOP_BLOCK_BYTES = 1 << 17  # Leaves room in Hadoop's default 256 KiB buffer if compression expands a chunk.
@@ -79,7 +79,7 @@ class DecompressedFile:
     def _call(self, action: Callable[[], T]) -> T:
         try:
             return action()
-        except (*DAMAGED, OSError) as error:
+        except (*DECOMPRESSION_ERRORS, OSError) as error:
             if isinstance(error, OSError) and error.errno is not None:
                 raise  # A real I/O error. For corrupt data, libraries raise OSError without an errno.
             text = f"{shown_url(self._url)}: cannot decompress, the file is corrupt or truncated: {error}"
@@ -94,7 +94,7 @@ def _open_zip(file: BinaryIO) -> object:
 
 def gzip_decompressor() -> Any:
     """Return an object like `zlib.decompressobj()` for one gzip member."""
-    return _zlib.decompressobj(16 + zlib.MAX_WBITS)
+    return _zlib.decompressobj(16 + zlib.MAX_WBITS)  # Adding 16 selects the gzip format.
 
 
 def _padded_blocks(file: BinaryIO, decompressor: Callable[[], Any]) -> Iterator[bytes]:

@@ -1,4 +1,4 @@
-"""Google Cloud Storage through gcsfs: a staged file is an object at a temporary path, and a release moves it.
+"""Google Cloud Storage through gcsfs: a staged file is an object at a temporary path, and releasing it is a move.
 
 `moveTo` is a single atomic request within a bucket. It removes the source, so a delayed duplicate finds nothing to
 move. gcsfs's `mv` is not used, because it sends no precondition and may copy and delete instead. An object's version is
@@ -80,7 +80,7 @@ class GcsStore(GenericStore):
         self._upload(path, data)
 
     def create(self, path: str, data: bytes) -> bool:
-        return self.replace(path, data, "0")
+        return self.replace(path, data, "0")  # Generation 0 means that the object must not exist.
 
     def replace(self, path: str, data: bytes, version: str) -> bool:
         try:

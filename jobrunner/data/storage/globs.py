@@ -10,13 +10,13 @@ import os
 import re
 from collections.abc import Callable, Iterator, Sequence
 
-from jobrunner.data.storage.filesystem import ABSENT, exists
+from jobrunner.data.storage.filesystem import NOT_FOUND_ERRORS, exists
 
 PathFilter = Callable[[str], bool]  # A rejected path is neither matched nor searched.
 
 
 def is_hidden(name: str) -> bool:
-    return name.startswith(("_", ".")) and (name[0] == "." or "=" not in name)
+    return name.startswith(("_", ".")) and (name[0] == "." or "=" not in name)  # `_day=1` is a partition.
 
 
 def expand_local(pattern: str, is_wanted: PathFilter = bool, *, include_hidden: bool = True) -> list[str]:
@@ -59,6 +59,6 @@ def _local_entries(directory: str) -> list[os.DirEntry[str]]:
         with os.scandir(directory or ".") as scan:
             return list(scan)
     except OSError as error:
-        if isinstance(error, ABSENT) or error.errno == errno.ELOOP:
+        if isinstance(error, NOT_FOUND_ERRORS) or error.errno == errno.ELOOP:
             return []
         raise

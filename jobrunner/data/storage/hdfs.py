@@ -184,15 +184,15 @@ def _check_target(tree: FileTree, source: str, target: str, children: list[str])
             return RenameResult.GONE
         return RenameResult.DONE
     moved_inside = f"{target}/{posixpath.basename(source)}"
-    if _holds(tree, moved_inside, children):
+    if _contains_all(tree, moved_inside, children):
         tree.rename(moved_inside, source)
         return RenameResult.INSIDE
-    if children and _holds(tree, target, children):
+    if children and _contains_all(tree, target, children):
         return RenameResult.DONE
     return RenameResult.GONE
 
 
-def _holds(tree: FileTree, directory: str, names: list[str]) -> bool:
+def _contains_all(tree: FileTree, directory: str, names: list[str]) -> bool:
     """Return whether the path is a directory that contains all `names`. Without names, it must be a file."""
     entry = tree.info(directory)
     if entry is None or entry.is_directory != bool(names):

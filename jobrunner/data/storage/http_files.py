@@ -31,6 +31,7 @@ _RANGE_NOT_SATISFIABLE = 416
 def info(filesystem: HTTPFileSystem, url: str) -> dict[str, Any]:
     """Return the fields of fsspec's `info`, plus `has_ranges`, `is_index` and `may_be_index`.
 
+    An index is a web page that lists a directory.
     Requests the first byte, because only that shows whether ranges work, and because signed URLs do not allow HEAD.
     """
 
@@ -66,10 +67,10 @@ def read_range(filesystem: HTTPFileSystem, url: str, *, start: int, end: int) ->
         if response.status == _RANGE_NOT_SATISFIABLE:
             return b"", {}
         content_range = _CONTENT_RANGE.fullmatch(response.headers.get("Content-Range", ""))
-        sent_from = 0
+        range_start = 0
         if content_range and content_range["start"]:
-            sent_from = int(content_range["start"])
-        if sent_from != start:
+            range_start = int(content_range["start"])
+        if range_start != start:
             raise OSError(errno.EIO, f"the server did not send the range that begins at byte {start}", shown_url(url))
         data = bytearray()
         while len(data) < end - start and (chunk := await response.content.read(end - start - len(data))):
@@ -86,7 +87,6 @@ def _version_of(response: ClientResponse) -> str | None:
 
 
 def download(filesystem: HTTPFileSystem, url: str, file: IO[bytes]) -> None:
-    """Download a URL into a file."""
 
     async def copy(response: ClientResponse) -> None:
         async for data in response.content.iter_any():

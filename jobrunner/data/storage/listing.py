@@ -26,8 +26,8 @@ from itertools import islice
 import msgspec
 
 from jobrunner.data.storage.filesystem import (
-    ABSENT,
     FILE_SERVERS,
+    NOT_FOUND_ERRORS,
     exists,
     is_directory,
     map_urls,
@@ -38,15 +38,15 @@ from jobrunner.data.storage.filesystem import (
     stat_local,
 )
 from jobrunner.data.storage.globs import expand_local, is_hidden
-from jobrunner.data.storage.object_store import Info, find_files, is_denial, send_for, to_os_error
+from jobrunner.data.storage.object_store import Info, find_files, is_denial, retry_call, to_os_error
 from jobrunner.data.storage.partition_columns import file_columns, path_columns
-from jobrunner.data.storage.planning_cache import shared_result
+from jobrunner.data.storage.planning_cache import cached_for_planning
 from jobrunner.data.storage.remote_tree import RemoteTree
 from jobrunner.data.storage.urls import (
     canonical_url,
     is_local,
     is_object_store,
-    is_text,
+    is_utf8_encodable,
     local_path,
     refuse_password,
     scheme_of,
@@ -75,7 +75,7 @@ class InputDirectory(msgspec.Struct, frozen=True):
     pattern: str = ""  # Glob for the entries that the input selects; "" if it selects none directly.
     has_input: bool = True  # False if a glob matched nothing in or below this directory.
     named: frozenset[str] = frozenset()  # Files that were named explicitly. Local directories only.
-    source: int = 0
+    source: int = 0  # The index of the job's source that this directory belongs to.
     seen: Sequence[str] | None = None  # All entries, if they were listed only to match a glob. `names` is then None.
 
 
@@ -100,9 +100,9 @@ class _ListingNotes(msgspec.Struct):
     skipped: list[str] = []
     links: dict[str, set[str]] = {}
 
-    def note_link(self, real: str, link: str) -> None:
-        if self.may_be_empty and link != real and is_text(link):
-            self.links.setdefault(real, set()).add(link)
+    def note_link(self, real_path: str, link: str) -> None:
+        if self.may_be_empty and link != real_path and is_utf8_encodable(link):
+            self.links.setdefault(real_path, set()).add(link)
 
     def is_wanted(self, match: str, pattern: str) -> bool:
         """Like `_is_visible_match`, but record a hidden path as skipped if it might match or contain a match."""
@@ -124,21 +124,21 @@ class _ListingNotes(msgspec.Struct):
 
 
 def list_sources(
-    sources: Sequence[Sequence[str]], of_records: Container[int] = (), stored: Mapping[str, str] = {}
+    sources: Sequence[Sequence[str]], record_sources: Container[int] = (), stored: Mapping[str, str] = {}
 ) -> Listing:
     """List the files of several sources. A file that is in two sources is listed twice. Raises SpecError.
 
-    `of_records` has the indices of the sources to list with `as_records`. See `list_inputs` for `stored`.
+    `record_sources` has the indices of the sources to list with `as_records`. See `list_inputs` for `stored`.
     """
     if len(sources) == 1:
-        return list_inputs(sources[0], as_records=0 in of_records, stored=stored)
+        return list_inputs(sources[0], as_records=0 in record_sources, stored=stored)
     files: list[InputFile] = []
     directories: list[InputDirectory] = []
     problems: list[str] = []
     skipped: list[str] = []
     for number, inputs in enumerate(sources):
         try:
-            listing = list_inputs(inputs, as_records=number in of_records, stored=stored)
+            listing = list_inputs(inputs, as_records=number in record_sources, stored=stored)
             files += (msgspec.structs.replace(file, source=number) for file in listing.files)
             directories += (msgspec.structs.replace(directory, source=number) for directory in listing.directories)
             skipped += listing.skipped
@@ -153,9 +153,9 @@ def list_inputs(
 ) -> Listing:
     """List the files of one source, in the client. Raises a single SpecError for all invalid URLs.
 
-    With `as_records`, each symbolic link counts as a separate file, and folder markers are skipped. `stored` has the
-    blob names of inputs that ship with the job. With `may_be_empty`, an input without files is valid, and the caller
-    must check `Listing.missing`.
+    as_records:   Each file is one record, so each symlink counts as a separate file, and folder markers are skipped.
+    stored:       Maps each input that is shipped with the job to the name of its blob.
+    may_be_empty: An input without files is valid, and the caller must check `Listing.missing`.
     """
     notes = _ListingNotes(as_records=as_records, may_be_empty=may_be_empty)
     files: list[InputFile] = []
@@ -165,7 +165,7 @@ def list_inputs(
         call = partial(_list_remote, text, as_records=as_records, may_be_empty=may_be_empty)
         if may_be_empty:  # Bypass the cache: an incremental load lists sources again to find new arrivals.
             return call()
-        return shared_result((text, as_records), call)
+        return cached_for_planning((text, as_records), call)
 
     remote_listings = dict(zip(remotes, map_urls(list_remote, remotes, urls=remotes), strict=True))
     for text in inputs:
@@ -205,13 +205,13 @@ def list_names(url: str, *, prefixes: Sequence[str] = ()) -> list[str]:
             return os.listdir(url or "/")
         filesystem, path = open_filesystem(url)
         if scheme_of(url) == "s3":
-            entries = filesystem.list_some(path, prefixes)
+            entries = filesystem.list_matching(path, prefixes)
         else:
-            entries = send_for(filesystem, path, lambda: filesystem.ls(path, detail=True))
+            entries = retry_call(filesystem, path, lambda: filesystem.ls(path, detail=True))
         paths = [entry["name"].rstrip("/") for entry in entries]
         return [child.rpartition("/")[2] for child in paths if child != path.rstrip("/")]
     except Exception as error:  # Each library has its own exception types.
-        if isinstance(error, ABSENT) or is_denial(error):
+        if isinstance(error, NOT_FOUND_ERRORS) or is_denial(error):
             return []
         raise to_os_error(error, shown_url(url)) from error
 
@@ -326,29 +326,29 @@ def _is_visible_match(match: str, pattern: str) -> bool:
 
 def _path_files(path: str, notes: _ListingNotes) -> Iterator[InputFile]:
     """Yield an explicitly named file, or all files below a directory."""
-    real = _real_path(path)
+    real_path = _real_path(path)
     problems = notes.problems
-    link = real
-    if path != real:
+    link = real_path
+    if path != real_path:
         link = os.path.abspath(path)
     try:
-        status = os.stat(real)
+        status = os.stat(real_path)
     except FileNotFoundError as error:
-        notes.note_link(real, link)
-        notes.note_missing(real, f"{path}: {error.strerror}")
+        notes.note_link(real_path, link)
+        notes.note_missing(real_path, f"{path}: {error.strerror}")
         return
     if stat.S_ISDIR(status.st_mode):
         is_empty = True
         problem_count = len(problems)
-        for file in _files_below(real, link, {(status.st_dev, status.st_ino)}, notes):
+        for file in _files_below(real_path, link, {(status.st_dev, status.st_ino)}, notes):
             is_empty = False
             yield file
         if is_empty and len(problems) == problem_count:
-            tree = os.walk(real, onerror=raise_unless_absent)
-            names = [os.path.relpath(os.path.join(top, name), real) for top, _, files in tree for name in files]
+            tree = os.walk(real_path, onerror=raise_unless_absent)
+            names = [os.path.relpath(os.path.join(top, name), real_path) for top, _, files in tree for name in files]
             _refuse_hidden(names, path, notes)
     else:
-        yield from _checked_file(real, link, status, notes)
+        yield from _checked_file(real_path, link, status, notes)
 
 
 def _refuse_hidden(names: Sequence[str], text: str, notes: _ListingNotes) -> None:
@@ -361,23 +361,23 @@ def _refuse_hidden(names: Sequence[str], text: str, notes: _ListingNotes) -> Non
         notes.note_empty(f"{text}: {_ALL_HIDDEN} (such as {min(names)}), {hint}")
 
 
-def _checked_file(real: str, link: str, status: os.stat_result, notes: _ListingNotes) -> Iterator[InputFile]:
-    """Yield the file at `real`, reached through `link`, or report why it is unreadable."""
+def _checked_file(real_path: str, link: str, status: os.stat_result, notes: _ListingNotes) -> Iterator[InputFile]:
+    """Yield the file at `real_path`, reached through `link`, or report why it is unreadable."""
     problems = notes.problems
-    notes.note_link(real, link)
-    if link == real or (not notes.as_records and path_columns(link).items() <= path_columns(real).items()):
+    notes.note_link(real_path, link)
+    if link == real_path or (not notes.as_records and path_columns(link).items() <= path_columns(real_path).items()):
         link = ""
-    if not is_text(real + link):
-        invalid = link if is_text(real) else real
+    if not is_utf8_encodable(real_path + link):
+        invalid = link if is_utf8_encodable(real_path) else real_path
         problems.append(f"{invalid!a}: the name is not UTF-8")
     elif not stat.S_ISREG(status.st_mode):
-        problems.append(f"{real}: not a regular file")
-    elif not os.access(real, os.R_OK):
-        problems.append(f"{real}: no permission to read")
-    elif status.st_size == 0 and _has_bytes(real):
-        yield InputFile(real, UNSIZED, -1, link=link)
+        problems.append(f"{real_path}: not a regular file")
+    elif not os.access(real_path, os.R_OK):
+        problems.append(f"{real_path}: no permission to read")
+    elif status.st_size == 0 and _has_bytes(real_path):
+        yield InputFile(real_path, UNSIZED, -1, link=link)
     else:
-        yield stat_local(status, real, link=link)
+        yield stat_local(status, real_path, link=link)
 
 
 def _has_bytes(path: str) -> bool:
@@ -409,15 +409,15 @@ def _files_below(
             problems.append(f"{entry.path}: {error.strerror}")
             continue
         if entry.is_symlink():
-            real = _real_path(entry.path)
+            real_path = _real_path(entry.path)
         else:
-            real = entry.path
+            real_path = entry.path
         if not stat.S_ISDIR(status.st_mode):
-            yield from _checked_file(real, f"{link}/{entry.name}", status, notes)
+            yield from _checked_file(real_path, f"{link}/{entry.name}", status, notes)
             continue
         identity = (status.st_dev, status.st_ino)
         if identity not in ancestors:
-            yield from _files_below(real, f"{link}/{entry.name}", ancestors | {identity}, notes)
+            yield from _files_below(real_path, f"{link}/{entry.name}", ancestors | {identity}, notes)
 
 
 def _path_order(entry: os.DirEntry[str]) -> str:
@@ -428,9 +428,9 @@ def _path_order(entry: os.DirEntry[str]) -> str:
 
 
 def _list_remote(
-    text: str, enough: int = sys.maxsize, *, as_records: bool = False, may_be_empty: bool = False
+    text: str, file_limit: int = sys.maxsize, *, as_records: bool = False, may_be_empty: bool = False
 ) -> tuple[list[InputFile], _ListingNotes]:
-    """Return the files of a remote input, sorted by path, and the listing notes. For `enough`, see `RemoteTree`."""
+    """Return the files of a remote input, sorted by path, and the listing notes. For `file_limit`, see `RemoteTree`."""
     url = canonical_url(text)
     shown = shown_url(text)
     notes = _ListingNotes(may_be_empty=may_be_empty)
@@ -453,7 +453,7 @@ def _list_remote(
 
     try:
         refuse_password(url, "input")
-        tree = RemoteTree(url, enough)
+        tree = RemoteTree(url, file_limit)
         if glob.has_magic(tree.path) and not (tree.may_be_literal() and _is_literal(url)):
             roots = expand(tree.path)
             if not roots:

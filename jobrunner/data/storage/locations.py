@@ -22,7 +22,7 @@ from typing import TYPE_CHECKING
 
 from jobrunner.data.storage.filesystem import open_filesystem
 from jobrunner.data.storage.hdfs import call_webhdfs
-from jobrunner.data.storage.mounts import LOCAL_DISKS, Mount, at_mount_of, read_mounts
+from jobrunner.data.storage.mounts import LOCAL_DISKS, Mount, lookup_by_mount, read_mounts
 from jobrunner.data.storage.urls import is_local, scheme_of, server_of, shown_url
 from jobrunner.support.spec.plan_values import DataHost, Extent, InputFile, PlannedInput, is_external
 
@@ -33,7 +33,7 @@ logger = logging.getLogger(__name__)
 
 _NETWORK_MOUNTS = frozenset({"nfs", "nfs4", "cifs", "smb3"})
 _FILES_MAX = 10_000  # Only the largest files of an HDFS cluster are located, since each costs a request.
-_CONNECT_S = 2.0
+_CONNECT_TIMEOUT_S = 2.0
 _REQUESTS_MAX = 16  # Concurrent requests.
 
 
@@ -47,7 +47,7 @@ def locate_files(files: Sequence[PlannedInput]) -> dict[int, list[Extent]]:
         if not is_external(file) or file.bytes <= 0:
             continue
         if is_local(file.url):
-            if host := at_mount_of(file.url, hosts):
+            if host := lookup_by_mount(file.url, hosts):
                 extents[index] = [Extent(0, file.bytes, (host,))]
         elif scheme_of(file.url) in ("hdfs", "webhdfs"):
             by_name_node.setdefault(server_of(file.url), {})[index] = file
@@ -71,7 +71,7 @@ def _locate_blocks(root: str, files: dict[int, InputFile]) -> Iterator[tuple[int
     """Yield the index and blocks of files on one HDFS cluster, stopping at the first failed request."""
     largest = nlargest(_FILES_MAX, files, key=lambda index: files[index].bytes)
     try:
-        blocks_of = partial(_web_blocks, _open_web(root))
+        blocks_of = partial(_block_extents, _open_webhdfs(root))
         with ThreadPoolExecutor(_REQUESTS_MAX) as pool:
             paths = (files[index].url.removeprefix(root) for index in largest)
             yield from zip(largest, pool.map(blocks_of, paths), strict=True)
@@ -79,7 +79,7 @@ def _locate_blocks(root: str, files: dict[int, InputFile]) -> Iterator[tuple[int
         logger.warning("%s", shown_url(f"input {root}: block locations unavailable, so maps run on any host: {error}"))
 
 
-def _open_web(root: str) -> AbstractFileSystem:
+def _open_webhdfs(root: str) -> AbstractFileSystem:
     """Return the WebHDFS file system of a cluster's active NameNode, because hdfs-native reports no block locations."""
     filesystem, _ = open_filesystem(f"{root}/")
     if scheme_of(root) == "webhdfs":
@@ -89,7 +89,7 @@ def _open_web(root: str) -> AbstractFileSystem:
     for address in filesystem.web_addresses():
         host, _, port = address.rpartition(":")
         try:
-            socket.create_connection((host, int(port)), _CONNECT_S).close()  # fsspec's requests have no timeout.
+            socket.create_connection((host, int(port)), _CONNECT_TIMEOUT_S).close()  # fsspec sets no timeout.
             web, _ = open_filesystem(f"webhdfs://{user}@{address}/")
             web.info("/")  # A standby NameNode refuses this.
         except Exception as error:
@@ -99,7 +99,7 @@ def _open_web(root: str) -> AbstractFileSystem:
     raise OSError("; ".join(problems))
 
 
-def _web_blocks(filesystem: AbstractFileSystem, path: str) -> list[Extent]:
+def _block_extents(filesystem: AbstractFileSystem, path: str) -> list[Extent]:
     """Return a file's blocks using GET_BLOCK_LOCATIONS, since older NameNodes lack GETFILEBLOCKLOCATIONS."""
     extents = []
     response = call_webhdfs(filesystem, "GET_BLOCK_LOCATIONS", path).json()

@@ -39,7 +39,7 @@ def _parse_mount_table(table: bytes) -> Mapping[str, Mount]:
     return {_unescaped(point).rstrip("/"): Mount(source, kind, options) for source, point, kind, options in rows}
 
 
-def at_mount_of(path: str, by_point: Mapping[str, T]) -> T | None:
+def lookup_by_mount(path: str, by_point: Mapping[str, T]) -> T | None:
     """Return the value for the innermost mount point that contains an absolute path."""
     while path and path not in by_point:
         path = path.rpartition("/")[0]
@@ -47,19 +47,19 @@ def at_mount_of(path: str, by_point: Mapping[str, T]) -> T | None:
 
 
 def may_hang(path: str, mounts: Mapping[str, Mount]) -> bool:
-    """Return False only if an absolute path traverses only local disks. Never touches other mounts."""
+    """Return whether accessing an absolute path could block on a remote mount. This check touches only local disks."""
     for prefix in accumulate(path.split("/"), "{}/{}".format):
         is_remote = prefix in mounts and mounts[prefix].kind not in LOCAL_DISKS
         if is_remote or os.path.islink(prefix):
             return True
-    return "" not in mounts
+    return "" not in mounts  # "" is the root. Without it, the mount table is unknown.
 
 
 def is_on_overlay(url: str) -> bool:
     """Return whether a URL is on an overlay file system, whose writes never reach the lower directory."""
     if not is_local(url):
         return False
-    mount = at_mount_of(os.path.realpath(local_path(url)), read_mounts())
+    mount = lookup_by_mount(os.path.realpath(local_path(url)), read_mounts())
     return mount is not None and mount.kind in ("overlay", "aufs", "fuse.fuse-overlayfs")
 
 

@@ -41,7 +41,7 @@ _ATOMIC_CREATE = frozenset({"abfs", "memory"})
 _WRITE_BYTES = 8 << 20
 _ROUNDS_MAX = 20
 # Errors from servers that do not support a request or its precondition.
-UNKNOWN_REQUEST = frozenset({errno.ENOSYS, errno.EINVAL, errno.EOPNOTSUPP})
+NOT_SUPPORTED = frozenset({errno.ENOSYS, errno.EINVAL, errno.EOPNOTSUPP})
 
 
 class ObjectStatus(msgspec.Struct, frozen=True):
@@ -53,7 +53,7 @@ class ObjectStatus(msgspec.Struct, frozen=True):
 
 
 class StagedObject(msgspec.Struct, frozen=True):
-    """A handle to a complete, durable file that has not been released yet. Any process can use it to release."""
+    """A handle to a complete, durable file that has not been released yet. Any process can release it."""
 
     target: str  # The final path.
     source: str  # The upload id or the object's path.
@@ -166,7 +166,7 @@ def to_os_error(error: BaseException, path: str) -> Exception:
         return FileNotFoundError(errno.ENOENT, text, path)
     if isinstance(error, FileExistsError):
         return FileExistsError(errno.EEXIST, text, path)
-    if is_denial(error) or "redential" in type(error).__name__:
+    if is_denial(error) or "redential" in type(error).__name__:  # Matches "Credential" and "credential".
         return PermissionError(errno.EACCES, text, path)
     if isinstance(error, OSError) and error.errno is not None:
         return OSError(error.errno, text.removeprefix(f"[Errno {error.errno}] "), path)
@@ -182,7 +182,7 @@ def os_errors(path: str) -> Iterator[None]:
         raise to_os_error(error, path) from error
 
 
-def send_for(filesystem: AbstractFileSystem, path: str, call: Callable[[], T]) -> T:
+def retry_call(filesystem: AbstractFileSystem, path: str, call: Callable[[], T]) -> T:
     """Call a filesystem under the retry policy, unless the filesystem already retries its own requests."""
     if getattr(filesystem, "has_retry_policy", False):
         return call()
@@ -265,7 +265,7 @@ class GenericStore:
         """Call the library under the retry policy. Raises OSError."""
         self.filesystem.invalidate_cache()
         with os_errors(path):
-            return send_for(self.filesystem, path, request)
+            return retry_call(self.filesystem, path, request)
 
     def read(self, path: str) -> tuple[bytes, str]:
         head = self.head(path)

@@ -17,7 +17,7 @@ _calls = ContextVar[dict[Hashable, BackgroundCall[Any]]]("calls")
 
 
 @contextmanager
-def sharing_results() -> Iterator[None]:
+def planning_cache_scope() -> Iterator[None]:
     token = _calls.set({})
     try:
         yield
@@ -25,11 +25,11 @@ def sharing_results() -> Iterator[None]:
         _calls.reset(token)
 
 
-def shared_result(key: Hashable, call: Callable[[], T]) -> T:
-    """Return `call()`. Within `sharing_results`, the result or error is cached by `key`."""
+def cached_for_planning(key: Hashable, call: Callable[[], T]) -> T:
+    """Return `call()`. Within `planning_cache_scope`, the result or error is cached by `key`."""
     cached_call: BackgroundCall[T] = _calls.get({}).setdefault(key, BackgroundCall(call, is_deferred=True))
     return cached_call.result()
 
 
-def forget_results() -> None:
+def clear_planning_cache() -> None:
     _calls.get({}).clear()

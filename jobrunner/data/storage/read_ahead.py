@@ -3,6 +3,7 @@
     FileQueue     the next files of a task     [being read] [opened ahead] [opened ahead] [waiting] ...
     RemoteFile    the next pieces of a file    [being read] [requested] [requested] [queued] ...
 
+A piece is the byte range of one request.
 A format can declare its future reads with `expect`. Otherwise the read-ahead window grows while reads are sequential.
 """
 
@@ -76,20 +77,20 @@ class RemoteFile(io.RawIOBase):
         self._fetch = fetch
         self._position = 0
         self._current = (0, b"")  # The start and content of the piece that was read last.
-        self._cached = (0, b"")
+        self._cached = (0, b"")  # The start and content that were passed to `cache`.
         self._queued = deque[_Piece]()
         self._requested: dict[_Piece, BackgroundCall[bytes]] = {}
-        self._window = 0
+        self._window = 0  # The current number of bytes to read ahead.
         self._assumes_sequential = True
 
-    def keep(self, start: int, data: bytes) -> None:
+    def cache(self, start: int, data: bytes) -> None:
         """Cache the bytes at offset `start`, such as a footer, until the file is closed."""
         self._cached = (start, data)
 
-    def keep_tail(self, count: int) -> None:
+    def cache_tail(self, count: int) -> None:
         """Fetch and cache the last `count` bytes, unless the file is small enough to be fetched whole."""
         if self.size > SMALL_BYTES and not self._cached[1]:
-            self.keep(self.size - count, self._fetch(self.size - count, self.size))
+            self.cache(self.size - count, self._fetch(self.size - count, self.size))
 
     def expect(self, steps: Iterable[Sequence[Span]]) -> None:
         """Prefetch groups of spans, called steps. The caller reads the steps in order, and their spans in any order."""
@@ -106,19 +107,19 @@ class RemoteFile(io.RawIOBase):
         self._discard(requested.values())
         self._assumes_sequential = False
         self._window = WINDOW_BYTES
-        self._request_ahead()
+        self._prefetch_range()
 
     def expect_start(self) -> None:
         """Prefetch the start of the file, for a sequential read."""
         self._queue_sequential(0, first_bytes=PIECE_BYTES)
-        self._request_ahead()
+        self._prefetch_range()
 
     def reopen(self) -> BinaryIO:
         """Return an independent stream, which does not fetch the current piece again."""
         if self._position == 0 and not self.closed:
-            self.seek(-len(self.read(1)), io.SEEK_CUR)
+            self.seek(-len(self.read(1)), io.SEEK_CUR)  # Load the first piece, so that both streams share it.
         other = RemoteFile(self._fetch, self.size, uses_threads=False)
-        other.keep(*self._cached)
+        other.cache(*self._cached)
         other._current = self._current
         return cast(BinaryIO, other)
 
@@ -187,7 +188,7 @@ class RemoteFile(io.RawIOBase):
         if piece not in self._requested:
             self._queued.remove(piece)
             self._request(piece)
-        self._request_ahead()
+        self._prefetch_range()
         return piece.start, self._requested[piece].result()
 
     def _queue_sequential(self, start: int, *, first_bytes: int) -> None:
@@ -202,7 +203,7 @@ class RemoteFile(io.RawIOBase):
             start += piece_bytes
             piece_bytes = min(2 * piece_bytes, PIECE_BYTES)
 
-    def _request_ahead(self) -> None:
+    def _prefetch_range(self) -> None:
         room = min(self._window, self.window_max) - sum(piece.bytes for piece in self._requested)
         while self.uses_threads and self._queued and len(self._requested) < 2 * REQUESTS_MAX:
             if self._queued[0].bytes > min(room, BUDGET_BYTES - _budget.used):
@@ -265,7 +266,7 @@ def borrowed_buffer(file: RemoteFile) -> Iterator[BinaryIO]:
 
 
 class FileQueue:
-    """A context manager that prefetches files in order, for `take_opened` to return. Thread-safe.
+    """A context manager that prefetches files in order, for `take_prefetched` to return. Thread-safe.
 
     Prefetching starts when the first file is taken, and slows down if files are skipped, because a user's function may
     read only a few of its files. Errors are raised only when the file is read.
@@ -277,8 +278,8 @@ class FileQueue:
         self._open_file = open_file
         self._opened: dict[int, BackgroundCall[RemoteFile]] = {}
         self._opened_bytes = 0
-        self._next = 0
-        self._depth = 0
+        self._next = 0  # The index of the next file to open.
+        self._depth = 0  # The current number of files to open ahead.
         self._lock = threading.Lock()
 
     def __enter__(self) -> None:
@@ -297,7 +298,7 @@ class FileQueue:
             number = self._numbers.pop(file, None)
             if number is None:
                 return None
-            if number == 0 or self._files[number - 1][0] not in self._numbers:
+            if number == 0 or self._files[number - 1][0] not in self._numbers:  # The previous file was taken.
                 self._depth = min(REQUESTS_MAX, self._depth + _DEPTH_STEP)
             # Concurrent calls of a function may take their files a little out of order.
             while self._opened and (oldest := next(iter(self._opened))) < number - _DEPTH_STEP:
@@ -332,7 +333,7 @@ class FileQueue:
 def _prepared(file: RemoteFile, prepare: Prepare) -> RemoteFile:
     try:
         if file.size <= SMALL_BYTES:
-            file.read(1)
+            file.read(1)  # This fetches the whole file.
         else:
             prepare(file)
     except Exception as error:
@@ -342,7 +343,7 @@ def _prepared(file: RemoteFile, prepare: Prepare) -> RemoteFile:
     return file
 
 
-def take_opened(file: InputFile) -> RemoteFile | None:
+def take_prefetched(file: InputFile) -> RemoteFile | None:
     """Take a prefetched file from any active `FileQueue`, or return None if none has it. Raises OSError."""
     for queue in list(_queues):
         if opened := queue.take(file):
@@ -358,17 +359,17 @@ class TailCache:
 
     def reset(self) -> None:
         self._contents: dict[tuple[str, str], bytes] = {}  # By URL and version.
-        self._room = 0
+        self._free_bytes = 0
 
     def __enter__(self) -> None:
-        self._room = WINDOW_BYTES
+        self._free_bytes = WINDOW_BYTES
 
     def __exit__(self, *_: object) -> None:
         self.reset()  # This is harmless for a query in another thread, which fetches its files again.
 
     def add(self, file: InputFile, tail: bytes) -> None:
-        if file.etag and len(tail) <= self._room:
-            self._room -= len(tail)
+        if file.etag and len(tail) <= self._free_bytes:
+            self._free_bytes -= len(tail)
             self._contents[file.url, file.etag] = tail
 
     def get(self, file: InputFile) -> bytes:

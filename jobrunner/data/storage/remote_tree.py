@@ -14,9 +14,9 @@ from contextlib import suppress
 from itertools import takewhile
 from typing import TYPE_CHECKING
 
-from jobrunner.data.storage.filesystem import ABSENT, file_info, is_file_server, open_filesystem
+from jobrunner.data.storage.filesystem import NOT_FOUND_ERRORS, file_info, is_file_server, open_filesystem
 from jobrunner.data.storage.globs import PathFilter, is_hidden
-from jobrunner.data.storage.object_store import Info, send_for
+from jobrunner.data.storage.object_store import Info, retry_call
 from jobrunner.data.storage.traffic import BackgroundCall, map_in_background
 from jobrunner.data.storage.urls import is_http, is_object_store, scheme_of
 
@@ -30,14 +30,14 @@ _EVERY_DIRECTORY = re.compile(r"([^*?\[]+=)?\*+")  # Such as *, ** and day=*.
 class RemoteTree:
     """The directory tree of a URL's store. `path` is the URL's path in it. Propagates the client library's errors.
 
-    Listings may stop once they have `enough` files.
+    Listings may stop once they have `file_limit` files.
     """
 
-    def __init__(self, url: str, enough: int = sys.maxsize) -> None:
+    def __init__(self, url: str, file_limit: int = sys.maxsize) -> None:
         self.filesystem, self.path = open_filesystem(url)
-        self.has_prefixes = is_object_store(url)
+        self.lists_by_prefix = is_object_store(url)
         self._url = url
-        self._enough = enough
+        self._file_limit = file_limit
         self._listed: dict[tuple[str, str], list[Info]] = {}  # By directory, and the prefix of the names.
 
     def names(self, directory: str) -> list[str] | None:
@@ -50,8 +50,8 @@ class RemoteTree:
         """Return False if a listing shows that the wildcards in `path` are not part of a literal name."""
         parts = self.path.split("/")
         first = next(number for number, part in enumerate(parts) if glob.has_magic(part))
-        if self.has_prefixes:
-            with suppress(PermissionError, *ABSENT):
+        if self.lists_by_prefix:
+            with suppress(PermissionError, *NOT_FOUND_ERRORS):
                 return parts[first] in map(_base_name, self._candidates("/".join(parts[:first]), parts[first:]))
         return True
 
@@ -59,17 +59,17 @@ class RemoteTree:
         """Return the entry of `path`. Raises FileNotFoundError."""
         path = self.path.rstrip("/")
         directory = {"name": path, "type": "directory"}
-        if not self.has_prefixes:
+        if not self.lists_by_prefix:
             return directory  # If the path is a file, listing it returns that file.
         # A name with an extension is probably a file, so request its status concurrently with the listing.
-        as_file = BackgroundCall(lambda: file_info(self.filesystem, path), is_deferred="." not in _base_name(directory))
+        status = BackgroundCall(lambda: file_info(self.filesystem, path), is_deferred="." not in _base_name(directory))
         try:
             if self._entries(path, is_flat=True):
                 return directory
         except PermissionError:  # The user may be allowed to read but not to list.
-            if as_file.result()["type"] == "directory":
+            if status.result()["type"] == "directory":
                 raise
-        return as_file.result()
+        return status.result()
 
     def expand(self, pattern: str, is_wanted: PathFilter = bool) -> list[Info]:
         """Return the files and directories that match a path."""
@@ -87,10 +87,10 @@ class RemoteTree:
 
         def entries(directory: str) -> list[Info]:
             try:
-                if self.has_prefixes:
+                if self.lists_by_prefix:
                     return self._candidates(directory, remaining)
                 return self._ls(directory)
-            except ABSENT:
+            except NOT_FOUND_ERRORS:
                 if directory != root and is_file_server(self._url):  # fsspec reports any FTP error as a missing file.
                     raise
                 return []
@@ -122,9 +122,9 @@ class RemoteTree:
             files = {root["name"]: root for root in roots if root["type"] == "file"}
             roots = [root for root in roots if root["type"] != "file"]
         level = sorted(root["name"] for root in roots)
-        while level and len(files) < self._enough:
-            next_level = level[self._enough :]
-            level = level[: self._enough]
+        while level and len(files) < self._file_limit:
+            next_level = level[self._file_limit :]
+            level = level[: self._file_limit]
             for directory, entries in zip(level, self._map(self._contents, level), strict=True):
                 for info in entries:
                     is_itself = info["name"] == directory
@@ -145,7 +145,7 @@ class RemoteTree:
         return map_in_background(list_one, directories)
 
     def _contents(self, directory: str) -> list[Info]:
-        if self.has_prefixes:
+        if self.lists_by_prefix:
             return self._entries(directory, is_flat=True)
         if is_file_server(self._url):
             return self._list_on_file_server(directory)
@@ -155,7 +155,7 @@ class RemoteTree:
 
     def _ls(self, directory: str) -> list[Info]:
         if (directory, "") not in self._listed:
-            listed = send_for(self.filesystem, directory, lambda: self.filesystem.ls(directory or "/", detail=True))
+            listed = retry_call(self.filesystem, directory, lambda: self.filesystem.ls(directory or "/", detail=True))
             self._listed[directory, ""] = [info | {"name": info["name"].rstrip("/")} for info in listed]
         return self._listed[directory, ""]
 
@@ -190,15 +190,15 @@ class RemoteTree:
     def _candidates(self, directory: str, parts: Sequence[str]) -> list[Info]:
         """Return the entries of a directory that may match `parts[0]`, the next component of a glob."""
         prefix = _LITERAL.findall(parts[0])[0]
-        takes_prefix = parts[0] == f"{prefix}*" and all(map(_EVERY_DIRECTORY.fullmatch, parts[1:-1]))
-        return self._entries(directory, prefix, is_flat=takes_prefix or parts[0] == "**")
+        selects_whole_prefix = parts[0] == f"{prefix}*" and all(map(_EVERY_DIRECTORY.fullmatch, parts[1:-1]))
+        return self._entries(directory, prefix, is_flat=selects_whole_prefix or parts[0] == "**")
 
     def _entries(self, directory: str, prefix: str = "", *, is_flat: bool) -> list[Info]:
         """Return at least the entries whose names start with `prefix`. With `is_flat`, also cache their descendants."""
         for key in ((directory, ""), (directory, prefix)):
             if key in self._listed:
                 return self._listed[key]
-        is_flat = is_flat and self._enough == sys.maxsize
+        is_flat = is_flat and self._file_limit == sys.maxsize
         listed: dict[str, list[Info]] = {directory: []}
         for info in self._list_keys(directory, prefix, is_flat=is_flat):
             if is_flat and prefix and info["name"].startswith(f"{directory}/{prefix}/"):
@@ -216,10 +216,10 @@ class RemoteTree:
             keys: Iterable[Info] = filesystem.list_prefix(f"{directory}/{prefix}", is_flat=is_flat)
             return keys
         if is_flat or prefix:
-            entries = send_for(filesystem, directory, lambda: filesystem.find(directory, prefix=prefix, detail=True))
+            entries = retry_call(filesystem, directory, lambda: filesystem.find(directory, prefix=prefix, detail=True))
             if isinstance(entries, dict):  # If a blob has this very name, adlfs returns a list with only that.
                 return entries.values()
-            if send_for(filesystem, directory, lambda: _has_blobs_below(filesystem, directory)):
+            if retry_call(filesystem, directory, lambda: _has_blobs_below(filesystem, directory)):
                 raise OSError(f"{directory} is both a blob and a directory, which adlfs cannot list: rename the blob")
         return self._ls(directory)
 

@@ -14,7 +14,7 @@ from jobrunner.data.storage.urls import is_local, shown_url
 
 logger = logging.getLogger(__name__)
 
-_OUTPUT = re.compile(r"/jobrunner-result-(?P<cluster>\w+)-(?P<time_ms>\d+)-[0-9a-f]{16}/out\Z")
+_OUTPUT_SUFFIX = re.compile(r"/jobrunner-result-(?P<cluster>\w+)-(?P<time_ms>\d+)-[0-9a-f]{16}/out\Z")
 _CLUSTER_CHARS = 12
 
 
@@ -24,7 +24,7 @@ def new_temporary_url(root: str, cluster_id: str, now_ms: int) -> str:
 
 def temporary_name(url: str) -> str:
     """Return the part of a temporary output's URL that is the same on every host, or "" for another URL."""
-    match = _OUTPUT.search(url)
+    match = _OUTPUT_SUFFIX.search(url)
     return match[0] if match else ""
 
 
@@ -35,7 +35,7 @@ def list_temporary_urls(root: str, cluster_id: str, *, before_ms: int) -> list[s
     urls = []
     for name in list_names(root):
         url = f"{root.rstrip('/')}/{name}/out"
-        match = _OUTPUT.search(url)
+        match = _OUTPUT_SUFFIX.search(url)
         if match and match["cluster"] == cluster_id[:_CLUSTER_CHARS] and int(match["time_ms"]) < before_ms:
             urls.append(url)
     return urls

@@ -26,7 +26,7 @@ WRITTEN_BYTES = "written_bytes"
 WAIT_MS = "wait_ms"
 
 REQUEST_THREAD = "storage-request"
-_IDLE_S = 1.0
+_IDLE_TIMEOUT_S = 1.0
 _planning_start = ContextVar[Counter[str]]("planning_start")
 
 
@@ -65,7 +65,7 @@ class TrafficMeter:
         finally:
             _planning_start.reset(token)
 
-    def of_planning(self) -> StoreTraffic | None:
+    def since_planning_started(self) -> StoreTraffic | None:
         return self.since(_planning_start.get())
 
     @contextmanager
@@ -96,7 +96,7 @@ class BackgroundCall(Generic[T]):
     def __init__(self, call: Callable[[], T], *, is_deferred: bool = False) -> None:
         self._call = call
         self._error: BaseException | None = None
-        self._unfinished = threading.Lock()  # Much cheaper than a Future.
+        self._unfinished = threading.Lock()  # Held until the call ends. Much cheaper than a Future.
         self._unfinished.acquire()
         self._claim = threading.Lock()  # Acquired by the thread that makes the call, and never released.
         if not is_deferred:
@@ -166,25 +166,25 @@ class _RequestThreads:
         self._lock = threading.Lock()
         self._calls = SimpleQueue[BackgroundCall[Any]]()
         self._unfinished = 0
-        self._count = 0
+        self._thread_count = 0
 
     def submit(self, call: BackgroundCall[Any]) -> None:
         with self._lock:
             self._calls.put(call)
             self._unfinished += 1
-            if self._count >= min(self._unfinished, REQUESTS_MAX):
+            if self._thread_count >= min(self._unfinished, REQUESTS_MAX):
                 return
-            self._count += 1
+            self._thread_count += 1
         threading.Thread(target=self._work, name=REQUEST_THREAD, daemon=True).start()
 
     def _work(self) -> None:
         while True:
             try:
-                self._calls.get(timeout=_IDLE_S).run()
+                self._calls.get(timeout=_IDLE_TIMEOUT_S).run()
             except Empty:
                 with self._lock:
-                    if self._count > self._unfinished:
-                        self._count -= 1
+                    if self._thread_count > self._unfinished:
+                        self._thread_count -= 1
                         return
             else:
                 with self._lock:

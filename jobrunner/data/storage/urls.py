@@ -90,7 +90,7 @@ def compression_of(url: str) -> str:
     return _CODECS_BY_EXTENSION.get(url[url.rfind(".") :].lower(), "")
 
 
-def is_text(path: str) -> bool:
+def is_utf8_encodable(path: str) -> bool:
     """Return True if a path is valid UTF-8, and can therefore be sent in a message."""
     try:
         path.encode()

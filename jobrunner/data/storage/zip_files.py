@@ -12,7 +12,7 @@ class ZipMemberReader:
     def __init__(self, file: BinaryIO) -> None:
         try:
             archive = zipfile.ZipFile(cast(BinaryIO, _FullReadFile(file)))
-            members = [member for member in archive.infolist() if not _is_incidental(member)]
+            members = [member for member in archive.infolist() if not _is_ignored(member)]
             if len(members) != 1:
                 raise ValueError(f"it holds {len(members)} files instead of one")
             self._member = archive.open(members[0].filename)
@@ -41,6 +41,6 @@ class _FullReadFile:
         return read_exactly(self._file, size)
 
 
-def _is_incidental(member: zipfile.ZipInfo) -> bool:
+def _is_ignored(member: zipfile.ZipInfo) -> bool:
     """Return True for a directory, or for the metadata that macOS adds."""
     return member.is_dir() or member.filename.startswith("__MACOSX/") or member.filename.endswith(".DS_Store")

@@ -18,14 +18,14 @@ from jobrunner.dataset.expressions.exact_numbers import (
     DeferredArray,
     Operand,
     ScaledIntegers,
-    aligned,
     as_array,
     decimal_words,
     exact_array,
-    exact_of,
     floats_of,
     scale_of,
     scaled_integers,
+    to_common_scale,
+    to_exact,
 )
 from jobrunner.dataset.expressions.times import DAY_NS, common_unit, tick_ns, ticks_of
 from jobrunner.support.system.imports import pc
@@ -40,15 +40,15 @@ _OPERATORS: dict[str, Callable[[Numbers, Numbers], Numbers]] = {
 }
 _ARROW_FUNCTIONS = {"+": "add", "-": "subtract", "*": "multiply"}
 _DIVISIONS = ("/", "//", "%")
-_BY_ZERO = "division by zero; protect it with jr.when() or an earlier filter()"
+_DIVISION_BY_ZERO = "division by zero; protect it with jr.when() or an earlier filter()"
 _NUMBERS_AND_BOOL = NUMBERS | {Family.BOOL}
 _EXPONENT_MAX = 128  # Above this, only the powers of -1, 0 and 1 fit in 38 digits.
-_PRODUCT_SCALE_MAX = 20  # This leaves 18 digits before the point.
+_PRODUCT_SCALE_MAX = 20  # The limit on a product's decimal places. Of 38 digits, it leaves 18 before the point.
 _PLACES_MAX = 400  # More decimal places than any float or decimal has.
 
 
 def calculate(symbol: str, left: Operand, right: Operand) -> Operand:
-    """Apply one of `tree.ARITHMETIC`."""
+    """Apply an arithmetic operator, such as "+" or "//"."""
     families = {family(left.type), family(right.type)}
     if Family.NULL in families:
         if symbol == "/" and families <= _NUMBERS_AND_BOOL | {Family.NULL}:
@@ -60,14 +60,14 @@ def calculate(symbol: str, left: Operand, right: Operand) -> Operand:
         if Family.FLOAT in families:
             return _calculate_floats(symbol, left, right)
         if symbol == "/":
-            return _quotient(exact_of(left), exact_of(right))
+            return _quotient(to_exact(left), to_exact(right))
         scales = [scale_of(left.type), scale_of(right.type)]
         scale_max = max(_PRODUCT_SCALE_MAX, *scales)
         drops_places = symbol == "*" and sum(scales) > scale_max
         if symbol in _ARROW_FUNCTIONS and not drops_places and (_wide_bound(left) or _wide_bound(right)):
             with suppress(pa.ArrowInvalid):  # Some result might need more than 38 digits.
                 return _calculate_wide(symbol, left, right)
-        return _as_decimal_or_int64(_calculate_exactly(symbol, exact_of(left), exact_of(right)), families, scale_max)
+        return _as_decimal_or_int64(_calculate_exactly(symbol, to_exact(left), to_exact(right)), families, scale_max)
     if families == {Family.TEXT} and symbol == "+":
         return _concatenate(as_array(left), as_array(right))
     if Family.TEXT in families:
@@ -90,7 +90,7 @@ def _nonzero_divisors(divisors: Numbers, valid: Mask | None) -> Numbers:
     is_zero = divisors == 0
     if not is_zero.any():
         return divisors
-    fail_where(is_zero, valid, _BY_ZERO)
+    fail_where(is_zero, valid, _DIVISION_BY_ZERO)
     return np.where(is_zero, 1, divisors)
 
 
@@ -99,7 +99,7 @@ def _calculate_exactly(symbol: str, left: ScaledIntegers, right: ScaledIntegers)
     if symbol == "*":
         bound = left.bound * right.bound
         return ScaledIntegers(left.units_up_to(bound) * right.units, left.scale + right.scale, bound, valid)
-    left, right = aligned(left, right)
+    left, right = to_common_scale(left, right)
     if symbol == "//":
         return ScaledIntegers(left.units // _nonzero_divisors(right.units, valid), 0, left.bound, valid)
     if symbol == "%":
@@ -132,7 +132,7 @@ def _calculate_wide(symbol: str, left: Operand, right: Operand) -> pa.Array:
     for operand in (left, right):
         bound = _wide_bound(operand)
         if bound is None:
-            numbers = exact_of(operand)
+            numbers = to_exact(operand)
             operands.append(as_array(exact_array(numbers, _decimal_type(numbers.bound, numbers.scale))))
         else:
             operands.append(as_array(operand).view(_decimal_type(bound, operand.type.scale)))
@@ -150,7 +150,7 @@ def _decimal_type(bound: int, scale: int) -> pa.DataType:
 def _quotient(left: ScaledIntegers, right: ScaledIntegers) -> pa.Array:
     """Return the floats that are nearest to the exact quotients."""
     valid = _valid_in_both(left, right)
-    left, right = aligned(left, right)
+    left, right = to_common_scale(left, right)
     dividends = left.units
     if max(left.bound, right.bound) > FLOAT_INTEGER_MAX:  # NumPy would round the operands first.
         dividends = dividends.astype(object)
@@ -172,7 +172,7 @@ def _power(base: Operand, exponent: Operand) -> Operand:
     """Raise integers to integer powers exactly. Any other power is a float."""
     families = {family(base.type), family(exponent.type)}
     if families <= {Family.INTEGER, Family.BOOL}:
-        return _as_decimal_or_int64(_exact_power(exact_of(base), exact_of(exponent), 0), families)
+        return _as_decimal_or_int64(_exact_power(to_exact(base), to_exact(exponent), 0), families)
     bases, bases_valid = floats_of(base)
     exponents, exponents_valid = floats_of(exponent)
     valid = both_valid(bases_valid, exponents_valid, max(len(base), len(exponent)))
@@ -187,7 +187,7 @@ def decimal_power(base: Operand, exponent: int) -> Operand:
     """Multiply a decimal by itself. The result's scale depends on the exponent, which must therefore be a constant."""
     if exponent > _EXPONENT_MAX:
         raise Mismatch(f"the exponent of a decimal must be at most {_EXPONENT_MAX}; cast() the base to a float")
-    bases = exact_of(base)
+    bases = to_exact(base)
     exponents = scaled_integers(np.array([exponent][: len(bases)], np.int64), 0, None)
     powers = _exact_power(bases, exponents, bases.scale * exponent)
     return _as_decimal_or_int64(powers, {Family.DECIMAL}, max(_PRODUCT_SCALE_MAX, bases.scale))
@@ -196,6 +196,7 @@ def decimal_power(base: Operand, exponent: int) -> Operand:
 def _exact_power(bases: ScaledIntegers, exponents: ScaledIntegers, scale: int) -> ScaledIntegers:
     valid = _valid_in_both(bases, exponents)
     fail_where(exponents.units < 0, valid, "an integer has no negative power; write the exponent as a float")
+    # Cap the exponents, but keep them odd or even, which decides the sign of a power of -1.
     capped = np.where(exponents.units > _EXPONENT_MAX, _EXPONENT_MAX + exponents.units % 2, exponents.units)
     capped = np.maximum(capped, 0).astype(np.int64)
     bound = max(bases.bound, 1) ** int(capped.max(initial=1))
@@ -233,7 +234,7 @@ def _calculate_times(symbol: str, left: Operand, right: Operand) -> Operand:
             return exact_array(result, pa.int64())
         return exact_array(result, pa.duration(unit))
     if left_family is Family.DURATION and right_family in EXACT and symbol in ("*", "/", "//"):
-        return exact_array(_scale_duration(symbol, ticks_of(left, unit), exact_of(right)), pa.duration(unit))
+        return exact_array(_scale_duration(symbol, ticks_of(left, unit), to_exact(right)), pa.duration(unit))
     if symbol == "-" and families <= MOMENTS:
         raise Mismatch("only one operand has a time zone; cast() one to the type of the other")
     if families & (MOMENTS | {Family.DURATION}):
@@ -258,7 +259,7 @@ def _scale_duration(symbol: str, ticks: ScaledIntegers, factors: ScaledIntegers)
     if symbol == "*":
         return _round_exactly(_calculate_exactly("*", ticks, factors), 0)
     valid = _valid_in_both(ticks, factors)
-    ticks, factors = aligned(ticks, factors)
+    ticks, factors = to_common_scale(ticks, factors)
     bound = 2 * max(ticks.bound, factors.bound, 1)
     divisors = _nonzero_divisors(factors.units_up_to(bound), valid)
     dividends = np.where(divisors < 0, -ticks.units, ticks.units)
@@ -285,7 +286,7 @@ def _change_sign(operand: Operand, change: Callable[[Numbers], Numbers]) -> Oper
         return array_of(change(floats), pa.float64(), valid)
     if operand_family not in EXACT and operand_family is not Family.DURATION:
         raise Mismatch("the operand must be a number or a duration; to negate a condition write ~")
-    numbers = exact_of(operand)
+    numbers = to_exact(operand)
     changed = ScaledIntegers(change(numbers.units), numbers.scale, numbers.bound, numbers.valid)
     if operand_family is Family.DURATION:
         return exact_array(changed, operand.type)
@@ -302,7 +303,7 @@ def round_to(operand: Operand, *, decimals: int) -> Operand:
         return array_of(_round_floats(floats, valid, places), pa.float64(), valid)
     if operand_family not in EXACT:
         raise Mismatch("the operand must be a number; for times there is .dt.truncate()")
-    return _as_decimal_or_int64(_round_exactly(exact_of(operand), places), {operand_family})
+    return _as_decimal_or_int64(_round_exactly(to_exact(operand), places), {operand_family})
 
 
 def _divide_half_even(dividends: Numbers, divisors: Numbers | int) -> Numbers:

@@ -36,7 +36,7 @@ _CONVERSION_ERRORS = (pa.ArrowInvalid, pa.ArrowNotImplementedError, ColumnTypeEr
 # --- layouts ---------------------------------------------------------------------------------------------------------
 
 
-def plain(array: pa.Array) -> pa.Array:
+def to_plain(array: pa.Array) -> pa.Array:
     """Return the same values in a layout that the operations handle. All floats become float64.
 
     A UUID becomes text, as it does in a Python row. Any other extension type becomes its storage array.
@@ -47,11 +47,11 @@ def plain(array: pa.Array) -> pa.Array:
             return text_column([value and str(UUID(bytes=value)) for value in array.storage.to_pylist()])
         if data_type.extension_name == "arrow.bool8":
             return array.storage.cast(pa.bool_())
-        return plain(array.storage)
+        return to_plain(array.storage)
     if pa.types.is_dictionary(data_type):
-        return plain(array.dictionary).take(array.indices)
+        return to_plain(array.dictionary).take(array.indices)
     if pa.types.is_run_end_encoded(data_type):
-        return plain(pc.run_end_decode(array))
+        return to_plain(pc.run_end_decode(array))
     if pa.types.is_floating(data_type) and data_type.bit_width < 64:
         with np.errstate(invalid="ignore"):
             return array_of(stored(array, f"f{data_type.byte_width}").astype(np.float64), pa.float64(), validity(array))
@@ -65,13 +65,13 @@ def plain(array: pa.Array) -> pa.Array:
 
 
 def take_rows(array: pa.Array, rows: Numbers) -> pa.Array:
-    if len(array) == 1:
+    if len(array) == 1:  # A single value stands for all rows.
         return array.slice(0, min(1, len(rows)))
     return in_plain_layout(array).take(number_column(rows))
 
 
 def repeated(array: pa.Array, length: int) -> pa.Array:
-    """Return an operand with one value for each row."""
+    """Expand a single value to `length` rows. An array that already has that length is unchanged."""
     if len(array) == length:
         return array
     return in_plain_layout(array).take(number_column(np.zeros(length, np.int32)))
@@ -129,7 +129,7 @@ def convert_rows(convert: Callable[[Any], Any], values: pa.Array | list[object])
     except _CONVERSION_ERRORS as error:
         reason = str(error)
     try:
-        convert(values[:0])
+        convert(values[:0])  # If even an empty input fails, the type is at fault, and not a row.
     except _CONVERSION_ERRORS as error:
         raise Mismatch(str(error)) from None
     row = first_failure(len(values), lambda start, end: convert(values[start:end]))

@@ -16,10 +16,10 @@ from jobrunner.dataset.expressions.arrays import convert_rows, repeated
 from jobrunner.dataset.expressions.errors import NoResult
 from jobrunner.engine.functions.context import OutsideTask, task
 from jobrunner.engine.functions.timing import FunctionTimer
-from jobrunner.engine.functions.user_function import AWAIT_IT, UserFunction
+from jobrunner.engine.functions.user_function import AWAIT_HINT, UserFunction
 
-_RUN_CALLS_MAX = 64  # The maximum number of calls between two progress reports.
-_RUN_S = 0.001  # If a run of consecutive calls takes longer than this, the next run has only one call.
+_CALLS_PER_REPORT_MAX = 64  # The maximum number of calls between two progress reports.
+_REPORT_INTERVAL_S = 0.001  # If the calls between two reports take longer than this, report again after a single call.
 
 
 def call_for_rows(function: UserFunction, columns: Sequence[pa.Array], length: int, data_type: pa.DataType) -> pa.Array:
@@ -45,7 +45,7 @@ def call_for_rows(function: UserFunction, columns: Sequence[pa.Array], length: i
     except NoResult as failure:
         result = results[failure.row]
         if inspect.iscoroutine(result):
-            raise NoResult(failure.row, f"the function returned a coroutine: {AWAIT_IT}, in map()") from None
+            raise NoResult(failure.row, f"the function returned a coroutine: {AWAIT_HINT}, in map()") from None
         reason = str(failure).removeprefix("the rows have ")
         raise NoResult(failure.row, f"the result {result!r:.200} does not fit type={data_type}: {reason}") from None
     return array
@@ -56,16 +56,16 @@ def _collect(calls: Iterator[object], results: list[object], length: int) -> Non
     context = None
     with suppress(OutsideTask):
         context = task()
-    run_calls = 1
+    calls_per_report = 1
     while len(results) < length:
-        expected_count = min(len(results) + run_calls, length)
+        expected_count = min(len(results) + calls_per_report, length)
         started = time.monotonic()
-        results.extend(islice(calls, run_calls))
-        if len(results) < expected_count:
+        results.extend(islice(calls, calls_per_report))
+        if len(results) < expected_count:  # `extend` has mistaken a StopIteration for the end of `calls`.
             raise RuntimeError("the function raised StopIteration")
-        if time.monotonic() - started < _RUN_S:
-            run_calls = min(2 * run_calls, _RUN_CALLS_MAX)
+        if time.monotonic() - started < _REPORT_INTERVAL_S:
+            calls_per_report = min(2 * calls_per_report, _CALLS_PER_REPORT_MAX)
         else:
-            run_calls = 1
+            calls_per_report = 1
         if context is not None:
             context.progress()

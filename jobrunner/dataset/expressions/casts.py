@@ -27,7 +27,7 @@ from jobrunner.data.columns.types import (
     is_list,
     wider_type,
 )
-from jobrunner.dataset.expressions.arrays import Numbers, convert_rows, fail_where, map_distinct, plain
+from jobrunner.dataset.expressions.arrays import Numbers, convert_rows, fail_where, map_distinct, to_plain
 from jobrunner.dataset.expressions.errors import Mismatch, NoResult
 from jobrunner.dataset.expressions.exact_numbers import (
     FLOAT_SCALE_MAX,
@@ -35,14 +35,14 @@ from jobrunner.dataset.expressions.exact_numbers import (
     ScaledIntegers,
     as_array,
     exact_array,
-    exact_of,
     floats_of,
     scale_of,
     scaled_integers,
+    to_exact,
 )
 from jobrunner.dataset.expressions.parsing import parse_timestamps, to_date
 from jobrunner.dataset.expressions.text import all_match
-from jobrunner.dataset.expressions.times import DAY_NS, SECOND_NS, in_ticks, tick_ns
+from jobrunner.dataset.expressions.times import DAY_NS, SECOND_NS, convert_ticks, tick_ns
 from jobrunner.dataset.expressions.zones import zone_named
 from jobrunner.support.system.imports import pc
 
@@ -57,7 +57,7 @@ _NESTED_FAMILIES = frozenset({Family.LIST, Family.STRUCT, Family.OTHER})
 
 
 def cast(array: pa.Array, *, type: pa.DataType, strict: bool = True) -> pa.Array:
-    """Convert a plain array. Unless `strict`, a value that cannot be converted becomes null."""
+    """Cast an array that `to_plain` has decoded. Unless `strict`, a value that cannot be converted becomes null."""
     if not strict:
         return _cast_or_null(array, type)
     source = family(array.type)
@@ -83,7 +83,7 @@ def cast(array: pa.Array, *, type: pa.DataType, strict: bool = True) -> pa.Array
 
 
 def _cast_or_null(array: pa.Array, data_type: pa.DataType) -> pa.Array:
-    """Cast, with null for failures. Each failure is slow, so reject values in bulk, and try each value only once."""
+    """Cast, with null for failures. Exceptions are slow, so reject values in bulk, and skip repeated values."""
     try:
         return cast(array, type=data_type)
     except NoResult as failure:
@@ -91,7 +91,7 @@ def _cast_or_null(array: pa.Array, data_type: pa.DataType) -> pa.Array:
             good_rows = array_of(np.arange(len(array)), pa.int64(), ~np.asarray(failure.is_bad))
             return _cast_or_null(array.take(good_rows), data_type)
     if is_list(array.type) and is_list(data_type):
-        items = _cast_or_null(plain(array.flatten()), data_type.value_type)
+        items = _cast_or_null(to_plain(array.flatten()), data_type.value_type)
         array = with_child_arrays(array, pa.large_list(items.type), [items])
     if array.type.num_fields:
         return _cast_in_pieces(array, data_type)
@@ -111,7 +111,7 @@ def _cast_in_pieces(array: pa.Array, data_type: pa.DataType) -> pa.Array:
             size *= 2
         except NoResult as failure:
             size = max(1, failure.row)
-            if failure.row:
+            if failure.row:  # First cast the rows before the one that has failed.
                 continue
             pieces.append(pa.nulls(1, data_type))
         array = array[len(pieces[-1]) :]
@@ -133,17 +133,17 @@ def _convert_numbers(array: pa.Array, data_type: pa.DataType) -> pa.Array:
         only_widens = data_type.scale == array.type.scale and data_type.precision >= array.type.precision
         if only_widens:
             return array.view(data_type)
-    return as_array(exact_array(exact_of(array), data_type))
+    return as_array(exact_array(to_exact(array), data_type))
 
 
 def _to_floats(array: pa.Array, data_type: pa.DataType) -> pa.Array:
-    """Convert numbers to floats. An integer or decimal must equal its float, or the `repr` of that float."""
+    """Convert numbers to floats. An integer or decimal fails unless its float, or that float's `repr`, equals it."""
     floats, valid = floats_of(array)
     with np.errstate(all="ignore"):
         narrow = floats.astype(f"f{data_type.byte_width}")
     fail_where(np.isinf(narrow) & np.isfinite(floats), valid, f"the value is too large for a {data_type}")
     if family(array.type) in EXACT:
-        numbers = exact_of(array)
+        numbers = to_exact(array)
         may_be_inexact = np.abs(numbers.units) >= 10 ** _EXACT_DIGITS[data_type.bit_width]
         may_be_inexact |= (np.abs(narrow) < np.finfo(narrow.dtype).smallest_normal) & (numbers.units != 0)
         for row in np.flatnonzero(may_be_inexact).tolist():
@@ -211,7 +211,7 @@ def _from_text(strings: pa.Array, data_type: pa.DataType) -> pa.Array:
         floats = convert_rows(lambda part: part.cast(pa.float64()), strings)
         is_infinite = np.isinf(floats_of(floats)[0])
         if is_infinite.any():
-            has_digits = exact_of(pc.match_substring_regex(strings, r"\d")).units == 1
+            has_digits = to_exact(pc.match_substring_regex(strings, r"\d")).units == 1
             fail_where(is_infinite & has_digits, valid, f"the value is too large for a {data_type}")
         return _to_floats(floats, data_type)
     if target is Family.DATE:
@@ -220,7 +220,7 @@ def _from_text(strings: pa.Array, data_type: pa.DataType) -> pa.Array:
         return parse_timestamps(strings, data_type)
     if target is Family.TIME:
         nanoseconds = scaled_integers(map_distinct(strings, _nanoseconds_of_day, np.int64), 0, valid)
-        return as_array(exact_array(in_ticks(nanoseconds, source_ns=1, target_ns=tick_ns(data_type)), data_type))
+        return as_array(exact_array(convert_ticks(nanoseconds, source_ns=1, target_ns=tick_ns(data_type)), data_type))
     if target is Family.BYTES:
         strings = strings.cast(pa.large_binary())
     elif target is not Family.BOOL:
@@ -232,9 +232,9 @@ def _from_text(strings: pa.Array, data_type: pa.DataType) -> pa.Array:
 def _parse_numbers(strings: pa.Array, scale: int) -> ScaledIntegers:
     """Parse numbers. Arrow parses only simple forms, because it accepts hexadecimal and misses some overflows."""
     if scale == 0 and all_match(strings, rf"-?\d{{1,{WORD_DIGITS}}}"):
-        return exact_of(strings.cast(pa.int64()))
+        return to_exact(strings.cast(pa.int64()))
     if 0 < scale <= WORD_DIGITS and all_match(strings, rf"-?\d{{1,{WORD_DIGITS}}}(\.\d{{1,{scale}}})?"):
-        return exact_of(strings.cast(pa.decimal128(DIGITS_MAX, scale)))
+        return to_exact(strings.cast(pa.decimal128(DIGITS_MAX, scale)))
     units: Numbers = map_distinct(strings, partial(_units_of_text, scale=scale), object)
     return scaled_integers(units, scale, validity(strings))
 
@@ -260,10 +260,10 @@ def _convert_times(array: pa.Array, data_type: pa.DataType) -> pa.Array:
     if target is Family.DATE and data_type != pa.date32():
         return cast(array, type=pa.date32()).cast(data_type)
     if len(families) == 1 or families <= MOMENTS:
-        ticks = in_ticks(exact_of(array), source_ns=tick_ns(array.type), target_ns=tick_ns(data_type))
+        ticks = convert_ticks(to_exact(array), source_ns=tick_ns(array.type), target_ns=tick_ns(data_type))
         return as_array(exact_array(ticks, data_type))
     if source is Family.INTEGER or (source is Family.DATE and target is Family.INTEGER):
-        ticks = exact_of(array)
+        ticks = to_exact(array)
         if target is Family.TIME:
             is_outside = (ticks.units < 0) | (ticks.units >= DAY_NS // tick_ns(data_type))
             fail_where(is_outside, ticks.valid, "the value is not a time of day")
@@ -279,13 +279,10 @@ def _convert_times(array: pa.Array, data_type: pa.DataType) -> pa.Array:
 def branch_type(branches: Sequence[pa.Array]) -> pa.DataType:
     """Return the common type of all branches. Numeric types are widened as in arithmetic."""
     data_types = [branch.type for branch in branches if family(branch.type) is not Family.NULL]
-    if (
-        data_types
-        and isinstance(data_types[0], pa.BaseExtensionType)
-        and all(data_type == data_types[0] for data_type in data_types)
-    ):
+    is_extension = bool(data_types) and isinstance(data_types[0], pa.BaseExtensionType)
+    if is_extension and all(data_type == data_types[0] for data_type in data_types):
         return data_types[0]
-    data_types = [plain(branch.slice(0, 0)).type for branch in branches]
+    data_types = [to_plain(branch.slice(0, 0)).type for branch in branches]
     try:
         data_type = reduce(partial(wider_type, is_computed=True), data_types)
     except NoCommonType:
@@ -301,12 +298,12 @@ def to_branch_type(branch: pa.Array, data_type: pa.DataType) -> pa.Array:
         return branch
     if family(data_type) is Family.FLOAT:
         return to_float64(branch)
-    return cast(plain(branch), type=data_type)
+    return cast(to_plain(branch), type=data_type)
 
 
 def to_float64(array: pa.Array) -> pa.Array:
     """Convert numbers of any type to the nearest float64, as Python's `float` does. Nulls stay null."""
-    array = plain(array)
+    array = to_plain(array)
     if family(array.type) is Family.NULL:
         return pa.nulls(len(array), pa.float64())
     floats, valid = floats_of(array)

@@ -22,12 +22,12 @@ from jobrunner.dataset.expressions.errors import Mismatch
 from jobrunner.dataset.expressions.exact_numbers import (
     FLOAT_INTEGER_MAX,
     WORD_DIGITS,
-    aligned,
     array_of_units,
     decimal_words,
-    exact_of,
     nearest_floats,
     scale_of,
+    to_common_scale,
+    to_exact,
     unit_range,
 )
 from jobrunner.dataset.expressions.times import tick_ns
@@ -37,7 +37,7 @@ _KERNELS = {"==": "equal", "!=": "not_equal", "<": "less", "<=": "less_equal", "
 _OPERATORS: dict[str, Callable[[Any, Any], Any]] = {
     "==": operator.eq, "!=": operator.ne, "<": operator.lt, "<=": operator.le, ">": operator.gt, ">=": operator.ge,
 }  # fmt: skip
-_MIRRORED = {"==": "==", "!=": "!=", "<": ">", "<=": ">=", ">": "<", ">=": "<="}
+_MIRRORED = {"==": "==", "!=": "!=", "<": ">", "<=": ">=", ">": "<", ">=": "<="}  # For swapped operands.
 # The operator to use if the constant was rounded down to the column's type.
 _AFTER_ROUNDING = {"<": "<=", "<=": "<=", ">": ">", ">=": ">"}
 _INCOMPARABLE = frozenset({Family.LIST, Family.STRUCT, Family.OTHER})
@@ -62,7 +62,7 @@ def _check_comparable(families: set[Family]) -> None:
 
 
 def compare(symbol: str, left: pa.Array, right: pa.Array) -> pa.Array:
-    """Apply one of `tree.COMPARISONS`. Raises Mismatch."""
+    """Apply a comparison operator, such as "<=". Raises Mismatch."""
     families = {family(left.type), family(right.type)}
     length = max(len(left), len(right))
     if Family.NULL not in families:
@@ -74,19 +74,19 @@ def compare(symbol: str, left: pa.Array, right: pa.Array) -> pa.Array:
     if left.type == right.type or not families & _INTEGER_BACKED:
         return _compare_directly(symbol, left, right)
     if len(right) == 1:
-        return _compare_with_constant(symbol, left, _number(right))
+        return _compare_with_constant(symbol, left, _exact_value(right))
     if len(left) == 1:
-        return _compare_with_constant(_MIRRORED[symbol], right, _number(left))
+        return _compare_with_constant(_MIRRORED[symbol], right, _exact_value(left))
     if family(left.type) is Family.FLOAT:
         return _compare_with_floats(_MIRRORED[symbol], right, left)
     if family(right.type) is Family.FLOAT:
         return _compare_with_floats(symbol, left, right)
     if families <= TEMPORAL:
         finest_ns = min(tick_ns(left.type), tick_ns(right.type))
-        first = exact_of(left).times(tick_ns(left.type) // finest_ns)
-        second = exact_of(right).times(tick_ns(right.type) // finest_ns)
+        first = to_exact(left).times(tick_ns(left.type) // finest_ns)
+        second = to_exact(right).times(tick_ns(right.type) // finest_ns)
     else:
-        first, second = aligned(exact_of(left), exact_of(right))
+        first, second = to_common_scale(to_exact(left), to_exact(right))
     valid = both_valid(first.valid, second.valid, length)
     return array_of(_OPERATORS[symbol](first.units, second.units), pa.bool_(), valid)
 
@@ -113,7 +113,7 @@ def _unit(data_type: pa.DataType) -> Fraction:
     return Fraction(10) ** -scale_of(data_type)
 
 
-def _number(constant: pa.Array) -> Fraction | float:
+def _exact_value(constant: pa.Array) -> Fraction | float:
     """Return a constant as a Fraction (of nanoseconds for a temporal type), or as a float if it is not finite."""
     data_type = constant.type
     if family(data_type) is Family.FLOAT:
@@ -135,7 +135,7 @@ def _constant_result(result: bool, column: pa.Array) -> pa.Array:
 def _compare_with_constant(symbol: str, column: pa.Array, number: Fraction | float) -> pa.Array:
     """Compare a column with a constant. The constant is rounded down to the column's type, to avoid a cast."""
     constant, is_exact = _rounded_down(number, column.type)
-    if constant is None:
+    if constant is None:  # The number is out of range, so every value compares with it as 0 does.
         return _constant_result(_OPERATORS[symbol](0, number), column)
     if is_exact:
         return _compare_directly(symbol, column, constant)
@@ -150,10 +150,10 @@ def _rounded_down(number: Fraction | float, data_type: pa.DataType) -> tuple[pa.
     if isinstance(number, float):
         return None, False
     if family(data_type) is Family.FLOAT:
-        below = float(number)
-        if below > number:
-            below = math.nextafter(below, -math.inf)
-        return array_of(np.array([below]), data_type), below == number
+        rounded = float(number)
+        if rounded > number:
+            rounded = math.nextafter(rounded, -math.inf)
+        return array_of(np.array([rounded]), data_type), rounded == number
     units = number / _unit(data_type)
     least, greatest = unit_range(data_type)
     if not least <= units <= greatest:
@@ -163,7 +163,7 @@ def _rounded_down(number: Fraction | float, data_type: pa.DataType) -> tuple[pa.
 
 def _compare_with_floats(symbol: str, exact: pa.Array, floats: pa.Array) -> pa.Array:
     """Compare integers or decimals with floats. Rounding keeps the order, so only ties need an exact check."""
-    numbers = exact_of(exact)
+    numbers = to_exact(exact)
     nearest = nearest_floats(numbers)
     float_values = stored(floats, np.float64)
     with np.errstate(invalid="ignore"):
@@ -196,7 +196,7 @@ class ValueSet(msgspec.Struct, frozen=True, eq=False):
         return is_member
 
 
-def members_of(constants: Sequence[object], data_type: pa.DataType) -> ValueSet:
+def make_value_set(constants: Sequence[object], data_type: pa.DataType) -> ValueSet:
     """Prepare `is_in` for a column of a plain type. Raises Mismatch."""
     non_null = [value for value in constants if value is not None]
     has_null = len(non_null) < len(constants)
@@ -228,7 +228,7 @@ def members_of(constants: Sequence[object], data_type: pa.DataType) -> ValueSet:
 def _constant_number(value: object) -> Fraction | float:
     if isinstance(value, int | float | Decimal):
         return _fraction(value)
-    return _number(constant_array(value))
+    return _exact_value(constant_array(value))
 
 
 # --- logic -----------------------------------------------------------------------------------------------------------

@@ -8,28 +8,28 @@ import numpy as np
 import pyarrow as pa
 
 from jobrunner.data.columns.arrow import numpy_type
-from jobrunner.data.columns.inference import type_as_written
+from jobrunner.data.columns.inference import literal_arrow_type
 from jobrunner.data.columns.rows import column_of
 from jobrunner.data.columns.types import DIGITS_MAX, ColumnTypeError, Family, family, value_type
 from jobrunner.dataset.expressions.errors import Mismatch
 
 
-def adapt_constant(value: object, neighbours: Collection[pa.DataType]) -> object:
+def adapt_constant(value: object, other_types: Collection[pa.DataType]) -> object:
     """Adapt a constant to the types of the other operands: next to a decimal, the float 0.1 becomes Decimal("0.1")."""
     if not isinstance(value, float) or not math.isfinite(value):
         return value
-    families = set(map(family, neighbours))
+    families = set(map(family, other_types))
     if Family.FLOAT in families or not families & {Family.DECIMAL, Family.DURATION}:
         return value
     decimal = Decimal(repr(value).removesuffix(".0"))
     try:
-        type_as_written(decimal)
+        literal_arrow_type(decimal)
     except ColumnTypeError:
         return value
     return decimal
 
 
-def compared_with(value: object, data_type: pa.DataType) -> object:
+def round_for_comparison(value: object, data_type: pa.DataType) -> object:
     """Round a float constant to the float type that it is compared with, unless it is beyond that type's range."""
     data_type = value_type(data_type)
     if not isinstance(value, float) or not pa.types.is_floating(data_type):
@@ -45,7 +45,7 @@ def constant_array(value: object) -> pa.Array:
         value = Decimal(value)
     try:
         if isinstance(value, Decimal):
-            return column_of([value], type_as_written(value))
+            return column_of([value], literal_arrow_type(value))
         return column_of([value])
     except ColumnTypeError as error:
         raise Mismatch(f"the constant {value!r:.200} has no column type: {error}") from None

@@ -27,12 +27,12 @@ from jobrunner.data.columns.types import (
 )
 from jobrunner.dataset.expressions import arithmetic, casts, comparisons, hashing, parsing, text, times
 from jobrunner.dataset.expressions.arguments import shown_value
-from jobrunner.dataset.expressions.arrays import Numbers, is_true, plain, repeated, take_rows
+from jobrunner.dataset.expressions.arrays import Numbers, is_true, repeated, take_rows, to_plain
 from jobrunner.dataset.expressions.calls import call_for_rows
 from jobrunner.dataset.expressions.casts import to_float64
-from jobrunner.dataset.expressions.constants import adapt_constant, compared_with, constant_array
+from jobrunner.dataset.expressions.constants import adapt_constant, constant_array, round_for_comparison
 from jobrunner.dataset.expressions.errors import ExpressionError, Mismatch, NoResult, RowError
-from jobrunner.dataset.expressions.exact_numbers import DeferredArray, Operand, as_array, exact_of
+from jobrunner.dataset.expressions.exact_numbers import DeferredArray, Operand, as_array, to_exact
 from jobrunner.dataset.expressions.tree import (
     ARITHMETIC,
     COMPARISONS,
@@ -71,7 +71,7 @@ def _list_length(array: pa.Array) -> pa.Array:
 
 def _list_item(array: pa.Array, *, index: int) -> pa.Array:
     items = _as_list_array(array).flatten()
-    lengths = exact_of(_list_length(array)).units
+    lengths = to_exact(_list_length(array)).units
     ends = np.cumsum(lengths)
     starts = ends - lengths
     index = max(-len(items) - 1, min(index, len(items)))
@@ -79,16 +79,16 @@ def _list_item(array: pa.Array, *, index: int) -> pa.Array:
     return items.take(array_of(positions, pa.int64(), (starts <= positions) & (positions < ends)))
 
 
-# Each function takes operands that were decoded by `plain`, and the call's options as keyword arguments.
-_ON_NUMBERS: dict[str, Callable[..., Operand]] = {
+# Each function takes operands that were decoded by `to_plain`, and the call's options as keyword arguments.
+_NUMERIC_FUNCTIONS: dict[str, Callable[..., Operand]] = {
     **{symbol: partial(arithmetic.calculate, symbol) for symbol in ARITHMETIC},
     "negate": arithmetic.negate,
     "abs": arithmetic.absolute,
     "round": arithmetic.round_to,
 }
-_ON_ARRAYS: dict[str, Callable[..., pa.Array]] = {
+_ARRAY_FUNCTIONS: dict[str, Callable[..., pa.Array]] = {
     **{symbol: partial(comparisons.compare, symbol) for symbol in COMPARISONS},
-    "&": lambda left, right, closed=None: comparisons.both(left, right),
+    "&": lambda left, right, closed=None: comparisons.both(left, right),  # `is_between` passes `closed`.
     "|": comparisons.either,
     "~": comparisons.invert,
     "is_null": lambda values: values.is_null(),
@@ -137,20 +137,20 @@ class _RowSelection:
     """The rows for which an expression is evaluated: a whole batch, or a subset of the rows of `parent`."""
 
     def __init__(
-        self, batch: pa.RecordBatch, parent: "_RowSelection | None" = None, in_batch: Numbers | None = None
+        self, batch: pa.RecordBatch, parent: "_RowSelection | None" = None, batch_rows: Numbers | None = None
     ) -> None:
         self.batch = batch
-        self.length = len(batch if in_batch is None else in_batch)
+        self.length = len(batch if batch_rows is None else batch_rows)
         self.results: dict[int, Operand] = {}  # The values of the nodes that are needed again, by node number.
         self._columns: dict[int, pa.Array] = {}
         self._parent = parent
-        self._in_batch = in_batch  # The ascending positions of the rows.
+        self._batch_rows = batch_rows  # The ascending positions of the rows in `batch`, or None for all rows.
 
     def subset(self, positions: Numbers) -> "_RowSelection":
         if len(positions) == self.length:
             return self
-        if self._in_batch is not None:
-            positions = self._in_batch[positions]
+        if self._batch_rows is not None:
+            positions = self._batch_rows[positions]
         return _RowSelection(self.batch, self, positions)
 
     def cached_result(self, number: int) -> Operand | None:
@@ -160,22 +160,22 @@ class _RowSelection:
             if owner._parent is None:
                 return None
             owner = owner._parent
-        positions = self._in_batch
+        positions = self._batch_rows
         if owner is not self and positions is not None:
-            if owner._in_batch is not None:
-                positions = np.searchsorted(owner._in_batch, positions)
+            if owner._batch_rows is not None:
+                positions = np.searchsorted(owner._batch_rows, positions)
             self.results[number] = take_rows(as_array(owner.results[number]), positions)
         return self.results[number]
 
     def column(self, index: int) -> pa.Array:
-        if self._in_batch is None:
+        if self._batch_rows is None:
             return self.batch.column(index)
         if index not in self._columns:
-            self._columns[index] = take_rows(self.batch.column(index), self._in_batch)
+            self._columns[index] = take_rows(self.batch.column(index), self._batch_rows)
         return self._columns[index]
 
     def row_in_batch(self, row: int) -> int:
-        return row if self._in_batch is None else int(self._in_batch[row])
+        return row if self._batch_rows is None else int(self._batch_rows[row])
 
 
 _Result = TypeVar("_Result")
@@ -188,7 +188,7 @@ class Evaluator:
 
     def __init__(self, expressions: Iterable[Expression]) -> None:
         self._expressions = tuple(expressions)
-        self._numbers: dict[int, int] = {}  # Maps the id() of each node to a number that equal nodes share.
+        self._node_numbers: dict[int, int] = {}  # Maps the id() of each node to a number that equal nodes share.
         self._signatures: dict[object, int] = {}
         self._uses: Counter[int] = Counter()
         self._constants: dict[str, pa.Array] = {}
@@ -196,14 +196,14 @@ class Evaluator:
         self._functions: dict[int, UserFunction] = {}
         for expression in self._expressions:
             for node in walk(expression):
-                self._numbers[id(node)] = self._node_number(node)
-            self._uses[self._numbers[id(expression)]] += 1
+                self._node_numbers[id(node)] = self._node_number(node)
+            self._uses[self._node_numbers[id(expression)]] += 1
 
     def _node_number(self, node: Expression) -> int:
         operands: tuple[int, ...] = ()
         signature: object
         if isinstance(node, Call):
-            operands = tuple(self._numbers[id(operand)] for operand in node.operands)
+            operands = tuple(self._node_numbers[id(operand)] for operand in node.operands)
             signature = (node.name, operands, repr(node.options))
         elif isinstance(node, Literal):
             signature = ("lit", repr(node.value))
@@ -226,14 +226,14 @@ class Evaluator:
         try:
             return self._evaluate_all(rows)
         except RowError as error:
-            earliest = error
-        while earliest.row and earliest.__cause__ is None:  # A later operation may fail on an earlier row.
+            first_error = error
+        while first_error.row and first_error.__cause__ is None:  # A later operation may fail on an earlier row.
             try:
-                self._evaluate_all(rows.subset(np.arange(earliest.row)))
+                self._evaluate_all(rows.subset(np.arange(first_error.row)))
                 break
             except RowError as error:
-                earliest = error
-        raise earliest
+                first_error = error
+        raise first_error
 
     def _evaluate_all(self, rows: _RowSelection) -> list[pa.Array]:
         return [repeated(as_array(self._values(expression, rows)), rows.length) for expression in self._expressions]
@@ -258,7 +258,7 @@ class Evaluator:
         if isinstance(node, Column):
             return rows.column(_index_of(node.name, rows.batch.schema))
         assert isinstance(node, Call), node
-        number = self._numbers[id(node)]
+        number = self._node_numbers[id(node)]
         is_cached = self._uses[number] > 1 or isinstance(node, FunctionCall)
         if is_cached and (values := rows.cached_result(number)) is not None:
             return values
@@ -291,13 +291,13 @@ class Evaluator:
             raise Mismatch(NO_CATEGORY_ORDER)
         if call.name == "hash" and contains_type(inputs[0].type, is_tensor):  # The storage array lacks the shape.
             raise Mismatch("a tensor has no stable hash; hash another column, or convert it with jr.apply() first")
-        operands = [operand if isinstance(operand, DeferredArray) else plain(operand) for operand in inputs]
+        operands = [operand if isinstance(operand, DeferredArray) else to_plain(operand) for operand in inputs]
         if len(operands) == 2:
             for position, node in enumerate(call.operands):
                 if isinstance(node, Literal) and isinstance(node.value, float):
                     value = adapt_constant(node.value, [operands[1 - position].type])
                     if call.name in COMPARISONS:
-                        value = compared_with(value, inputs[1 - position].type)
+                        value = round_for_comparison(value, inputs[1 - position].type)
                     operands[position] = self._constant(value, rows)
         return operands
 
@@ -321,12 +321,12 @@ class Evaluator:
                 exponent = call.operands[1]
                 if isinstance(exponent, Literal) and type(exponent.value) is int and exponent.value >= 0:
                     return arithmetic.decimal_power(operands[0], exponent.value)
-            if call.name in _ON_NUMBERS:
-                return _ON_NUMBERS[call.name](*operands, **call.options)
+            if call.name in _NUMERIC_FUNCTIONS:
+                return _NUMERIC_FUNCTIONS[call.name](*operands, **call.options)
             arrays = list(map(as_array, operands))
             if call.name == "struct.field":
                 return _struct_field(call, arrays[0])
-            return _ON_ARRAYS[call.name](*arrays, **call.options)
+            return _ARRAY_FUNCTIONS[call.name](*arrays, **call.options)
         except Mismatch as error:
             raise _type_error(call, operands, error) from None
         except NoResult as failure:
@@ -341,10 +341,10 @@ class Evaluator:
 
     def _is_in(self, call: Call, array: pa.Array) -> pa.Array:
         key = (id(call), array.type)
-        values = plain(array)
+        values = to_plain(array)
         if key not in self._value_sets:
-            constants = [compared_with(value, array.type) for value in call.options["other"]]
-            self._value_sets[key] = comparisons.members_of(constants, values.type)
+            constants = [round_for_comparison(value, array.type) for value in call.options["other"]]
+            self._value_sets[key] = comparisons.make_value_set(constants, values.type)
         return self._value_sets[key].test(values)
 
     # --- when, coalesce and fill_null --------------------------------------------------------------------------------
@@ -392,7 +392,7 @@ class Evaluator:
         branches = []
         remaining = np.arange(rows.length)
         for condition, value in zip(call.operands[::2], call.operands[1::2], strict=False):
-            condition_values = plain(as_array((yield condition, rows.subset(remaining))))
+            condition_values = to_plain(as_array((yield condition, rows.subset(remaining))))
             try:
                 is_met = np.broadcast_to(is_true(comparisons.as_condition(condition_values)), len(remaining))
             except Mismatch as error:
@@ -411,7 +411,7 @@ class Evaluator:
         remaining = np.arange(rows.length)
         for value in call.operands[:-1]:
             array = as_array((yield value, rows.subset(remaining)))
-            decoded = array if isinstance(array.type, pa.BaseExtensionType) else plain(array)
+            decoded = array if isinstance(array.type, pa.BaseExtensionType) else to_plain(array)
             if decoded.null_count:  # Check after decoding, because a dictionary may have null entries.
                 is_present = np.broadcast_to(is_true(decoded.is_valid()), len(remaining))
                 branches.append(
@@ -427,8 +427,8 @@ class Evaluator:
 
     def _adapt_constants(self, branches: list["_Branch"], rows: _RowSelection) -> list[pa.Array]:
         """Return the values of the branches, with each numeric constant adapted to the types of the other branches."""
-        neighbours = [
-            plain(array.slice(0, 0)).type
+        other_types = [
+            to_plain(array.slice(0, 0)).type
             for node, _, array in branches
             if not (isinstance(node, Literal) and isinstance(node.value, float))
         ]
@@ -439,8 +439,8 @@ class Evaluator:
                 value = node.value
             adapted = array
             if isinstance(value, float):
-                adapted = self._constant(adapt_constant(value, neighbours), rows.subset(positions))
-            elif type(value) is int and 0 <= value < 2**64 and pa.uint64() in neighbours:
+                adapted = self._constant(adapt_constant(value, other_types), rows.subset(positions))
+            elif type(value) is int and 0 <= value < 2**64 and pa.uint64() in other_types:
                 adapted = array.cast(pa.uint64())
             arrays.append(adapted)
         return arrays
@@ -458,11 +458,11 @@ def _index_of(name: str, schema: pa.Schema) -> int:
         raise ExpressionError(f"there are {len(indices)} columns named {name!r}; give them different names")
     if not indices:
         as_text = f"for text write jr.lit({shown_value(name)})"
-        raise ExpressionError(f"there is no column {name!r}; {_alternatives(name, schema.names)}; {as_text}")
+        raise ExpressionError(f"there is no column {name!r}; {_suggest_names(name, schema.names)}; {as_text}")
     return int(indices[0])
 
 
-def _alternatives(name: str, names: Sequence[str]) -> str:
+def _suggest_names(name: str, names: Sequence[str]) -> str:
     by_lowercase = {other_name.lower(): other_name for other_name in names}
     nearest = get_close_matches(name.lower(), by_lowercase, n=1)
     shown = first_few(list(map(repr, names)), _SHOWN_NAMES) or "none"
@@ -487,13 +487,13 @@ def _struct_field(call: Call, array: pa.Array) -> pa.Array:
     if len(array):
         try:
             if name not in names:
-                fail_provisionally(message, f"; {_alternatives(name, names)}")
+                fail_provisionally(message, f"; {_suggest_names(name, names)}")
                 return pa.nulls(len(array))
             dismiss(message)
         except OutsideTask:
             pass
     if names.count(name) != 1:
-        raise Mismatch(f"there is no single field {name!r}; {_alternatives(name, names)}")
+        raise Mismatch(f"there is no single field {name!r}; {_suggest_names(name, names)}")
     return pc.struct_field(array, [names.index(name)])
 
 

@@ -93,7 +93,7 @@ def scaled_integers(units: Numbers, scale: int, valid: Mask | None) -> ScaledInt
     return ScaledIntegers(units.astype(np.int64, copy=False), scale, bound, valid)
 
 
-def exact_of(operand: Operand) -> ScaledIntegers:
+def to_exact(operand: Operand) -> ScaledIntegers:
     """Convert a boolean, integer, decimal or temporal operand to ScaledIntegers with a non-negative scale."""
     if isinstance(operand, DeferredArray):
         return operand.numbers
@@ -124,7 +124,7 @@ def _decimal_units(array: pa.Array, valid: Mask | None) -> Numbers:
     low = np.ascontiguousarray(words[:, 0])
     if array.type.precision <= WORD_DIGITS:
         return low
-    is_wide = words[:, 1:] != (low >> 63)[:, None]
+    is_wide = words[:, 1:] != (low >> 63)[:, None]  # The higher words are more than a sign extension.
     if valid is not None:
         is_wide &= valid[:, None]
     if not is_wide.any():
@@ -191,13 +191,12 @@ def array_of_units(units: Numbers, data_type: pa.DataType, valid: Mask | None = 
     return array_of(words, data_type, valid)
 
 
-def aligned(left: ScaledIntegers, right: ScaledIntegers) -> tuple[ScaledIntegers, ScaledIntegers]:
+def to_common_scale(left: ScaledIntegers, right: ScaledIntegers) -> tuple[ScaledIntegers, ScaledIntegers]:
     scale = max(left.scale, right.scale)
     return left.at_scale(scale), right.at_scale(scale)
 
 
 def nearest_floats(numbers: ScaledIntegers) -> Numbers:
-    """Return the float64 that is nearest to each number."""
     if numbers.scale == 0:
         return numbers.units.astype(np.float64)
     divisor = 10**numbers.scale
@@ -211,5 +210,5 @@ def floats_of(operand: Operand) -> tuple[Numbers, Mask | None]:
     """Convert a numeric operand to float64, and return the values and their validity mask."""
     if not isinstance(operand, DeferredArray) and family(operand.type) is Family.FLOAT:
         return stored(operand, np.float64), validity(operand)
-    numbers = exact_of(operand)
+    numbers = to_exact(operand)
     return nearest_floats(numbers), numbers.valid

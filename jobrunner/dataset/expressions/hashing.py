@@ -9,7 +9,7 @@ import pyarrow as pa
 
 from jobrunner.data.columns.arrow import array_of, python_values, stored, validity
 from jobrunner.data.columns.types import NUMBERS, TEMPORAL, Family, family
-from jobrunner.dataset.expressions.arrays import plain
+from jobrunner.dataset.expressions.arrays import to_plain
 from jobrunner.dataset.expressions.errors import Mismatch
 
 _NANOSECONDS = {"day": 86_400 * 10**9, "s": 10**9, "ms": 10**6, "us": 10**3, "ns": 1}
@@ -23,7 +23,7 @@ def stable_hash(array: pa.Array, *, seed: int) -> pa.Array:
 
 def _canonical_bytes(array: pa.Array) -> list[bytes | None]:
     """Return bytes that are equal for equal values, whatever the width, unit or layout of their type."""
-    array = plain(array)
+    array = to_plain(array)
     if array.null_count:
         non_null = iter(_canonical_bytes(array.drop_null()))
         return [next(non_null) if is_valid else None for is_valid in array.is_valid().to_pylist()]

@@ -15,9 +15,9 @@ import pyarrow as pa
 from jobrunner.data.columns.arrow import Mask, stored, validity
 from jobrunner.dataset.expressions.arrays import Numbers, map_distinct
 from jobrunner.dataset.expressions.errors import Mismatch
-from jobrunner.dataset.expressions.exact_numbers import ScaledIntegers, as_array, exact_array, exact_of, scaled_integers
+from jobrunner.dataset.expressions.exact_numbers import ScaledIntegers, as_array, exact_array, scaled_integers, to_exact
 from jobrunner.dataset.expressions.text import all_match, as_text
-from jobrunner.dataset.expressions.times import DAY_NS, SECOND_NS, days_of_months, in_ticks, tick_ns
+from jobrunner.dataset.expressions.times import DAY_NS, SECOND_NS, convert_ticks, days_of_months, tick_ns
 from jobrunner.dataset.expressions.zones import DAY_S, unique_offsets, zone_named
 
 _EPOCH = datetime(1970, 1, 1)
@@ -64,14 +64,14 @@ def to_datetime(array: pa.Array, *, format: str | None, time_zone: str | None) -
 def parse_timestamps(strings: pa.Array, data_type: pa.TimestampType, format: str | None = None) -> pa.Array:
     """Parse strings in `format`, by default ISO 8601. A time without an offset is local to the type's zone."""
     if data_type.tz:
-        zone_named(data_type.tz)
+        zone_named(data_type.tz)  # Raises Mismatch for an unknown zone.
     ticks, source_ns, is_local = _parse(strings, format, allows_offsets=bool(data_type.tz))
     if data_type.tz and is_local.any():
         per_second = SECOND_NS // source_ns
         offsets = unique_offsets(ticks.units // per_second, is_local, zone_named(data_type.tz))
         shifts = np.where(is_local, offsets * per_second, 0)
         ticks = scaled_integers(ticks.units_up_to(ticks.bound + DAY_NS) - shifts, 0, ticks.valid)
-    return as_array(exact_array(in_ticks(ticks, source_ns=source_ns, target_ns=tick_ns(data_type)), data_type))
+    return as_array(exact_array(convert_ticks(ticks, source_ns=source_ns, target_ns=tick_ns(data_type)), data_type))
 
 
 def _parse(strings: pa.Array, format: str | None, *, allows_offsets: bool) -> tuple[ScaledIntegers, int, Mask]:
@@ -84,9 +84,9 @@ def _parse(strings: pa.Array, format: str | None, *, allows_offsets: bool) -> tu
     if format is None:
         with suppress(pa.ArrowInvalid):
             if all_match(strings, f"{_ISO_DATE}({_ISO_TIME})?"):
-                return exact_of(strings.cast(pa.timestamp("us"))), _MICROSECOND_NS, is_present
+                return to_exact(strings.cast(pa.timestamp("us"))), _MICROSECOND_NS, is_present
             if allows_offsets and all_match(strings, _ISO_DATE + _ISO_TIME + _ISO_OFFSET):
-                return exact_of(strings.cast(pa.timestamp("us", "UTC"))), _MICROSECOND_NS, np.zeros_like(is_present)
+                return to_exact(strings.cast(pa.timestamp("us", "UTC"))), _MICROSECOND_NS, np.zeros_like(is_present)
     else:
         tokens = _tokens(format)
         seconds = _fixed_width_seconds(strings, tokens)
@@ -191,6 +191,7 @@ def _fixed_width_seconds(strings: pa.Array, tokens: tuple[str, ...]) -> Numbers 
         cells = strings.drop_null().cast(pa.binary()).cast(pa.binary(len(template)))
     except pa.ArrowInvalid:
         return None
+    # Subtracting the template turns each digit into its value, and each matching separator into 0.
     differences = stored(cells, (np.uint8, len(template))) - np.frombuffer(template, np.uint8)
     fields = {token: np.full(len(cells), least) for token, (_, least, _) in _FIXED_FIELDS.items()}
     position = 0

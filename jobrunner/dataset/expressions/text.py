@@ -20,7 +20,7 @@ _WHITE_SPACE = (
 )
 _POSITION_MAX = 2**31 - 1
 _GROUP_REFERENCE = re.compile(r"\\\d?|\$\$|\$\{(\w+)\}|\$(\d+|[A-Za-z_]\w*)")
-_GROUP_MAX = 9
+_GROUP_MAX = 9  # In a replacement, RE2 can refer to a group only by a single digit.
 # Quoted text, an escape, a class of characters, the start of a group, or any other character.
 _TOKEN = re.compile(r"\\Q.*?\\E|\\.|\[\^?\]?(?:\[:\^?\w+:\]|\\.|[^\]])*\]|\((?:\?P?<\w+>|\?)?|.", re.DOTALL)
 _NEVER_MATCHES = r"[^\s\S]"
@@ -42,7 +42,7 @@ def all_match(strings: pa.Array, pattern: str) -> bool:
 
 @lru_cache(maxsize=256)
 def _check_pattern(pattern: str, replacement: str = "") -> None:
-    """Raise Mismatch for an invalid pattern. This needs a dummy row, because Arrow otherwise compiles nothing."""
+    """Raise Mismatch for an invalid pattern. Arrow compiles a pattern only if there is a row, so pass a dummy row."""
     try:
         pc.replace_substring_regex(text_column(["a"]), pattern, replacement)
     except pa.ArrowInvalid as error:
@@ -63,24 +63,24 @@ def contains(array: pa.Array, *, pattern: str, literal: bool) -> pa.Array:
 def extract(array: pa.Array, *, pattern: str, group_index: int) -> pa.Array:
     _check_pattern(pattern)
     strings = as_text(array)
-    before, group, after = _around_group(pattern, group_index)
-    extracted = _captured(strings, f"{before}(?P<group>{group}){after}")
+    before, group, after = _split_at_group(pattern, group_index)
+    extracted = _first_group(strings, f"{before}(?P<group>{group}){after}")
     is_empty = is_true(pc.equal(extracted, text_scalar("")))
     if not is_empty.any():
         return extracted
     # Arrow returns "" for an unmatched group too. Detect that case: disabling such a group does not change the match.
-    with_group = _captured(strings, f"(?P<whole>{before}(?:{group}){after})")
-    without_group = _captured(strings, f"(?P<whole>{before}{_NEVER_MATCHES}{after})")
+    with_group = _first_group(strings, f"(?P<whole>{before}(?:{group}){after})")
+    without_group = _first_group(strings, f"(?P<whole>{before}{_NEVER_MATCHES}{after})")
     is_absent = is_empty & is_true(pc.equal(with_group, without_group))
     return extracted.take(array_of(np.arange(len(extracted)), pa.int64(), ~is_absent))
 
 
-def _captured(strings: pa.Array, pattern: str) -> pa.Array:
+def _first_group(strings: pa.Array, pattern: str) -> pa.Array:
     _check_pattern(pattern)
     return pc.extract_regex(strings, pattern).flatten()[0]
 
 
-def _around_group(pattern: str, index: int) -> tuple[str, str, str]:
+def _split_at_group(pattern: str, index: int) -> tuple[str, str, str]:
     """Split a pattern into the parts before, in and after a group. All groups become non-capturing, for Arrow."""
     tokens = _TOKEN.findall(f"({pattern})")
     starts = [position for position, token in enumerate(tokens) if token[0] == "(" and token != "(?"]

@@ -15,8 +15,8 @@ from jobrunner.dataset.expressions.exact_numbers import (
     ScaledIntegers,
     as_array,
     exact_array,
-    exact_of,
     scaled_integers,
+    to_exact,
 )
 from jobrunner.dataset.expressions.zones import DAY_S, first_offsets, utc_offsets, zone_named
 
@@ -28,7 +28,7 @@ _UNIT_NS = {"ns": 1, "us": 10**3, "ms": 10**6, "s": SECOND_NS}
 _PERIOD_NS = {**_UNIT_NS, "m": 60 * SECOND_NS, "h": _HOUR_NS, "d": DAY_NS, "w": 7 * DAY_NS}
 _PERIOD_MONTHS = {"mo": 1, "q": 3, "y": 12}
 _PERIOD = re.compile(r"([1-9]\d{0,8})([a-z]+)")
-_FIRST_MONDAY_NS = 4 * DAY_NS
+_FIRST_MONDAY_NS = 4 * DAY_NS  # 1970-01-05, from which weeks are counted.
 
 
 def tick_ns(data_type: pa.DataType) -> int:
@@ -47,7 +47,7 @@ def common_unit(*data_types: pa.DataType) -> str:
     return "us"
 
 
-def in_ticks(ticks: ScaledIntegers, *, source_ns: int, target_ns: int) -> ScaledIntegers:
+def convert_ticks(ticks: ScaledIntegers, *, source_ns: int, target_ns: int) -> ScaledIntegers:
     """Convert ticks of `source_ns` nanoseconds to ticks of `target_ns`. Raises NoResult if digits would be lost."""
     if source_ns >= target_ns:
         return ticks.times(source_ns // target_ns)
@@ -57,7 +57,7 @@ def in_ticks(ticks: ScaledIntegers, *, source_ns: int, target_ns: int) -> Scaled
 
 def ticks_of(operand: Operand, unit: str) -> ScaledIntegers:
     """Convert a temporal operand to a unit that is at least as fine as its own."""
-    return exact_of(operand).times(tick_ns(operand.type) // _UNIT_NS[unit])
+    return to_exact(operand).times(tick_ns(operand.type) // _UNIT_NS[unit])
 
 
 def _as_dates_or_timestamps(array: pa.Array) -> pa.Array:
@@ -81,7 +81,7 @@ def _seconds(ticks: ScaledIntegers, data_type: pa.DataType) -> Numbers:
 
 
 def _local_ticks(array: pa.Array) -> ScaledIntegers:
-    ticks = exact_of(array)
+    ticks = to_exact(array)
     if family(array.type) is not Family.INSTANT or array.type.tz == "UTC":
         return ticks
     offsets = utc_offsets(_seconds(ticks, array.type), zone_named(array.type.tz))
@@ -105,7 +105,7 @@ def days_of_months(months: Numbers) -> Numbers:
     return months.view("M8[M]").astype("M8[D]").view(np.int64)
 
 
-def _by_day(days: Numbers, function: Callable[[Numbers], Numbers]) -> Numbers:
+def _map_days(days: Numbers, function: Callable[[Numbers], Numbers]) -> Numbers:
     """Apply a slow function to days, through a lookup table if their range is smaller than the number of rows."""
     if not len(days):
         return days
@@ -120,7 +120,7 @@ def _by_day(days: Numbers, function: Callable[[Numbers], Numbers]) -> Numbers:
 def _calendar_field(array: pa.Array, function: Callable[[Numbers], Numbers]) -> pa.Array:
     array = _as_dates_or_timestamps(array)
     ticks = _local_ticks(array)
-    return array_of(_by_day(_days(ticks, array.type), function), pa.int64(), ticks.valid)
+    return array_of(_map_days(_days(ticks, array.type), function), pa.int64(), ticks.valid)
 
 
 def year(array: pa.Array) -> pa.Array:
@@ -167,18 +167,18 @@ def truncate(array: pa.Array, *, every: str) -> pa.Array:
     count = int(period[1])
     unit = period[2]
     data_type = _as_dates_or_timestamps(array).type
-    local = _local_ticks(array)
+    local_ticks = _local_ticks(array)
     if unit in _PERIOD_MONTHS:
-        starts = _month_starts(local, data_type, count * _PERIOD_MONTHS[unit])
+        starts = _month_starts(local_ticks, data_type, count * _PERIOD_MONTHS[unit])
     else:
-        starts = _period_starts(local, data_type, count, unit)
+        starts = _period_starts(local_ticks, data_type, count, unit)
     if family(data_type) is Family.INSTANT and data_type.tz != "UTC":
         zone = zone_named(data_type.tz)
         start_seconds = _seconds(starts, data_type)
         offsets = first_offsets(start_seconds, zone)
         # When clocks are set back, each occurrence of the repeated hour has its own periods, except for days or longer.
         if unit not in ("d", "w", *_PERIOD_MONTHS):
-            input_offsets = utc_offsets(_seconds(exact_of(array), data_type), zone)
+            input_offsets = utc_offsets(_seconds(to_exact(array), data_type), zone)
             keeps_offset = utc_offsets(start_seconds - input_offsets, zone) == input_offsets
             offsets = np.where(keeps_offset, input_offsets, offsets)
         starts = _add_seconds(starts, -offsets, data_type)
@@ -186,7 +186,7 @@ def truncate(array: pa.Array, *, every: str) -> pa.Array:
 
 
 def _month_starts(ticks: ScaledIntegers, data_type: pa.DataType, months: int) -> ScaledIntegers:
-    days = _by_day(_days(ticks, data_type), lambda days: days_of_months(months_of_days(days) // months * months))
+    days = _map_days(_days(ticks, data_type), lambda days: days_of_months(months_of_days(days) // months * months))
     return scaled_integers(days, 0, ticks.valid).times(DAY_NS // tick_ns(data_type))
 
 

@@ -41,8 +41,8 @@ _NEVER_FAILING = frozenset({
     "str.len_chars", "str.slice", "dt.year", "dt.month", "dt.day", "dt.hour", "struct.field", "list.len",
     "dt.minute", "dt.weekday", "list.get", "struct",
 })  # fmt: skip
-_BOUNDS = {"both": (">=", "<="), "left": (">=", "<"), "right": (">", "<="), "none": (">", "<")}
-_USE_APPLY = "for anything else, use jr.apply(function, *columns, type=)"
+_BOUND_OPERATORS = {"both": (">=", "<="), "left": (">=", "<"), "right": (">", "<="), "none": (">", "<")}
+_USE_APPLY_HINT = "for anything else, use jr.apply(function, *columns, type=)"
 _ZONE_METHODS = ("convert_time_zone", "tz_convert")  # Their names in Polars and pandas.
 _PANDAS_METHODS = {
     "astype": "cast(type)",
@@ -95,7 +95,7 @@ class Expression(msgspec.Struct, frozen=True, eq=False):
             >>> jr.from_items([{"n": None}]).select(x=jr.col("n").fill_null(0)).collect()
             [{'x': 0}]
         """
-        return Call("fill_null", (self, _value(value)))
+        return Call("fill_null", (self, _as_expression(value)))
 
     def is_in(self, other: Iterable[object]) -> Expression:
         """Test whether the value equals one of the constants in the collection `other`.
@@ -123,9 +123,9 @@ class Expression(msgspec.Struct, frozen=True, eq=False):
             >>> jr.from_items([{"n": 3}]).select(x=jr.col("n").is_between(1, 3, closed="left")).collect()
             [{'x': False}]
         """
-        if checked("is_between", closed, str) not in _BOUNDS:
+        if checked("is_between", closed, str) not in _BOUND_OPERATORS:
             raise SpecError(f"is_between: closed= must be 'both', 'left', 'right' or 'none', not {closed!r}")
-        above, below = _BOUNDS[closed]
+        above, below = _BOUND_OPERATORS[closed]
         lower = _comparison(above, self, _column_or_value(lower_bound))
         upper = _comparison(below, self, _column_or_value(upper_bound))
         return RangeCheck("&", (lower, upper), {"closed": closed})
@@ -206,76 +206,76 @@ class Expression(msgspec.Struct, frozen=True, eq=False):
     # --- operators ---------------------------------------------------------------------------------------------------
 
     def __eq__(self, other: object) -> Expression:  # type: ignore[override]
-        return _comparison("==", self, _value(other))
+        return _comparison("==", self, _as_expression(other))
 
     def __ne__(self, other: object) -> Expression:  # type: ignore[override]
-        return _comparison("!=", self, _value(other))
+        return _comparison("!=", self, _as_expression(other))
 
     def __lt__(self, other: object) -> Expression:
-        return _comparison("<", self, _value(other))
+        return _comparison("<", self, _as_expression(other))
 
     def __le__(self, other: object) -> Expression:
-        return _comparison("<=", self, _value(other))
+        return _comparison("<=", self, _as_expression(other))
 
     def __gt__(self, other: object) -> Expression:
-        return _comparison(">", self, _value(other))
+        return _comparison(">", self, _as_expression(other))
 
     def __ge__(self, other: object) -> Expression:
-        return _comparison(">=", self, _value(other))
+        return _comparison(">=", self, _as_expression(other))
 
     def __add__(self, other: object) -> Expression:
-        return Call("+", (self, _value(other)))
+        return Call("+", (self, _as_expression(other)))
 
     def __radd__(self, other: object) -> Expression:
-        return Call("+", (_value(other), self))
+        return Call("+", (_as_expression(other), self))
 
     def __sub__(self, other: object) -> Expression:
-        return Call("-", (self, _value(other)))
+        return Call("-", (self, _as_expression(other)))
 
     def __rsub__(self, other: object) -> Expression:
-        return Call("-", (_value(other), self))
+        return Call("-", (_as_expression(other), self))
 
     def __mul__(self, other: object) -> Expression:
-        return Call("*", (self, _value(other)))
+        return Call("*", (self, _as_expression(other)))
 
     def __rmul__(self, other: object) -> Expression:
-        return Call("*", (_value(other), self))
+        return Call("*", (_as_expression(other), self))
 
     def __truediv__(self, other: object) -> Expression:
-        return Call("/", (self, _value(other)))
+        return Call("/", (self, _as_expression(other)))
 
     def __rtruediv__(self, other: object) -> Expression:
-        return Call("/", (_value(other), self))
+        return Call("/", (_as_expression(other), self))
 
     def __floordiv__(self, other: object) -> Expression:
-        return Call("//", (self, _value(other)))
+        return Call("//", (self, _as_expression(other)))
 
     def __rfloordiv__(self, other: object) -> Expression:
-        return Call("//", (_value(other), self))
+        return Call("//", (_as_expression(other), self))
 
     def __mod__(self, other: object) -> Expression:
-        return Call("%", (self, _value(other)))
+        return Call("%", (self, _as_expression(other)))
 
     def __rmod__(self, other: object) -> Expression:
-        return Call("%", (_value(other), self))
+        return Call("%", (_as_expression(other), self))
 
     def __pow__(self, other: object) -> Expression:
-        return Call("**", (self, _value(other)))
+        return Call("**", (self, _as_expression(other)))
 
     def __rpow__(self, other: object) -> Expression:
-        return Call("**", (_value(other), self))
+        return Call("**", (_as_expression(other), self))
 
     def __and__(self, other: object) -> Expression:
-        return Call("&", (self, _value(other)))
+        return Call("&", (self, _as_expression(other)))
 
     def __rand__(self, other: object) -> Expression:
-        return Call("&", (_value(other), self))
+        return Call("&", (_as_expression(other), self))
 
     def __or__(self, other: object) -> Expression:
-        return Call("|", (self, _value(other)))
+        return Call("|", (self, _as_expression(other)))
 
     def __ror__(self, other: object) -> Expression:
-        return Call("|", (_value(other), self))
+        return Call("|", (_as_expression(other), self))
 
     def __invert__(self) -> Expression:
         return Call("~", (self,))
@@ -308,7 +308,7 @@ class Expression(msgspec.Struct, frozen=True, eq=False):
     if not TYPE_CHECKING:  # Type checkers would accept any attribute if they saw `__getattr__`.
 
         def __getattr__(self, name):
-            fix = _USE_APPLY
+            fix = _USE_APPLY_HINT
             if name in _PANDAS_METHODS:
                 fix = f"use {_PANDAS_METHODS[name]}"
             if name == "alias":
@@ -452,7 +452,7 @@ class CaseExpression(Call, frozen=True, eq=False):
         return CaseExpression("when", (*self._open_cases("otherwise"), _column_or_value(statement)))
 
     def _open_cases(self, method: str) -> tuple[Expression, ...]:
-        if len(self.operands) % 2:
+        if len(self.operands) % 2:  # An unpaired last operand is the value of `otherwise`.
             raise SpecError(f"{self}: {method}() cannot follow otherwise()")
         return self.operands
 
@@ -501,7 +501,7 @@ class _Methods(msgspec.Struct, frozen=True, eq=False):
 
         def __getattr__(self, name):
             methods = ", ".join(method for method in vars(type(self)) if not method.startswith("_"))
-            fix = _USE_APPLY
+            fix = _USE_APPLY_HINT
             if name in _ZONE_METHODS:
                 fix = 'to change the zone, write col("name").cast("timestamp[us, tz=Europe/Oslo]")'
             raise AttributeError(f"there is no method {name!r}; the methods are {methods}; {fix}", name=name, obj=self)
@@ -868,7 +868,7 @@ def apply(fn: Callable[..., object], *columns: Expression | str, type: pa.DataTy
     return FunctionCall("apply", tuple(map(_column_or_value, columns)), {"type": parse_type("apply", type)}, fn)
 
 
-def _value(operand: object) -> Expression:
+def _as_expression(operand: object) -> Expression:
     if isinstance(operand, Expression):
         return operand
     return lit(operand)
@@ -877,7 +877,7 @@ def _value(operand: object) -> Expression:
 def _column_or_value(operand: object) -> Expression:
     if isinstance(operand, str):
         return col(operand)
-    return _value(operand)
+    return _as_expression(operand)
 
 
 def _comparison(symbol: str, left: Expression, right: Expression) -> Expression:
@@ -907,8 +907,8 @@ def walk(expression: Expression, *, leaves: type[Call] | None = None) -> Iterato
     seen: set[int] = set()
     stack = [(expression, False)]
     while stack:
-        node, is_ready = stack.pop()
-        if is_ready:
+        node, are_operands_done = stack.pop()
+        if are_operands_done:
             yield node
         elif id(node) not in seen:
             seen.add(id(node))
@@ -924,7 +924,6 @@ def columns_in(expression: Expression) -> tuple[str, ...]:
 
 
 def functions_in(expression: Expression) -> tuple[object, ...]:
-    """Return the user's functions that the expression calls."""
     return tuple(node.function for node in walk(expression) if isinstance(node, FunctionCall))
 
 

@@ -65,7 +65,7 @@ class Branch(msgspec.Struct, frozen=True, eq=False):
 
     source: Input | None = None
     read: ReadNode | None = None  # The plan node that reads `source`.
-    scan: Callable[[Sequence[str]], PrunedSource] | None = None  # `Scan.narrow`, if the source has a schema.
+    scan: Callable[[Sequence[str]], PrunedSource] | None = None  # Selects columns of a source with a schema.
     text_columns: tuple[str, ...] = ()  # The string columns of a columnar source.
     parents: tuple[str, ...] = ()
     shuffle: ShuffleOptions | None = None
@@ -73,7 +73,7 @@ class Branch(msgspec.Struct, frozen=True, eq=False):
     calls: tuple[CallSite, ...] = ()
     broadcasts: tuple[str, ...] = ()
     notes: tuple[str, ...] = ()  # Lines for `explain`.
-    steps: tuple[FieldStep, ...] = ()
+    steps: tuple[FieldStep, ...] = ()  # How the operators change the field names. See `dataset/fields.py`.
     tracks_fields: bool = False  # True if a later operation needs the field names that `steps` track.
     resources: tuple[StepResources, ...] = ()  # The distinct resource requests of its user functions.
     knows_splits: bool = False  # True if the branch restores the `task().split` of an earlier stage.
@@ -84,10 +84,9 @@ class Branch(msgspec.Struct, frozen=True, eq=False):
             earlier = _ending_on_records(earlier)
         if isinstance(operator, Apply) and operator.takes == "records":
             earlier = tuple(map(_with_copied_rows, earlier))
-        return replace(self, operators=(*earlier, operator)).named(call)
+        return replace(self, operators=(*earlier, operator)).with_call(call)
 
-    def named(self, call: CallSite | None) -> "Branch":
-        """Return the branch with one more call in its label."""
+    def with_call(self, call: CallSite | None) -> "Branch":
         if call is None or call in self.calls[-1:]:
             return self
         return replace(self, calls=(*self.calls, call))
@@ -95,15 +94,15 @@ class Branch(msgspec.Struct, frozen=True, eq=False):
     def with_step(self, step: FieldStep) -> "Branch":
         return replace(self, steps=(*self.steps, step), tracks_fields=True)
 
-    def ended(self, last: Operator, call: CallSite | None = None) -> "Branch":
+    def ending_with(self, last: Operator, call: CallSite | None = None) -> "Branch":
         """Append the last operator. If it passes whole records to the next stage, also send the known fields."""
         branch = self.then(last, call)
         if self.tracks_fields and isinstance(last, Store | ByPosition | ByOrder | ByValue):
             return branch.then(SendFields(self.steps, has_keys=not isinstance(last, Store)))
         return branch
 
-    def receiving(self, senders: Sequence["Branch"]) -> "Branch":
-        """Make a new branch receive the known fields that the `senders` send. See `ended`."""
+    def receiving_fields(self, senders: Sequence["Branch"]) -> "Branch":
+        """Make a new branch receive the known fields that the `senders` send. See `ending_with`."""
         if any(sender.tracks_fields for sender in senders):
             return self.then(ReceiveFields()).with_step(FieldStep())
         return self
@@ -120,7 +119,7 @@ class Branch(msgspec.Struct, frozen=True, eq=False):
         while position and isinstance(self.operators[position - 1], ProjectColumns):
             position -= 1
         operators = (*self.operators[:position], HeadRows(count, offset), *self.operators[position:])
-        return replace(self, operators=operators).named(call)
+        return replace(self, operators=operators).with_call(call)
 
     @property
     def has_one_task(self) -> bool:
@@ -161,7 +160,7 @@ def _with_copied_rows(operator: Operator) -> Operator:
 
 
 class Stages:
-    """The stages of one job. Methods that return names have added those stages to `builder`."""
+    """The stages of one job. Closing a branch adds it to `builder` as a stage, and returns the stage's name."""
 
     def __init__(self) -> None:
         self.builder = GraphBuilder()
@@ -169,7 +168,7 @@ class Stages:
         self._calls: dict[str, Sequence[CallSite]] = {}
 
     def operations(self, graph: JobGraph) -> dict[str, str]:
-        """Return `JobGraph.operations`. A preparatory stage belongs to the operation of the stage that it feeds."""
+        """Map each stage to its operation's name. A preparatory stage takes the name of the stage that it feeds."""
         operations = dict[str, str]()
         for stage in reversed(graph.stages):
             calls = self._calls.get(stage.name, ())
@@ -226,8 +225,8 @@ class Stages:
         return self.builder.reduce(name, function, *branch.parents, broadcasts=broadcasts, label=label, **options)
 
     def close_all(self, branches: Sequence[Branch], last: Operator, call: CallSite | None = None) -> tuple[str, ...]:
-        """End each branch with the operator `last`."""
-        ended = [branch.ended(last.for_branch(position), call) for position, branch in enumerate(branches)]
+        """Append the operator `last` to each branch, close the branches, and return the names of their stages."""
+        ended = [branch.ending_with(last.for_branch(position), call) for position, branch in enumerate(branches)]
         return tuple(map(self.close, ended))
 
     def shared(self, branches: Sequence[Branch], *, with_splits: bool = False) -> list[Branch]:
@@ -237,7 +236,7 @@ class Stages:
             return list(map(self.stored, self.limit_fan_in(branches)))
         return list(map(self._stored_with_splits, branches))
 
-    def ready_for(self, branch: Branch, resources: StepResources) -> Branch:
+    def for_resources(self, branch: Branch, resources: StepResources) -> Branch:
         """Return a branch for a function that needs `resources`. Start a new stage if `branch` requests others."""
         if branch.resources in ((), (resources,)):
             return branch
@@ -270,10 +269,10 @@ class Stages:
         only_loads = branch.shuffle is None and operator_types == [type(load)]
         if only_loads and not branch.broadcasts:
             return branch
-        load_branch = Branch(parents=(self.close(branch.ended(store)),), operators=(load,))
+        load_branch = Branch(parents=(self.close(branch.ending_with(store)),), operators=(load,))
         if load_branch.gives_batches:  # Batches carry no known fields, but the plan may know their columns.
             return replace(load_branch, steps=branch.steps, tracks_fields=branch.tracks_fields)
-        return load_branch.receiving([branch])
+        return load_branch.receiving_fields([branch])
 
     def with_broadcasts(self, branch: Branch, stages: Sequence[str]) -> tuple[Branch, tuple[int, ...]]:
         """Return a branch that receives these stages, and their positions among its broadcast edges.
@@ -302,7 +301,7 @@ class Stages:
             else:
                 parents = self.close_all(branches, ByPosition(), call)
             shuffle = ShuffleOptions(partition=None if tasks else TotalOrder(), tasks=tasks)
-            return Branch(parents=parents, shuffle=shuffle).then(Ungroup()).receiving(branches)
+            return Branch(parents=parents, shuffle=shuffle).then(Ungroup()).receiving_fields(branches)
         from jobrunner.dataset.tables.exchange import EvenRanges, LoadBatches, StoreBatches
 
         if tasks == 1:
@@ -318,7 +317,7 @@ class Stages:
         make_operator: Callable[[Branch, tuple[int, ...], int], Operator],
         call: CallSite | None,
     ) -> list[Branch]:
-        """Append a `RowNumbers` operator to each branch, from `make_operator(branch, edges, position)`."""
+        """Count each task's rows, and append `make_operator(branch, count_edges, branch_index)`, a `RowNumbers`."""
         from jobrunner.dataset.tables.exchange import CountRecords, CountRows
 
         stored_branches = list(map(self.stored, branches))
@@ -330,8 +329,8 @@ class Stages:
             count_stages.append(self.close(branch.then(count_operator, call)))
         numbered = []
         for position, branch in enumerate(stored_branches):
-            receiving, edges = self.with_broadcasts(branch, count_stages)
-            numbered.append(receiving.then(make_operator(branch, edges, position), call))
+            receiver, edges = self.with_broadcasts(branch, count_stages)
+            numbered.append(receiver.then(make_operator(branch, edges, position), call))
         return numbered
 
 

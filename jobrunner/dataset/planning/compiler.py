@@ -1,4 +1,4 @@
-"""Compilation of a plan to the stage graph of a job. Each node runs on tables if it can, and otherwise on records."""
+"""Compilation of a plan to the stage graph of a job. A node runs on Arrow batches if possible, else on records."""
 
 from __future__ import annotations
 
@@ -70,13 +70,13 @@ def compile_plan(
         schema = row_values.without_metadata(schema)
     rule = format._merge_rule()
     if rule is not None:
-        from jobrunner.dataset.planning.merging import check_new_columns, merged  # Lazy: it imports pyarrow.
+        from jobrunner.dataset.planning.merging import add_merge_stages, check_new_columns  # Lazy: it imports pyarrow.
 
         check_new_columns(plan, rule, needs_column_names=is_database(format))
     if is_database(format):  # A database merges the rows itself.
         rule = None
     if rule is None:
-        branches = _in_parts(compiler, parts, is_collected=is_collected)
+        branches = _output_branches(compiler, parts, is_collected=is_collected)
     else:
         branches = compiler.final_branches(needs_order=False)
     branches = _with_row_policy(compiler.after_checks(branches), plan, format)
@@ -85,12 +85,14 @@ def compile_plan(
     if rule is not None:
         if schema is not None:
             schema = rule.stored_schema(schema)
-        branches = [merged(stages, branches, rule, place=plan.root.call.place)]
+        branches = [add_merge_stages(stages, branches, rule, place=plan.root.call.place)]
     for branch in branches:
         stage = stages.close(branch.then(_last_operator(sink, branch)))
         stages.builder.write(stage, format=format, schema=schema)
     graph = stages.builder.build()
-    graph = msgspec.structs.replace(graph, recipe=nodes.summary(plan.root), operations=stages.operations(graph))
+    graph = msgspec.structs.replace(
+        graph, dataset_summary=nodes.summary(plan.root), operations=stages.operations(graph)
+    )
     check_loop_variables(graph.user_functions())
     return CompiledPlan(graph, stages.notes, compiler.plan)
 
@@ -108,7 +110,7 @@ def _with_row_policy(branches: Branches, plan: ResolvedPlan, format: OutputForma
     return [branch.then(on_batches if branch.gives_batches else on_records) for branch in branches]
 
 
-def _in_parts(compiler: Compiler, parts: int | None, *, is_collected: bool) -> Branches:
+def _output_branches(compiler: Compiler, parts: int | None, *, is_collected: bool) -> Branches:
     """Return the final branches, whose tasks each write one part of the output."""
     is_small = parts is None and compiler.estimates.is_small(nodes.output_of(compiler.plan.root))
     branches = compiler.final_branches(in_one_task=is_collected or is_small or parts == 1)
@@ -141,23 +143,23 @@ class Compiler:
         self.plan = optimize(plan, is_ordered=is_ordered)
         self.stages = Stages()
         self.estimates = Estimates(self.plan)
-        self._records = RecordPlanner(self.plan, self.stages)
+        self._record_planner = RecordPlanner(self.plan, self.stages)
         self._ordered = nodes.ordered_nodes(self.plan.root, is_ordered=is_ordered)
         self._tables: dict[Node, TypedBranches] = {}  # The results of the nodes with a schema.
         self._branches: dict[Node, Branches] = {}  # The results of the nodes without a schema.
 
     @cached_property
-    def _on_tables(self) -> TablePlanner:
+    def _table_planner(self) -> TablePlanner:
         from jobrunner.dataset.planning.on_tables import TablePlanner  # Lazy, because it imports pyarrow.
 
-        return TablePlanner(self.plan, stages=self.stages, estimates=self.estimates, records=self._records)
+        return TablePlanner(self.plan, stages=self.stages, estimates=self.estimates, records=self._record_planner)
 
     def final_branches(self, *, in_one_task: bool = False, needs_order: bool = True) -> Branches:
-        """Compile all nodes, and return the output's open branches. `in_one_task` applies to a table's final sort."""
+        """Compile all nodes, and return the output's open branches. With `in_one_task`, one task does a final sort."""
         all_nodes = nodes.topological(self.plan.root)
         uses = Counter(source for node in all_nodes for source in node.inputs)
-        before_limits = _before_limits(all_nodes)
-        before_functions = {source for node in all_nodes if node.functions for source in node.inputs}
+        before_limits = _nodes_before_limits(all_nodes)
+        function_inputs = {source for node in all_nodes if node.functions for source in node.inputs}
         for node in all_nodes:
             if isinstance(node, nodes.CheckedNode):
                 continue
@@ -167,11 +169,11 @@ class Compiler:
                 self._compile(node)
             branches = self._branches_of(node)
             if uses[node] > 1 or any(len(branch.operators) > FUSED_OPERATORS_MAX for branch in branches):
-                with_splits = isinstance(node, nodes.ReadNode) and node in before_functions
+                with_splits = isinstance(node, nodes.ReadNode) and node in function_inputs
                 self._set_branches(node, self.stages.shared(branches, with_splits=with_splits))
         output = nodes.output_of(self.plan.root)
         if output in self._tables and self.plan.needs_result and needs_order:
-            return self._on_tables.in_order(self._tables[output], in_one_task=in_one_task).branches
+            return self._table_planner.in_order(self._tables[output], in_one_task=in_one_task).branches
         return self._unordered(output)
 
     def after_checks(self, branches: Branches) -> Branches:
@@ -191,7 +193,7 @@ class Compiler:
 
     def _unordered(self, node: Node) -> Branches:
         if node in self._tables:
-            return self._on_tables.unordered(self._tables[node]).branches
+            return self._table_planner.unordered(self._tables[node]).branches
         return self._branches[node]
 
     def _branches_of(self, node: Node) -> Branches:
@@ -216,7 +218,7 @@ class Compiler:
         continues_inputs = not isinstance(node, nodes.MapGroupsNode) or len(node.functions) > 1
         if continues_inputs and not is_before_limit:
             for source in node.inputs:
-                inputs = [self.stages.ready_for(branch, input_resources) for branch in self._branches_of(source)]
+                inputs = [self.stages.for_resources(branch, input_resources) for branch in self._branches_of(source)]
                 self._set_branches(source, inputs)
         self._compile(node)
         with_resources = [
@@ -233,21 +235,21 @@ class Compiler:
         tables = self._input_tables(node)
         result: TypedBranches | Branches
         if isinstance(node, nodes.KeySetNode):
-            result = [self._on_tables.key_set(node, tables[0])]
+            result = [self._table_planner.key_set(node, tables[0])]
         elif isinstance(node, nodes.KeyFilterNode):
-            result = self._on_tables.key_filter(node, tables[0], *self._branches[node.inputs[1]])
-        elif len(tables) == len(node.inputs) and self._on_tables.can_compile(node):
-            result = self._on_tables.compile(node, list(tables.values()), is_ordered=is_ordered)
+            result = self._table_planner.key_filter(node, tables[0], *self._branches[node.inputs[1]])
+        elif len(tables) == len(node.inputs) and self._table_planner.can_compile(node):
+            result = self._table_planner.compile(node, list(tables.values()), is_ordered=is_ordered)
         else:
             inputs = []
             for position, source in enumerate(node.inputs):
                 if position in tables:
-                    inputs.append(self._on_tables.in_order(tables[position]).branches)
+                    inputs.append(self._table_planner.in_order(tables[position]).branches)
                 else:
                     inputs.append(self._branches[source])
-            result = self._records.compile(node, inputs, is_ordered=is_ordered)
+            result = self._record_planner.compile(node, inputs, is_ordered=is_ordered)
         if node in self.plan.schemas:
-            self._tables[node] = self._on_tables.finished(node, result)
+            self._tables[node] = self._table_planner.to_pruned_table(node, result)
         else:
             assert isinstance(result, Sequence)
             self._branches[node] = result
@@ -255,44 +257,41 @@ class Compiler:
     def _input_tables(self, node: Node) -> dict[int, TypedBranches]:
         """Return the inputs that are tables, by position. Drop their pending sorts if the node ignores the order."""
         tables = {}
-        order_matters = nodes.sees_order(node, is_ordered=True)
+        order_matters = nodes.depends_on_order(node, is_ordered=True)
         for position, source in enumerate(node.inputs):
             if source in self._tables:
                 tables[position] = self._tables[source]
                 if not order_matters[position]:
-                    tables[position] = self._on_tables.unordered(tables[position])
+                    tables[position] = self._table_planner.unordered(tables[position])
         return tables
 
     def _read(self, node: nodes.ReadNode) -> None:
         if node not in self.plan.scans:
-            self._branches[node] = [self._records.read(node)]
+            self._branches[node] = [self._record_planner.read(node)]
             return
-        narrowed = self.plan.pruned_source(node)
-        notes = _scan_notes(node, narrowed, self.plan.columns(node), column_count=len(self.plan.schemas[node]))
+        pruned = self.plan.pruned_source(node)
+        notes = _scan_notes(node, pruned, self.plan.columns(node), column_count=len(self.plan.schemas[node]))
         scan = partial(self.plan.scans[node].narrow, filters=node.hints)
-        branch = Branch(source=narrowed.input, read=node, scan=scan, calls=(node.call,), notes=notes)
-        if narrowed.is_cheap_to_repeat:
+        branch = Branch(source=pruned.input, read=node, scan=scan, calls=(node.call,), notes=notes)
+        if pruned.is_cheap_to_repeat:
             schema = self.plan.schemas[node]
             text_columns = tuple(name for name in self.plan.columns(node) if schema.field(name).type == pa.string())
             branch = msgspec.structs.replace(branch, text_columns=text_columns)
-        self._tables[node] = self._on_tables.scanned(node, branch)
+        self._tables[node] = self._table_planner.table_of_scan(node, branch)
 
 
-def _before_limits(all_nodes: Sequence[Node]) -> set[Node]:
+def _nodes_before_limits(all_nodes: Sequence[Node]) -> set[Node]:
     """Return the nodes whose records reach a limit without a shuffle. `all_nodes` is in topological order."""
+    shuffling_types = (nodes.KeyedNode, nodes.JoinNode, nodes.ShuffleNode)
     upstream = set[Node]()
     for node in reversed(all_nodes):
         if isinstance(node, nodes.LimitNode) or node in upstream:
-            upstream.update(
-                source
-                for source in node.inputs
-                if not isinstance(source, nodes.KeyedNode | nodes.JoinNode | nodes.ShuffleNode)
-            )
+            upstream.update(source for source in node.inputs if not isinstance(source, shuffling_types))
     return upstream
 
 
 def _scan_notes(
-    node: nodes.ReadNode, narrowed: PrunedSource, columns: Sequence[str], *, column_count: int
+    node: nodes.ReadNode, pruned: PrunedSource, columns: Sequence[str], *, column_count: int
 ) -> tuple[str, ...]:
     names = list(columns[:_SHOWN_COLUMNS])
     if len(columns) > _SHOWN_COLUMNS:
@@ -300,6 +299,6 @@ def _scan_notes(
     notes = [f"columns ({len(columns)} of {column_count}): {', '.join(names) or 'none'}"]
     if node.hints:
         notes.append(f"filters: {', '.join(map(str, node.hints))}")
-    if narrowed.files or narrowed.skipped_files:
-        notes.append(f"files: {narrowed.files} read, {narrowed.skipped_files} skipped")
+    if pruned.files or pruned.skipped_files:
+        notes.append(f"files: {pruned.files} read, {pruned.skipped_files} skipped")
     return tuple(notes)

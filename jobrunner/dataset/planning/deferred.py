@@ -86,10 +86,12 @@ class DeferredPlan:
         if isinstance(self._root, nodes.CheckedNode) and isinstance(format, LakehouseFormat):
             format = with_hints(format, checked_columns=checked_columns(self._root))
         outputs = {MAIN_OUTPUT: format}
-        graph = JobGraph(stages=tuple(stages), outputs=outputs, recipe=nodes.summary(self._root), logical_plan=self)
+        graph = JobGraph(
+            stages=tuple(stages), outputs=outputs, dataset_summary=nodes.summary(self._root), logical_plan=self
+        )
         return job_from_graph(replace(graph, min_rows=self._min_rows, settings=self._settings), **options)
 
-    def _as_submitted(self, graph: JobGraph) -> Node:
+    def _with_submitted_sources(self, graph: JobGraph) -> Node:
         sources = dict(zip(nodes.reads_of(self._root), graph.sources, strict=True))
 
         def change(node: nodes.ReadNode) -> nodes.ReadNode:
@@ -100,7 +102,7 @@ class DeferredPlan:
         return nodes.with_reads(self._root, change)
 
     def with_wanted_files(self, graph: JobGraph, settings: Settings) -> JobGraph:
-        root = self._as_submitted(graph)
+        root = self._with_submitted_sources(graph)
         refuse_limits(nodes.output_of(root))
         refuse_joins(root)
         conditions = row_conditions(nodes.output_of(root), settings)
@@ -118,7 +120,7 @@ class DeferredPlan:
         return graph.with_sources(change)
 
     def compile(self, graph: JobGraph, *, output: str | None, settings: Settings | None, parts: int | None) -> JobGraph:
-        root = self._as_submitted(graph)
+        root = self._with_submitted_sources(graph)
         if settings and graph.is_incremental:
             root = _with_copies_for_checks(root, settings)
             root = nodes.with_reads(root, lambda node: _without_header_only_files(node, settings))
@@ -157,14 +159,14 @@ def _matching_files(
     names = set(columns_in(condition))
     if all(names.isdisjoint(file_columns(file)) for file in files):
         return files
-    from jobrunner.dataset.scans.directories import wanted_files  # Lazy, because it imports pyarrow.
+    from jobrunner.dataset.scans.directories import prune_by_directories  # Lazy, because it imports pyarrow.
 
     assert isinstance(format, FileInputFormat)
-    return wanted_files(format, files, condition, local_context(settings.input))
+    return prune_by_directories(format, files, condition, local_context(settings.input))
 
 
 def _with_copies_for_checks(root: Node, settings: Settings) -> Node:
-    """Copy the nodes through which checks read extra files, so that those files cannot affect the output's types."""
+    """Give checks their own copies of nodes if they read more files than the output, whose types must not change."""
     check_files = {}  # For each source, the files that only checks read.
     for read in nodes.reads_of(root):
         if read.incremental is not None and len(read.incremental.read_files) > len(read.incremental.files):
@@ -193,7 +195,7 @@ def _with_copies_for_checks(root: Node, settings: Settings) -> Node:
 
 
 def _without_header_only_files(node: nodes.ReadNode, settings: Settings) -> nodes.ReadNode:
-    """Skip the new CSV files if none has data rows. Otherwise a new table would get only string columns."""
+    """Skip the new CSV files if all have only a header, because a new table would then get only string columns."""
     format = node.source.format
     if type(format) is not Csv or node.incremental is None:
         return node

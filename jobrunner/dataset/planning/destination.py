@@ -41,7 +41,7 @@ from jobrunner.data.storage.partition_columns import file_columns
 from jobrunner.data.storage.urls import shown_url
 from jobrunner.dataset import plan as nodes
 from jobrunner.dataset.expressions.tree import columns_in
-from jobrunner.dataset.plan import Node, is_selection, named_fields, output_of, reads_of, topological, with_reads
+from jobrunner.dataset.plan import Node, drops_or_reorders, named_fields, output_of, reads_of, topological, with_reads
 from jobrunner.dataset.planning.estimates import local_files
 from jobrunner.dataset.planning.schemas import ResolvedPlan, resolve
 from jobrunner.protocol.run_options import parse_urls
@@ -51,7 +51,7 @@ from jobrunner.support.spec.plan_values import InputFile
 
 logger = logging.getLogger(__name__)
 
-# Maps a node's columns to the types of the output columns that they become, or to None if an operation reads them.
+# Maps each column of a node to its type in the output table, or to None if an operation reads it on the way there.
 Targets = dict[str, "pa.DataType | None"]
 
 _SEARCHED_BLOCKS_MAX = 32  # JSON blocks to search for a field that may be absent; at least one per sampled file.
@@ -96,7 +96,7 @@ def _with_expected_columns(
         if node.incremental and isinstance(format, ColumnOptions):
             referenced_names[node].update(format.columns)
         expected = ExpectedColumns(
-            types=_unread_columns(targets.get(node, {})),
+            types=_pass_through_columns(targets.get(node, {})),
             is_lenient=isinstance(table, Database),
             sequences=frozenset(sequence_names.get(node, ())),
             optional=frozenset(table_names & referenced_names[node]),
@@ -170,20 +170,20 @@ def _plan_parsing_in_writer(
 
 
 def _has_same_new_columns(plan: ResolvedPlan, root: Node, existing: Targets, settings: Settings | None) -> bool:
-    """Return whether new columns have the same types in `plan` as in `root`. A copy of an unparsed column is text."""
+    """Return whether the columns that the table lacks keep their types in `plan`. A copy of unparsed text does not."""
     new_fields = [field for field in plan.schemas.get(plan.root, ()) if field.name not in existing]
     return not new_fields or set(new_fields).issubset(resolve(root, settings).schemas[root])
 
 
 def _with_unparsed_columns(root: Node, types: Targets, settings: Settings | None) -> ResolvedPlan | None:
-    """Resolve a plan whose CSV sources do not parse these columns. Return None if that needs a schema that it lacks."""
+    """Resolve a plan whose CSV sources leave these columns as text. Return None if they end up without a schema."""
     unparsed_by_source = {node: set[str]() for node in reads_of(root) if type(node.source.format) is Csv}
     all_targets = _trace_targets(root, types)
     unparsed = {}
     for name, data_type in types.items():
         aliases = {}  # The names that the column has at each node.
         for node, targets in _trace_targets(root, {name: data_type}).items():
-            aliases[node] = _unread_columns(targets).keys() & _unread_columns(all_targets[node]).keys()
+            aliases[node] = _pass_through_columns(targets).keys() & _pass_through_columns(all_targets[node]).keys()
         if any(_is_compared_by_distinct(node, names) for node, names in aliases.items()):
             continue  # distinct() must compare parsed values, not their text.
         for node, text_columns in unparsed_by_source.items():
@@ -217,14 +217,14 @@ def _lakehouse_types(url: str, table: LakehouseFormat) -> dict[str, pa.DataType]
 
 
 def _database_types(url: str, database: Database) -> dict[str, pa.DataType]:
-    from jobrunner.commit.database.protocol import is_created, opened, resolve_table
+    from jobrunner.commit.database.protocol import database_exists, resolve_table, session_for
     from jobrunner.data.formats.database.writing.writer import source_types  # Lazy, because it imports pyarrow.
 
     address = database._address
-    if database.mode == "error" or not is_created(address):
+    if database.mode == "error" or not database_exists(address):
         return {}
     table = resolve_table(address, named_table(database, url))
-    with opened(address, table, f"write to {table}") as session:
+    with session_for(address, table, f"write to {table}") as session:
         return source_types(address.kind, session.columns() or ())
 
 
@@ -265,7 +265,7 @@ def _absent_fields(format: JsonLines, files: Sequence[InputFile], names: set[str
 
 
 def _copied_columns(node: nodes.ProjectNode, names: set[str]) -> set[str]:
-    """Return the input columns of which the result columns `names` are copies."""
+    """Return the input columns that a projection copies to the result columns `names`."""
     return set(filter(None, map(node.projection.copied_column, names)))
 
 
@@ -299,7 +299,7 @@ def _referenced_in_input(node: Node, position: int, later_names: set[str], setti
     names = set(named_fields(node))
     if isinstance(node, nodes.ProjectNode) and not node.projection.unnested:
         return names | _copied_columns(node, later_names)
-    if is_selection(node) or isinstance(node, nodes.UnionNode | nodes.ExplodeNode):
+    if drops_or_reorders(node) or isinstance(node, nodes.UnionNode | nodes.ExplodeNode):
         return names | later_names
     return names
 
@@ -324,7 +324,7 @@ def _sequence_columns(root: Node, name: str, *, is_text: bool) -> dict[Node, set
     for node, names in reversed(sequences.items()):
         if isinstance(node, nodes.ProjectNode):
             names = _copied_columns(node, names)
-        if is_text or is_selection(node) or node.reads is not None:
+        if is_text or drops_or_reorders(node) or node.reads is not None:
             for source in node.inputs:
                 sequences[source] |= names
     return sequences
@@ -333,18 +333,18 @@ def _sequence_columns(root: Node, name: str, *, is_text: bool) -> dict[Node, set
 def _trace_targets(root: Node, types: Targets) -> dict[Node, Targets]:
     """Trace the columns of the output back to each node. No schema is used, so some of the names may not exist."""
     targets: dict[Node, Targets] = {root: dict(types)}
-    read_whole = set[Node]()  # The nodes whose whole records are read later, so that any type could be observed.
+    fully_read_nodes = set[Node]()  # The nodes whose whole records are read later, so that any type could be observed.
     output_nodes = set(topological(output_of(root)))
     for node in reversed(topological(root)):
         is_output_distinct = isinstance(node, nodes.DistinctNode) and node in output_nodes
         only_compares = is_output_distinct and not node.functions
-        if node in read_whole:
+        if node in fully_read_nodes:
             targets[node] = {}
-        if node in read_whole or (node.reads is None and not only_compares):
-            read_whole.update(node.inputs)
+        if node in fully_read_nodes or (node.reads is None and not only_compares):
+            fully_read_nodes.update(node.inputs)
         for position, source in enumerate(node.inputs):
             source_targets = targets.setdefault(source, {})
-            for name, target in _carried_targets(node, position, targets[node]):
+            for name, target in _input_targets(node, position, targets[node]):
                 if source_targets.setdefault(name, target) != target:  # It has two uses, which disagree.
                     source_targets[name] = None
             for name in _columns_read(node, position, is_output_distinct=is_output_distinct):
@@ -352,8 +352,8 @@ def _trace_targets(root: Node, types: Targets) -> dict[Node, Targets]:
     return targets
 
 
-def _carried_targets(node: Node, position: int, targets: Targets) -> Iterable[tuple[str, pa.DataType | None]]:
-    """Translate the targets of a node's result to the columns of one input, of which they are unchanged copies."""
+def _input_targets(node: Node, position: int, targets: Targets) -> Iterable[tuple[str, pa.DataType | None]]:
+    """Return the target types of those columns of one input that the node copies unchanged to its result."""
     match node:
         case nodes.AggregateNode():
             return []
@@ -379,6 +379,6 @@ def _columns_read(node: Node, position: int, *, is_output_distinct: bool) -> Seq
     return node.reads or ()
 
 
-def _unread_columns(targets: Targets) -> dict[str, pa.DataType]:
+def _pass_through_columns(targets: Targets) -> dict[str, pa.DataType]:
     """Return the columns that reach the table without being read by an operation, with their types there."""
     return {name: data_type for name, data_type in targets.items() if data_type is not None}

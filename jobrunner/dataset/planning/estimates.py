@@ -29,18 +29,16 @@ TABLE_BYTES_MAX = 32 << 20  # The size in Arrow, including the hash index.
 RECORD_BYTES_MAX = 10 << 20  # Python values take several times this much.
 RECORDS_MAX = 200_000
 # A larger broadcast side stays on disk. Estimates can be too low, since footers do not bound the length of strings.
-HELD_BYTES_MAX = 2 * TABLE_BYTES_MAX
+BROADCAST_MEMORY_BYTES_MAX = 2 * TABLE_BYTES_MAX
 
 LARGE_INPUT_BYTES = 4 << 30  # Above this input size, the overhead of an extra stage is negligible.
 
-_INDEX_BYTES = 8  # For each row of a broadcast table.
-_COMPUTED_BYTES = 32  # The size of the widest number.
-_HEAD_BYTES = 1 << 16
+_INDEX_BYTES_PER_ROW = 8  # The overhead of a broadcast table's hash index.
+_COMPUTED_VALUE_BYTES = 32  # The assumed size of a computed value: that of a decimal256, the widest number.
+_HEAD_BYTES = 1 << 16  # This much of a text file is read to estimate the length of its lines.
 
 
 class Estimates:
-    """The estimates for one plan."""
-
     def __init__(self, plan: ResolvedPlan) -> None:
         self._plan = plan
         self._sizes: dict[Node, TableSize | None] = {}
@@ -54,12 +52,12 @@ class Estimates:
             return False
         if as_records:
             return size.rows <= RECORDS_MAX and size.bytes <= RECORD_BYTES_MAX
-        return size.bytes + _INDEX_BYTES * size.rows <= TABLE_BYTES_MAX
+        return size.bytes + _INDEX_BYTES_PER_ROW * size.rows <= TABLE_BYTES_MAX
 
     def is_small_final_aggregate(self, node: Node) -> bool:
         """Return whether a node aggregates small sources, and no work follows that would gain from several tasks."""
         last = self._plan.root
-        while nodes.is_plain(last) or isinstance(last, nodes.LimitNode):
+        while nodes.only_filters_or_projects(last) or isinstance(last, nodes.LimitNode):
             last = last.inputs[0]
         if last is not node or not isinstance(node, nodes.AggregateNode):
             return False
@@ -108,7 +106,7 @@ def _rows_max(node: Node, size: TableSize | None) -> int | None:
         return size.rows
     if isinstance(node, nodes.LimitNode):
         return node.count
-    if isinstance(node, nodes.AggregateNode) and node.is_total:
+    if isinstance(node, nodes.AggregateNode) and node.is_global:
         return 1
     return None
 
@@ -121,15 +119,15 @@ def _derived_size(node: Node, inputs: Sequence[TableSize]) -> TableSize | None:
         case nodes.UnionNode():
             return TableSize(sum(part.rows for part in inputs), sum(part.bytes for part in inputs))
         case nodes.JoinNode(spec=nodes.JoinSpec(filters=False)):
-            right = inputs[1]
+            right = inputs[1]  # At worst, all pairs match. Adding 1 allows for unmatched rows.
             return TableSize((rows + 1) * (right.rows + 1), size * (right.rows + 1) + right.bytes * (rows + 1))
-        case nodes.AggregateNode(is_total=True):
-            return TableSize(1, size * len(node.reducers) + _COMPUTED_BYTES * len(node.reducers))
+        case nodes.AggregateNode(is_global=True):
+            return TableSize(1, size * len(node.reducers) + _COMPUTED_VALUE_BYTES * len(node.reducers))
         case nodes.AggregateNode():
-            return TableSize(rows, size + rows * _COMPUTED_BYTES * len(node.reducers))
+            return TableSize(rows, size + rows * _COMPUTED_VALUE_BYTES * len(node.reducers))
         case nodes.ProjectNode():
-            return TableSize(rows, size + rows * _COMPUTED_BYTES * len(node.expressions))
-    if isinstance(node, nodes.JoinNode) or nodes.is_selection(node):
+            return TableSize(rows, size + rows * _COMPUTED_VALUE_BYTES * len(node.expressions))
+    if isinstance(node, nodes.JoinNode) or nodes.drops_or_reorders(node):
         return inputs[0]
     return None
 
@@ -156,7 +154,7 @@ def _has_few_items(node: nodes.ReadNode) -> bool:
 
 def _has_few_lines(node: Node) -> bool:
     """Return whether a node has few lines of uncompressed text. For other records, file sizes give no bound."""
-    while nodes.is_selection(node):
+    while nodes.drops_or_reorders(node):
         node = node.inputs[0]
     if not isinstance(node, nodes.ReadNode) or not isinstance(node.source.format, LineFormat):
         return False

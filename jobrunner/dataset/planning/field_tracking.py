@@ -1,4 +1,4 @@
-"""Choosing where tasks note the field names of records without a schema. See `dataset/fields.py`.
+"""Choosing where tasks *note* (save) the field names of records without a schema. See `dataset/fields.py`.
 
 A field exists even if a filter drops every record that has it. So if a later operation needs to know a field, the names
 are noted before each operation that may drop records, and `FieldStep`s describe how later operations change them.
@@ -9,12 +9,12 @@ from msgspec.structs import replace
 from jobrunner.data.formats.textual.jsonl import JsonLines
 from jobrunner.dataset import plan as nodes
 from jobrunner.dataset.fields import FieldStep
-from jobrunner.dataset.plan import Node, is_selection, named_fields, topological
+from jobrunner.dataset.plan import Node, drops_or_reorders, named_fields, topological
 from jobrunner.dataset.planning.branches import Branch
 from jobrunner.dataset.planning.schemas import ResolvedPlan
 from jobrunner.dataset.records.field_notes import NoteBatchFields, NoteChunkFields, NoteFields
 
-_ALL_FIELDS = None
+_ALL_FIELDS = None  # In a set of field names, this member means that every field is needed.
 
 
 class FieldTracker:
@@ -33,7 +33,7 @@ class FieldTracker:
             if node not in schemas and _ALL_FIELDS in self._needed[source]:
                 return branch.with_step(FieldStep(added=schemas[source].names))
             return branch
-        is_already_noted = is_selection(source) and self._may_drop(source)
+        is_already_noted = drops_or_reorders(source) and self._may_drop(source)
         if self._needed[node] and position == 0 and self._may_drop(node) and not is_already_noted:
             return branch.then(self._note_operator(node, branch)).with_step(FieldStep())
         return branch
@@ -59,7 +59,7 @@ class FieldTracker:
         needed = self._needed[node]
         return operator_class(
             step=len(branch.steps),
-            wanted=None if _ALL_FIELDS in needed else tuple(sorted(map(str, needed))),
+            needed_names=None if _ALL_FIELDS in needed else tuple(sorted(map(str, needed))),
             is_certain=not any(map(_is_made_by_function, topological(node.inputs[0]))),
             may_peek=not any(operator.functions for operator in branch.operators),
         )
@@ -70,7 +70,7 @@ class FieldTracker:
             return node.spec.how != "left" and self._plan.strategy(node) != "shuffle"
         if isinstance(node, nodes.SortNode):
             return node.count > 0
-        return is_selection(node) or isinstance(node, nodes.ExplodeNode)
+        return drops_or_reorders(node) or isinstance(node, nodes.ExplodeNode)
 
 
 def _needed_fields(plan: ResolvedPlan) -> dict[Node, set[str | None]]:
@@ -91,7 +91,7 @@ def _needed_fields(plan: ResolvedPlan) -> dict[Node, set[str | None]]:
 
 
 def _is_made_by_function(node: Node) -> bool:
-    return isinstance(node, nodes.MapNode | nodes.MapGroupsNode) and not is_selection(node)
+    return isinstance(node, nodes.MapNode | nodes.MapGroupsNode) and not drops_or_reorders(node)
 
 
 def _step_of(node: Node) -> FieldStep:

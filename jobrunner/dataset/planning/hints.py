@@ -24,13 +24,14 @@ from jobrunner.dataset.expressions.tree import (
 )
 from jobrunner.dataset.plan import Node
 
-UNKNOWN_COLUMN = Column(f"{nodes.HIDDEN}unknown")  # A placeholder for an unknown value, which rules out no rows.
+UNKNOWN_COLUMN = Column(f"{nodes.HIDDEN_PREFIX}unknown")  # A placeholder for an unknown value, which rules out no rows.
 
 
 def trace_filters(root: Node, origin: Callable[[Node, int, str], Expression]) -> Mapping[Node, Expression]:
     """Return for each node the condition that later filters put on its rows.
 
-    `origin(node, position, name)` expresses a column in terms of that input, or is UNKNOWN_COLUMN to stop filters.
+    `origin(node, position, name)` returns the node's column `name` as an expression on its input at `position`. It
+    returns UNKNOWN_COLUMN if a filter on that column cannot be pushed to that input.
     """
     conditions: dict[Node, Expression] = {root: UNKNOWN_COLUMN}
     for node in reversed(nodes.topological(root)):
@@ -40,7 +41,7 @@ def trace_filters(root: Node, origin: Callable[[Node, int, str], Expression]) ->
         for position, source in enumerate(node.inputs):
             origins = {name: origin(node, position, name) for name in columns_in(pushed) if name != UNKNOWN_COLUMN.name}
             condition = substitute(pushed, origins)
-            if source in conditions:
+            if source in conditions:  # With several consumers, a row is needed if any of them needs it.
                 condition = condition | conditions[source]
             if set(columns_in(condition)) == {UNKNOWN_COLUMN.name}:
                 condition = UNKNOWN_COLUMN
@@ -55,9 +56,9 @@ def without_functions(expression: Expression) -> Expression:
 
 
 def source_hints(root: Node, input_column: Callable[[Node, int, str], str | None]) -> dict[Node, list[Expression]]:
-    """Return the hints of each source. No hint passes a user's function, or a node with several consumers.
+    """Return the hints of each source. No hint is pushed through a user's function, or a node with several consumers.
 
-    `input_column(node, position, name)` returns a column's name in that input, or None if filters must stop there.
+    `input_column(node, position, name)` returns a column's name in the input at `position`, or None to stop filters.
     """
     uses = Counter(source for node in nodes.topological(root) for source in node.inputs)
 
@@ -74,7 +75,7 @@ def source_hints(root: Node, input_column: Callable[[Node, int, str], str | None
     return hints
 
 
-def carried_column(node: Node, name: str) -> str | None:
+def pushdown_column(node: Node, name: str) -> str | None:
     """Return the input column to which a filter on the result column `name` can be pushed down, or None."""
     match node:
         case nodes.ProjectNode(projection=projection) if name not in projection.unnested:

@@ -35,7 +35,7 @@ from jobrunner.dataset.plan import (
     ReadNode,
     SampleNode,
     UnionNode,
-    is_plain,
+    only_filters_or_projects,
     rewritten,
     topological,
 )
@@ -48,16 +48,17 @@ _CONDITION_SELECTIVITY = 0.2  # The fraction of rows that is assumed to pass one
 _STORED_ROW_BYTES = 50  # The assumed size of a row, for a source whose row count is unknown.
 _ROWS_MAX = 1 << 27  # A larger side is unlikely to fit in a filter.
 _UNFILTERED_RATIO = 3  # An unfiltered side often contains every key, so it filters only a side this many times larger.
+# For each kind of join, the sides whose unmatched rows may be dropped: 0 is the left side, and 1 the right.
 _FILTERED_SIDES = {"inner": (0, 1), "semi": (0, 1), "left": (1,), "anti": (1,), "outer": ()}
 
 
 class _RowEstimate(NamedTuple):
     source_rows: float  # Infinite if unknown.
-    share: float = 1.0  # The fraction of the source's rows that is left.
+    selectivity: float = 1.0  # The fraction of the source's rows that is left.
 
     @property
     def rows(self) -> float:
-        return self.source_rows * self.share
+        return self.source_rows * self.selectivity
 
 
 class _KeyPair(NamedTuple):
@@ -72,8 +73,8 @@ class _FilterPlace(NamedTuple):
     consumer: Node
     position: int
     columns: tuple[str, ...]
-    saves_shuffle: bool
-    precedes_groups: bool = False
+    saves_shuffle: bool  # True if the rows that the filter drops would otherwise be shuffled.
+    precedes_groups: bool = False  # True if an `aggregate` or a `distinct` lies between this place and the join.
 
     @property
     def source(self) -> Node:
@@ -81,7 +82,7 @@ class _FilterPlace(NamedTuple):
 
 
 def with_key_filters(plan: ResolvedPlan) -> ResolvedPlan:
-    """Add key filters and pin the join strategies. If the plan changes, the caller must recompute its `used`."""
+    """Add key filters and pin the join strategies. If the plan changes, the caller must prune its columns again."""
     nodes = topological(plan.root)
     joins = [node for node in nodes if isinstance(node, JoinNode) and plan.joins_tables(node) and not node.functions]
     if not joins:
@@ -116,17 +117,17 @@ class _FilterPlanner:
                 return _RowEstimate(source.stored_bytes / _STORED_ROW_BYTES or math.inf)
             return _RowEstimate(source.size.rows)
         inputs = [self._row_estimates[source] for source in node.inputs]
-        rows, share = inputs[0]
+        rows, selectivity = inputs[0]
         match node:
             case FilterNode(condition=condition):
-                share *= _CONDITION_SELECTIVITY ** len(list(conjuncts(condition)))
+                selectivity *= _CONDITION_SELECTIVITY ** len(list(conjuncts(condition)))
             case MapNode(method="filter"):
-                share *= _CONDITION_SELECTIVITY
+                selectivity *= _CONDITION_SELECTIVITY
             case SampleNode(fraction=fraction):
-                share *= fraction
+                selectivity *= fraction
             case LimitNode(count=count):
-                return _RowEstimate(min(count, rows * share))
-            case AggregateNode(is_total=True):
+                return _RowEstimate(min(count, rows * selectivity))
+            case AggregateNode(is_global=True):
                 return _RowEstimate(1)
             case UnionNode():
                 return _RowEstimate(sum(estimate.rows for estimate in inputs))
@@ -134,8 +135,8 @@ class _FilterPlanner:
                 if not spec.filters:
                     rows = max(rows, inputs[1].source_rows)
                 if spec.how in ("inner", "semi"):
-                    share *= inputs[1].share
-        return _RowEstimate(rows, share)
+                    selectivity *= inputs[1].selectivity
+        return _RowEstimate(rows, selectivity)
 
     def add(self, join: JoinNode) -> None:
         """Plan the filter of a join, if a filter is allowed and may save time."""
@@ -154,7 +155,7 @@ class _FilterPlanner:
         for position in _FILTERED_SIDES[join.spec.how]:
             is_broadcast = self._plan.strategy(join) == ("broadcast left", "broadcast right")[position]
             other = self._row_estimates[join.inputs[1 - position]]
-            ratio = _UNFILTERED_RATIO if other.share == 1 else 1
+            ratio = _UNFILTERED_RATIO if other.selectivity == 1 else 1
             is_larger = self._row_estimates[join.inputs[position]].rows > ratio * other.rows
             if is_larger and not is_broadcast and other.rows <= _ROWS_MAX:
                 return position
@@ -180,9 +181,9 @@ class _FilterPlanner:
         node = place.source
         if self._uses[node] > 1 or node.functions or not self._plan.input_schemas(node):
             return []
-        sources, implied = column_sources(self._plan, node)
+        sources, copyable = column_sources(self._plan, node)
         if isinstance(node, JoinNode) and node.spec.how in ("inner", "semi"):
-            sources = implied
+            sources = copyable
         if isinstance(node, KeyedNode) or (isinstance(node, JoinNode) and self._plan.strategy(node) == "shuffle"):
             place = place._replace(saves_shuffle=True)
         if isinstance(node, AggregateNode | DistinctNode):
@@ -227,7 +228,7 @@ def _with_separate_scan(plan: ResolvedPlan, side: Node) -> Node:
     """Give an unfiltered table a second scan, since rereading its keys is cheaper than storing its rows."""
     source, *steps = topological(side)
     assert isinstance(source, ReadNode)
-    is_unfiltered = all(is_plain(step) and not isinstance(step, FilterNode) for step in steps)
+    is_unfiltered = all(only_filters_or_projects(step) and not isinstance(step, FilterNode) for step in steps)
     if not (is_unfiltered and plan.pruned_source(source).is_cheap_to_repeat):
         return side
     return rewritten(side, lambda node, inputs: plan.copy(node, inputs=inputs))

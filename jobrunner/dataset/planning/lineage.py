@@ -5,7 +5,7 @@ from collections.abc import Mapping
 
 import pyarrow as pa
 
-from jobrunner.data.columns.metadata import ColumnMetadata, common_metadata, has_meaning, metadata_of
+from jobrunner.data.columns.metadata import ColumnMetadata, common_metadata, has_semantic_metadata, metadata_of
 from jobrunner.dataset import plan as nodes
 from jobrunner.dataset.scans.interface import Scan
 from jobrunner.engine.functions.reducers import First, Max, Min
@@ -28,7 +28,9 @@ def result_metadata(root: nodes.Node, schemas: _Schemas, scans: Mapping[nodes.No
         elif len(inputs) > 1 and (lost_names := [name for side in inputs for name in side if side[name]]):
             message = "%s: the columns %s lose their metadata, because the other side has no schema; declare one"
             logging.getLogger(__name__).warning(message, node.call, lost_names)
-        elif node.functions and (lost_names := [name for side in inputs for name in side if has_meaning(side[name])]):
+        elif node.functions and (
+            lost_names := [name for side in inputs for name in side if has_semantic_metadata(side[name])]
+        ):
             message = (
                 "%s: the columns %s lose their classes, shapes or coordinate systems in this function; "
                 "to keep them, pass schema=, such as schema=dataset.schema"
@@ -56,7 +58,9 @@ def _derived_metadata(schemas: _Schemas, node: nodes.Node, inputs: list[_Columns
             return {name: common(name) for name in names}
         case nodes.JoinNode(spec=spec) if not spec.filters:
             right_names = spec.right_names(*(schemas[source] for source in node.inputs))
-            merged = [name for name in spec.shared if spec.how == "outer" or all(side.get(name) for side in inputs)]
+            merged = [
+                name for name in spec.shared_keys if spec.how == "outer" or all(side.get(name) for side in inputs)
+            ]
             right = {new: inputs[1].get(old, {}) for new, old in right_names.items()}
             return {**inputs[0], **right, **{name: common(name) for name in merged}}
         case nodes.ProjectNode(projection=projection):

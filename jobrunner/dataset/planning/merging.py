@@ -6,7 +6,7 @@ from msgspec.structs import replace
 
 from jobrunner.data.columns.types import NO_CATEGORY_ORDER, is_ordered_categorical
 from jobrunner.data.formats.merge_rule import MergeRule
-from jobrunner.dataset.plan import CallSite, ProjectNode, is_selection, output_of
+from jobrunner.dataset.plan import CallSite, ProjectNode, drops_or_reorders, output_of
 from jobrunner.dataset.planning.branches import Branch, ShuffleOptions, Stages
 from jobrunner.dataset.planning.schemas import ResolvedPlan
 from jobrunner.dataset.tables.columns import is_condition
@@ -15,8 +15,8 @@ from jobrunner.dataset.tables.merging import ByMergeKey, Decide, NewBatches, New
 from jobrunner.support.errors import SpecError
 
 
-def merged(stages: Stages, branches: Sequence[Branch], rule: MergeRule, *, place: str) -> Branch:
-    """Return the branch with the rows to write: the new rows that apply, and the unchanged rows of replaced files."""
+def add_merge_stages(stages: Stages, branches: Sequence[Branch], rule: MergeRule, *, place: str) -> Branch:
+    """Return the branch with the rows to write: inserted and updated rows, and the other rows of replaced files."""
     call = CallSite("merge", f"on={', '.join(rule.on)}", place)
     converted = []
     for branch in stages.limit_fan_in(branches):
@@ -64,7 +64,7 @@ def _column_names(plan: ResolvedPlan) -> list[str] | None:
     node = output_of(plan.root)
     if node in plan.schemas:
         return list(plan.schemas[node].names)
-    while is_selection(node):
+    while drops_or_reorders(node):
         (node,) = node.inputs
     if isinstance(node, ProjectNode) and not node.projection.keeps_others:
         return list(node.projection.computed)

@@ -24,7 +24,7 @@ from jobrunner.dataset.plan import (
     output_of,
     topological,
 )
-from jobrunner.dataset.planning.hints import UNKNOWN_COLUMN, carried_column, trace_filters, without_functions
+from jobrunner.dataset.planning.hints import UNKNOWN_COLUMN, pushdown_column, trace_filters, without_functions
 from jobrunner.dataset.planning.schemas import resolve
 from jobrunner.protocol.run_options import parse_urls
 from jobrunner.support.errors import SpecError
@@ -33,12 +33,12 @@ from jobrunner.support.settings.structs import Settings
 
 def refuse_limits(root: Node) -> None:
     """Raise SpecError if a limit could stop in the middle of new files, because the rest would never be loaded."""
-    streamed = set[Node]()  # The nodes that get the records of new files while those are being read.
+    streaming_nodes = set[Node]()  # The nodes that get the records of new files while those are being read.
     for node in topological(root):
-        is_new = isinstance(node, ReadNode) and node.incremental is not None
-        if isinstance(node, KeyedNode) or (not is_new and streamed.isdisjoint(node.inputs)):
+        is_incremental = isinstance(node, ReadNode) and node.incremental is not None
+        if isinstance(node, KeyedNode) or (not is_incremental and streaming_nodes.isdisjoint(node.inputs)):
             continue
-        streamed.add(node)
+        streaming_nodes.add(node)
         if isinstance(node, LimitNode):
             raise SpecError(
                 f"an incremental source cannot be combined with limit({node.count}), which would record files that "
@@ -49,7 +49,7 @@ def refuse_limits(root: Node) -> None:
 def refuse_joins(root: Node) -> None:
     """Raise SpecError for a join whose result would depend on how the new rows are divided among runs."""
     urls: dict[Node, set[str]] = {}  # The URLs of the incremental sources that each node depends on.
-    only_new = set[Node]()  # The nodes whose rows all derive from new rows.
+    new_row_nodes = set[Node]()  # The nodes whose rows all derive from new rows.
     output_nodes = set(topological(output_of(root)))
     for node in topological(root):
         input_urls = [urls[source] for source in node.inputs]
@@ -68,14 +68,14 @@ def refuse_joins(root: Node) -> None:
             preserved_count = {"left": 1, "anti": 1, "outer": 2}.get(node.spec.how, 0)
             preserved_inputs = node.inputs[:preserved_count]
             with_opposite_urls = zip(preserved_inputs, input_urls[::-1], strict=False)
-            misses_rows = any(side not in only_new and opposite_urls for side, opposite_urls in with_opposite_urls)
+            misses_rows = any(side not in new_row_nodes and opposite_urls for side, opposite_urls in with_opposite_urls)
             if misses_rows and node in output_nodes:
                 raise SpecError(
                     f"join at {node.call.place}: how={node.spec.how!r} would take the rows that earlier runs have read "
                     'from its incremental side for missing; read that side in full, or use how="inner"'
                 )
-        if urls[node] and only_new.issuperset(preserved_inputs):
-            only_new.add(node)
+        if urls[node] and new_row_nodes.issuperset(preserved_inputs):
+            new_row_nodes.add(node)
 
 
 def row_conditions(root: Node, settings: Settings) -> Mapping[Node, Expression]:
@@ -85,7 +85,7 @@ def row_conditions(root: Node, settings: Settings) -> Mapping[Node, Expression]:
 
 def _origin(settings: Settings, node: Node, position: int, name: str) -> Expression:
     """Express a node's column in terms of one input, or return UNKNOWN_COLUMN if a filter cannot be pushed there."""
-    source = carried_column(node, name)
+    source = pushdown_column(node, name)
     match node:
         case ProjectNode(projection=projection) if name in projection.computed:
             return without_functions(projection.computed[name])
@@ -100,7 +100,7 @@ def _origin(settings: Settings, node: Node, position: int, name: str) -> Express
 
 def _joined_column(node: JoinNode, position: int, settings: Settings, name: str) -> str | None:
     spec = node.spec
-    if name in spec.shared:
+    if name in spec.shared_keys:
         return name
     if spec.how == "outer":
         return None

@@ -17,7 +17,7 @@ from jobrunner.data.formats.textual.jsonl import JsonLines
 from jobrunner.dataset import plan as nodes
 from jobrunner.dataset.expressions.tree import Call, Column, Expression, substitute
 from jobrunner.dataset.fields import FieldStep
-from jobrunner.dataset.operators import Apply, CarriedRows, Filter, FlatMap, Map, MapBatches, Operator, Store, Ungroup
+from jobrunner.dataset.operators import Apply, Filter, FlatMap, Map, MapBatches, Operator, Store, ToTypedRows, Ungroup
 from jobrunner.dataset.plan import Node
 from jobrunner.dataset.planning.branches import Branch, ShuffleOptions, Stages
 from jobrunner.dataset.planning.estimates import Estimates
@@ -42,7 +42,7 @@ class RecordPlanner:
         self._plan = plan
         self._stages = stages
         self._fields = FieldTracker(plan)
-        self._call_counts = Counter[str]()  # The number of calls of each method so far, for `_next_call`.
+        self._call_counts = Counter[str]()  # The number of calls of each method so far, for `_call_name`.
         self._rate_limit_count = 0
 
     def compile(self, node: Node, inputs: Sequence[Branches], *, is_ordered: bool) -> Branches:
@@ -93,7 +93,7 @@ class RecordPlanner:
         return branch.then(KeepFields(used))
 
     def narrow(self, node: Node, branches: Branches) -> Branches:
-        """Continue each branch with the operator of a node that needs no shuffle."""
+        """Append the operator of a narrow node (one that needs no shuffle) to each branch."""
         operator = self._narrow_operator(node)
         continued = []
         for branch in branches:
@@ -109,15 +109,15 @@ class RecordPlanner:
     def _narrow_operator(self, node: Node) -> Where | ProjectFields | Explode | Apply:
         match node:
             case nodes.FilterNode():
-                return Where(self._with_float32_casts(node.condition, node.inputs[0]), self._next_call("filter"))
+                return Where(self._with_float32_casts(node.condition, node.inputs[0]), self._call_name("filter"))
             case nodes.ProjectNode():
                 computed = {
                     name: self._with_float32_casts(expression, node.inputs[0])
                     for name, expression in node.projection.computed.items()
                 }
-                return ProjectFields(replace(node.projection, computed=computed), self._next_call(node.call.method))
+                return ProjectFields(replace(node.projection, computed=computed), self._call_name(node.call.method))
             case nodes.ExplodeNode():
-                return Explode(node.name, self._next_call("explode"))
+                return Explode(node.name, self._call_name("explode"))
         assert isinstance(node, nodes.MapNode), node
         limits = node.limits
         if limits.rate:  # Each step of the dataset has its own rate limit.
@@ -125,7 +125,7 @@ class RecordPlanner:
             limits = replace(limits, group=self._rate_limit_count)
         policy = node.policy
         if policy is not None:
-            policy = replace(policy, name=self._next_call(short_name(node.function)))
+            policy = replace(policy, name=self._call_name(short_name(node.function)))
         if node.method == "map_batches":
             return MapBatches(node.function, limits, policy, node.batch_size, node.batch_format, node.schema)
         operator_classes: dict[str, type[Apply]] = {"map": Map, "flat_map": FlatMap, "filter": Filter}
@@ -139,10 +139,10 @@ class RecordPlanner:
         float32_fields = [field for field in schema if field.type == pa.float32()]
         return substitute(expression, {field.name: Column(field.name).cast(field.type) for field in float32_fields})
 
-    def _next_call(self, method: str) -> str:
+    def _call_name(self, method: str) -> str:
         """Return a name for one call of a method, such as "join #2".
 
-        `fail_provisionally` identifies an error by its message, so different calls need different messages.
+        Tasks report and cancel errors about missing fields by their messages, so each call needs a different name.
         """
         self._call_counts[method] += 1
         if self._call_counts[method] == 1:
@@ -159,35 +159,35 @@ class RecordPlanner:
                     self._with_float32_casts(field, source) if isinstance(field, Call) else field
                     for field in key.fields
                 )
-                holder = replace(holder, **{name: replace(key, fields=fields, method=self._next_call(key.method))})
+                holder = replace(holder, **{name: replace(key, fields=fields, method=self._call_name(key.method))})
         return holder
 
     def _shuffle(self, node: nodes.KeyedNode, branches: Branches, *, is_ordered: bool) -> Branch:
-        before, shuffle, after = _shuffle_steps(node, is_ordered=is_ordered)
+        map_side, shuffle, reduce_side = _shuffle_steps(node, is_ordered=is_ordered)
         if is_ordered and Estimates(self._plan).is_small_final_aggregate(node):
             shuffle = replace(shuffle, partition=None, tasks=1)  # A single task needs no sampling to order its keys.
-        before = self._with_numbered_keys(before, node)
+        map_side = self._with_numbered_keys(map_side, node)
         parents = []
         branches = self._stages.limit_fan_in(branches)
         for position, branch in enumerate(branches):
-            branch = _with_read_steps(branch, *(key for key in asdict(before).values() if isinstance(key, nodes.Key)))
-            last = before.for_branch(position)
+            branch = _with_read_steps(branch, *(key for key in asdict(map_side).values() if isinstance(key, nodes.Key)))
+            last = map_side.for_branch(position)
             if not isinstance(last, grouping.Project):
                 branch = self._without_unused_fields(branch, node)
             elif node.reads is not None and (node.expressions or not branch.gives_single_records):
                 assert isinstance(shuffle.combine, grouping.Aggregation)
                 last = grouping.FoldChunks(last.key, last.inputs, shuffle.combine)
                 shuffle = replace(shuffle, combine=replace(shuffle.combine, gets_partials=True))
-            parents.append(self._stages.close(branch.ended(last, node.call)))
-        result = Branch(parents=tuple(parents), shuffle=shuffle).then(after, node.call)
-        return result.receiving(branches) if isinstance(node, nodes.DistinctNode | nodes.SortNode) else result
+            parents.append(self._stages.close(branch.ending_with(last, node.call)))
+        result = Branch(parents=tuple(parents), shuffle=shuffle).then(reduce_side, node.call)
+        return result.receiving_fields(branches) if isinstance(node, nodes.DistinctNode | nodes.SortNode) else result
 
     def _with_vector_types(self, source: Node, branches: Branches) -> list[Branch]:
         """Convert batches that may have float32 vectors to rows, in a way that keeps that type."""
         schema = self._plan.schemas.get(source)
         if schema is not None and not arrow_types.contains_type(pa.struct(schema), arrow_types.is_float32_vector):
             return list(branches)
-        return [branch.then(CarriedRows()) if branch.gives_batches else branch for branch in branches]
+        return [branch.then(ToTypedRows()) if branch.gives_batches else branch for branch in branches]
 
     def _random_order(self, node: nodes.ShuffleNode, branches: Branches) -> Branch:
         from jobrunner.dataset.tables.exchange import ByRandomKey
@@ -201,7 +201,7 @@ class RecordPlanner:
                 branch = branch.then(SendFields(branch.steps, has_keys=True))
             parents.append(self._stages.close(branch))
         reduce_branch = Branch(parents=tuple(parents), shuffle=ShuffleOptions(partition=TotalOrder()))
-        return reduce_branch.then(Ungroup(), node.call).receiving(keyed)
+        return reduce_branch.then(Ungroup(), node.call).receiving_fields(keyed)
 
     def sample(self, node: nodes.SampleNode, branches: Branches) -> Branches:
         from jobrunner.dataset.tables.exchange import SampleRecords, SampleRows
@@ -216,18 +216,18 @@ class RecordPlanner:
         spec = self._with_numbered_keys(node.spec, node)
         if self._plan.strategy(node) != "shuffle":
             return self._broadcast_join(node, spec, left, right)
-        wanted = self._used_fields(node)
-        if wanted is not None:
-            wanted += tuple(name.removesuffix(spec.suffix) for name in wanted if spec.suffix)
-        lefts = self._close_side(left, JoinSide(spec.left, spec.how, is_left=True, wanted=wanted), node)
-        rights = self._close_side(right, JoinSide(spec.right, spec.how, is_left=False, wanted=wanted), node)
+        used_fields = self._used_fields(node)
+        if used_fields is not None:
+            used_fields += tuple(name.removesuffix(spec.suffix) for name in used_fields if spec.suffix)
+        lefts = self._close_side(left, JoinSide(spec.left, spec.how, is_left=True, used_fields=used_fields), node)
+        rights = self._close_side(right, JoinSide(spec.right, spec.how, is_left=False, used_fields=used_fields), node)
         if is_ordered:  # Splitting a skewed partition would break the key order, since each piece has several keys.
             shuffle = ShuffleOptions(partition=TotalOrder())
         else:
             edges = range(len(rights) + len(lefts))
-            shuffle = ShuffleOptions(sides=spec.divisible(left=edges[len(rights) :], right=edges[: len(rights)]))
+            shuffle = ShuffleOptions(sides=spec.divisible_sides(left=edges[len(rights) :], right=edges[: len(rights)]))
         join_branch = Branch(parents=(*rights, *lefts), shuffle=shuffle).with_step(FieldStep())
-        return [join_branch.then(Join(spec, wanted), node.call)]
+        return [join_branch.then(Join(spec, used_fields), node.call)]
 
     def _close_side(self, branches: Branches, side: JoinSide, node: nodes.JoinNode) -> list[str]:
         inputs = [_with_read_steps(branch, side.key) for branch in self._stages.limit_fan_in(branches)]
@@ -243,10 +243,10 @@ class RecordPlanner:
             summary_stages = [stages.close(branch.then(Store())) for branch in summaries]
         joined = []
         for branch in left:
-            receiving, edges = stages.with_broadcasts(branch, [*right_stages, *summary_stages])
-            receiving = _with_read_steps(receiving, spec.left)
-            join = BroadcastJoin(spec, len(receiving.steps), edges[: len(right_stages)], edges[len(right_stages) :])
-            joined.append(receiving.then(join, node.call).with_step(FieldStep(join=spec.name)))
+            receiver, edges = stages.with_broadcasts(branch, [*right_stages, *summary_stages])
+            receiver = _with_read_steps(receiver, spec.left)
+            join = BroadcastJoin(spec, len(receiver.steps), edges[: len(right_stages)], edges[len(right_stages) :])
+            joined.append(receiver.then(join, node.call).with_step(FieldStep(join=spec.name)))
         return joined
 
 
@@ -272,10 +272,10 @@ def _shuffle_steps(node: nodes.KeyedNode, *, is_ordered: bool) -> tuple[Operator
         case nodes.MapGroupsNode():
             return grouping.ByKey(node.key), by_key, grouping.MapGroups(node.function)
     assert isinstance(node, nodes.AggregateNode), node
-    before, aggregation, after = grouping.aggregating(node.key, node.reducers)
-    if node.is_total:
-        return before, ShuffleOptions(tasks=1, combine=aggregation), after
-    return before, replace(by_key, combine=aggregation), after
+    map_side, aggregation, reduce_side = grouping.aggregation_operators(node.key, node.reducers)
+    if node.is_global:
+        return map_side, ShuffleOptions(tasks=1, combine=aggregation), reduce_side
+    return map_side, replace(by_key, combine=aggregation), reduce_side
 
 
 def _with_order_check(branch: Branch, node: Node) -> Branch:

@@ -1,6 +1,6 @@
 """The stages of operations on rows with a schema.
 
-Sorting is postponed. A `TypedBranches` has the columns by which its rows are to be ordered, and only an operation that
+Sorting is postponed. A `TypedBranches` (a *table* here) lists its sort columns, and only an operation that
 can observe the order, such as a user's function or the output, triggers the sort. So a filter after a sort runs before
 it, and a `limit` after a sort is a top-N. An aggregate followed by a sort is sorted only once, with the aggregate's
 keys breaking ties.
@@ -19,12 +19,12 @@ from jobrunner.dataset.expressions.tree import Column, Expression, columns_in, f
 from jobrunner.dataset.operators import Operator
 from jobrunner.dataset.plan import Node
 from jobrunner.dataset.planning.branches import Branch, ShuffleOptions, Stages
-from jobrunner.dataset.planning.estimates import HELD_BYTES_MAX, Estimates
+from jobrunner.dataset.planning.estimates import BROADCAST_MEMORY_BYTES_MAX, Estimates
 from jobrunner.dataset.planning.on_records import RecordPlanner, first_records
 from jobrunner.dataset.planning.schemas import ResolvedPlan
 from jobrunner.dataset.planning.type_rules import key_types, type_of
 from jobrunner.dataset.records.grouping import MapGroups
-from jobrunner.dataset.tables.aggregation import FoldRows, GroupingSpec, MergeGroups, ResultColumn, reducing
+from jobrunner.dataset.tables.aggregation import FoldRows, GroupingSpec, MergeGroups, ResultColumn, plan_reducer
 from jobrunner.dataset.tables.columns import (
     ConformBatches,
     EncodeColumns,
@@ -75,7 +75,7 @@ def _key_expressions(key: nodes.Key) -> list[Expression]:
     return [nodes.expression_of(field) for field in key.fields if field is not None]
 
 
-def _references(names: Sequence[str]) -> dict[str, Expression]:
+def _column_references(names: Sequence[str]) -> dict[str, Expression]:
     return {name: Column(name) for name in names}
 
 
@@ -105,7 +105,9 @@ class TablePlanner:
                 return node.key.function is None
             case nodes.MapNode():
                 return node.method == "filter"
-        return nodes.is_selection(node) or isinstance(node, nodes.ProjectNode | nodes.ExplodeNode | nodes.UnionNode)
+        return nodes.drops_or_reorders(node) or isinstance(
+            node, nodes.ProjectNode | nodes.ExplodeNode | nodes.UnionNode
+        )
 
     def compile(
         self, node: Node, inputs: Sequence[TypedBranches], *, is_ordered: bool
@@ -136,11 +138,11 @@ class TablePlanner:
                 return replace(table, branches=self._records.sample(node, table.branches))
         return self._narrow(node, table)
 
-    def scanned(self, node: Node, branch: Branch) -> TypedBranches:
+    def table_of_scan(self, node: Node, branch: Branch) -> TypedBranches:
         schema = self._plan.schemas[node]
         return TypedBranches([branch], {name: schema.field(name).type for name in self._plan.columns(node)})
 
-    def finished(self, node: Node, result: TypedBranches | Sequence[Branch]) -> TypedBranches:
+    def to_pruned_table(self, node: Node, result: TypedBranches | Sequence[Branch]) -> TypedBranches:
         """Convert a node's result to a table if necessary, and keep only the columns that later nodes use."""
         if not isinstance(result, TypedBranches):
             result = self._converted(node, result)
@@ -160,9 +162,9 @@ class TablePlanner:
 
     def _new_hidden_name(self) -> str:
         self._hidden_count += 1
-        return f"{nodes.HIDDEN}{self._hidden_count}"
+        return f"{nodes.HIDDEN_PREFIX}{self._hidden_count}"
 
-    def _name_in(self, outputs: dict[str, Expression], expression: Expression) -> str:
+    def _find_or_add(self, outputs: dict[str, Expression], expression: Expression) -> str:
         """Return the name of an expression in `outputs`, first adding it under a hidden name if it is missing."""
         for name, output in outputs.items():
             are_columns = isinstance(output, Column) and isinstance(expression, Column)
@@ -177,8 +179,8 @@ class TablePlanner:
     ) -> TypedBranches:
         """Project a table to `outputs`, and keep any other columns that its pending sort needs."""
         outputs = dict(outputs)
-        order = tuple(replace(key, name=self._name_in(outputs, Column(key.name))) for key in table.order)
-        table = replace(table, branches=[branch.named(call) for branch in table.branches], order=order)
+        order = tuple(replace(key, name=self._find_or_add(outputs, Column(key.name))) for key in table.order)
+        table = replace(table, branches=[branch.with_call(call) for branch in table.branches], order=order)
         changed = {
             name: output for name, output in outputs.items() if not (isinstance(output, Column) and output.name == name)
         }
@@ -192,7 +194,7 @@ class TablePlanner:
         return table.then(ProjectColumns(projection), types={name: types[name] for name in outputs})
 
     def _keep(self, table: TypedBranches, names: Sequence[str]) -> TypedBranches:
-        return self._project(table, _references(names))
+        return self._project(table, _column_references(names))
 
     def _widened(self, table: TypedBranches, types: Types, call: nodes.CallSite) -> TypedBranches:
         if list(types.items()) == list(table.types.items()):
@@ -224,7 +226,7 @@ class TablePlanner:
 
     def unordered(self, table: TypedBranches) -> TypedBranches:
         """Drop a table's pending sort and hidden columns, for an operation that ignores the order of rows."""
-        visible = [name for name in table.types if not name.startswith(nodes.HIDDEN)]
+        visible = [name for name in table.types if not name.startswith(nodes.HIDDEN_PREFIX)]
         return self._keep(replace(table, order=(), order_call=None), visible)
 
     def in_order(self, table: TypedBranches, *, in_one_task: bool = False) -> TypedBranches:
@@ -245,22 +247,22 @@ class TablePlanner:
         """Partition a table by ranges of `keys`. With `breaks_ties`, rows with equal keys may span several tasks."""
         stages = self._stages
         branches = []
-        sampled = []
+        branches_to_sample = []
         for branch in stages.limit_fan_in(table.branches):
             key_scan = _rescan_branch(branch, [key.name for key in keys])
             if key_scan is None:
                 branch = stages.stored(branch)
             branches.append(branch)
-            sampled.append(key_scan or branch)
-        samples = stages.close_all(sampled, SampleKeys(keys), _as_step(call, "sample"))
+            branches_to_sample.append(key_scan or branch)
+        samples = stages.close_all(branches_to_sample, SampleKeys(keys), _as_step(call, "sample"))
         if self._estimates.has_large_input():
             gathered = Branch(parents=samples, shuffle=ShuffleOptions(tasks=1, keeps_order=True))
             samples = (stages.close(gathered.then(ThinSample(keys), _as_step(call, "cuts"))),)
         parents = []
         for position, branch in enumerate(branches):
-            receiving, edges = stages.with_broadcasts(branch, samples)
+            receiver, edges = stages.with_broadcasts(branch, samples)
             by_range = ByRange(keys, edges, breaks_ties=breaks_ties, branch=position)
-            parents.append(stages.close(receiving.then(by_range, _as_step(call, "ranges"))))
+            parents.append(stages.close(receiver.then(by_range, _as_step(call, "ranges"))))
         shuffle = ShuffleOptions(keeps_order=True, input_bytes=_known_bytes(table))
         return Branch(parents=tuple(parents), shuffle=shuffle).then(LoadBatches())
 
@@ -278,8 +280,8 @@ class TablePlanner:
 
     def _with_keys(self, table: TypedBranches, key: nodes.Key) -> tuple[TypedBranches, list[str]]:
         """Return a table that has a column for each field of a key, and the names of those columns."""
-        outputs = _references(list(table.types))
-        names = [self._name_in(outputs, expression) for expression in _key_expressions(key)]
+        outputs = _column_references(list(table.types))
+        names = [self._find_or_add(outputs, expression) for expression in _key_expressions(key)]
         return self._project(table, outputs), names
 
     def _with_encoded_key(
@@ -313,48 +315,47 @@ class TablePlanner:
             top = TopRows(table.order, count)
             candidates = table.then(top, table.order_call).branches
             if len(candidates) > 1 or not candidates[0].has_one_task:
-                candidates = [
-                    self._stages.gather(self._stages.limit_fan_in(candidates), tasks=1).then(top, table.order_call)
-                ]
+                gathered = self._stages.gather(self._stages.limit_fan_in(candidates), tasks=1)
+                candidates = [gathered.then(top, table.order_call)]
             table = self.unordered(TypedBranches(candidates, table.types))
         table = self.in_order(table)
         return replace(table, branches=[first_records(self._stages, table.branches, node)])
 
     # --- groups ------------------------------------------------------------------------------------------------------
 
-    def _grouped(self, table: TypedBranches, merging: MergeGroups, call: nodes.CallSite, types: Types) -> TypedBranches:
-        keys = merging.grouping.keys
-        folded = table.then(FoldRows(merging.grouping), call)
+    def _grouped(self, table: TypedBranches, merge: MergeGroups, call: nodes.CallSite, types: Types) -> TypedBranches:
+        keys = merge.grouping.keys
+        folded = table.then(FoldRows(merge.grouping), call)
         if keys:
             branch = Branch(parents=self._by_hash(folded, keys, call), shuffle=ShuffleOptions())
         else:
             parents = self._stages.close_all(self._stages.limit_fan_in(folded.branches), StoreBatches())
             branch = Branch(parents=parents, shuffle=ShuffleOptions(tasks=1))
-        return TypedBranches([branch.then(merging, call)], types)
+        return TypedBranches([branch.then(merge, call)], types)
 
-    def _results(self, node: nodes.AggregateNode, *, inputs: dict[str, Expression]) -> list[ResultColumn]:
+    def _result_columns(self, node: nodes.AggregateNode, *, inputs: dict[str, Expression]) -> list[ResultColumn]:
         """Return how to compute each reducer, and add the columns that they read to `inputs`."""
         schema = self._plan.schemas[node.inputs[0]]
         results = []
         for name, reducer in node.reducers.items():
             source = None
             if reducer.field is not None:
-                source = self._name_in(inputs, nodes.expression_of(reducer.field))
+                source = self._find_or_add(inputs, nodes.expression_of(reducer.field))
             elif not isinstance(reducer, Count):
-                source = self._name_in(inputs, struct(*schema.names))
+                source = self._find_or_add(inputs, struct(*schema.names))
             source_type = type_of(reducer.field, schema)
             field = self._plan.schemas[node].field(name)
-            results.append(reducing(reducer, source=source, source_type=source_type, result=field))
+            results.append(plan_reducer(reducer, source=source, source_type=source_type, result=field))
         return results
 
     def _aggregate(self, node: nodes.AggregateNode, table: TypedBranches, *, is_ordered: bool) -> TypedBranches:
         schema = self._plan.schemas[node]
         keys = node.key.names
         inputs = dict(zip(keys, _key_expressions(node.key), strict=True))
-        results = self._results(node, inputs=inputs)
+        results = self._result_columns(node, inputs=inputs)
         states = {state.name: state for result in results for state in result.states}
-        merging = MergeGroups(GroupingSpec(keys, tuple(states.values())), tuple(results))
-        grouped = self._grouped(self._project(self.in_order(table), inputs), merging, node.call, types_of(schema))
+        merge = MergeGroups(GroupingSpec(keys, tuple(states.values())), tuple(results))
+        grouped = self._grouped(self._project(self.in_order(table), inputs), merge, node.call, types_of(schema))
         if is_ordered:
             return grouped.ordered_by(list(map(SortKey, keys)), node.call)
         return grouped
@@ -370,7 +371,7 @@ class TablePlanner:
         else:
             table, names = self._with_keys(table, key)
         key_copies = {name: self._new_hidden_name() for name in names if not is_comparable(table.types[name])}
-        outputs = _references(list(table.types)) | {copy: Column(name) for name, copy in key_copies.items()}
+        outputs = _column_references(list(table.types)) | {copy: Column(name) for name, copy in key_copies.items()}
         table = _encode_columns(self._project(table, outputs), list(key_copies.values()))
         names = [key_copies.get(name, name) for name in names]
         table = self._keep(table, list(dict.fromkeys([*self._plan.columns(node), *names])))
@@ -388,9 +389,8 @@ class TablePlanner:
         if is_ordered:
             branch = self._by_range(table, keys, node.call, breaks_ties=False)
         else:
-            branch = Branch(parents=self._by_hash(table, names, node.call), shuffle=ShuffleOptions()).then(
-                LoadBatches()
-            )
+            parents = self._by_hash(table, names, node.call)
+            branch = Branch(parents=parents, shuffle=ShuffleOptions()).then(LoadBatches())
         groups = branch.then(Sort((*keys, *table.order))).then(RowGroups(tuple(names), node.key.is_tuple, columns))
         return [groups.then(MapGroups(node.function), node.call)]
 
@@ -406,18 +406,18 @@ class TablePlanner:
         gathered = Branch(parents=parents, shuffle=ShuffleOptions(tasks=1))
         return self._stages.stored(gathered.then(BuildKeyFilter(), _as_step(node.call, "filter")))
 
-    def key_filter(self, node: nodes.KeyFilterNode, table: TypedBranches, loading: Branch) -> TypedBranches:
+    def key_filter(self, node: nodes.KeyFilterNode, table: TypedBranches, filter_branch: Branch) -> TypedBranches:
         key_set = node.inputs[1]
         assert isinstance(key_set, nodes.KeySetNode)
-        note = f"key filter: {', '.join(node.columns)} in {loading.parents[0]}"
+        note = f"key filter: {', '.join(node.columns)} in {filter_branch.parents[0]}"
         branches = []
         for branch in table.branches:
-            receiving, (edge,) = self._stages.with_broadcasts(branch, loading.parents)
-            prunes = all(isinstance(operator, ApplyKeyFilter) for operator in receiving.operators)
+            receiver, (edge,) = self._stages.with_broadcasts(branch, filter_branch.parents)
+            prunes = all(isinstance(operator, ApplyKeyFilter) for operator in receiver.operators)
             filter_operator = ApplyKeyFilter(
                 node.columns, key_set.types, edge, prunes=prunes, precedes_groups=node.precedes_groups
             )
-            branches.append(replace(receiving, notes=(*receiving.notes, note)).then(filter_operator))
+            branches.append(replace(receiver, notes=(*receiver.notes, note)).then(filter_operator))
         return replace(table, branches=branches)
 
     def _join(
@@ -431,25 +431,25 @@ class TablePlanner:
             right = self.in_order(right)
         added = spec.right_names(*schemas)
         needed = self._plan.columns(node)
-        left_outputs = _references([name for name in needed if name not in added])
+        left_outputs = _column_references([name for name in needed if name not in added])
         right_outputs: dict[str, Expression] = {name: Column(added[name]) for name in needed if name in added}
         sides = (
-            self._side(node, left, left_outputs, spec.left, common_types),
-            self._side(node, right, right_outputs, spec.right, common_types),
+            self._join_side(node, left, left_outputs, spec.left, common_types),
+            self._join_side(node, right, right_outputs, spec.right, common_types),
         )
         if self._plan.strategy(node) == "broadcast right":
-            return self._broadcast_join(node, streamed=sides[0], held=sides[1])
+            return self._broadcast_join(node, probe=sides[0], build=sides[1])
         if self._plan.strategy(node) == "broadcast left":
-            return self._broadcast_join(node, streamed=sides[1], held=sides[0])
+            return self._broadcast_join(node, probe=sides[1], build=sides[0])
         joined = self._shuffle_join(node, *sides, is_ordered=is_ordered)
-        outputs = _references(needed)
+        outputs = _column_references(needed)
         if spec.how == "outer":
             for field, name in zip(spec.left.fields, sides[0].keys, strict=True):
-                if isinstance(field, str) and field in spec.shared and field in outputs:
+                if isinstance(field, str) and field in spec.shared_keys and field in outputs:
                     outputs[field] = Column(name)
         return self._project(joined, outputs)
 
-    def _side(
+    def _join_side(
         self,
         node: nodes.JoinNode,
         table: TypedBranches,
@@ -462,7 +462,7 @@ class TablePlanner:
         keys = []
         for expression, data_type in zip(_key_expressions(key), common_types, strict=True):
             if node.spec.how != "outer" and type_of(expression, table.schema) == data_type:
-                keys.append(self._name_in(outputs, expression))
+                keys.append(self._find_or_add(outputs, expression))
             else:
                 keys.append(self._new_hidden_name())
                 outputs[keys[-1]] = expression
@@ -475,24 +475,24 @@ class TablePlanner:
         types = projected.types | {name: data_type for name, data_type in common.items() if data_type is not None}
         return _Side(self._widened(projected, types, node.call), tuple(keys), tuple(columns))
 
-    def _broadcast_join(self, node: nodes.JoinNode, *, streamed: "_Side", held: "_Side") -> TypedBranches:
+    def _broadcast_join(self, node: nodes.JoinNode, *, probe: "_Side", build: "_Side") -> TypedBranches:
         stages = self._stages
-        rows = held.table
+        rows = build.table
         if rows.order and not node.spec.filters:  # The matches of a row are in the order of the broadcast side.
             gathered = stages.gather(stages.limit_fan_in(rows.branches), tasks=1)
             rows = TypedBranches([gathered.then(Sort(rows.order), rows.order_call)], rows.types)
         sources = [stages.stored(branch).parents[0] for branch in stages.limit_fan_in(rows.branches)]
-        left_types = streamed.types([key.name for key in streamed.table.order])
-        right_types = held.types()
-        matching = HashJoin(node.spec.how, streamed.keys, held.keys, pa.schema(left_types), pa.schema(right_types))
+        left_types = probe.types([key.name for key in probe.table.order])
+        right_types = build.types()
+        hash_join = HashJoin(node.spec.how, probe.keys, build.keys, pa.schema(left_types), pa.schema(right_types))
         bytes_max = None
         if not node.broadcast:
-            bytes_max = HELD_BYTES_MAX
+            bytes_max = BROADCAST_MEMORY_BYTES_MAX
         branches = []
-        for branch in streamed.table.branches:
-            receiving, edges = stages.with_broadcasts(branch, sources)
-            branches.append(receiving.then(BroadcastHashJoin(matching, edges, bytes_max), node.call))
-        return replace(streamed.table, branches=branches, types=left_types | right_types)
+        for branch in probe.table.branches:
+            receiver, edges = stages.with_broadcasts(branch, sources)
+            branches.append(receiver.then(BroadcastHashJoin(hash_join, edges, bytes_max), node.call))
+        return replace(probe.table, branches=branches, types=left_types | right_types)
 
     def _shuffle_join(self, node: nodes.JoinNode, left: "_Side", right: "_Side", *, is_ordered: bool) -> TypedBranches:
         how = node.spec.how
@@ -507,24 +507,24 @@ class TablePlanner:
             left_extras += left.keys
         left_types = left.types(left_extras)
         right_types = right.types([key.name for key in right.table.order])
-        matching = HashJoin(how, left.keys, right.keys, pa.schema(left_types), pa.schema(right_types))
+        hash_join = HashJoin(how, left.keys, right.keys, pa.schema(left_types), pa.schema(right_types))
         lefts = self._by_hash(left.table, left.keys, node.call)
         rights = self._by_hash(right.table, right.keys, node.call)
         edges = range(len(lefts) + len(rights))
-        sides = node.spec.divisible(left=edges[: len(lefts)], right=edges[len(lefts) :])
+        sides = node.spec.divisible_sides(left=edges[: len(lefts)], right=edges[len(lefts) :])
         branch = Branch(parents=(*lefts, *rights), shuffle=ShuffleOptions(sides=sides))
-        joined = TypedBranches([branch.then(ShuffleJoin(matching, len(lefts)), node.call)], left_types | right_types)
+        joined = TypedBranches([branch.then(ShuffleJoin(hash_join, len(lefts)), node.call)], left_types | right_types)
         if not is_ordered:
             return joined
-        outputs = _references(list(joined.types))
+        outputs = _column_references(list(joined.types))
         keys = left.keys
         if len(keys) > 1 and how not in ("inner", "semi"):  # All keys that contain a null sort as equal.
             has_key = _all_not_null(keys)
-            keys = tuple(self._name_in(outputs, when(has_key).then(Column(name))) for name in keys)
+            keys = tuple(self._find_or_add(outputs, when(has_key).then(Column(name))) for name in keys)
         order = [SortKey(name, nulls_last=True) for name in keys]
         if how == "outer":  # Among the rows without a key, those of the right side come first.
             has_left_position = Column(left.table.order[-1].name).is_not_null()
-            order.append(SortKey(self._name_in(outputs, has_left_position)))
+            order.append(SortKey(self._find_or_add(outputs, has_left_position)))
         return self._project(joined, outputs).ordered_by([*order, *left.table.order, *right.table.order], node.call)
 
     def _shuffled_side(self, side: "_Side", *, is_ordered: bool, keeps_unmatched: bool) -> "_Side":
@@ -577,10 +577,10 @@ def _rescan_branch(branch: Branch, names: Sequence[str]) -> Branch | None:
     if scanned is None or branch.scan is None:
         return None
     columns, operators = scanned
-    narrowed = branch.scan(columns)
-    if not narrowed.is_cheap_to_repeat:
+    pruned = branch.scan(columns)
+    if not pruned.is_cheap_to_repeat:
         return None
-    return replace(branch, source=narrowed.input, operators=tuple(operators), notes=(f"columns: {', '.join(columns)}",))
+    return replace(branch, source=pruned.input, operators=tuple(operators), notes=(f"columns: {', '.join(columns)}",))
 
 
 def _known_bytes(table: TypedBranches) -> int:
@@ -588,11 +588,8 @@ def _known_bytes(table: TypedBranches) -> int:
     total = 0
     for branch in table.branches:
         scanned = _columns_scanned(branch, list(table.types))
-        if (
-            scanned is None
-            or branch.scan is None
-            or any(isinstance(operator, RowsWhere) for operator in branch.operators)
-        ):
+        has_filter = any(isinstance(operator, RowsWhere) for operator in branch.operators)
+        if scanned is None or branch.scan is None or has_filter:
             return 0
         columns, _ = scanned
         if size := branch.scan(columns).size:

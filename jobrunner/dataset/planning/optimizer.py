@@ -1,6 +1,6 @@
 """The optimizations of a logical plan. Each is a rule: a function that returns an equivalent plan.
 
-No rule depends on another, so the differential test can disable each rule separately.
+No rule depends on another, so tests can disable any one rule and check that the results stay the same.
 """
 
 from collections.abc import Callable, Collection
@@ -41,7 +41,7 @@ def repeat_scans(plan: ResolvedPlan) -> ResolvedPlan:
 
     def rewrite(node: Node, inputs: tuple[Node, ...]) -> Node:
         is_cheap_scan = node in plan.scans and plan.scans[node].narrow((), ()).is_cheap_to_repeat
-        if is_cheap_scan or (nodes.is_plain(node) and inputs[0] in repeatable):
+        if is_cheap_scan or (nodes.only_filters_or_projects(node) and inputs[0] in repeatable):
             repeatable.add(node)
             return node
         return plan.copy(node, inputs=tuple(map(private_copy, inputs)))
@@ -137,8 +137,8 @@ def filter_by_join_keys(plan: ResolvedPlan) -> ResolvedPlan:
 def _with_fixed_joins(plan: ResolvedPlan, *, is_ordered: bool) -> ResolvedPlan:
     """Pin the strategy of each join that has an explicit `broadcast=`, or whose order is observable.
 
-    The strategy affects the order, so it must not depend on later filters or projections. Each side is therefore
-    measured without them.
+    The strategy affects the order of the rows, which must not depend on filters or projections after the join. The size
+    of each side is therefore estimated without them.
     """
     ordered = nodes.ordered_nodes(plan.root, is_ordered=is_ordered)
 
@@ -162,7 +162,7 @@ def _with_fixed_joins(plan: ResolvedPlan, *, is_ordered: bool) -> ResolvedPlan:
 
 
 def _matched_keys(plan: ResolvedPlan, node: nodes.JoinNode) -> Node:
-    """For a semi or anti join of a table with records, return the table's matching keys. Only keys leave Arrow."""
+    """For a semi or anti join of a table with records, return the matching keys. Other columns stay in Arrow."""
     table, records = node.inputs
     names = node.spec.left.columns or ()
     keys = nodes.ProjectNode(

@@ -17,7 +17,7 @@ from jobrunner.data.formats.lazy_imports import pa
 from jobrunner.dataset import plan as nodes
 from jobrunner.dataset.expressions.tree import Column, Expression, can_fail, conjuncts, substitute
 from jobrunner.dataset.plan import Node
-from jobrunner.dataset.planning.hints import carried_column, implied_conditions, reads_only, source_hints
+from jobrunner.dataset.planning.hints import implied_conditions, pushdown_column, reads_only, source_hints
 from jobrunner.dataset.planning.schemas import ResolvedPlan
 
 Sources = Mapping[str, str]  # Maps each column that a node copies from an input to its name in that input.
@@ -32,29 +32,29 @@ def push_down_filters(plan: ResolvedPlan) -> ResolvedPlan:
     """Filter rows as early as possible, and give the sources their `hints`."""
     all_nodes = nodes.topological(plan.root)
     uses = Counter(source for node in all_nodes for source in node.inputs)
-    arriving: dict[Node, list[_Condition]] = defaultdict(list)  # The conditions on the result of each node.
-    staying: dict[Node, list[_Condition]] = {}  # The conditions that cannot move below each node.
-    shared: dict[tuple[Node, int], list[_Condition]] = {}  # The conditions on inputs with several consumers.
+    incoming: dict[Node, list[_Condition]] = defaultdict(list)  # The conditions on the result of each node.
+    remaining: dict[Node, list[_Condition]] = {}  # The conditions that cannot move below each node.
+    on_shared_inputs: dict[tuple[Node, int], list[_Condition]] = {}  # The conditions on inputs with several consumers.
     for node in reversed(all_nodes):
-        staying[node], per_input = _pass_on(plan, node, arriving[node])
+        remaining[node], per_input = _push_through_node(plan, node, incoming[node])
         for position, (source, conditions) in enumerate(zip(node.inputs, per_input, strict=True)):
             if uses[source] == 1:
-                arriving[source] = conditions
+                incoming[source] = conditions
             else:
-                shared[node, position] = conditions
+                on_shared_inputs[node, position] = conditions
     sources_of = cache(partial(column_sources, plan))
 
     def input_column(node: Node, position: int, name: str) -> str | None:
         if plan.input_schemas(node) is None:
             return None
-        _, implied = sources_of(node)
-        return implied[position].get(name)
+        _, copyable = sources_of(node)
+        return copyable[position].get(name)
 
     hints = source_hints(plan.root, input_column)
     rewritten: dict[Node, Node] = {}
     for node in all_nodes:
         inputs = tuple(
-            _filtered(plan, rewritten[source], shared.get((node, position), ()))
+            _with_filters(plan, rewritten[source], on_shared_inputs.get((node, position), ()))
             for position, source in enumerate(node.inputs)
         )
         if isinstance(node, nodes.ReadNode):
@@ -63,11 +63,11 @@ def push_down_filters(plan: ResolvedPlan) -> ResolvedPlan:
             result = inputs[0]
         else:
             result = plan.copy(node, inputs=inputs)
-        rewritten[node] = _filtered(plan, result, staying[node])
+        rewritten[node] = _with_filters(plan, result, remaining[node])
     return replace(plan, root=rewritten[plan.root])
 
 
-def _filtered(plan: ResolvedPlan, node: Node, conditions: Iterable[_Condition]) -> Node:
+def _with_filters(plan: ResolvedPlan, node: Node, conditions: Iterable[_Condition]) -> Node:
     """Return a node followed by one filter for each call that the conditions come from."""
     by_call: dict[int, list[_Condition]] = defaultdict(list)
     for condition in conditions:
@@ -87,7 +87,7 @@ def _movable_condition(plan: ResolvedPlan, node: Node) -> Expression | None:
     return None
 
 
-def _pass_on(
+def _push_through_node(
     plan: ResolvedPlan, node: Node, conditions: list[_Condition]
 ) -> tuple[list[_Condition], list[list[_Condition]]]:
     """Return the conditions that stay after a node, and those that move to each of its inputs."""
@@ -103,16 +103,16 @@ def _pass_on(
         return conditions, per_input
     if any(map(can_fail, node.expressions)):
         return conditions, per_input
-    exact, implied = column_sources(plan, node)
-    staying = []
+    movable, copyable = column_sources(plan, node)
+    remaining = []
     for condition in conditions:
-        if not _move(node, condition, exact, per_input):
-            staying.append(condition)
-        for sources, exact_sources, target in zip(implied, exact, per_input, strict=True):
-            if not reads_only(condition.expression, exact_sources):
+        if not _move(node, condition, movable, per_input):
+            remaining.append(condition)
+        for sources, movable_sources, target in zip(copyable, movable, per_input, strict=True):
+            if not reads_only(condition.expression, movable_sources):
                 parts = implied_conditions(condition.expression, sources)
                 target += [_renamed(condition, part, sources) for part in parts]
-    return staying, per_input
+    return remaining, per_input
 
 
 def _renamed(condition: _Condition, expression: Expression, sources: Sources) -> _Condition:
@@ -120,10 +120,10 @@ def _renamed(condition: _Condition, expression: Expression, sources: Sources) ->
     return replace(condition, expression=substitute(expression, columns))
 
 
-def _move(node: Node, condition: _Condition, exact: Sequence[Sources], per_input: list[list[_Condition]]) -> bool:
+def _move(node: Node, condition: _Condition, movable: Sequence[Sources], per_input: list[list[_Condition]]) -> bool:
     """Pass a condition to the inputs that have its columns. Return whether the node's result then satisfies it."""
-    have_columns = [reads_only(condition.expression, sources) for sources in exact]
-    for has_columns, sources, target in zip(have_columns, exact, per_input, strict=True):
+    have_columns = [reads_only(condition.expression, sources) for sources in movable]
+    for has_columns, sources, target in zip(have_columns, movable, per_input, strict=True):
         if has_columns:
             target.append(_renamed(condition, condition.expression, sources))
     if isinstance(node, nodes.UnionNode):
@@ -144,8 +144,10 @@ def column_sources(plan: ResolvedPlan, node: Node) -> tuple[list[Sources], list[
         same: list[Sources] = [{field.name: field.name for field in schema if field in fields} for schema in schemas]
         return same, same
     input_names = set(schemas[0].names)
-    exact = {name: source for name in fields.names if (source := carried_column(node, name)) and source in input_names}
-    return [exact], [exact]
+    movable = {
+        name: source for name in fields.names if (source := pushdown_column(node, name)) and source in input_names
+    }
+    return [movable], [movable]
 
 
 def _join_sources(spec: nodes.JoinSpec, left: "pa.Schema", right: "pa.Schema") -> tuple[list[Sources], list[Sources]]:

@@ -15,7 +15,7 @@ from jobrunner.data.storage.listing import Listing
 from jobrunner.data.storage.traffic import BackgroundCall
 from jobrunner.dataset.expressions.tree import Call, Expression
 from jobrunner.dataset.plan import (
-    HIDDEN,
+    HIDDEN_PREFIX,
     AggregateNode,
     JoinNode,
     JoinStrategy,
@@ -27,7 +27,7 @@ from jobrunner.dataset.plan import (
     reads_of,
     topological,
 )
-from jobrunner.dataset.planning.hints import carried_column, source_hints
+from jobrunner.dataset.planning.hints import pushdown_column, source_hints
 from jobrunner.dataset.scans.factory import begin_listing, is_file_scan, open_scan
 from jobrunner.dataset.scans.interface import EmptySourceError, PrunedSource, Scan, UnreadableSourceError
 from jobrunner.support.errors import SpecError
@@ -35,12 +35,12 @@ from jobrunner.support.settings.structs import Settings
 
 
 class ResolvedPlan(msgspec.Struct, frozen=True):
-    """A plan with what is known about its nodes."""
+    """A plan with the schemas of its nodes, and the optimizer's decisions about them."""
 
     root: Node
     schemas: dict[Node, pa.Schema]  # Only for the nodes that have a schema.
     scans: dict[Node, Scan]  # Only for the sources that have a schema.
-    retained: dict[Node, pa.Schema] = {}  # The `retained_types` of nodes without a schema.
+    retained: dict[Node, pa.Schema] = {}  # The float32 and ordered categorical columns of nodes without a schema.
     needs_result: bool = True  # False for a count, which uses no column of the root.
     used: Mapping[Node, frozenset[str]] = {}  # The columns that later nodes use, for the nodes that may omit others.
     strategies: Mapping[Node, JoinStrategy] = {}  # For the joins whose node does not fix a strategy.
@@ -112,7 +112,7 @@ def resolve(
         # The order of a join's result depends on the sizes of its sides, which skipping files would change.
         if isinstance(node, JoinNode) and position == 0 and node.spec.how != "outer" and node not in ordered:
             return name
-        return carried_column(node, name)
+        return pushdown_column(node, name)
 
     referenced_names = _named_columns(root, needs_result=needs_result)
     hints = source_hints(root, input_column)
@@ -155,18 +155,18 @@ def _is_null_or_struct(data_type: pa.DataType) -> bool:
 
 def _named_columns(root: Node, *, needs_result: bool) -> dict[Node, frozenset[str] | None]:
     """Return the columns of each node that later nodes use, or None if it has several consumers or all are used."""
-    named = {root: None if needs_result else frozenset[str]()}
+    names_by_node = {root: None if needs_result else frozenset[str]()}
     for node in reversed(topological(root)):
-        later_names = named[node]
+        later_names = names_by_node[node]
         if isinstance(node, AggregateNode) or (isinstance(node, ProjectNode) and not node.projection.keeps_others):
             later_names = frozenset()
         has_suffix = isinstance(node, JoinNode) and node.spec.suffix  # Renaming depends on all columns of both sides.
         for source in node.inputs:
-            if later_names is None or node.reads is None or has_suffix or source in named:
-                named[source] = None
+            if later_names is None or node.reads is None or has_suffix or source in names_by_node:
+                names_by_node[source] = None
             else:
-                named[source] = later_names.union(named_fields(node))
-    return named
+                names_by_node[source] = later_names.union(named_fields(node))
+    return names_by_node
 
 
 def _add_schemas(
@@ -186,7 +186,7 @@ def _add_schemas(
                     incremental=node.incremental,
                     expected=node.expected,
                     hints=hints.get(node, ()),
-                    listed=listings.get(node),
+                    pending_listing=listings.get(node),
                 )
             except tolerated:
                 continue
@@ -204,9 +204,9 @@ def _add_schemas(
 
 def _check_names(node: Node, schema: pa.Schema) -> None:
     for name in schema.names:
-        if name.startswith(HIDDEN):
+        if name.startswith(HIDDEN_PREFIX):
             raise SpecError(
-                f"{node.call.method} at {node.call.place}: the column {name!r} starts with {HIDDEN!r}, which is "
+                f"{node.call.method} at {node.call.place}: the column {name!r} starts with {HIDDEN_PREFIX!r}, which is "
                 "reserved; leave it out with columns=, or name it differently"
             )
 
@@ -225,7 +225,7 @@ def _retained_schema(plan: ResolvedPlan, node: Node) -> pa.Schema | None:
         return pa.schema(dict.fromkeys(names, pa.float32())) if names else None
     inputs = [plan.schemas.get(source) or plan.retained.get(source) for source in node.inputs]
     has_cast = any(
-        isinstance(expression, Call) and str(expression.options.get("type")) == "float"
+        isinstance(expression, Call) and str(expression.options.get("type")) == "float"  # Arrow's float32.
         for expression in node.expressions
     )
     if not (any(inputs) or has_cast):

@@ -10,7 +10,7 @@ from jobrunner.dataset import plan as nodes
 from jobrunner.dataset.expressions.evaluation import result_type
 from jobrunner.dataset.expressions.tree import Call, Column, Expression, columns_in
 from jobrunner.dataset.plan import Node
-from jobrunner.dataset.tables.columns import check_order, is_condition, no_condition, no_list
+from jobrunner.dataset.tables.columns import check_order, is_condition, not_boolean_message, not_list_message
 from jobrunner.dataset.tables.keys import is_comparable
 from jobrunner.engine.functions import reducers
 from jobrunner.support.errors import SpecError
@@ -34,27 +34,26 @@ def schema_of(node: Node, inputs: Sequence[pa.Schema | None]) -> pa.Schema | Non
         derived = _unary_schema(node, schema)
     if isinstance(node, nodes.MapNode | nodes.MapGroupsNode) and node.schema is not None:
         for field in node.schema:
-            if node.call.method != "map_batches" and arrow_types.contains_type(
-                field.type, arrow_types.is_ordered_categorical
-            ):
+            has_ordered_categories = arrow_types.contains_type(field.type, arrow_types.is_ordered_categorical)
+            if has_ordered_categories and node.call.method != "map_batches":
                 raise SpecError(f"schema: {field.name!r}: {arrow_types.LOST_CATEGORY_ORDER}, or use map_batches()")
         return arrow_types.plain_schema(node.schema)
     return derived
 
 
 def retained_types(node: Node, inputs: Sequence[pa.Schema]) -> pa.Schema:
-    """Return the column types to track for a node without a schema, because Python values compare differently.
+    """For a node without a schema, return the columns that would compare differently as plain Python values.
 
     These are float32 and ordered categoricals. Columns that are missing from `inputs` get the null type.
     """
     fields: Iterable[pa.Field] = ()
     if isinstance(node, nodes.UnionNode):
-        fields = [field for schema in inputs for field in schema if _is_in_union(field, inputs)]
+        fields = [field for schema in inputs for field in schema if _survives_union(field, inputs)]
     elif isinstance(node, nodes.JoinNode):
         left, right = inputs
-        fields = [field for field in left if node.spec.how != "outer" or field.name not in node.spec.shared]
+        fields = [field for field in left if node.spec.how != "outer" or field.name not in node.spec.shared_keys]
         if not node.spec.filters and not node.spec.suffix:  # With a suffix, the right fields' names are unknown.
-            fields += [field for field in right if field.name not in node.spec.shared]
+            fields += [field for field in right if field.name not in node.spec.shared_keys]
     elif node.reads is not None:
         types = {field.name: field.type for field in inputs[0]}
         fields = _unary_schema(node, pa.schema(dict.fromkeys(nodes.named_fields(node), pa.null()) | types)) or ()
@@ -67,7 +66,7 @@ def retained_types(node: Node, inputs: Sequence[pa.Schema]) -> pa.Schema:
             _has_known_type(expression, types) for expression in node.expressions
         ):
             fields = [field for field in fields if field.name in types and field.name in node.key.names]
-    elif nodes.is_selection(node):
+    elif nodes.drops_or_reorders(node):
         fields = inputs[0]
     return pa.schema({field.name: field.type for field in fields if _is_retained(field)})
 
@@ -76,7 +75,7 @@ def _is_retained(field: pa.Field) -> bool:
     return field.type == pa.float32() or arrow_types.is_ordered_categorical(field.type)
 
 
-def _is_in_union(field: pa.Field, inputs: Sequence[pa.Schema]) -> bool:
+def _survives_union(field: pa.Field, inputs: Sequence[pa.Schema]) -> bool:
     return arrow_types.is_ordered_categorical(field.type) or all(field in list(schema) for schema in inputs)
 
 
@@ -95,7 +94,7 @@ def _unary_schema(node: Node, schema: pa.Schema) -> pa.Schema | None:
             return pa.schema({name: type_of(expression, schema) for name, expression in outputs.items()})
         case nodes.FilterNode(condition=condition):
             if not is_condition(type_of(condition, schema)):
-                raise SpecError(no_condition(condition, type_of(condition, schema)))
+                raise SpecError(not_boolean_message(condition, type_of(condition, schema)))
             return schema
         case nodes.ExplodeNode(name=name):
             return _explode_schema(name, schema)
@@ -161,7 +160,7 @@ def _explode_schema(name: str, schema: pa.Schema) -> pa.Schema:
     if pa.types.is_null(data_type):
         return schema
     if not arrow_types.is_list(data_type):
-        raise SpecError(no_list(name, data_type))
+        raise SpecError(not_list_message(name, data_type))
     return schema.set(schema.get_field_index(name), pa.field(name, data_type.value_type))
 
 
@@ -201,7 +200,7 @@ def _reduced_type(name: str, reducer: reducers.Reducer, schema: pa.Schema) -> pa
     if reducer.field is None:
         raise SpecError(f"{name}={reducer} would receive whole rows; name a field, such as {schema.names[-1]!r}")
     if isinstance(reducer, reducers.Sum | reducers.Mean | reducers.Std | reducers.Quantile):
-        return _computed_type(name, reducer, arrow_types.value_type(data_type))
+        return _numeric_result_type(name, reducer, arrow_types.value_type(data_type))
     if not (is_comparable(data_type) or arrow_types.is_list(data_type)):
         raise SpecError(f"{name}={reducer} cannot compare values of the type {data_type}")
     if isinstance(reducer, reducers.TopK):
@@ -209,7 +208,7 @@ def _reduced_type(name: str, reducer: reducers.Reducer, schema: pa.Schema) -> pa
     return data_type
 
 
-def _computed_type(
+def _numeric_result_type(
     name: str, reducer: reducers.Sum | reducers.Mean | reducers.Std | reducers.Quantile, data_type: pa.DataType
 ) -> pa.DataType:
     # Keep the null type, because in another run the column may be a duration or a decimal.
@@ -220,9 +219,9 @@ def _computed_type(
             return pa.duration("us")
         return data_type
     is_unordered = isinstance(reducer, reducers.Quantile) and pa.types.is_boolean(data_type)
-    if _family(data_type) not in ("a number", None) or is_unordered:
+    if _family_name(data_type) not in ("a number", None) or is_unordered:
         fix = "cast() it"
-        if _family(data_type) == "text" and isinstance(reducer.field, str):
+        if _family_name(data_type) == "text" and isinstance(reducer.field, str):
             fix += ', or if a CSV column is text because of values such as NA, pass null_values=["NA"] to read_csv'
         raise SpecError(f"{name}={reducer} needs numbers, and cannot take values of the type {data_type}; {fix}")
     if not isinstance(reducer, reducers.Sum) or pa.types.is_floating(data_type):
@@ -237,7 +236,7 @@ def _computed_type(
 # --- joins -----------------------------------------------------------------------------------------------------------
 
 
-def _family(data_type: pa.DataType) -> str | None:
+def _family_name(data_type: pa.DataType) -> str | None:
     """Return the name of a family of mutually comparable types, such as "a number", or None for the null type."""
     data_type = arrow_types.value_type(data_type)
     if pa.types.is_null(data_type):
@@ -260,7 +259,7 @@ def key_types(spec: nodes.JoinSpec, left: pa.Schema, right: pa.Schema) -> list[p
             data_type = arrow_types.wider_type(*side_types)
         except arrow_types.NoCommonType:
             data_type = None
-        is_in_result = spec.how == "outer" and isinstance(left_field, str) and left_field in spec.shared
+        is_in_result = spec.how == "outer" and isinstance(left_field, str) and left_field in spec.shared_keys
         if data_type == pa.float64() and any(map(_is_long_integer, side_types)) and not is_in_result:
             data_type = None
         common_types.append(data_type)
@@ -293,7 +292,7 @@ def _join_schema(spec: nodes.JoinSpec, left: pa.Schema | None, right: pa.Schema 
         return None
     types = dict(zip(left.names, left.types, strict=True))
     if spec.how == "outer":  # A shared key has the values of both sides.
-        for name in spec.shared:
+        for name in spec.shared_keys:
             try:
                 types[name] = arrow_types.wider_type(types[name], right.field(name).type)
             except arrow_types.NoCommonType:
@@ -312,7 +311,7 @@ def _check_nullable(side: str, schema: pa.Schema) -> None:
 
 
 def _check_shared_keys(spec: nodes.JoinSpec, left: pa.Schema, right: pa.Schema) -> None:
-    for name in spec.shared:
+    for name in spec.shared_keys:
         if name in left.names and name not in right.names:
             names = ", ".join(map(repr, right.names))
             raise SpecError(f"right side: there is no column {name!r}, only {names:.500}; name its key with right_on=")
@@ -322,7 +321,7 @@ def _check_key_families(spec: nodes.JoinSpec, left: pa.Schema, right: pa.Schema)
     for left_field, right_field in zip(spec.left.fields, spec.right.fields, strict=True):
         left_type = type_of(left_field, left)
         right_type = type_of(right_field, right)
-        families = (_family(left_type), _family(right_type))
+        families = (_family_name(left_type), _family_name(right_type))
         if None in families or families[0] == families[1]:
             continue
         fix = "cast() one side"

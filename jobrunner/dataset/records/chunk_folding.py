@@ -34,7 +34,7 @@ class ChunkFolder:
         self._key_count = len(self._key.fields)
         self._buffered: list[pa.RecordBatch] = []
         self._buffered_rows = self._buffered_bytes = 0
-        self._is_worthwhile = True
+        self._should_fold = True
 
     def pairs(self, chunks: Iterator[Chunk]) -> Iterator[Iterable[Pair]]:
         keys = ChunkEvaluator(self._key.method, list(map(expression_of, self._key.fields)))
@@ -55,7 +55,7 @@ class ChunkFolder:
             yield self._fold_buffered()
 
     def _foldable_batch(self, columns: Sequence[MixedColumn], rows: int) -> pa.RecordBatch | None:
-        if not self._is_worthwhile:
+        if not self._should_fold:
             return None
         arrays = [column.simple_array() for column in columns]
         if not all(array is not None and is_comparable(array.type) for array in arrays):
@@ -73,7 +73,7 @@ class ChunkFolder:
         groups = groups_of(batch, batch.schema.names[: self._key_count])
         count = len(groups.first_rows)
         if count * _ROWS_PER_GROUP_MIN > len(batch):
-            self._is_worthwhile = len(batch) < BATCH_ROWS
+            self._should_fold = len(batch) < BATCH_ROWS  # Stop trying once a full batch has had too many groups.
             return self._unfolded_pairs(_columns_of(batch), len(batch))
         partials = []
         for result in self._results:
@@ -115,14 +115,14 @@ def _can_fold(reducer: str, data_type: pa.DataType) -> bool:
 
 
 def _partials(reducer: str, column: pa.Array | None, groups: Groups) -> list[tuple[object, ...]]:
-    """Return one reducer's partial result for each group, in the form that `Partials` stores."""
+    """Return one reducer's partial result for each group, as a tuple of one item, or () if there is none."""
     counts = python_values(folding.count(column, groups))
     if column is None or reducer == "Count":
         return list(zip(counts))
     if reducer == "First":
         return list(zip(MixedColumn(arrays=[column]).take(groups.first_rows).values()))
     if reducer in ("Min", "Max"):
-        states = python_values(folding.extreme(column, groups, is_largest=reducer == "Max"))
+        states = python_values(folding.min_or_max(column, groups, is_largest=reducer == "Max"))
     else:
         states = python_values(folding.total(column, groups, folding.sum_type(column.type)))
         if pa.types.is_integer(column.type):

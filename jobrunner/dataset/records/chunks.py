@@ -18,7 +18,7 @@ import numpy as np
 import pyarrow as pa
 
 from jobrunner.data.columns.arrow import Integers
-from jobrunner.data.columns.object_reuse import item_bytes, own_copy
+from jobrunner.data.columns.object_reuse import defensive_copy, item_bytes
 from jobrunner.data.formats.textual.jsonl import JsonStruct
 from jobrunner.dataset.fields import FieldReader, blame
 from jobrunner.dataset.origins import task_cursor
@@ -40,8 +40,8 @@ class Chunk(msgspec.Struct):
     """One or more records from the same file, and `computed` fields, which `rows` merges into the records."""
 
     records: list[Any]  # The records are never modified.
-    numbers: Integers  # For each record, the number from which `mark` finds its position in the input.
-    mark: Callable[[int], CursorMark]
+    numbers: Integers  # The index that each record had when the chunk was read, before any filter.
+    mark: Callable[[int], CursorMark]  # Converts one of `numbers` to an input position, for failure reports.
     computed: dict[str, MixedColumn] = {}
     extracted: dict[str, MixedColumn] = {}  # A cache of the fields that operators have read so far.
     are_dicts: bool = False
@@ -113,7 +113,7 @@ def chunk_of_list(records: list[object]) -> Chunk:
     def mark(number: int) -> CursorMark:
         return CursorMark(positions, number, records[number])
 
-    if not isinstance(records[0], JsonStruct):
+    if not isinstance(records[0], JsonStruct):  # A JsonStruct is converted to columns instead.
         return Chunk(records, numbers, mark)
     columns = {}
     for field in _struct_fields(type(records[0])):
@@ -131,23 +131,23 @@ def chunks_of(records: Iterator[object]) -> Iterator[Chunk]:
     """Yield chunks of copies of the records. The copies share no mutable value with the originals."""
     context = task()
     cursor = task_cursor()
-    rows = _FIRST_CHUNK_ROWS
+    rows_max = _FIRST_CHUNK_ROWS
     while True:
         splits = []
         marks = []
         copies = []
-        size = 0
-        for record in islice(records, rows):
+        estimated_bytes = 0
+        for record in islice(records, rows_max):
             splits.append(context.split)
             marks.append(cursor.mark())
-            copies.append(own_copy(record))
+            copies.append(defensive_copy(record))
             if len(copies) % _SIZE_SAMPLE_INTERVAL == 1:
-                size += item_bytes(record) * _SIZE_SAMPLE_INTERVAL
-                if size > _CHUNK_BYTES:
+                estimated_bytes += item_bytes(record) * _SIZE_SAMPLE_INTERVAL
+                if estimated_bytes > _CHUNK_BYTES:
                     break
         if not copies:
             return
-        rows = min(4 * rows, _CHUNK_ROWS_MAX)
+        rows_max = min(4 * rows_max, _CHUNK_ROWS_MAX)
         split_before = context.split
         pinned_before = cursor.pinned
         start = 0

@@ -82,8 +82,6 @@ class ProjectFields(Operator, frozen=True):
 
 
 class Where(Operator, frozen=True):
-    """Keep the records for which the condition is true."""
-
     condition: Expression
     method: str = "filter"
 
@@ -149,9 +147,9 @@ class Explode(Operator, frozen=True):
                 continue
             if not (isinstance(values, list | tuple) or getattr(values, "ndim", 0) > 0):
                 raise blame(self._not_a_list_error(values), row)
-            others = row | {name: None}
+            row_without_list = row | {name: None}
             for value in values:
-                exploded = object_reuse.own_copy(others)  # A later function may modify it.
+                exploded = object_reuse.defensive_copy(row_without_list)  # A later function may modify it.
                 exploded[name] = object_reuse.copy_if_mutable(value)
                 yield exploded
 

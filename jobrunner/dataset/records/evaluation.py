@@ -11,7 +11,7 @@ from jobrunner.dataset.expressions.evaluation import Evaluator
 from jobrunner.dataset.expressions.tree import Call, Column, Expression, coalesce, columns_in, rewritten, walk
 from jobrunner.dataset.fields import FieldReader
 from jobrunner.dataset.records.chunks import Chunk
-from jobrunner.dataset.records.mixed_columns import MixedColumn, alike_rows
+from jobrunner.dataset.records.mixed_columns import MixedColumn, group_rows_by_codes
 from jobrunner.engine.functions.context import task
 from jobrunner.support.encoding.missing_values import is_missing
 from jobrunner.support.errors import Fatal
@@ -21,7 +21,7 @@ _CONDITIONAL_CALLS = ("when", "coalesce", "fill_null")
 
 
 class ChunkEvaluator:
-    """Evaluates expressions in one task. `method` is named in errors."""
+    """Evaluates expressions in one task. Error messages start with `method`."""
 
     def __init__(self, method: str, expressions: Sequence[Expression]) -> None:
         self._method = method
@@ -29,7 +29,7 @@ class ChunkEvaluator:
         self._fields = FieldReader(method, self._names)
         self._nested: dict[tuple[str, str], tuple[str, FieldReader]] = {}  # Keyed by (struct name, field name).
         self._expressions = [rewritten(expression, self._flatten_struct_field) for expression in expressions]
-        # Expressions are grouped by the columns that they read, because each further column may split the rows again.
+        # Group the expressions by the columns that they read. Fewer columns mean fewer type combinations and batches.
         self._positions: dict[tuple[str, ...], list[int]] = {}
         for position, expression in enumerate(self._expressions):
             if not isinstance(expression, Column):
@@ -92,7 +92,7 @@ class ChunkEvaluator:
         """Return the row numbers and results of each batch. In the columns `untyped_nulls`, None has the null type."""
         codes = [column.type_codes(separates_nulls=name in untyped_nulls) for name, column in inputs.items()]
         results = []
-        for rows in alike_rows(codes, len(chunk)):
+        for rows in group_rows_by_codes(codes, len(chunk)):
             batch = batch_of({name: column.array_of(rows) for name, column in inputs.items()}, len(rows))
             try:
                 results.append((rows, self._evaluators[tuple(inputs)].evaluate(batch)))

@@ -1,4 +1,4 @@
-"""The operators that note the fields of records, and pass them between stages. See `dataset/fields.py`."""
+"""The operators that save the field names of records, and pass them between stages. See `dataset/fields.py`."""
 
 from collections import deque
 from collections.abc import Collection, Iterator
@@ -6,7 +6,7 @@ from itertools import chain
 from typing import Any
 
 from jobrunner.data.columns.fields import as_row
-from jobrunner.dataset.fields import FieldStep, KnownFields, add_known, known_fields
+from jobrunner.dataset.fields import FieldStep, KnownFields, add_known_fields, known_fields
 from jobrunner.dataset.operators import Operator
 from jobrunner.engine.functions.context import task
 
@@ -14,11 +14,11 @@ FIELDS_MAX = 10_000
 
 
 class NoteFields(Operator, frozen=True):
-    """Pass the records through, and record their field names for `step` until all `wanted` names have been seen."""
+    """Pass the records through, and save their field names until all `needed_names` have been seen."""
 
-    step: int
-    wanted: tuple[str, ...] | None
-    is_certain: bool
+    step: int  # The index of the stage's `FieldStep` to which the names are added.
+    needed_names: tuple[str, ...] | None  # None if all names are needed.
+    is_certain: bool  # False if a user's function has produced the records. See `KnownFields`.
     may_peek: bool  # True if an item can be read without calling a user's function.
 
     def run(self, items: Iterator[object]) -> Iterator[object]:
@@ -43,13 +43,13 @@ class NoteFields(Operator, frozen=True):
             seen.update(names)
             fields |= {name: self.is_certain and name is not None for name in names}
             yield item
-            if len(seen) > FIELDS_MAX or (self.wanted and seen.issuperset(self.wanted)):
+            if len(seen) > FIELDS_MAX or (self.needed_names and seen.issuperset(self.needed_names)):
                 return
 
     def names_in(self, item: Any, seen: set[object]) -> Collection[object]:
         """Return the fields of an item. Those in `seen` may be left out."""
         row = {} if item is None else as_row(item)  # Functions often return None for unparsable input, so ignore it.
-        return [None] if row is None else row
+        return [None] if row is None else row  # The name None stands for a record that is not a row.
 
 
 class NoteChunkFields(NoteFields, frozen=True):
@@ -106,6 +106,6 @@ def without_sent_fields(records: Iterator[object], fields: KnownFields) -> Itera
     """Yield the records of an earlier stage without the markers of `SendFields`, which are added to `fields`."""
     for record in records:
         if type(record) is _SentFields:
-            add_known(fields, *record)
+            add_known_fields(fields, *record)
         else:
             yield record

@@ -1,8 +1,8 @@
 """The reducers of `aggregate`, as folds of Python values.
 
 `fold_of` substitutes another implementation if a reducer relies on special support in the shuffle, or if its result
-would differ from the result for Arrow columns. Map tasks call only `_gather`. A reduce task merges their partial
-results one at a time, so `_merge` may spill its state to disk.
+would differ from the result for Arrow columns. Map tasks call only `_gather`, which turns values into a partial result.
+A reduce task merges those results one at a time, so `_merge` may spill its state to disk.
 """
 
 from __future__ import annotations
@@ -39,16 +39,16 @@ class Partials(list[tuple[object, ...]]):
 
 
 class AggregateField(msgspec.Struct, frozen=True):
-    """One reducer of an aggregation. `kind` and `field` are for messages, and `field` is empty for whole records."""
+    """One reducer of an aggregation."""
 
     name: str
-    kind: str
-    field: str
+    kind: str  # The name of the reducer's class, such as "Sum".
+    field: str  # The `repr` of the field that it reads, or "" if it takes whole records.
     fold: reducers.BuiltinReducer
     column: int  # The index of its input in the values of `Project`.
     keeps_none: bool
 
-    def refuse(self, key: object, value: object, error: TypeError) -> Fatal:
+    def value_error(self, key: object, value: object, error: TypeError) -> Fatal:
         fix = ""
         is_name = self.field.startswith(("'", '"'))
         if self.kind in ("Sum", "Mean", "Quantile") and isinstance(value, str) and is_name:
@@ -78,7 +78,6 @@ def fold_of(reducer: reducers.Reducer) -> reducers.BuiltinReducer:
 
 
 def empty_result(fold: reducers.BuiltinReducer) -> object:
-    """Return the result of a fold for no values."""
     if isinstance(fold, _InstantOrder):
         fold = fold.inner
     if isinstance(fold, reducers.Count | _DistinctSet):

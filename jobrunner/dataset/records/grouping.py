@@ -21,11 +21,11 @@ from jobrunner.dataset.fields import blame
 from jobrunner.dataset.keys import CANONICAL_TYPES, as_shuffle_key, canonical, sort_encoder, with_original_zones
 from jobrunner.dataset.plan import Field, Key, parse_field
 from jobrunner.dataset.records.folds import AggregateField, Partials, empty_result, fold_of
-from jobrunner.dataset.records.joins import KeyFamily, KeyTypes, mixed_keys
+from jobrunner.dataset.records.joins import KeyFamily, KeyTypes, mixed_key_errors
 from jobrunner.dataset.records.key_reader import KeyReader, keyed_records
 from jobrunner.engine.functions.pickling import RowPickler, load_rows
-from jobrunner.engine.functions.reducers import Collect, Count, First, Reducer, first_refused
-from jobrunner.engine.functions.timing import as_input
+from jobrunner.engine.functions.reducers import Collect, Count, First, Reducer, first_rejected_value
+from jobrunner.engine.functions.timing import timed_as_input
 from jobrunner.engine.functions.traits import FunctionTraits
 from jobrunner.engine.runtime.user_code import Steps
 from jobrunner.support.encoding.missing_values import is_missing, may_be_missing
@@ -33,13 +33,11 @@ from jobrunner.support.errors import Fatal
 
 _CHUNK_VALUES = 2_048  # Values that are folded at once. They stay in the CPU cache for all reducers.
 _CHUNK_RECORDS = 32  # Records that are unpickled at once.
-_TOP_BYTES_MAX = 32 << 20
-_TIED_RECORDS = 256  # Consecutive records that share a position in a sort. Equal keys are cheaper to shuffle.
+_TOP_BYTES_MAX = 32 << 20  # The memory limit for the candidates of a top-N.
+_TIED_RECORDS = 256  # This many consecutive records share one position suffix, since equal keys shuffle faster.
 
 
 class Keyed(operators.Operator, frozen=True):
-    """An operator that reads a key of each record."""
-
     key: Key
 
 
@@ -79,7 +77,7 @@ class ByOrder(Keyed, frozen=True):
     def run(self, items: Iterator[object]) -> Iterator[operators.Pair]:
         families = set[KeyFamily]()
         yield from self._pairs(KeyTypes(families.update).watch(keyed_records(self.key, items)))
-        yield None, sorted(families)
+        yield None, sorted(families)  # Every reduce task receives the key None first, and checks these key types.
 
     def _pairs(self, pairs: Iterator[operators.Pair]) -> Iterator[tuple[bytes, object]]:
         encode = sort_encoder(self.descending)
@@ -90,7 +88,7 @@ class ByOrder(Keyed, frozen=True):
 
     def _smallest(self, pairs: Iterator[tuple[bytes, object]]) -> Iterator[tuple[bytes, object]]:
         candidates: list[tuple[bytes, object]] = []
-        bound = b"\xff"
+        bound = b"\xff"  # Greater than any encoded key.
         added_bytes = 0
         for key, record in pairs:
             if key >= bound:
@@ -115,7 +113,7 @@ class InOrder(Keyed, frozen=True):
     def run(self, items: Iterator[operators.Group]) -> Iterator[object]:
         key, headers = next(items)
         assert key is None, key
-        for message in mixed_keys("sort", (self.key, set(chain.from_iterable(headers)))):
+        for message in mixed_key_errors("sort", (self.key, set(chain.from_iterable(headers)))):
             raise Fatal(message)
         return chain.from_iterable(map(itemgetter(1), items))
 
@@ -156,7 +154,7 @@ class MapGroups(operators.Apply, frozen=True):
         for key, records in items:
             key = with_original_zones(key)
             if self.is_sorted:
-                records = read_once(steps.of(as_input(_unpickled(iter(records)))))
+                records = read_once(steps.of(timed_as_input(_unpickled(iter(records)))))
                 records.key = key
             try:
                 yield from self.items_in(call(key, records))
@@ -193,7 +191,9 @@ def _unpickled(values: Iterator[tuple[bytes, bytes]]) -> Iterator[list[object]]:
 # --- aggregate -------------------------------------------------------------------------------------------------------
 
 
-def aggregating(key: Key, reducers: Mapping[str, Reducer]) -> tuple["Project", "Aggregation", "FinishAggregation"]:
+def aggregation_operators(
+    key: Key, reducers: Mapping[str, Reducer]
+) -> tuple["Project", "Aggregation", "FinishAggregation"]:
     """Return the operator before the shuffle, the combine function, and the operator after it.
 
     A key without fields and without a function needs a single reduce task.
@@ -345,7 +345,7 @@ class Aggregation(msgspec.Struct, frozen=True):
             try:
                 partials.append((result.fold._gather(column),))
             except TypeError as error:
-                raise result.refuse(key, first_refused(column, result.fold._gather), error) from None
+                raise result.value_error(key, first_rejected_value(column, result.fold._gather), error) from None
         return partials
 
     def _merge(self, key: object, left: Partials, right: Partials) -> None:
@@ -355,7 +355,7 @@ class Aggregation(msgspec.Struct, frozen=True):
                 try:
                     left[number] = (result.fold._merge(*left[number], *right[number]),)
                 except TypeError as error:
-                    raise result.refuse(key, right[number][0], error) from None
+                    raise result.value_error(key, right[number][0], error) from None
             elif right[number]:
                 left[number] = right[number]
 

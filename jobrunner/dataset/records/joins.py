@@ -28,7 +28,7 @@ import msgspec
 
 from jobrunner.data.columns.fields import Fields, as_row
 from jobrunner.data.formats.lazy_imports import object_reuse
-from jobrunner.dataset.fields import FieldStep, KnownFields, add_known, known_fields
+from jobrunner.dataset.fields import FieldStep, KnownFields, add_known_fields, known_fields
 from jobrunner.dataset.keys import canonical
 from jobrunner.dataset.operators import Group, Operator, Pair
 from jobrunner.dataset.plan import How, JoinSpec, Key, describe_clashes
@@ -91,7 +91,7 @@ class Summary(msgspec.Struct):
 
     def add_packed(self, packed: Sequence[Any]) -> None:
         fields, families, has_non_rows, known = packed
-        add_known(self.known, known)
+        add_known_fields(self.known, known)
         self.add_fields(fields)
         self.key_families.update(families)
         self.has_non_rows |= has_non_rows
@@ -104,7 +104,7 @@ class Summary(msgspec.Struct):
     def is_empty(self) -> bool:
         return not (self.fields or self.has_non_rows)
 
-    def complete(self, declared_names: Iterable[object] | None) -> None:
+    def add_unseen_fields(self, declared_names: Iterable[object] | None) -> None:
         """Add the fields of dropped records. If the side is empty, assume the fields that the user has declared."""
         assumed_names = []
         if self.is_empty:
@@ -181,7 +181,7 @@ def _type_errors(spec: JoinSpec, left: set[KeyFamily], right: set[KeyFamily]) ->
             yield _family_mismatch_message(spec, index, on_right), may_match
     # A task of a broadcast join may see only strings or only numbers on the left. Checking both sides together detects
     # the mixture anyway.
-    for message in mixed_keys(spec.name, (spec.left, left), (spec.right, right)):
+    for message in mixed_key_errors(spec.name, (spec.left, left), (spec.right, right)):
         yield message, False
 
 
@@ -202,7 +202,7 @@ def _family_mismatch_message(spec: JoinSpec, index: int, on_right: set[str]) -> 
     return f"{spec.name}: {problem}; {fix}"
 
 
-def mixed_keys(method: str, *sides: tuple[Key, set[KeyFamily]]) -> Iterator[str]:
+def mixed_key_errors(method: str, *sides: tuple[Key, set[KeyFamily]]) -> Iterator[str]:
     """Yield an error message for each named field of a key that has both text and numbers."""
     fields = {}
     for key, families in sides:
@@ -219,13 +219,13 @@ class _Merger:
 
     def __init__(self, spec: JoinSpec, left: Summary, right: Summary, *, copies_values: bool) -> None:
         self._name = spec.name
-        self._shared_keys = spec.shared
+        self._shared_keys = spec.shared_keys
         self._left = left
         self._right = right
         self._copies_values = copies_values
         self._unknown_sides: set[str] = set()  # The sides whose fields are unknown.
         for name, side, declared_names in (("left", left, spec.left_fields), ("right", right, spec.right_fields)):
-            side.complete(declared_names)
+            side.add_unseen_fields(declared_names)
             if side.is_empty and declared_names is None:
                 self._unknown_sides.add(name)
         self._has_assumed_right_fields = not all(right.known.values())
@@ -250,7 +250,7 @@ class _Merger:
             return right, None
         return right, self.added_fields(row)
 
-    def matched(self, left: object, matches: Iterable[Match]) -> Iterator[object]:
+    def join_matches(self, left: object, matches: Iterable[Match]) -> Iterator[object]:
         """Yield the result of a left record with each of its matches."""
         row = as_row(left)
         copy = object_reuse.copy_if_mutable
@@ -267,7 +267,7 @@ class _Merger:
                 right_fields = _with_copied_values(added) if copies_right else added
                 yield self.merged(left_fields, right_fields)
 
-    def only_left(self, left: object) -> object:
+    def unmatched_left(self, left: object) -> object:
         row = as_row(left)
         if row is None or self._right.has_only_non_rows:
             return left, None
@@ -277,7 +277,7 @@ class _Merger:
             return row | self._right_nulls | row  # The row's fields come first, and keep their values.
         return self.merged(row, self._right_nulls)
 
-    def only_right(self, right: object) -> object:
+    def unmatched_right(self, right: object) -> object:
         row = as_row(right)
         if row is None or self._left.has_only_non_rows:
             return None, right
@@ -302,7 +302,7 @@ class _Merger:
 
 def _suffixed_names(spec: JoinSpec, left: Summary, right: Summary) -> dict[object, str]:
     """Return the new names of the right fields that clash with left fields. Raises Fatal if a clash remains."""
-    shared_keys = spec.shared
+    shared_keys = spec.shared_keys
     clashes = [name for name in right.fields if name in left.fields and name not in shared_keys]
     certain_clashes = [name for name in clashes if left.known[name] and right.known[name]]
     if certain_clashes and spec.suffix is None:
@@ -337,7 +337,7 @@ class JoinSide(Operator, frozen=True):
     key: Key
     how: How
     is_left: bool
-    wanted: tuple[str, ...] | None  # The fields that later operators use, or None if unknown.
+    used_fields: tuple[str, ...] | None  # The fields that later operators use, or None if unknown.
     steps: tuple[FieldStep, ...] = ()
 
     def run(self, items: Iterator[Any]) -> Iterator[Pair]:
@@ -349,7 +349,7 @@ class JoinSide(Operator, frozen=True):
         sends_only_keys = not is_left and self.how in ("semi", "anti")
         is_null = KeyTypes(summary.key_families.update).is_null
         seen_fields = summary.fields.keys()
-        recent_keys = set[object]()  # These are not sent again, which removes most copies of a hot key.
+        recent_keys = set[object]()  # Recently sent keys are not sent again, which drops most copies of a hot key.
         pairs = keyed_records(self.key, items)
         if sends_only_keys:
             pairs = ((key, None) for key, _ in pairs)
@@ -360,8 +360,8 @@ class JoinSide(Operator, frozen=True):
                 if not keeps_unmatched:
                     continue
                 key = LastKey.LAST
-            if self.wanted is not None and type(record) is dict:
-                record = {name: record[name] for name in self.wanted if name in record}
+            if self.used_fields is not None and type(record) is dict:
+                record = {name: record[name] for name in self.used_fields if name in record}
             if is_left:
                 yield key, record
             elif not sends_only_keys:
@@ -379,7 +379,7 @@ class Join(Operator, frozen=True):
     """The reduce side of a shuffle join. Its first group has the summaries, and each other group has one key."""
 
     spec: JoinSpec
-    wanted: tuple[str, ...] | None  # As in `JoinSide`.
+    used_fields: tuple[str, ...] | None  # As in `JoinSide`.
     copies_values: bool = False  # A user's function may modify the results, so they must share no mutable values.
 
     has_headers = True
@@ -389,16 +389,16 @@ class Join(Operator, frozen=True):
         assert key is None, key
         left, right = self._combine_summaries(summaries)
         if self.spec.filters:
-            left.complete(self.spec.left_fields)
+            left.add_unseen_fields(self.spec.left_fields)
             results = self._filter(items)
         else:
             merger = _Merger(self.spec, left, right, copies_values=self.copies_values)
-            add_known(left.known, merger.added_known)
+            add_known_fields(left.known, merger.added_known)
             results = self._join(merger, items)
-        task().noted_fields[0] = left.known.copy
+        task().noted_fields[0] = left.known.copy  # Later operators of this stage start from these field names.
         null_row = left.fields | right.fields
         # Restore all field names, so that the error for a misspelled name can list them.
-        if not null_row.keys() >= set(self.wanted or ()):
+        if not null_row.keys() >= set(self.used_fields or ()):
             results = (null_row | row if type(row) is dict else row for row in results)
         yield from results
 
@@ -442,20 +442,20 @@ class Join(Operator, frozen=True):
                 matches.add(merger.match_of(*record))
             elif in_memory:  # A left record with matches.
                 has_left = True
-                yield from merger.matched(record, matches if matches.has_file else in_memory)
+                yield from merger.join_matches(record, matches if matches.has_file else in_memory)
             elif self.spec.how != "inner":
-                yield merger.only_left(record)
+                yield merger.unmatched_left(record)
         if self.spec.how == "outer" and not has_left:
-            yield from (merger.only_right(right) for right, _ in matches)
+            yield from (merger.unmatched_right(right) for right, _ in matches)
         matches.clear()
 
 
 def _unmatched(merger: _Merger, records: Iterable[object]) -> Iterator[object]:
     for record in records:
         if type(record) is _RightRecord:
-            yield merger.only_right(*record)
+            yield merger.unmatched_right(*record)
         else:
-            yield merger.only_left(record)
+            yield merger.unmatched_left(record)
 
 
 class _RecordSpool:
@@ -596,7 +596,7 @@ class BroadcastJoin(Operator, frozen=True):
                     has_seen_match = has_seen_match or matches is not None
                     yield from table.join(key, record)
                 elif keeps_unmatched:
-                    yield table.merger.only_left(record)
+                    yield table.merger.unmatched_left(record)
 
 
 class _JoinTable:
@@ -645,9 +645,9 @@ class _JoinTable:
         else:
             matches = self._matches.get(key)
             if matches:
-                return self.merger.matched(left, matches)
+                return self.merger.join_matches(left, matches)
         if self._join.spec.how == "left":
-            return [self.merger.only_left(left)]
+            return [self.merger.unmatched_left(left)]
         return ()
 
     @cached_property

@@ -41,15 +41,15 @@ class KeyReader:
         self._names = [field for field in key.fields if isinstance(field, str)]
         self._fields = FieldReader(key.method, self._names)
         self._computed: deque[object] = deque()  # The values of the expressions, record by record.
-        self.read: Callable[[Any], Any] = _raise_lookup_error
+        self.read: Callable[[Any], Any] = _raise_lookup_error  # Makes the first record go through `recover`.
         self._calls: TimedCalls | None = None
         if key.function is not None:
             function = _prepare_key_function(key)
-            self._calls = TimedCalls(function.call, function.label, gives_many=False)
+            self._calls = TimedCalls(function.call, function.label, returns_iterable=False)
             self.read = function.call
 
     def runs(self, records: Iterator[object]) -> Iterator[Iterator[object]]:
-        """Split the records into runs. Fetch `read` again for each run: it may be replaced to time a key function."""
+        """Yield runs of consecutive records. `read` may change between runs, so that a key function can be timed."""
         if self._calls is None:
             yield records
             return

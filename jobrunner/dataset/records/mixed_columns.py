@@ -25,13 +25,13 @@ from jobrunner.data.columns.arrow import (
     python_values,
     validity,
 )
-from jobrunner.data.columns.inference import type_as_written
+from jobrunner.data.columns.inference import literal_arrow_type
 from jobrunner.data.columns.rows import capture_rows, column_of
 from jobrunner.data.columns.types import ColumnTypeError
 from jobrunner.dataset.tables.keys import Codes, groups_of, stable_order
 from jobrunner.support.errors import Fatal
 
-Part = tuple[Integers, pa.Array]  # The numbers of some rows, ascending, and their values.
+Part = tuple[Integers, pa.Array]  # Ascending row indices, and the values of those rows.
 
 _SIMPLE_TYPES = frozenset({bool, int, float, str, bytes, date})
 _PLAIN_TYPES = _SIMPLE_TYPES | {NoneType, time, timedelta, Decimal, datetime, UUID}
@@ -47,7 +47,7 @@ class MixedColumn:
     def __init__(self, *, values: list[Any] | None = None, arrays: Sequence[pa.Array] = ()) -> None:
         self._values = values
         self._arrays = arrays
-        self._is_exact = values is None  # Whether the arrays convert back to exactly the same values.
+        self._is_lossless = values is None  # Whether the arrays convert back to exactly the same values.
         self._members = self._offsets = np.empty(0, np.int64)
 
     def values(self) -> list[Any]:
@@ -65,7 +65,7 @@ class MixedColumn:
 
     def take(self, rows: Integers) -> "MixedColumn":
         taken = MixedColumn(arrays=self._arrays)
-        if not self._is_exact:
+        if not self._is_lossless:
             taken = MixedColumn(values=list(map(self.values().__getitem__, rows.tolist())), arrays=self._arrays)
         if len(self._arrays) == 1:
             taken._arrays = [self._arrays[0].take(number_column(rows))]
@@ -83,8 +83,8 @@ class MixedColumn:
                     array = column_of(self.values())
                     if int not in value_types or array.type == pa.int64():
                         self._arrays = [array]
-                        self._is_exact = True
-        if self._is_exact and len(self._arrays) == 1:
+                        self._is_lossless = True
+        if self._is_lossless and len(self._arrays) == 1:
             return self._arrays[0]
         return None
 
@@ -118,9 +118,9 @@ class MixedColumn:
             self._members[rows] = len(arrays)
             self._offsets[rows] = np.arange(len(rows))
             arrays.append(pa.concat_arrays([array for _, array in same_type]))
-        typed = [member for member, data_type in enumerate(by_type) if data_type != pa.null()] or [0]
-        if len(typed) == 1:
-            arrays = [arrays[typed[0]].take(array_of(self._offsets, pa.int64(), self._members == typed[0]))]
+        non_null = [member for member, data_type in enumerate(by_type) if data_type != pa.null()] or [0]
+        if len(non_null) == 1:  # Apart from nulls there is only one type, so one array can hold all rows.
+            arrays = [arrays[non_null[0]].take(array_of(self._offsets, pa.int64(), self._members == non_null[0]))]
         self._arrays = arrays
 
     def type_codes(self, *, separates_nulls: bool) -> Integers | None:
@@ -152,7 +152,7 @@ class MixedColumn:
         return array
 
 
-def alike_rows(codes: Sequence[Integers | None], count: int) -> list[Integers]:
+def group_rows_by_codes(codes: Sequence[Integers | None], count: int) -> list[Integers]:
     """Group `count` rows by their codes in all columns, and return the groups in order of appearance."""
     code_columns = {
         str(number): number_column(column_codes)
@@ -174,7 +174,7 @@ def _parts_of(values: list[Any], name: str) -> list[Part]:
     numbers = {signature: number for number, signature in enumerate(dict.fromkeys(signatures))}
     codes = np.fromiter(map(numbers.__getitem__, signatures), np.int64, len(signatures))
     parts = []
-    for rows in alike_rows([codes], len(values)):
+    for rows in group_rows_by_codes([codes], len(values)):
         same_type = list(map(values.__getitem__, rows.tolist()))
         parts.append((rows, column_of(same_type, _operand_type(same_type[0], name), name)))
     return parts
@@ -211,7 +211,7 @@ def _operand_type(value: Any, name: str) -> pa.DataType:
     """Return the Arrow type in which a value survives a round trip unchanged. Raises ColumnTypeError."""
     value_type = type(value)
     if value_type in (Decimal, datetime):
-        return type_as_written(value)
+        return literal_arrow_type(value)
     if value_type is UUID:
         return pa.uuid()
     if value_type is dict and {str}.issuperset(map(type, value)):

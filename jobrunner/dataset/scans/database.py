@@ -15,13 +15,13 @@ from jobrunner.data.formats.inputs import InputSplit, ReadContext
 from jobrunner.data.formats.projection import NarrowedSplits
 from jobrunner.data.formats.registry import require_extras
 from jobrunner.dataset.expressions import tree
-from jobrunner.dataset.expressions.constants import compared_with
+from jobrunner.dataset.expressions.constants import round_for_comparison
 from jobrunner.dataset.expressions.tree import columns_in
 from jobrunner.dataset.scans.interface import PrunedSource, Scan, UnreadableSourceError
 from jobrunner.support.errors import SpecError
 
 _SYMBOLS = {"==": "=", "!=": "<>", "<": "<", "<=": "<=", ">": ">", ">=": ">="}
-_MIRRORED = {"==": "=", "!=": "<>", "<": ">", "<=": ">=", ">": "<", ">=": "<="}
+_MIRRORED = {"==": "=", "!=": "<>", "<": ">", "<=": ">=", ">": "<", ">=": "<="}  # For swapped operands.
 _NULL_TESTS = {"is_null": "IS NULL", "is_not_null": "IS NOT NULL"}
 _LISTED_VALUES_MAX = 1_000  # IN lists are limited because every split stores a copy of the condition.
 _COMPARISONS_MAX = 100  # SQLite limits the depth of an expression.
@@ -46,7 +46,7 @@ class _DatabaseScan(Scan):
         self._columns = {column.name: column for column in columns}
 
     def narrow(self, columns: Sequence[str], filters: Sequence[tree.Expression]) -> PrunedSource:
-        """Push down columns and filters. A second scan may see other rows, so the result is never cheap to repeat."""
+        """Push down columns and filters. `is_cheap_to_repeat` stays False, since a second query may see other rows."""
         selected = [self._columns[name] for name in columns]
         make_splits = partial(self._splits, selected, filters)
         format = NarrowedSplits(self._format, bytes(schema_of(selected).serialize()), make_splits)
@@ -56,7 +56,7 @@ class _DatabaseScan(Scan):
         self, columns: Sequence[SourceColumn], filters: Sequence[tree.Expression], context: ReadContext
     ) -> list[InputSplit]:
         relations = input_relations(self._format, self._urls)
-        tasks = -(-context.tasks // len(relations))
+        tasks = -(-context.tasks // len(relations))  # Rounded up.
         filter_columns = [self._columns[name] for condition in filters for name in columns_in(condition)]
         splits = []
         for relation in relations:
@@ -109,7 +109,7 @@ class _Translator:
         return None
 
     def _comparison(self, name: str, symbol: str | None, values: Sequence[object]) -> str | None:
-        non_null = [compared_with(value, self._columns[name].kind) for value in values if value is not None]
+        non_null = [round_for_comparison(value, self._columns[name].kind) for value in values if value is not None]
         if symbol is None or not 0 < len(non_null) <= _LISTED_VALUES_MAX:
             return None
         return self._source.comparison(self._columns[name], symbol, non_null)

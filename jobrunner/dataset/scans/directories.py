@@ -32,7 +32,7 @@ from jobrunner.support.errors import BadInput
 from jobrunner.support.spec.plan_values import InputFile
 
 
-def wanted_files(
+def prune_by_directories(
     format: FileInputFormat, files: Sequence[InputFile], condition: Expression, context: ReadContext
 ) -> Sequence[InputFile]:
     """Return the files that may have a row for which the condition is true. Raises OSError."""
@@ -44,13 +44,13 @@ def wanted_files(
     declared = _declared_types(format, files, context)
     inferred = {name: directory_type(column) for name, column in strings.items()} | declared
     as_text = dict.fromkeys(names, pa.string()) | declared
-    # Files that are always filtered out are never marked as loaded. If no other files are new, the type inferred from
-    # their directory names may not suit the condition, so try strings too.
+    # Files that the condition rejects are never marked as loaded, so they may be the only new files. The type inferred
+    # from their directory names alone may not suit the condition, so try strings too.
     choices = [inferred, as_text]
     if not may_know_columns(format) or (isinstance(format, Csv) and format.infer_types is False):
         choices.reverse()
-    types = next((choice for choice in choices if _accepts(condition, choice)), choices[0])
-    overridden: dict[InputFile, set[str]] = {}
+    types = next((choice for choice in choices if _is_well_typed(condition, choice)), choices[0])
+    overridden: dict[InputFile, set[str]] = {}  # The partition columns for which a file stores its own values.
 
     def ranges_of(name: str, data_type: pa.DataType) -> list[ValueRange]:
         if name in strings and has_bounds(data_type):
@@ -61,9 +61,8 @@ def wanted_files(
         return [UNKNOWN] * len(files)
 
     def possible_files() -> list[InputFile]:
-        return list(
-            compress(files, may_match([condition], _schema_for(condition, types), ranges_of, blocks=len(files)))
-        )
+        is_possible = may_match([condition], _schema_for(condition, types), ranges_of, blocks=len(files))
+        return list(compress(files, is_possible))
 
     excluded = list(set(files).difference(possible_files()))
     probe_context = replace(context, partitioned=False, skip_record=ignore_record)
@@ -92,7 +91,7 @@ def _schema_for(condition: Expression, types: Mapping[str, pa.DataType]) -> pa.S
     return pa.schema({name: value_type(types.get(name, pa.null())) for name in columns_in(condition)})
 
 
-def _accepts(condition: Expression, types: Mapping[str, pa.DataType]) -> bool:
+def _is_well_typed(condition: Expression, types: Mapping[str, pa.DataType]) -> bool:
     columns = {field.name: pa.nulls(0, field.type) for field in _schema_for(condition, types)}
     try:
         Evaluator([condition]).evaluate(batch_of(columns, 0))

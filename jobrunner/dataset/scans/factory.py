@@ -39,11 +39,11 @@ def open_scan(
     incremental: IncrementalOptions | None = None,
     expected: ExpectedColumns | None = None,
     hints: Sequence[Expression] = (),
-    listed: BackgroundCall[Listing] | None = None,
+    pending_listing: BackgroundCall[Listing] | None = None,
 ) -> Scan | None:
     """Return the scan of a source, or None if its format has no known columns. `settings` is the run option.
 
-    With `incremental`, only its files are opened. `listed` is the result of `begin_listing`.
+    With `incremental`, only its files are opened. `pending_listing` is the result of `begin_listing`.
     Partitions that the `hints` rule out may stay unopened, and are then never read.
     Raises UnreadableSourceError, and SpecError if the files of the source disagree about the type of a column.
     """
@@ -59,16 +59,16 @@ def open_scan(
     expected = expected or ExpectedColumns()
     if source.incremental and isinstance(format, ColumnOptions):
         expected = replace(expected, optional=expected.optional.union(format.types))
-    section = replace(run_settings.input, bad_records=source.on_error or run_settings.input.bad_records)
-    context = replace(local_context(section), _expected=expected)
+    input_settings = replace(run_settings.input, bad_records=source.on_error or run_settings.input.bad_records)
+    context = replace(local_context(input_settings), _expected=expected)
     if isinstance(format, FileInputFormat) and incremental is not None:
         if not any(file.bytes for file in incremental.files):
             return None
         require_extras([format])
         return files.open_files(urls, format, Listing(tuple(incremental.files)), context, hints=())
     if isinstance(format, FileInputFormat):
-        listed = listed or begin_listing(source, run_settings)
-        return files.open_files(urls, format, listed.result(), context, hints)
+        pending_listing = pending_listing or begin_listing(source, run_settings)
+        return files.open_files(urls, format, pending_listing.result(), context, hints)
     if is_table(format):
         from jobrunner.dataset.scans.lakehouse import open_tables
 
@@ -77,12 +77,12 @@ def open_scan(
     if type(format) is Database:
         from jobrunner.dataset.scans.database import open_database
 
-        return open_database(urls or format._own_urls, format)
-    return splits.open_splits(urls, format, section)
+        return open_database(urls or format._default_urls, format)
+    return splits.open_splits(urls, format, input_settings)
 
 
 def begin_listing(source: Input, settings: Settings | Mapping[str, object] | None) -> BackgroundCall[Listing]:
-    """Return the listing of a source. A remote listing starts now, in parallel with other listings and imports."""
+    """Return a future for a source's file list. A remote listing may start now, in the background."""
     from jobrunner.client.submission.input_check import check_directories
 
     def list_files() -> Listing:
@@ -114,10 +114,11 @@ def may_know_columns(format: InputFormat) -> bool:
     """Return False if a format never has a schema, so that planning need not list its files."""
     if is_table(format) or type(format) is Database:
         return True
-    owner = next(base for base in type(format).__mro__ if "table_schema" in vars(base))
-    if owner is InputFormat:
+    defining_class = next(base for base in type(format).__mro__ if "table_schema" in vars(base))
+    if defining_class is InputFormat:
         return False
     if type(format) is JsonLines:
         return format._has_schema
-    is_inherited = owner.__module__.startswith("jobrunner.") and not type(format).__module__.startswith("jobrunner.")
+    is_user_format = not type(format).__module__.startswith("jobrunner.")
+    is_inherited = is_user_format and defining_class.__module__.startswith("jobrunner.")
     return not is_inherited  # A user's subclass may produce records that do not match the inherited schema.

@@ -32,7 +32,7 @@ from jobrunner.data.formats.tabular.avro import Avro
 from jobrunner.data.formats.tabular.columnar import ColumnFormat
 from jobrunner.data.formats.tabular.parquet import Parquet
 from jobrunner.data.formats.tabular.value_ranges import UNKNOWN, ValueRange, bounds_of, constant_range, has_bounds
-from jobrunner.data.formats.tabular.widening import united_schema
+from jobrunner.data.formats.tabular.widening import unified_schema
 from jobrunner.data.formats.textual.csv import Csv
 from jobrunner.data.storage.compression import BadCompression
 from jobrunner.data.storage.filesystem import InputChanged
@@ -105,7 +105,7 @@ def _declared_schema(urls: Sequence[str]) -> pa.Schema | None:
                 schemas.append((url, load_schema(option)))
     if not schemas:
         return None
-    return united_schema(schemas)
+    return unified_schema(schemas)
 
 
 def directory_type(strings: pa.Array) -> pa.DataType:
@@ -120,8 +120,6 @@ def directory_type(strings: pa.Array) -> pa.DataType:
 
 
 class _SelectedFile(msgspec.Struct, frozen=True):
-    """A file that must be read."""
-
     file: InputFile
     groups: Sequence[int] = ()  # The row groups to read, if it is Parquet.
     spans: tuple[tuple[int, int], ...] = ()  # The byte ranges of those groups, or empty if the whole file is read.
@@ -141,9 +139,9 @@ class _FileScan(Scan):
             raise EmptySourceError(f"input: {shown_url(urls[0])} has no data")
         names = dict.fromkeys(name for file in self._files for name in format.partition_columns(file))
         self._declared: dict[str, pa.DataType] = {}
-        selected = []
+        selected_names = []
         if isinstance(format, ColumnFormat | ColumnOptions):
-            selected = list(format.columns)
+            selected_names = list(format.columns)
         if isinstance(format, ColumnOptions):
             self._declared = {name: value_texts.named_type(type_name) for name, type_name in format.types.items()}
             if format._hints.path_column in stored.names:
@@ -151,18 +149,18 @@ class _FileScan(Scan):
             if format._hints.path_column:
                 names[format._hints.path_column] = None
                 self._declared[format._hints.path_column] = pa.string()
-                if selected:
-                    selected.append(format._hints.path_column)
+                if selected_names:
+                    selected_names.append(format._hints.path_column)
         fields = {field.name: field.type for field in plain_schema(stored)}
         self._partitions = {name: self._partition_values(name) for name in names if name not in fields}
         fields |= {name: values.type for name, values in self._partitions.items()}
         optional = context._expected.optional
-        absent = [name for name in selected or sorted(optional.union(self._declared)) if name not in fields]
+        absent = [name for name in selected_names or sorted(optional.union(self._declared)) if name not in fields]
         if missing := [name for name in absent if name not in optional]:
             raise UnreadableSourceError(f"input: no file of {shown_url(urls[0])} has the column {', '.join(missing)}")
         warn_of_absent(urls[0], absent)
         fields |= {name: self._declared.get(name, pa.null()) for name in absent}
-        self.schema = pa.schema({name: fields[name] for name in selected or fields})
+        self.schema = pa.schema({name: fields[name] for name in selected_names or fields})
         self.metadata = metadata_of(stored)
 
     def _partition_values(self, name: str) -> pa.Array:
@@ -175,7 +173,7 @@ class _FileScan(Scan):
         if name in self._declared:
             data_type = self._declared[name]
         elif recorded_types:
-            data_type = united_schema(recorded_types).field(name).type
+            data_type = unified_schema(recorded_types).field(name).type
         elif isinstance(self._format, Csv) and self._format.infer_types is False:
             data_type = pa.string()
         else:
@@ -191,14 +189,16 @@ class _FileScan(Scan):
     def narrow(self, columns: Sequence[str], filters: Sequence[Expression]) -> PrunedSource:
         schema = pa.schema(map(self.schema.field, columns))
         stored = pa.schema([field for field in schema if field.name not in self._partitions])
-        chosen = self._choose(filters)
+        chosen = self._select_files(filters)
         reader = self._format.with_columns(stored)
         assert isinstance(reader, FileInputFormat)
         listing = Listing(
             tuple(replace(selected.file, spans=selected.spans) for selected in chosen), warnings=self._warnings
         )
         path_columns = tuple(name for name in columns if name in self._partitions)
-        format = NarrowedFiles(reader, bytes(schema.serialize()), path_columns, listing, self._work(chosen, columns))
+        format = NarrowedFiles(
+            reader, bytes(schema.serialize()), path_columns, listing, self._estimate_work(chosen, columns)
+        )
         return PrunedSource(
             Input(tuple(self._urls), format),
             context=self._context,
@@ -209,7 +209,7 @@ class _FileScan(Scan):
             is_cheap_to_repeat=isinstance(self._format, ColumnFormat) and not isinstance(self._format, Avro),
         )
 
-    def _choose(self, filters: Sequence[Expression]) -> list[_SelectedFile]:
+    def _select_files(self, filters: Sequence[Expression]) -> list[_SelectedFile]:
         is_kept = may_match(filters, self.schema, self._file_ranges, blocks=len(self._files))
         return list(map(_SelectedFile, compress(self._files, is_kept)))
 
@@ -218,7 +218,7 @@ class _FileScan(Scan):
             return [UNKNOWN] * len(self._files)
         return list(map(constant_range, bounds_of(self._partitions[name].cast(data_type))))
 
-    def _work(self, chosen: Sequence[_SelectedFile], columns: Sequence[str]) -> ScanWork | None:
+    def _estimate_work(self, chosen: Sequence[_SelectedFile], columns: Sequence[str]) -> ScanWork | None:
         return None
 
     def _measure(self, chosen: Sequence[_SelectedFile], schema: pa.Schema) -> TableSize | None:
@@ -251,7 +251,7 @@ class _ParquetScan(_FileScan):
         if not self._open_matching(urls, format, files, context, hints):
             self._footers.load(files)
         self.unopened_files = len(files) - len(self._footers.groups)
-        super().__init__(urls, format, listing, context, self._footers.united_schema())
+        super().__init__(urls, format, listing, context, self._footers.unified_schema())
 
     def _open_matching(
         self,
@@ -273,11 +273,11 @@ class _ParquetScan(_FileScan):
         strict = replace(context, _expected=replace(context._expected, optional=frozenset()))
         try:
             path_scan = _FileScan(urls, Parquet(types=declared), Listing(tuple(files)), strict, stored=pa.schema([]))
-            chosen = [choice.file for choice in path_scan._choose(conditions)]
+            chosen = [choice.file for choice in path_scan._select_files(conditions)]
         except SpecError:  # The files may store a column with a partition column's name and another type.
             return False
         self._footers.load(chosen)
-        stored = self._footers.united_schema()
+        stored = self._footers.unified_schema()
         # A file's own column takes precedence over its directory.
         is_shadowed = any(name in stored.names for condition in conditions for name in columns_in(condition))
         has_declared = names.union(stored.names).issuperset([*format.columns, *format.types])
@@ -293,27 +293,27 @@ class _ParquetScan(_FileScan):
         return [self._stored_range(file, name, data_type) for file in self._files]
 
     def _stored_range(self, file: InputFile, name: str, data_type: pa.DataType) -> ValueRange:
-        """Return a column's range without using statistics. Some writers put a partition column in the files too."""
+        """Return a column's range without using statistics: unknown if the file or its path may have the column."""
         if file not in self._footers.groups or self._footers.has_column(file, name) or name in file_columns(file):
             return UNKNOWN
-        return constant_range(None)
+        return constant_range(None)  # The file lacks the column, so all its values are null.
 
-    def _choose(self, filters: Sequence[Expression]) -> list[_SelectedFile]:
-        files = [selected.file for selected in super()._choose(filters) if selected.file in self._footers.groups]
+    def _select_files(self, filters: Sequence[Expression]) -> list[_SelectedFile]:
+        files = [selected.file for selected in super()._select_files(filters) if selected.file in self._footers.groups]
         names = {name for condition in filters for name in columns_in(condition)}
         if names <= self._partitions.keys():
             return [_SelectedFile(file, range(self._footers.groups[file])) for file in files]
         file_ranges = {name: self._file_ranges(name, value_type(self.schema.field(name).type)) for name in names}
         chosen = []
         for start in range(0, len(files), _FOOTERS_MAX):
-            chosen += self._choose_groups(files[start : start + _FOOTERS_MAX], filters, file_ranges)
+            chosen += self._select_row_groups(files[start : start + _FOOTERS_MAX], filters, file_ranges)
         return chosen
 
-    def _choose_groups(
+    def _select_row_groups(
         self, files: Sequence[InputFile], filters: Sequence[Expression], file_ranges: dict[str, list[ValueRange]]
     ) -> list[_SelectedFile]:
         """Prune row groups. `file_ranges` has the ranges of whole files, for columns without usable statistics."""
-        footers = list(self._footers.of(files))
+        footers = list(self._footers.for_files(files))
 
         def ranges_of(name: str, data_type: pa.DataType) -> list[ValueRange]:
             ranges = []
@@ -336,11 +336,11 @@ class _ParquetScan(_FileScan):
                 chosen.append(_SelectedFile(file, groups, footer.spans(groups)))
         return chosen
 
-    def _work(self, chosen: Sequence[_SelectedFile], columns: Sequence[str]) -> ScanWork | None:
+    def _estimate_work(self, chosen: Sequence[_SelectedFile], columns: Sequence[str]) -> ScanWork | None:
         if not chosen:
             return None
         largest = max(chosen, key=lambda selected: selected.file.bytes)
-        (footer,) = self._footers.of([largest.file])
+        (footer,) = self._footers.for_files([largest.file])
         wanted_bytes = sum(replace(selected.file, spans=selected.spans).wanted_bytes for selected in chosen)
         return ScanWork(
             share=footer.stored_share(columns),
@@ -352,7 +352,9 @@ class _ParquetScan(_FileScan):
     def _stored_size(self, chosen: Sequence[_SelectedFile], stored: pa.Schema) -> TableSize:
         rows = 0
         size = 0
-        for selected, footer in zip(chosen, self._footers.of([selected.file for selected in chosen]), strict=True):
+        for selected, footer in zip(
+            chosen, self._footers.for_files([selected.file for selected in chosen]), strict=True
+        ):
             file_rows = sum(footer.groups[number].num_rows for number in selected.groups)
             missing = [name for name in stored.names if not self._footers.has_column(selected.file, name)]
             rows += file_rows

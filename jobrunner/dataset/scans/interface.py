@@ -45,7 +45,7 @@ class EmptySourceError(UnreadableSourceError):
 class PrunedSource(msgspec.Struct, frozen=True, dict=True):
     """A source that is narrowed to some columns, and skips filtered rows where possible.
 
-    input:              Gives batches with exactly these columns.
+    input:              The input for a stage. Its batches have exactly the selected columns.
     context:            The context with which this process reads it.
     measure:            Computes `size`.
     files:              The number of files that are read.
@@ -90,7 +90,7 @@ class Scan:
     unopened_files = 0  # Files that the hints of `open_scan` have ruled out. The schema may lack some of their columns.
 
     def narrow(self, columns: Sequence[str], filters: Sequence[Expression]) -> PrunedSource:
-        """Return the input with these columns, in this order. It may lack rows for which some filter is not true."""
+        """Return the input with these columns, in this order. It may skip rows that do not pass all `filters`."""
         raise NotImplementedError
 
 

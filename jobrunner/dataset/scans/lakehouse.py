@@ -25,7 +25,7 @@ from jobrunner.data.formats.lakehouse.table import TableAddress, table_errors
 from jobrunner.data.formats.projection import NarrowedSplits
 from jobrunner.data.formats.tabular.parquet_footers import Footer
 from jobrunner.data.formats.tabular.value_ranges import UNKNOWN, ValueRange
-from jobrunner.data.formats.tabular.widening import united_schema
+from jobrunner.data.formats.tabular.widening import unified_schema
 from jobrunner.data.storage.filesystem import InputChanged
 from jobrunner.dataset.expressions.tree import Expression, columns_in
 from jobrunner.dataset.scans.interface import CONSTANT_BYTES, PrunedSource, Scan, UnreadableSourceError
@@ -57,16 +57,16 @@ class _TableVersion:
         self._footers: dict[str, Footer | None] = {}
         self._ranges: dict[str, dict[str, ValueRange]] = {}  # By column and URL.
 
-    def choose(self, filters: Sequence[Expression], schema: pa.Schema) -> list[ScanFile]:
+    def select_files(self, filters: Sequence[Expression], schema: pa.Schema) -> list[ScanFile]:
         """Return the files to read, with their row groups. `schema` is that of all tables together."""
         is_kept = may_match(filters, schema, self._file_ranges, blocks=len(self.scan.files))
         files = list(compress(self.scan.files, is_kept))
         names = {name for condition in filters for name in columns_in(condition)}
         candidates = [file for file in files if not names <= file.constants.keys()]
         candidates.sort(key=lambda file: file.bytes, reverse=True)
-        narrowed = self._choose_groups(candidates[:_FOOTERS_MAX], filters, schema)
-        files = [narrowed.get(file.url, file) for file in files]
-        return [file for file in files if file.groups != ()]
+        pruned_files = self._select_row_groups(candidates[:_FOOTERS_MAX], filters, schema)
+        files = [pruned_files.get(file.url, file) for file in files]
+        return [file for file in files if file.groups != ()]  # () means that every row group is ruled out.
 
     def _file_ranges(self, name: str, data_type: pa.DataType) -> list[ValueRange]:
         ranges = self._recorded_ranges(name, data_type)
@@ -81,7 +81,7 @@ class _TableVersion:
                 self._ranges[name] = self.snapshot.value_ranges(self.scan.stored_schema.field(name), self.scan.files)
         return self._ranges[name]
 
-    def _choose_groups(
+    def _select_row_groups(
         self, files: Sequence[ScanFile], filters: Sequence[Expression], schema: pa.Schema
     ) -> dict[str, ScanFile]:
         """Return the files in which some row groups are skipped, by URL."""
@@ -100,14 +100,14 @@ class _TableVersion:
 
         blocks = sum(len(footer.groups) for _, footer in footers)
         is_kept = iter(may_match(filters, schema, ranges_of, blocks=blocks))
-        narrowed = {}
+        pruned_files = {}
         for file, footer in footers:
             count = len(footer.groups)
             groups = tuple(compress(range(count), list(islice(is_kept, count))))
             if len(groups) < count:
                 size = sum(end - start for start, end in footer.spans(groups))
-                narrowed[file.url] = replace(file, groups=groups, bytes=size, whole_bytes=file.bytes)
-        return narrowed
+                pruned_files[file.url] = replace(file, groups=groups, bytes=size, whole_bytes=file.bytes)
+        return pruned_files
 
     def footers(self, files: Sequence[ScanFile]) -> list[Footer | None]:
         """Return each file's footer, or None if it is unreadable. The task that reads the file reports the error."""
@@ -124,7 +124,7 @@ class _TableVersion:
         except ValueError:  # The task that reads the file reports the error.
             return []
 
-    def work(self, files: Sequence[ScanFile], columns: Sequence[str]) -> ScanWork:
+    def estimate_work(self, files: Sequence[ScanFile], columns: Sequence[str]) -> ScanWork:
         """Estimate the work of reading the columns, from the footer of the largest file."""
         largest = max(files, key=lambda file: file.bytes)
         (footer,) = self.footers([largest])
@@ -151,7 +151,7 @@ class _LakehouseScan(Scan):
     def __init__(
         self, urls: Sequence[str], format: LakehouseFormat, context: ReadContext, tables: Sequence[_TableVersion]
     ) -> None:
-        self.schema = united_schema((table.address.name, table.schema) for table in tables)
+        self.schema = unified_schema((table.address.name, table.schema) for table in tables)
         self.metadata = metadata_of(self.schema)
         self._urls = tuple(urls)
         self._format = format
@@ -160,8 +160,8 @@ class _LakehouseScan(Scan):
 
     def narrow(self, columns: Sequence[str], filters: Sequence[Expression]) -> PrunedSource:
         schema = pa.schema(map(self.schema.field, columns))
-        chosen = {table: table.choose(filters, self.schema) for table in self._tables}
-        unpinned = [table.snapshot for table in self._tables if self._format._pinned is None]
+        chosen = {table: table.select_files(filters, self.schema) for table in self._tables}
+        unpinned = [table.snapshot for table in self._tables if self._format._pinned_version is None]
         format = NarrowedSplits(self._format, bytes(schema.serialize()), partial(_splits, columns, chosen), unpinned)
         files = sum(map(len, chosen.values()))
         return PrunedSource(
@@ -182,10 +182,10 @@ def _splits(
         fields = [field for field in table.scan.stored_schema if field.name in columns]
         scan = snapshots.make_scan(fields, files)
         name = f"version {table.snapshot.version}"
-        tasks = -(-context.tasks // len(chosen))
+        tasks = -(-context.tasks // len(chosen))  # Rounded up.
         cuts_groups = tasks > 0
         if not tasks and files and context._scan_tasks is not None:
-            work = table.work(files, columns)
+            work = table.estimate_work(files, columns)
             tasks = context._scan_tasks(sum(file.bytes for file in files), work)
             cuts_groups = tasks > work.groups
         yield from snapshots.plan_splits(scan, name, context, tasks, cuts_groups=cuts_groups)

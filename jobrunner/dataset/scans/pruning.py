@@ -98,7 +98,7 @@ class _RangeEvaluator:
             return of_part(condition.operands[0]).negated()
         if functions_in(condition):
             return self._unknown
-        is_exact = np.ones(self._blocks, bool)
+        is_exact = np.ones(self._blocks, bool)  # The blocks in which each column has only one value.
         for name in columns_in(condition):
             is_exact &= self._bounds(name).is_constant
         if not is_exact.any():
@@ -156,9 +156,9 @@ class _RangeEvaluator:
         return _Outcomes(true=~(at_low.false & at_high.false), false=may_be_false)
 
     def _may_equal(self, left: Expression, right: Expression) -> Mask:
-        return self._may_be_ordered(left, right) & self._may_be_ordered(right, left)
+        return self._may_be_at_most(left, right) & self._may_be_at_most(right, left)
 
-    def _may_be_ordered(self, smaller: Expression, larger: Expression) -> Mask:
+    def _may_be_at_most(self, smaller: Expression, larger: Expression) -> Mask:
         """Return the blocks in which `smaller <= larger` may be true. One of the two is constant."""
         comparison = Call("<=", (smaller, larger))
         bounds = self._bounds(columns_in(comparison)[0])
@@ -178,16 +178,16 @@ class _RangeEvaluator:
         if set(map(type, values)) not in ({int}, {str}):
             return self._unknown
         ordered = sorted(values)  # type: ignore[type-var]
-        may_be_true = self._may_be_ordered(Literal(ordered[0]), subject)
-        may_be_true &= self._may_be_ordered(subject, Literal(ordered[-1]))
+        may_be_true = self._may_be_at_most(Literal(ordered[0]), subject)
+        may_be_true &= self._may_be_at_most(subject, Literal(ordered[-1]))
         return _Outcomes(true=may_be_true, false=self._unknown.false)
 
     def _test_starts_with(self, condition: Call, bounds: _Bounds) -> _Outcomes:
-        """Strings that share a prefix sort consecutively, starting at the prefix itself."""
+        """Test a prefix as a range: strings that share a prefix sort consecutively, starting at the prefix itself."""
         subject = condition.operands[0]
         prefix = Literal(condition.options["prefix"])
-        starts_early_enough = self._may_be_ordered(subject, prefix) | ~self._evaluate_at(condition, bounds.low).false
-        return _Outcomes(true=starts_early_enough & self._may_be_ordered(prefix, subject), false=self._unknown.false)
+        starts_early_enough = self._may_be_at_most(subject, prefix) | ~self._evaluate_at(condition, bounds.low).false
+        return _Outcomes(true=starts_early_enough & self._may_be_at_most(prefix, subject), false=self._unknown.false)
 
     def _bounds(self, name: str) -> _Bounds:
         if name not in self._bounds_by_name:
@@ -206,7 +206,7 @@ class _RangeEvaluator:
         return _Outcomes(true=outcomes.true & is_known, false=outcomes.false & is_known)
 
     def _evaluate(self, condition: Expression, columns: Sequence[pa.Array]) -> _Outcomes | None:
-        """Evaluate a condition, or return None if it raises. The job then fails too if such a row reaches it."""
+        """Evaluate a condition, or return None if it raises. The filter itself reports errors for actual rows."""
         schema = pa.schema([(name, column.type) for name, column in zip(columns_in(condition), columns, strict=True)])
         try:
             (result,) = Evaluator([condition]).evaluate(batch_of(columns, self._blocks, schema))

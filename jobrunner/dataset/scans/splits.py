@@ -17,7 +17,7 @@ from jobrunner.dataset.scans.interface import PrunedSource, Scan, UnreadableSour
 from jobrunner.support.errors import BadInput
 from jobrunner.support.settings.structs import InputSection
 
-_HEAD_SPLIT_BYTES = 1 << 20  # Splits that are read in this process are kept small, because each is copied first.
+_LOCAL_SPLIT_BYTES = 1 << 20  # Splits that are read in this process are kept small, because each is copied first.
 
 
 def open_splits(urls: Sequence[str], format: InputFormat, section: InputSection) -> Scan | None:
@@ -46,6 +46,6 @@ class _SplitScan(Scan):
         format = NarrowedSplits(narrowed, bytes(schema.serialize()), partial(narrowed.splits, self._urls))
         return PrunedSource(
             Input(self._urls, format),
-            context=replace(self._context, split_bytes=_HEAD_SPLIT_BYTES),
+            context=replace(self._context, split_bytes=_LOCAL_SPLIT_BYTES),
             measure=partial(self._format._table_size, (), schema, self._context),
         )

@@ -34,7 +34,7 @@ from jobrunner.data.columns.types import value_type
 from jobrunner.dataset.expressions.arrays import both_valid
 from jobrunner.dataset.expressions.evaluation import to_float64
 from jobrunner.dataset.operators import OnBatches, Operator
-from jobrunner.dataset.plan import HIDDEN
+from jobrunner.dataset.plan import HIDDEN_PREFIX
 from jobrunner.dataset.tables import folding
 from jobrunner.dataset.tables.batches import (
     Columns,
@@ -46,15 +46,15 @@ from jobrunner.dataset.tables.batches import (
     list_items,
     nulls_of,
     open_spool,
-    selected,
+    select_columns,
     take,
     where,
     with_columns,
 )
 from jobrunner.dataset.tables.columns import shown_row
-from jobrunner.dataset.tables.exchange import LEVELS_MAX, Edges, bucket_count, spill_buckets
+from jobrunner.dataset.tables.exchange import LEVELS_MAX, EdgeBatches, bucket_count, spill_buckets
 from jobrunner.dataset.tables.keys import Codes, Groups, SortKey, comparable, float_values, groups_of
-from jobrunner.dataset.tables.sorting import group_pieces, sorted_batches
+from jobrunner.dataset.tables.sorting import sorted_batches, with_group_starts
 from jobrunner.engine.functions import reducers
 from jobrunner.engine.functions.context import StoredBatches, task
 from jobrunner.support.errors import Fatal
@@ -78,7 +78,7 @@ class StateColumn(msgspec.Struct, frozen=True):
     @property
     def name(self) -> str:
         """The name of the column. Reducers that need the same state share it."""
-        return f"{HIDDEN}{self.fold}({self.source!r}, {self.argument})"
+        return f"{HIDDEN_PREFIX}{self.fold}({self.source!r}, {self.argument})"
 
     @property
     def values_name(self) -> str:
@@ -93,12 +93,12 @@ class StateColumn(msgspec.Struct, frozen=True):
         if self.fold == "count":
             return folding.count(column, groups)
         if self.fold == "list":
-            return folding.listed(column, groups)
+            return folding.collect_lists(column, groups)
         if self.fold == "top":
-            return folding.largest(column, Codes(groups.ids, len(groups.first_rows)), int(self.argument))
+            return folding.top_k(column, Codes(groups.ids, len(groups.first_rows)), int(self.argument))
         if self.fold == "moments":
             return folding.moments(_as_floats(column), groups)
-        if self.fold == "distinct":
+        if self.fold == "distinct":  # The reduce task computes the count from the values.
             return pa.nulls(len(groups.first_rows), self.type)
         if self.fold == "quantile":  # NaN is the result for a group that has only NaNs.
             column = folding.only_nans(_as_floats(column))
@@ -112,11 +112,11 @@ class StateColumn(msgspec.Struct, frozen=True):
             return folding.joined_lists(states, groups)
         if self.fold == "top":
             items, rows = list_items(states)
-            return folding.largest(items, Codes(groups.ids[rows], len(groups.first_rows)), int(self.argument))
+            return folding.top_k(items, Codes(groups.ids[rows], len(groups.first_rows)), int(self.argument))
         if self.fold == "moments":
             return folding.moments(states, groups)
         if self.fold in ("min", "max", "quantile"):
-            return folding.extreme(states, groups, is_largest=self.fold == "max")
+            return folding.min_or_max(states, groups, is_largest=self.fold == "max")
         return folding.total(states, groups, self.type)
 
 
@@ -137,7 +137,7 @@ class ResultColumn(msgspec.Struct, frozen=True):
         return self.state, self.count
 
 
-def reducing(
+def plan_reducer(
     reducer: reducers.Reducer, *, source: str | None, source_type: pa.DataType, result: pa.Field
 ) -> ResultColumn:
     """Return how to compute a reducer of the column `source`."""
@@ -149,7 +149,7 @@ def reducing(
         reducers.Collect: "list",
         reducers.Distinct: "distinct",
     }
-    if pa.types.is_null(result.type):
+    if pa.types.is_null(result.type):  # All values are null, so the first one is the result.
         reducer = reducers.First()
     match reducer:
         case reducers.Sum() | reducers.Mean():
@@ -179,7 +179,7 @@ class GroupingSpec(msgspec.Struct, frozen=True):
         """Fold input rows. With `are_distinct`, skip grouping, and turn each row into its own partial result."""
         if not self.states:
             return rows if are_distinct else self.merge(rows)
-        keys = selected(rows, self.keys)
+        keys = select_columns(rows, self.keys)
         if are_distinct:
             groups = Groups(np.arange(len(rows)), np.arange(len(rows)))
         else:
@@ -194,12 +194,12 @@ class GroupingSpec(msgspec.Struct, frozen=True):
             return partials
         states = {state.name: state.merge(partials.column(state.name), groups) for state in self.states}
         others = [name for name in partials.schema.names if name not in states]
-        return with_columns(take(selected(partials, others), groups.first_rows), states)
+        return with_columns(take(select_columns(partials, others), groups.first_rows), states)
 
     def value_states(self) -> list[StateColumn]:
         return [state for state in self.states if state.fold in ("distinct", "quantile")]
 
-    def of_values(self, state: StateColumn) -> "GroupingSpec":
+    def value_grouping(self, state: StateColumn) -> "GroupingSpec":
         """Return the grouping that removes the duplicates among the values of a distinct count."""
         return GroupingSpec((*self.keys, state.values_name))
 
@@ -251,7 +251,7 @@ class _PartialsBuffer:
         elif self._bytes > self._bytes_max:
             (folded,) = self.drain()
             self._add_partials(folded)
-            if self._bytes > self._bytes_max // 2:
+            if self._bytes > self._bytes_max // 2:  # Folding again has freed too little memory.
                 yield from self.drain()
 
     def _fold_input(self) -> None:
@@ -286,7 +286,7 @@ class FoldRows(OnBatches, frozen=True):
         bytes_max = task().buffer_bytes // (2 + len(value_states))
         combiner = _PartialsBuffer(self.grouping, bytes_max=bytes_max)
         value_combiners = {
-            state.name: _PartialsBuffer(self.grouping.of_values(state), bytes_max=bytes_max)
+            state.name: _PartialsBuffer(self.grouping.value_grouping(state), bytes_max=bytes_max)
             for state in value_states
             if state.fold == "distinct"
         }
@@ -306,12 +306,12 @@ class FoldRows(OnBatches, frozen=True):
         column = rows.column(state.source)
         if state.fold == "quantile":
             floats = _as_floats(column)
-            numbers = float_values(floats) + 0.0
+            numbers = float_values(floats) + 0.0  # Adding 0.0 turns -0.0 into 0.0.
             is_number = both_valid(~np.isnan(numbers), validity(floats), len(floats))
             column = array_of(numbers, pa.float64(), is_number)
         else:
             column = comparable(column)
-        values = with_columns(selected(rows, self.grouping.keys), {state.values_name: column})
+        values = with_columns(select_columns(rows, self.grouping.keys), {state.values_name: column})
         valid = validity(column)
         if valid is None:
             return values
@@ -324,7 +324,7 @@ class FoldRows(OnBatches, frozen=True):
 def _merge_partials(
     partials: Iterable[pa.RecordBatch], grouping: GroupingSpec, source: StoredBatches, level: int = 0
 ) -> Iterator[pa.RecordBatch]:
-    """Fold partial results, and yield each group once. `source` is used only as an upper bound on their size."""
+    """Fold partial results, and yield each group once. `source` is not read; its size is a bound on theirs."""
     bytes_max = task().buffer_bytes // 2
     if fits_in_memory(source):
         bytes_max = max(bytes_max, 2 * source.bytes)
@@ -349,7 +349,7 @@ class MergeGroups(Operator, frozen=True):
     gives = "batches"
 
     def run(self, items: Iterator[StoredBatches]) -> Iterator[pa.RecordBatch]:
-        stored = Edges(list(items))
+        stored = EdgeBatches(list(items))
         value_states = self.grouping.value_states()
         value_names = {state.values_name for state in value_states}
         # The ordinary partial results come first, so that they provide the first row of each group.
@@ -363,7 +363,7 @@ class MergeGroups(Operator, frozen=True):
         if is_empty and not self.grouping.keys and self.results:
             yield self._result_rows(self._with_other_states(batch_of({}, 1), {}))
 
-    def _from_values(self, stored: Edges, state: StateColumn) -> Iterator[pa.RecordBatch]:
+    def _from_values(self, stored: EdgeBatches, state: StateColumn) -> Iterator[pa.RecordBatch]:
         """Yield partial results in which only `state` is not null."""
         keys = self.grouping.keys
         values = (batch for batch in stored if state.values_name in batch.schema.names)
@@ -371,9 +371,9 @@ class MergeGroups(Operator, frozen=True):
             for group_keys, quantiles in _quantiles(values, keys, state):
                 yield self._with_other_states(group_keys, {state.name: number_column(quantiles)})
             return
-        for distinct in _merge_partials(values, self.grouping.of_values(state), stored):
+        for distinct in _merge_partials(values, self.grouping.value_grouping(state), stored):
             groups = groups_of(distinct, keys)
-            group_keys = take(selected(distinct, keys), groups.first_rows)
+            group_keys = take(select_columns(distinct, keys), groups.first_rows)
             yield self._with_other_states(group_keys, {state.name: folding.count(None, groups)})
 
     def _with_other_states(self, keys: pa.RecordBatch, known_states: Columns) -> pa.RecordBatch:
@@ -383,7 +383,7 @@ class MergeGroups(Operator, frozen=True):
     def _result_rows(self, groups: pa.RecordBatch) -> pa.RecordBatch:
         if not self.results:
             return groups
-        keys = selected(groups, self.grouping.keys)
+        keys = select_columns(groups, self.grouping.keys)
         columns = columns_of(keys)
         for result in self.results:
             try:
@@ -403,13 +403,13 @@ def _result_column(result: ResultColumn, groups: pa.RecordBatch) -> pa.Array:
     if result.count is not None:
         counts = integers_of(groups.column(result.count.name))
         if result.unit:
-            return folding.mean_durations(states, counts, unit=result.unit, kind=result.type)
+            return folding.mean_durations(states, counts, unit=result.unit, data_type=result.type)
         means = float_values(_as_floats(states)) / np.maximum(counts, 1)
         return array_of(means, pa.float64(), counts > 0)
     if result.state.fold in ("count", "distinct"):
         return number_column(integers_of(states))
     if result.state.fold == "sum":
-        return folding.narrowed(states, result.type)
+        return folding.cast_sums(states, result.type)
     if result.state.fold == "moments":
         sizes, _, _, squares = map(float_values, states.flatten())
         return array_of(np.sqrt(squares / np.maximum(sizes - 1, 1)), pa.float64(), sizes > 1)
@@ -424,10 +424,9 @@ def _result_column(result: ResultColumn, groups: pa.RecordBatch) -> pa.Array:
 def _quantiles(
     values: Iterable[pa.RecordBatch], keys: Sequence[str], state: StateColumn
 ) -> Iterator[tuple[pa.RecordBatch, Floats]]:
-    """Yield the keys of groups, with their quantiles."""
     in_order = sorted_batches(values, [SortKey(name) for name in (*keys, state.values_name)])
-    open_group: _LongGroup | None = None
-    for batch, starts in group_pieces(in_order, keys):
+    open_group: _OpenGroup | None = None
+    for batch, starts in with_group_starts(in_order, keys):
         if not starts:
             assert open_group is not None
             open_group.add(batch)
@@ -437,15 +436,15 @@ def _quantiles(
             yield open_group.result()
         bounds = np.array(starts)
         numbers = numbers_of(batch.column(state.values_name))
-        low_rows, high_rows, weights = _neighbors(np.diff(bounds), state.argument)
+        low_rows, high_rows, weights = _interpolation_rows(np.diff(bounds), state.argument)
         quantiles = _interpolate(numbers[bounds[:-1] + low_rows], numbers[bounds[:-1] + high_rows], weights)
-        yield take(selected(batch, keys), bounds[:-1]), quantiles
-        open_group = _LongGroup(batch.slice(starts[-1]), keys, state)
+        yield take(select_columns(batch, keys), bounds[:-1]), quantiles
+        open_group = _OpenGroup(batch.slice(starts[-1]), keys, state)
     if open_group is not None:
         yield open_group.result()
 
 
-class _LongGroup:
+class _OpenGroup:
     """The sorted values of a group that may continue in later batches. The values from those batches are spilled."""
 
     def __init__(self, start: pa.RecordBatch, keys: Sequence[str], state: StateColumn) -> None:
@@ -457,13 +456,13 @@ class _LongGroup:
 
     def add(self, batch: pa.RecordBatch) -> None:
         if len(batch):
-            self._rest.append(selected(batch, [self._state.values_name]))
+            self._rest.append(select_columns(batch, [self._state.values_name]))
             self._rows += len(batch)
 
     def result(self) -> tuple[pa.RecordBatch, Floats]:
-        low_rows, high_rows, weights = _neighbors(np.array([self._rows]), self._state.argument)
+        low_rows, high_rows, weights = _interpolation_rows(np.array([self._rows]), self._state.argument)
         quantiles = _interpolate(self._value_at(low_rows[0]), self._value_at(high_rows[0]), weights)
-        return selected(self._start, self._keys).slice(0, 1), quantiles
+        return select_columns(self._start, self._keys).slice(0, 1), quantiles
 
     def _value_at(self, row: int) -> Floats:
         for batch in chain([self._start], self._rest):
@@ -473,7 +472,7 @@ class _LongGroup:
         raise AssertionError(row)
 
 
-def _neighbors(sizes: Integers, fraction: float) -> tuple[Integers, Integers, Floats]:
+def _interpolation_rows(sizes: Integers, fraction: float) -> tuple[Integers, Integers, Floats]:
     """Return the rows just below and above each group's quantile, and the weight for interpolating between them."""
     positions = fraction * (sizes - 1)
     low_rows = positions.astype(np.int64)

@@ -18,7 +18,7 @@ from jobrunner.data.columns.arrow import (
 from jobrunner.data.columns.conversion import as_list, conform
 from jobrunner.data.columns.types import contains_type, without_dictionaries
 from jobrunner.data.formats.values.spool import TableSpool, WriterContext
-from jobrunner.dataset.origins import derived, read_ahead, sliced
+from jobrunner.dataset.origins import derived, slice_with_origin, yield_buffered
 from jobrunner.engine.functions.context import StoredBatches, task
 from jobrunner.support.system.imports import pc
 
@@ -38,7 +38,7 @@ def with_columns(batch: pa.RecordBatch, columns: Mapping[str, pa.Array]) -> pa.R
     return batch_of({**columns_of(batch), **columns}, len(batch))
 
 
-def selected(batch: pa.RecordBatch, names: Iterable[str]) -> pa.RecordBatch:
+def select_columns(batch: pa.RecordBatch, names: Iterable[str]) -> pa.RecordBatch:
     return batch_of({name: batch.column(name) for name in names}, len(batch))
 
 
@@ -67,7 +67,7 @@ def kept_rows(batch: pa.RecordBatch, mask: Mask, names: Iterable[str] | None = N
     rows = np.flatnonzero(mask)
     result = batch
     if names is not None:
-        result = selected(batch, names)
+        result = select_columns(batch, names)
     if len(rows) < len(batch):
         result = take(result, rows)
     return derived(result, batch, rows)
@@ -141,14 +141,14 @@ def piece_bytes(per_buffer: int = 8) -> int:
 
 def fits_in_memory(stored: StoredBatches) -> bool:
     """Return whether the task can concatenate these rows, and index or group them."""
-    peak_bytes = 3 * stored.bytes + _KERNEL_ROW_BYTES * stored.rows
+    peak_bytes = 3 * stored.bytes + _KERNEL_ROW_BYTES * stored.rows  # Allow for three copies of the rows.
     return stored.bytes <= task().buffer_bytes // 2 or peak_bytes <= task().spare_bytes
 
 
-def cut(batch: pa.RecordBatch, sizes: Integers) -> Iterator[pa.RecordBatch]:
+def slice_to_fit_memory(batch: pa.RecordBatch, sizes: Integers) -> Iterator[pa.RecordBatch]:
     """Slice a batch so that each slice can be processed in memory. `sizes` has the bytes that each row needs."""
     for piece in pieces(sizes, piece_bytes(per_buffer=2)):
-        yield from sliced(batch, piece.start, piece.stop - piece.start)
+        yield from slice_with_origin(batch, piece.start, piece.stop - piece.start)
 
 
 def take_in_pieces(batch: pa.RecordBatch, rows: Integers, bytes_max: int) -> Iterator[pa.RecordBatch]:
@@ -163,7 +163,7 @@ def chunks(batches: Iterable[pa.RecordBatch], bytes_max: int) -> Iterator[tuple[
     buffered_bytes = 0
     for batch, size in _cut_to_size(batches, bytes_max):
         if buffered and buffered_bytes + size > bytes_max:
-            yield from read_ahead((_concatenate_and_clear(buffered), False))
+            yield from yield_buffered((_concatenate_and_clear(buffered), False))
             buffered_bytes = 0
         buffered.append(batch)
         buffered_bytes += size
@@ -198,7 +198,7 @@ def full_batches(batches: Iterable[pa.RecordBatch], size: int) -> Iterator[pa.Re
         while start < len(batch):
             length = min(size - buffered_rows, len(batch) - start)
             if length == size:
-                yield from sliced(batch, start, length)
+                yield from slice_with_origin(batch, start, length)
             else:
                 buffered.append(copy_if_table(batch.slice(start, length)))
                 buffered_rows += length
@@ -214,15 +214,15 @@ def full_batches(batches: Iterable[pa.RecordBatch], size: int) -> Iterator[pa.Re
 
 def _concatenate_if_compatible(batches: list[pa.RecordBatch]) -> Iterator[pa.RecordBatch]:
     if all(batch.schema == batches[0].schema for batch in batches):
-        joined = [concatenated(batches)]
+        combined = [concatenated(batches)]
     else:  # Batches from a function may differ, because a column of only None has the null type.
         try:
             tables = [pa.Table.from_batches([batch]) for batch in batches]
-            joined = pa.concat_tables(tables, promote_options="default").combine_chunks().to_batches()
+            combined = pa.concat_tables(tables, promote_options="default").combine_chunks().to_batches()
         except pa.ArrowException:
-            joined = batches
-    for batch in joined:
-        yield from read_ahead(batch)
+            combined = batches
+    for batch in combined:
+        yield from yield_buffered(batch)
 
 
 class GrowingSlices:
@@ -236,7 +236,7 @@ class GrowingSlices:
         for batch in batches:
             start = 0
             while start < len(batch):
-                yield from sliced(batch, start, size)
+                yield from slice_with_origin(batch, start, size)
                 start += size
                 size = min(2 * size, self._rows_max)
 

@@ -30,18 +30,18 @@ from jobrunner.dataset.expressions.evaluation import Evaluator, result_type
 from jobrunner.dataset.expressions.tree import Column, Expression, columns_in
 from jobrunner.dataset.fields import FieldReader, blame
 from jobrunner.dataset.keys import as_shuffle_key, sort_encoder
-from jobrunner.dataset.origins import derived, point_at, task_cursor
-from jobrunner.dataset.plan import HIDDEN, Key, Projection
+from jobrunner.dataset.origins import blame_batch_row, derived, task_cursor
+from jobrunner.dataset.plan import HIDDEN_PREFIX, Key, Projection
 from jobrunner.dataset.records.key_reader import keyed_records
 from jobrunner.dataset.tables.batches import (
     GrowingSlices,
     columns_of,
-    cut,
     flattened,
     kept_rows,
     list_items,
     piece_bytes,
     row_bytes,
+    slice_to_fit_memory,
     take,
     with_columns,
 )
@@ -60,7 +60,7 @@ def shown_row(batch: pa.RecordBatch, row: int) -> dict[str, object]:
     """Return a row for a message. It has only the columns that the job needs."""
     shown = {}
     for name, column in columns_of(batch.slice(row, 1)).items():
-        if not name.startswith(HIDDEN):
+        if not name.startswith(HIDDEN_PREFIX):
             try:
                 (shown[name],) = python_values(column)
             except NoPythonValue:
@@ -77,7 +77,7 @@ def _evaluate(evaluator: Evaluator, batch: pa.RecordBatch) -> list[pa.Array]:
     except RowError as error:
         failure = error.__cause__ or error
         row = shown_row(batch, error.row)
-        point_at(batch, error.row, row)
+        blame_batch_row(batch, error.row, row)
     raise blame(failure, row)
 
 
@@ -92,7 +92,7 @@ def _with_missing_columns(
     for batch in filter(len, batches):
         present = dict.fromkeys(batch.schema.names)
         for name in names:
-            reader.field(present, name)
+            reader.field(present, name)  # Reports whether the column exists.
         yield with_columns(batch, {name: pa.nulls(len(batch)) for name in names if name not in present})
 
 
@@ -108,15 +108,15 @@ class ProjectColumns(operators.OnBatches, frozen=True):
         }
         evaluator = Evaluator(computed.values())
         calls_functions = bool(self.functions)
-        growing = GrowingSlices()
+        slicer = GrowingSlices()
         if calls_functions:
-            items = growing.slices(items)
+            items = slicer.slices(items)
         elif computed:
             items = operators.slices_of(items, _COMPUTED_VALUES_MAX // len(computed))
         for batch in _with_missing_columns(items, self.projection.reads, self.method):
             results = dict(zip(computed, _evaluate(evaluator, batch), strict=True))
             if calls_functions:
-                growing.note_results(results.values(), rows=len(batch))
+                slicer.note_results(results.values(), rows=len(batch))
             try:
                 outputs = self.projection.outputs(batch.schema)
             except ExpressionError as error:
@@ -146,7 +146,7 @@ class RowsWhere(operators.OnBatches, frozen=True):
                 continue
             if results.type != pa.bool_():
                 if not is_condition(results.type):
-                    raise Fatal(f"{self.method}: {no_condition(self.condition, results.type)}")
+                    raise Fatal(f"{self.method}: {not_boolean_message(self.condition, results.type)}")
                 results = results.cast(pa.bool_())
             yield from kept_rows(batch, is_true(results), self.columns)
 
@@ -155,7 +155,7 @@ def is_condition(data_type: pa.DataType) -> bool:
     return value_type(data_type) in (pa.bool_(), pa.null())
 
 
-def no_condition(expression: Expression, data_type: pa.DataType) -> str:
+def not_boolean_message(expression: Expression, data_type: pa.DataType) -> str:
     return f"{expression} has the type {data_type}, but a condition must be a boolean; write a comparison"
 
 
@@ -169,9 +169,9 @@ class ExplodeRows(operators.OnBatches, frozen=True):
             if pa.types.is_null(lists.type):
                 continue
             if not is_list(lists.type):
-                raise Fatal(f"{self.method}: {no_list(self.name, lists.type)}")
+                raise Fatal(f"{self.method}: {not_list_message(self.name, lists.type)}")
             _, lengths = flattened(lists)
-            for part in cut(batch, lengths * _ITEM_BYTES):
+            for part in slice_to_fit_memory(batch, lengths * _ITEM_BYTES):
                 yield from self._exploded(part)
 
     def _exploded(self, batch: pa.RecordBatch) -> Iterator[pa.RecordBatch]:
@@ -183,7 +183,7 @@ class ExplodeRows(operators.OnBatches, frozen=True):
             yield from derived(exploded, batch, rows[piece])
 
 
-def no_list(name: str, data_type: pa.DataType) -> str:
+def not_list_message(name: str, data_type: pa.DataType) -> str:
     return f"the column {name!r} must be a list, but it has the type {data_type}"
 
 
@@ -232,16 +232,16 @@ def _with_results(
     batches: Iterator[pa.RecordBatch], compute: Callable[[Iterator[pa.RecordBatch]], Iterator[T]]
 ) -> Iterator[tuple[pa.RecordBatch, list[T]]]:
     """Yield each batch with its results from `compute`, which produces one result per row and may read ahead."""
-    waiting: deque[pa.RecordBatch] = deque()
+    pending_batches: deque[pa.RecordBatch] = deque()
 
     def queued_batches() -> Iterator[pa.RecordBatch]:
         for batch in GrowingSlices().slices(batches):
-            waiting.append(batch)
+            pending_batches.append(batch)
             yield batch
 
     results = compute(queued_batches())
     for first_result in results:
-        batch = waiting.popleft()
+        batch = pending_batches.popleft()
         batch_results = [first_result, *islice(results, len(batch) - 1)]
         cursor = task_cursor()  # Reset the cursor, so that a later failure is not attributed to the last row.
         cursor.leave()
@@ -252,7 +252,7 @@ def _with_results(
 class _FilterMask(operators.Filter, frozen=True):
     """A filter that gives True or False for each row, instead of the rows that it keeps."""
 
-    dropped = (False,)
+    dropped = (False,)  # A row that the error policy skips is filtered out.
 
     def apply(self, call: Callable[..., object], items: Iterator[object]) -> Iterator[object]:
         for record in items:
@@ -263,7 +263,7 @@ class _FilterMask(operators.Filter, frozen=True):
                 blame(error, record)
                 raise
 
-    def awaited(self, record: object, result: object) -> Iterable[object]:
+    def items_of_concurrent_call(self, record: object, result: object) -> Iterable[object]:
         return (self.is_true(result),)
 
     def items_in(self, result: object) -> Iterable[object]:
@@ -281,9 +281,9 @@ class FilterRows(operators.OnBatches, frozen=True):
     def on_records(self) -> operators.Operator:
         return self.filter
 
-    def start(self, items: Iterator[pa.RecordBatch], closings: list[Iterator[object]]) -> Iterator[pa.RecordBatch]:
+    def start(self, items: Iterator[pa.RecordBatch], hook_calls: list[Iterator[object]]) -> Iterator[pa.RecordBatch]:
         mask_operator = _FilterMask(self.filter.function, self.filter.limits, self.filter.policy)
-        with_masks = _with_results(items, lambda batches: mask_operator.start(_unchanged_rows(batches), closings))
+        with_masks = _with_results(items, lambda batches: mask_operator.start(_unchanged_rows(batches), hook_calls))
         return chain.from_iterable(kept_rows(batch, np.array(mask)) for batch, mask in with_masks)
 
 
@@ -330,7 +330,7 @@ class EncodeColumns(operators.OnBatches, frozen=True):
     names: tuple[str, ...]
 
     def run(self, items: Iterator[pa.RecordBatch]) -> Iterator[pa.RecordBatch]:
-        for batch in chain.from_iterable(cut(item, row_bytes(item) * _ITEM_BYTES) for item in items):
+        for batch in chain.from_iterable(slice_to_fit_memory(item, row_bytes(item) * _ITEM_BYTES) for item in items):
             encoded = {}
             for name in self.names:
                 column = batch.column(name)

@@ -30,15 +30,15 @@ class DecodeText(OnBatches, frozen=True):
 
 def with_late_decoding(operators: tuple[Operator, ...], names: tuple[str, ...]) -> tuple[Operator, ...]:
     """Insert a `DecodeText` after any leading operators that accept the columns `names` in encoded form."""
-    end = 0
+    decode_at = 0
     for position, operator in enumerate(operators):
         if operator.functions or not _keeps_dictionaries(operator, set(names)):
             break
         if not isinstance(operator, ProjectColumns):
-            end = position + 1
-    if not end:
+            decode_at = position + 1
+    if not decode_at:
         return operators
-    return (*operators[:end], DecodeText(names), *operators[end:])
+    return (*operators[:decode_at], DecodeText(names), *operators[decode_at:])
 
 
 def _keeps_dictionaries(operator: Operator, names: set[str]) -> bool:

@@ -10,17 +10,17 @@ import pyarrow as pa
 
 from jobrunner.data.columns.arrow import Integers, Mask, Words, batch_of, binary_column, number_column, numbers_of
 from jobrunner.dataset.operators import OnBatches, Operator
-from jobrunner.dataset.origins import sliced
-from jobrunner.dataset.plan import HIDDEN
+from jobrunner.dataset.origins import slice_with_origin
+from jobrunner.dataset.plan import HIDDEN_PREFIX
 from jobrunner.dataset.tables.batches import SpilledBatches, chunks, open_spool, take, where, with_columns
 from jobrunner.dataset.tables.keys import Codes, row_hashes, stable_order
 from jobrunner.engine.functions.context import StoredBatches, task
 from jobrunner.engine.shuffle.kernels.partition import mix, partition_of
 
-Part = tuple[int, pa.RecordBatch]
+Part = tuple[int, pa.RecordBatch]  # A partition number, and rows for that partition.
 
 LEVELS_MAX = 3  # The maximum recursion depth when a task's input is divided into buckets.
-_SPLIT_COLUMN = f"{HIDDEN}split"
+_SPLIT_COLUMN = f"{HIDDEN_PREFIX}split"
 _BUCKETS_MAX = 64
 _BRANCH_SHIFT = 60  # A position has the branch in its top bits, then the task, and then the row.
 _TASK_SHIFT = 36
@@ -28,7 +28,7 @@ _RANDOM_BLOCK_RECORDS = 4_096
 _SPLITMIX_INCREMENT = np.uint64(0x9E3779B97F4A7C15)
 
 
-class Edges:
+class EdgeBatches:
     """The batches of several edges, one edge after the other."""
 
     def __init__(self, edges: Sequence[StoredBatches]) -> None:
@@ -40,10 +40,10 @@ class Edges:
         return chain.from_iterable(self._edges)
 
 
-def broadcast(edges: Sequence[int]) -> Edges:
+def broadcast(edges: Sequence[int]) -> EdgeBatches:
     """Return the batches of the stage's broadcast edges with these positions."""
     stages = list(task().broadcasts)
-    return Edges([task().stored_broadcasts[stages[edge]] for edge in edges])
+    return EdgeBatches([task().stored_broadcasts[stages[edge]] for edge in edges])
 
 
 class LoadBatches(Operator, frozen=True):
@@ -69,7 +69,7 @@ class StoreBatches(Partitioner, frozen=True):
 
 
 class AddSplitColumn(OnBatches, frozen=True):
-    """Like `MarkSplits`, for batches."""
+    """Add a column with the current `task().split`, so that a later stage can restore it."""
 
     def run(self, items: Iterator[pa.RecordBatch]) -> Iterator[pa.RecordBatch]:
         for batch in items:
@@ -79,7 +79,7 @@ class AddSplitColumn(OnBatches, frozen=True):
 
 
 class RemoveSplitColumn(OnBatches, frozen=True):
-    """Like `RestoreSplits`, for batches."""
+    """Remove the column of `AddSplitColumn`, and set `task().split` to its value for each run of rows."""
 
     def run(self, items: Iterator[pa.RecordBatch]) -> Iterator[pa.RecordBatch]:
         for batch in items:
@@ -91,7 +91,7 @@ class RemoveSplitColumn(OnBatches, frozen=True):
         task().split = task().whole_split
 
 
-def divided(batch: pa.RecordBatch, partitions: Codes) -> Iterator[Part]:
+def split_by_partition(batch: pa.RecordBatch, partitions: Codes) -> Iterator[Part]:
     """Split a batch by partition. Within a partition, the rows keep their order."""
     sizes = np.bincount(partitions.numbers, minlength=partitions.limit)
     nonempty_partitions = np.flatnonzero(sizes).tolist()
@@ -106,11 +106,11 @@ def divided(batch: pa.RecordBatch, partitions: Codes) -> Iterator[Part]:
 # --- by hash ---------------------------------------------------------------------------------------------------------
 
 
-def _divided_by_hash(batch: pa.RecordBatch, keys: Sequence[str], *, partitions: int, seed: int) -> Iterable[Part]:
+def _split_by_hash(batch: pa.RecordBatch, keys: Sequence[str], *, partitions: int, seed: int) -> Iterable[Part]:
     if partitions == 1:
         return [(0, batch)]
     numbers = partition_of(row_hashes(batch, keys, seed=seed), partitions)
-    return divided(batch, Codes(numbers.astype(np.int64), partitions))
+    return split_by_partition(batch, Codes(numbers.astype(np.int64), partitions))
 
 
 class ByHash(Partitioner, frozen=True):
@@ -118,7 +118,7 @@ class ByHash(Partitioner, frozen=True):
 
     def run(self, items: Iterator[pa.RecordBatch]) -> Iterator[Part]:
         for batch in filter(len, items):
-            yield from _divided_by_hash(batch, self.keys, partitions=task().output_partitions, seed=0)
+            yield from _split_by_hash(batch, self.keys, partitions=task().output_partitions, seed=0)
 
 
 def bucket_count(size: int, bytes_max: int) -> int:
@@ -133,7 +133,7 @@ def spill_buckets(
     spool = open_spool()
     spilled = [SpilledBatches(spool) for _ in range(buckets)]
     for chunk, _ in chunks(batches, task().buffer_bytes // 4):
-        for number, part in _divided_by_hash(chunk, keys, partitions=buckets, seed=level + 1):
+        for number, part in _split_by_hash(chunk, keys, partitions=buckets, seed=level + 1):
             spilled[number].append(part)
     return spilled
 
@@ -181,7 +181,7 @@ class RowNumbers(Operator, frozen=True):
     def counts(self, edges: Sequence[int]) -> list[int]:
         return [rows for batch in broadcast(edges) for rows in numbers_of(batch.column("rows")).tolist()]
 
-    def first_number(self) -> int:
+    def first_row_index(self) -> int:
         earlier_branches = self.counts(self.edges[: self.branch])
         own_branch = self.counts([self.edges[self.branch]])
         return sum(earlier_branches) + sum(own_branch[: task().partition])
@@ -196,11 +196,11 @@ class EvenRanges(RowNumbers, frozen=True):
     def run(self, items: Iterator[pa.RecordBatch]) -> Iterator[Part]:
         partitions = task().output_partitions
         total = sum(self.counts(self.edges))
-        number = self.first_number()
+        number = self.first_row_index()
         for batch in items:
             while len(batch):
                 partition = number * partitions // total
-                end = -(-(partition + 1) * total // partitions)
+                end = -(-(partition + 1) * total // partitions)  # The index of the next partition's first row.
                 part = batch.slice(0, end - number)
                 yield partition, part
                 number += len(part)
@@ -218,7 +218,7 @@ class ByRandomKey(RowNumbers, frozen=True):
     seed: int
 
     def run(self, items: Iterator[object]) -> Iterator[tuple[int, object]]:
-        starts = count(self.first_number(), _RANDOM_BLOCK_RECORDS)
+        starts = count(self.first_row_index(), _RANDOM_BLOCK_RECORDS)
         keys = (_random_words(self.seed, np.arange(start, start + _RANDOM_BLOCK_RECORDS)) for start in starts)
         return zip(chain.from_iterable(words.view(np.int64).tolist() for words in keys), items, strict=False)
 
@@ -233,7 +233,7 @@ class AddRandomKey(RowNumbers, frozen=True):
     gives = "batches"
 
     def run(self, items: Iterator[pa.RecordBatch]) -> Iterator[pa.RecordBatch]:
-        number = self.first_number()
+        number = self.first_row_index()
         for batch in items:
             keys = _random_words(self.seed, np.arange(number, number + len(batch)))
             yield with_columns(batch, {self.name: number_column(keys.view(np.int64))})
@@ -247,12 +247,12 @@ class SampleRecords(RowNumbers, frozen=True):
     seed: int
 
     def run(self, items: Iterator[object]) -> Iterator[object]:
-        starts = count(self.first_number(), _RANDOM_BLOCK_RECORDS)
+        starts = count(self.first_row_index(), _RANDOM_BLOCK_RECORDS)
         masks = (self.are_kept(np.arange(start, start + _RANDOM_BLOCK_RECORDS)).tolist() for start in starts)
         return compress(items, chain.from_iterable(masks))
 
     def are_kept(self, numbers: Integers) -> Mask:
-        random_bits = _random_words(self.seed, numbers) >> np.uint64(11)
+        random_bits = _random_words(self.seed, numbers) >> np.uint64(11)  # Keep 53 bits, the precision of a float.
         return random_bits < np.uint64(self.fraction * (1 << 53))
 
 
@@ -261,7 +261,7 @@ class SampleRows(SampleRecords, frozen=True):
     gives = "batches"
 
     def run(self, items: Iterator[pa.RecordBatch]) -> Iterator[pa.RecordBatch]:
-        number = self.first_number()
+        number = self.first_row_index()
         for batch in items:
             yield where(batch, self.are_kept(np.arange(number, number + len(batch))))
             number += len(batch)
@@ -280,6 +280,6 @@ class HeadRows(OnBatches, frozen=True):
         stop = start + self.count
         while stop > start and (batch := next(items, None)) is not None:
             if start < len(batch):
-                yield from sliced(batch, start, min(stop, len(batch)) - start)
+                yield from slice_with_origin(batch, start, min(stop, len(batch)) - start)
             start = max(0, start - len(batch))
             stop -= len(batch)

@@ -40,7 +40,7 @@ from jobrunner.support.errors import Fatal
 MOMENTS = pa.struct(dict.fromkeys(("count", "origin", "mean", "squared_deviations"), pa.float64()))
 
 _INT64 = np.iinfo(np.int64)
-_ROW_DIGITS = 19  # A sum of up to 2**63 values has at most this many more digits than one value.
+_SUM_EXTRA_DIGITS = 19  # A sum of up to 2**63 values has at most this many more digits than one value.
 
 
 def count(column: pa.Array | None, groups: Groups) -> pa.Array:
@@ -66,7 +66,7 @@ def sum_type(data_type: pa.DataType) -> pa.DataType:
         return pa.float64()
     if not pa.types.is_decimal(data_type):
         return pa.decimal128(DIGITS_MAX, 0)
-    if data_type.precision + _ROW_DIGITS <= DIGITS_MAX:
+    if data_type.precision + _SUM_EXTRA_DIGITS <= DIGITS_MAX:
         return pa.decimal128(DIGITS_MAX, data_type.scale)
     return pa.decimal256(WIDE_DIGITS_MAX, data_type.scale)
 
@@ -121,13 +121,13 @@ def _resize_words(words: Integers, width: int) -> Integers:
 
 
 def _multiword_sums(words: Integers, groups: Groups) -> Integers:
-    """Sum multiword integers in 32-bit limbs, which leaves room for the carries of 2**31 rows."""
-    limbs = words.view(np.uint32)
+    """Sum multiword integers 32 bits at a time, so that an int64 has room for the carries of 2**31 rows."""
+    half_words = words.view(np.uint32)
     size = len(groups.first_rows)
-    result = np.empty((size, limbs.shape[1]), np.uint32)
+    result = np.empty((size, half_words.shape[1]), np.uint32)
     carries = np.zeros(size, np.int64)
-    for place in range(limbs.shape[1]):
-        np.add.at(carries, groups.ids, limbs[:, place].astype(np.int64))
+    for place in range(half_words.shape[1]):
+        np.add.at(carries, groups.ids, half_words[:, place].astype(np.int64))
         result[:, place] = carries & 0xFFFFFFFF
         carries >>= 32
     return result.view(np.int64)
@@ -140,7 +140,7 @@ class SumOverflow(ArithmeticError):
         self.unscaled = unscaled
 
 
-def narrowed(sums: pa.Array, data_type: pa.DataType) -> pa.Array:
+def cast_sums(sums: pa.Array, data_type: pa.DataType) -> pa.Array:
     """Convert sums to float64, int64, a duration or a decimal of the same scale. Raises SumOverflow."""
     if data_type == pa.float64():
         return sums
@@ -180,16 +180,16 @@ def moments(column: pa.Array, groups: Groups) -> pa.Array:
     return pa.StructArray.from_arrays(list(map(number_column, (count, origin, mean, square))), fields=list(MOMENTS))
 
 
-def mean_durations(sums: pa.Array, counts: Integers, *, unit: str, kind: pa.DataType) -> pa.Array:
-    """Divide sums of durations in `unit` by their counts, rounding to the unit of type `kind`. Raises SumOverflow."""
-    factor = 1_000 ** (UNITS.index(kind.unit) - UNITS.index(unit))
+def mean_durations(sums: pa.Array, counts: Integers, *, unit: str, data_type: pa.DataType) -> pa.Array:
+    """Divide sums of durations in `unit` by their counts, rounding to the unit of `data_type`. Raises SumOverflow."""
+    factor = 1_000 ** (UNITS.index(data_type.unit) - UNITS.index(unit))
     means = np.zeros(len(counts), np.int64)
     for row, (total, count) in enumerate(zip(python_values(sums), counts.tolist(), strict=True)):
         mean = round(Fraction(int(total or 0) * factor, count or 1))
         if abs(mean) > _INT64.max:
             raise SumOverflow(row, mean)
         means[row] = mean
-    return array_of(means, kind, counts > 0)
+    return array_of(means, data_type, counts > 0)
 
 
 # --- selections ------------------------------------------------------------------------------------------------------
@@ -216,7 +216,7 @@ def _contains_nan(column: pa.Array) -> Mask:
     return has_nan
 
 
-def largest(column: pa.Array, groups: Codes, count: int) -> pa.Array:
+def top_k(column: pa.Array, groups: Codes, count: int) -> pa.Array:
     """List the largest values of each group in descending order. NaN is listed only if there is no other value."""
     rows = _without_nulls(np.arange(len(column)), validity(decoded(column)))
     has_nan = _contains_nan(column)[rows]
@@ -249,8 +249,8 @@ def _may_be_lowest(numbers: Integers, groups: Codes, count: int) -> Mask:
     return numbers <= bounds[groups.numbers]
 
 
-def extreme(column: pa.Array, groups: Groups, *, is_largest: bool) -> pa.Array:
-    """Return each group's minimum or maximum. The first of equal values wins, and NaN only if all values are NaN."""
+def min_or_max(column: pa.Array, groups: Groups, *, is_largest: bool) -> pa.Array:
+    """Return each group's minimum or maximum: the first of equal values, and NaN only if all values are NaN."""
     numbers = _sort_ranks(column, is_largest=is_largest)
     valid = validity(decoded(column))
     rows, ids, numbers = (_without_nulls(values, valid) for values in (np.arange(len(column)), groups.ids, numbers))
@@ -268,7 +268,7 @@ def only_nans(floats: pa.Array) -> pa.Array:
     return array_of(values, pa.float64(), np.isnan(values))
 
 
-def listed(column: pa.Array, groups: Groups) -> pa.Array:
+def collect_lists(column: pa.Array, groups: Groups) -> pa.Array:
     """Collect the values of each group in order, including nulls."""
     return _lists(column, Codes(groups.ids, len(groups.first_rows)))
 

@@ -20,7 +20,7 @@ if TYPE_CHECKING:
     import pandas as pd
 
 
-def in_format(batch: pa.RecordBatch, batch_format: str) -> object:
+def to_batch_format(batch: pa.RecordBatch, batch_format: str) -> object:
     """Convert a batch to `batch_format`. Data frames and NumPy arrays are copies, which the function may modify."""
     if batch_format == "pandas":
         return to_frame(pa.Table.from_batches([batch])).copy()
@@ -65,7 +65,7 @@ def _to_numpy(column: pa.Array) -> np.ndarray:
 
 
 def _has_nested_times(data_type: pa.DataType) -> bool:
-    """Return whether a type nests times, which pyarrow converts to integers (in structs and maps) or to naive times."""
+    """Return whether a nested type contains times. pyarrow would turn those into integers, or drop their zones."""
     return bool(data_type.num_fields) and contains_type(data_type, lambda inner: hasattr(value_type(inner), "unit"))
 
 
@@ -146,7 +146,7 @@ def _column(name: str, values: object, target: pa.DataType | None = None) -> pa.
     if isinstance(values, np.ndarray) and values.ndim > 1:
         items = _column(name, values.reshape(-1, *values.shape[2:]))
         return pa.FixedSizeListArray.from_arrays(items, values.shape[1])
-    if isinstance(values, np.ndarray) and values.ndim == 1 and values.dtype.kind in "biufmM":
+    if isinstance(values, np.ndarray) and values.ndim == 1 and values.dtype.kind in "biufmM":  # Primitive dtypes.
         column = pa.array(values)
         if isinstance(column.type, pa.TimestampType) and isinstance(target, pa.TimestampType):
             return column.view(pa.timestamp(column.type.unit, target.tz))  # NumPy times have no zone, and are in UTC.

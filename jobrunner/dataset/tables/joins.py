@@ -41,20 +41,20 @@ from jobrunner.dataset.tables.batches import (
     nulls_of,
     piece_bytes,
     row_bytes,
-    selected,
+    select_columns,
     take,
     take_in_pieces,
     where,
     with_columns,
 )
-from jobrunner.dataset.tables.exchange import LEVELS_MAX, Edges, broadcast, bucket_count, spill_buckets
-from jobrunner.dataset.tables.keys import Codes, comparable, fingerprints, scattered, stable_order
+from jobrunner.dataset.tables.exchange import LEVELS_MAX, EdgeBatches, broadcast, bucket_count, spill_buckets
+from jobrunner.dataset.tables.keys import Codes, comparable, fingerprints, multiplicative_hash, stable_order
 from jobrunner.engine.functions.context import StoredBatches, task
 from jobrunner.support.system.imports import pc
 
 _MISSING = -1
 _PROBE_STEPS = 3  # After this many steps of linear probing, a lookup falls back to binary search.
-# With this many lookups per value, it hardly matters that Arrow rebuilds its hash table for each batch.
+# Arrow's `index_in` rebuilds its hash table for each batch, so it is used only with this many lookups per value.
 _PROBES_PER_VALUE = 8
 
 
@@ -100,7 +100,7 @@ class _HashIndex:
     """
 
     def __init__(self, values: Integers) -> None:
-        hashes = np.sort(scattered(values))
+        hashes = np.sort(multiplicative_hash(values))
         hashes = np.append(hashes[:1], hashes[1:][hashes[1:] != hashes[:-1]])
         self.size = len(hashes)
         bucket_bits = max(1, self.size.bit_length())
@@ -111,7 +111,7 @@ class _HashIndex:
         self._hashes = np.append(hashes, ~np.uint64(0))  # A sentinel that ends every search.
 
     def find(self, values: Integers) -> Integers:
-        hashes = scattered(values)
+        hashes = multiplicative_hash(values)
         ranks: Integers = self._starts.take((hashes >> self._shift).view(np.int64)).astype(np.int64)
         searching = np.flatnonzero(self._hashes.take(ranks) < hashes)
         for _ in range(_PROBE_STEPS):
@@ -146,7 +146,7 @@ class _ValueIndex:
         rows[ids] = np.arange(len(non_null))
         self._values = non_null.take(number_column(rows))
         if self.size < len(non_null) and not self._values.take(number_column(ids)).equals(non_null):
-            self._values = pc.unique(non_null)
+            self._values = pc.unique(non_null)  # Two values have the same hash, so `find` must use Arrow instead.
             self.size = len(self._values)
 
     def find(self, column: pa.Array) -> Integers:
@@ -183,7 +183,7 @@ class _KeyIndex:
             column_ids = index.find(comparable(batch.column(name)))
             is_found = (ids != _MISSING) & (column_ids != _MISSING)
             pairs = number_column((ids * index.size + column_ids)[is_found])
-            if position == len(self._prefixes):
+            if position == len(self._prefixes):  # The first call, from `__init__`, builds these indexes.
                 self._prefixes.append(_ValueIndex(pairs))
             ids = np.full(len(batch), _MISSING)
             ids[is_found] = self._prefixes[position].find(pairs)
@@ -196,13 +196,13 @@ class _HashTable:
     The rows with key id N are `_rows[_starts[N]:][:_counts[N]]`, or just `_rows[N]` if all keys are unique.
     """
 
-    def __init__(self, matching: HashJoin, right: pa.RecordBatch) -> None:
-        self._matching = matching
-        self._index = _KeyIndex(right, matching.right_keys)
-        self._keys = [right.column(name) for name in matching.right_keys]
-        self._right = selected(right, matching.right.names)
+    def __init__(self, spec: HashJoin, right: pa.RecordBatch) -> None:
+        self._spec = spec
+        self._index = _KeyIndex(right, spec.right_keys)
+        self._keys = [right.column(name) for name in spec.right_keys]
+        self._right = select_columns(right, spec.right.names)
         self._is_key_matched = np.zeros(self._index.size + 1, np.bool_)  # The extra entry is for _MISSING (-1).
-        if matching.how in ("semi", "anti"):
+        if spec.how in ("semi", "anti"):
             return
         key_ids = self._index.row_key_ids
         rows_with_key = np.flatnonzero(key_ids != _MISSING)
@@ -218,8 +218,8 @@ class _HashTable:
         self._rows[:-1] = rows_with_key[stable_order(Codes(key_ids[rows_with_key], self._index.size + 1))]
 
     def find(self, left: pa.RecordBatch) -> Integers:
-        key_ids = self._index.find(left, self._matching.left_keys)
-        if self._matching.how == "outer":
+        key_ids = self._index.find(left, self._spec.left_keys)
+        if self._spec.how == "outer":
             self._is_key_matched[key_ids] = True
             self._is_key_matched[_MISSING] = False
         return key_ids
@@ -227,15 +227,15 @@ class _HashTable:
     def join(self, left: pa.RecordBatch) -> Iterator[pa.RecordBatch]:
         """Join left rows with a table that holds all right rows. The result is in the order of the left rows."""
         key_ids = self.find(left)
-        how = self._matching.how
+        how = self._spec.how
         if how in ("semi", "anti"):
             is_kept = (key_ids != _MISSING) == (how == "semi")
-            yield from kept_rows(left, is_kept, self._matching.left.names)
+            yield from kept_rows(left, is_kept, self._spec.left.names)
         else:
-            yield from self.pairs(left, key_ids, keeps_unmatched=self._matching.keeps_unmatched_left)
+            yield from self.pairs(left, key_ids, keeps_unmatched=self._spec.keeps_unmatched_left)
 
     def pairs(self, left: pa.RecordBatch, key_ids: Integers, *, keeps_unmatched: bool) -> Iterator[pa.RecordBatch]:
-        left_part = selected(left, self._matching.left.names)
+        left_part = select_columns(left, self._spec.left.names)
         left_bytes = None
         if not self._is_unique:
             left_bytes = row_bytes(left_part)
@@ -279,73 +279,73 @@ class _HashTable:
 
     def unmatched_right(self) -> Iterator[pa.RecordBatch]:
         """Yield the unmatched right rows of an outer join. Call it after all left rows have been looked up."""
-        if self._matching.how != "outer":
+        if self._spec.how != "outer":
             return
         rows = np.flatnonzero(~self._is_key_matched[self._index.row_key_ids])
-        with_keys = with_columns(self._right, dict(zip(self._matching.left_keys, self._keys, strict=True)))
+        with_keys = with_columns(self._right, dict(zip(self._spec.left_keys, self._keys, strict=True)))
         for right in take_in_pieces(with_keys, rows, piece_bytes()):
-            yield batch_of(nulls_of(self._matching.left, len(right)) | columns_of(right), len(right))
+            yield batch_of(nulls_of(self._spec.left, len(right)) | columns_of(right), len(right))
 
 
 def _join_in_memory(
-    matching: HashJoin, left: Iterable[pa.RecordBatch], right: pa.RecordBatch | None
+    spec: HashJoin, left: Iterable[pa.RecordBatch], right: pa.RecordBatch | None
 ) -> Iterator[pa.RecordBatch]:
     """Join left batches with a right side that fits in memory. `right` is None if that side is empty."""
     if right is None:
         for batch in left:
-            yield from _left_only(matching, batch, np.zeros(len(batch), np.bool_))
+            yield from _left_only(spec, batch, np.zeros(len(batch), np.bool_))
         return
-    table = _HashTable(matching, right)
+    table = _HashTable(spec, right)
     for batch in filter(len, left):
         yield from table.join(batch)
     yield from table.unmatched_right()
 
 
-def _left_only(matching: HashJoin, left: pa.RecordBatch, is_matched: Mask) -> Iterator[pa.RecordBatch]:
+def _left_only(spec: HashJoin, left: pa.RecordBatch, is_matched: Mask) -> Iterator[pa.RecordBatch]:
     """Yield the results that have no right row: the matches of a semi join, or the unmatched left rows."""
-    left = selected(left, matching.left.names)
-    if matching.how == "semi":
+    left = select_columns(left, spec.left.names)
+    if spec.how == "semi":
         yield where(left, is_matched)
-    elif matching.how != "inner":
+    elif spec.how != "inner":
         unmatched = where(left, ~is_matched)
-        yield with_columns(unmatched, nulls_of(matching.right, len(unmatched)))
+        yield with_columns(unmatched, nulls_of(spec.right, len(unmatched)))
 
 
-def _join_in_chunks(matching: HashJoin, left: StoredBatches, right: StoredBatches) -> Iterator[pa.RecordBatch]:
+def _join_in_chunks(spec: HashJoin, left: StoredBatches, right: StoredBatches) -> Iterator[pa.RecordBatch]:
     """Join with a right side that does not fit in memory, chunk by chunk. A bitmap tracks the matched left rows."""
     matched_bits: dict[int, Bytes] = {}  # By left batch.
     for chunk, _ in chunks(right, task().buffer_bytes // 2):
-        table = _HashTable(matching, chunk)
+        table = _HashTable(spec, chunk)
         for position, batch in enumerate(left):
             key_ids = table.find(batch)
             bits = np.packbits(key_ids != _MISSING)
             if position in matched_bits:
                 bits |= matched_bits[position]
             matched_bits[position] = bits
-            if matching.how not in ("semi", "anti"):
+            if spec.how not in ("semi", "anti"):
                 yield from table.pairs(batch, key_ids, keeps_unmatched=False)
         yield from table.unmatched_right()
     for position, batch in enumerate(left):
         is_matched = np.unpackbits(matched_bits[position], count=len(batch)).view(np.bool_)
-        yield from _left_only(matching, batch, is_matched)
+        yield from _left_only(spec, batch, is_matched)
 
 
-def _join_in_passes(matching: HashJoin, left: pa.RecordBatch, right: StoredBatches) -> Iterator[pa.RecordBatch]:
+def _join_in_passes(spec: HashJoin, left: pa.RecordBatch, right: StoredBatches) -> Iterator[pa.RecordBatch]:
     """Join in the order of the left rows, and hold only the right rows that match them. Not for an outer join."""
-    index = _KeyIndex(left, matching.left_keys)
-    matches = (where(batch, index.find(batch, matching.right_keys) != _MISSING) for batch in right)
+    index = _KeyIndex(left, spec.left_keys)
+    matches = (where(batch, index.find(batch, spec.right_keys) != _MISSING) for batch in right)
     match_chunks = chunks(matches, task().buffer_bytes // 4)
     chunk, is_last = next(match_chunks, (None, True))
-    if len(left) > 1 and not is_last:
+    if len(left) > 1 and not is_last:  # The matches do not fit in memory, so halve the left rows.
         del index, matches, match_chunks, chunk
         middle = len(left) // 2
-        yield from _join_in_passes(matching, left[:middle], right)
-        yield from _join_in_passes(matching, left[middle:], right)
+        yield from _join_in_passes(spec, left[:middle], right)
+        yield from _join_in_passes(spec, left[middle:], right)
         return
-    yield from _join_in_memory(matching, [left], chunk)
-    if matching.how not in ("semi", "anti"):
+    yield from _join_in_memory(spec, [left], chunk)
+    if spec.how not in ("semi", "anti"):
         for chunk, _ in match_chunks:  # Further matches of a single left row.
-            yield from _join_in_memory(matching, [left], chunk)
+            yield from _join_in_memory(spec, [left], chunk)
 
 
 class BroadcastHashJoin(OnBatches, frozen=True):
@@ -354,27 +354,27 @@ class BroadcastHashJoin(OnBatches, frozen=True):
     Unless the right side exceeds `bytes_max`, a slot indexes it once for all its tasks of the stage.
     """
 
-    matching: HashJoin
+    spec: HashJoin
     edges: tuple[int, ...]
     bytes_max: int | None
 
     def run(self, items: Iterator[pa.RecordBatch]) -> Iterator[pa.RecordBatch]:
         right = broadcast(self.edges)
         if not right.rows:
-            yield from _join_in_memory(self.matching, items, None)
+            yield from _join_in_memory(self.spec, items, None)
         elif self.bytes_max is None or right.bytes <= self.bytes_max:
-            table = task().cached(self, lambda: _HashTable(self.matching, concatenated(list(right))))
+            table = task().cached(self, lambda: _HashTable(self.spec, concatenated(list(right))))
             for left in filter(len, items):
                 yield from table.join(left)
         else:
             for left, _ in chunks(items, task().buffer_bytes // 4):
-                yield from _join_in_passes(self.matching, left, right)
+                yield from _join_in_passes(self.spec, left, right)
 
 
 class ShuffleJoin(Operator, frozen=True):
     """A join of one partition of each side. The first `left_edges` of the stage's edges carry the left side."""
 
-    matching: HashJoin
+    spec: HashJoin
     left_edges: int
 
     takes = "stored"
@@ -382,20 +382,20 @@ class ShuffleJoin(Operator, frozen=True):
 
     def run(self, items: Iterator[StoredBatches]) -> Iterator[pa.RecordBatch]:
         edges = list(items)
-        return self._join(Edges(edges[: self.left_edges]), Edges(edges[self.left_edges :]), level=0)
+        return self._join(EdgeBatches(edges[: self.left_edges]), EdgeBatches(edges[self.left_edges :]), level=0)
 
     def _join(self, left: StoredBatches, right: StoredBatches, *, level: int) -> Iterator[pa.RecordBatch]:
-        matching = self.matching
+        spec = self.spec
         bytes_max = task().buffer_bytes // 2  # Leave room for the index, which may be larger than the rows.
         if fits_in_memory(right):
-            yield from _join_in_memory(matching, left, concatenated(list(right)) if right.rows else None)
+            yield from _join_in_memory(spec, left, concatenated(list(right)) if right.rows else None)
             return
         if level == LEVELS_MAX:
-            yield from _join_in_chunks(matching, left, right)
+            yield from _join_in_chunks(spec, left, right)
             return
         buckets = bucket_count(right.bytes, bytes_max)
-        rights = spill_buckets(right, matching.right_keys, buckets=buckets, level=level)
-        lefts = spill_buckets(left, matching.left_keys, buckets=buckets, level=level)
+        rights = spill_buckets(right, spec.right_keys, buckets=buckets, level=level)
+        lefts = spill_buckets(left, spec.left_keys, buckets=buckets, level=level)
         for left_bucket, right_bucket in zip(lefts, rights, strict=True):
             next_level = level + 1
             if right_bucket.bytes > 0.9 * right.bytes:  # The bucket has a hot key, so rehashing would not split it.

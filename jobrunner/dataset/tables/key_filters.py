@@ -21,8 +21,8 @@ from jobrunner.data.formats.tabular.value_ranges import KeyRange, bounds_of
 from jobrunner.dataset.expressions.arrays import is_true
 from jobrunner.dataset.operators import OnBatches, Operator
 from jobrunner.dataset.tables.batches import BYTE_STRINGS, kept_rows
-from jobrunner.dataset.tables.exchange import Edges, broadcast
-from jobrunner.dataset.tables.keys import fingerprints, scattered
+from jobrunner.dataset.tables.exchange import EdgeBatches, broadcast
+from jobrunner.dataset.tables.keys import fingerprints, multiplicative_hash
 from jobrunner.engine.functions.context import StoredBatches, task
 from jobrunner.engine.shuffle.kernels.partition import mix
 from jobrunner.support.spec.file_counts import FILTERED
@@ -30,15 +30,15 @@ from jobrunner.support.system.imports import pc
 
 KEYS_MAX = 1 << 24
 _FILTER_BYTES_MAX = 32 << 20
-_SKEW = 4  # A task may send this many times its share of KEYS_MAX.
+_SKEW_FACTOR = 4  # A task may send this many times its share of KEYS_MAX.
 _BLOOM_BITS_PER_KEY = 16  # This gives a false positive rate below 1%.
-_BITMAP_BITS_PER_KEY = 256
+_BITMAP_BITS_PER_KEY = 256  # If a bitmap would need more bits than this, a Bloom filter is used.
 _SMALL_BITMAP_BITS = 1 << 23  # A bitmap up to this size fits in the CPU cache, so it is used even if it is sparse.
-_PATTERN_BITS = 12
+_PATTERN_BITS = 12  # The number of hash bits that select one of `_PATTERNS`.
 _SLICE_ROWS = 1 << 15  # Rows are tested in slices of this size, so that temporary arrays stay in the CPU cache.
 # If a larger share of a batch passes, copying those rows costs more than dropping the rest saves.
-_KEPT_SHARE_MAX = 0.8
-_BYPASSED_BATCHES = 7  # The number of batches that skip the filter after such a batch.
+_SELECTIVITY_MAX = 0.8
+_BYPASSED_BATCHES = 7  # The number of batches that skip the filter after a batch exceeds `_SELECTIVITY_MAX`.
 
 # The stages exchange single-column batches with these column names. A key column's bounds use that column's name.
 _FINGERPRINTS = "fingerprints"
@@ -70,7 +70,7 @@ class _BitSet(msgspec.Struct, frozen=True):
         """Return the word index and the bit mask of each fingerprint."""
         if self.start is None:
             word_bits = len(self.words).bit_length() - 1
-            hashes = (scattered(keys) >> np.uint64(64 - word_bits - _PATTERN_BITS)).view(np.int64)
+            hashes = (multiplicative_hash(keys) >> np.uint64(64 - word_bits - _PATTERN_BITS)).view(np.int64)
             return hashes >> _PATTERN_BITS, _PATTERNS.take(hashes & (len(_PATTERNS) - 1), mode="wrap")
         offsets = (keys - self.start).view(np.uint64)  # Keys below `start` wrap around to large offsets.
         np.minimum(offsets, np.uint64(64 * len(self.words) - 1), out=offsets)
@@ -80,7 +80,7 @@ class _BitSet(msgspec.Struct, frozen=True):
         word_indexes, bits = self._locate(keys)
         np.bitwise_or.at(self.words, word_indexes, bits)
 
-    def may_have(self, keys: Integers) -> Mask:
+    def may_contain(self, keys: Integers) -> Mask:
         may_match = np.empty(len(keys), np.bool_)
         for start in range(0, len(keys), _SLICE_ROWS):
             rows = slice(start, start + _SLICE_ROWS)
@@ -115,7 +115,7 @@ class CollectKeys(OnBatches, frozen=True):
     """Emit the fingerprints and bounds of a task's keys. The key columns have no nulls, and are named "0", "1", ..."""
 
     def run(self, items: Iterator[pa.RecordBatch]) -> Iterator[pa.RecordBatch]:
-        keys_left = min(KEYS_MAX, _SKEW * KEYS_MAX // task().stage_tasks)
+        keys_left = min(KEYS_MAX, _SKEW_FACTOR * KEYS_MAX // task().stage_tasks)
         bounds: dict[str, pa.Array] = {}
         for batch in filter(len, items):
             for field in batch.schema:
@@ -138,7 +138,7 @@ class BuildKeyFilter(Operator, frozen=True):
     gives = "batches"
 
     def run(self, items: Iterator[StoredBatches]) -> Iterator[pa.RecordBatch]:
-        stored = Edges(list(items))
+        stored = EdgeBatches(list(items))
         bounds: dict[str, pa.Array] = {}
         count = 0
         is_complete = True
@@ -189,11 +189,11 @@ class _KeyFilter:
             self._bits = _BitSet(numbers_of(pa.concat_arrays(parts)).view(np.uint64), next(starts, None))
         self.is_empty = self._bits is not None and not self._bits.words.any()
 
-    def may_have(self, keys: Sequence[pa.Array], *, checks_bounds: bool) -> Mask:
+    def may_contain(self, keys: Sequence[pa.Array], *, checks_bounds: bool) -> Mask:
         if self._bits is None:
             may_match = np.ones(len(keys[0]), np.bool_)
         else:
-            may_match = self._bits.may_have(fingerprints(keys))
+            may_match = self._bits.may_contain(fingerprints(keys))
         if checks_bounds or self._bits is None:
             for position, (low, high) in self.bounds.items():
                 may_match &= is_true(
@@ -206,7 +206,7 @@ class ApplyKeyFilter(OnBatches, frozen=True):
     """Drop most rows whose `columns`, converted to `types`, are not in the filter of a broadcast edge.
 
     prunes:          The columns come directly from the stage's source, which may skip data outside the key ranges.
-    precedes_groups: All rows of a key are kept or none, because an expression could fail on an incomplete group.
+    precedes_groups: Grouping follows, so keep all rows of a key or none. An expression could fail on a partial group.
     """
 
     columns: tuple[str, ...]
@@ -230,9 +230,9 @@ class ApplyKeyFilter(OnBatches, frozen=True):
                 yield batch
                 continue
             keys = list(map(conform, map(batch.column, self.columns), self.types))
-            is_kept = key_filter.may_have(keys, checks_bounds=self.precedes_groups)
+            is_kept = key_filter.may_contain(keys, checks_bounds=self.precedes_groups)
             kept_count = int(np.count_nonzero(is_kept))
-            if kept_count > _KEPT_SHARE_MAX * len(batch) and not self.precedes_groups:
+            if kept_count > _SELECTIVITY_MAX * len(batch) and not self.precedes_groups:
                 batches_to_bypass = _BYPASSED_BATCHES
                 yield batch
             else:

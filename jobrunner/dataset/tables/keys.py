@@ -29,18 +29,18 @@ from jobrunner.data.columns.arrow import (
 )
 from jobrunner.data.columns.types import is_list, value_type
 from jobrunner.dataset.keys import as_shuffle_key
-from jobrunner.dataset.tables.batches import BYTE_STRINGS, concatenated, flattened, selected, take
+from jobrunner.dataset.tables.batches import BYTE_STRINGS, concatenated, flattened, select_columns, take
 from jobrunner.engine.functions.keys import encode_keys
 from jobrunner.engine.shuffle.kernels.partition import hash_column, mix
 from jobrunner.support.system.imports import pc
 
 _CODES_MAX = 1 << 32  # The largest range of codes for one column. Multiplied by the row count, it must fit in 63 bits.
 _INT64_MAX = (1 << 63) - 1
-_HASHED_ROWS = 1 << 14  # Rows are hashed in slices of this size, so that temporary arrays stay in the CPU cache.
+_HASH_SLICE_ROWS = 1 << 14  # Rows are hashed in slices of this size, so that temporary arrays stay in the CPU cache.
 _ROWS_PER_CODE = 16  # With at least this many rows per code, `groups_of` treats the groups as few and large.
-_SIGN = np.int64(-1 << 63)
+_SIGN_BIT = np.int64(-1 << 63)
 _NULL_HASH = np.uint64(0x9E3779B97F4A7C15)
-_ODD_FACTOR = np.uint64(0xD6E8FEB86659FD93)
+_ODD_FACTOR = np.uint64(0xD6E8FEB86659FD93)  # Multiplying by an odd number modulo 2**64 causes no collisions.
 _NAN_NUMBER = 0x7FF8000000000000  # The integer to which `comparable` maps every NaN.
 
 
@@ -134,7 +134,7 @@ def _ordered_numbers(column: pa.Array) -> Integers:
         bits ^= (bits >> 63) & _INT64_MAX  # Invert the magnitude bits of negative floats, so that they sort correctly.
         return bits
     if data_type == pa.uint64():
-        shifted: Integers = stored(column, np.dtype(np.int64)) ^ _SIGN
+        shifted: Integers = stored(column, np.dtype(np.int64)) ^ _SIGN_BIT
         return shifted
     if pa.types.is_integer(data_type):
         return stored(column, numpy_type(data_type)).astype(np.int64)
@@ -259,7 +259,6 @@ def row_codes(batch: pa.RecordBatch, keys: Sequence[SortKey], *, is_ordered: boo
 
 
 def _break_ties(codes: Codes, batch: pa.RecordBatch, keys: Sequence[SortKey], *, is_ordered: bool) -> Codes:
-    """Break the ties among codes by further keys."""
     for key in keys:
         key_codes = _key_codes(batch.column(key.name), key, is_ordered=is_ordered)
         if codes.limit * key_codes.limit > _INT64_MAX:
@@ -309,7 +308,7 @@ def sort_order(batch: pa.RecordBatch, keys: Sequence[SortKey]) -> Integers:
     codes = row_codes(batch, leading)
     if codes.limit > len(batch):
         codes = _compacted(codes)
-    spare_bits = 62 - len(batch).bit_length() - codes.limit.bit_length()
+    spare_bits = 62 - len(batch).bit_length() - codes.limit.bit_length()  # What an int64 has left for the key.
     distances = (numbers - numbers.min()).view(np.uint64)
     distances >>= np.uint64(max(0, int(distances.max()).bit_length() - spare_bits))
     coarse_codes = Codes(codes.numbers << spare_bits | distances.view(np.int64), codes.limit << spare_bits)
@@ -319,7 +318,7 @@ def sort_order(batch: pa.RecordBatch, keys: Sequence[SortKey]) -> Integers:
     if (numbers[order[tie_starts]] > numbers[order[tie_starts + 1]]).any():
         is_tied = np.append(ties_with_next, False) | np.append(False, ties_with_next)
         rows = order[is_tied]
-        tied_keys = take(selected(batch, [key.name for key in keys]), rows)
+        tied_keys = take(select_columns(batch, [key.name for key in keys]), rows)
         order[is_tied] = rows[stable_order(row_codes(tied_keys, keys))]
     return order
 
@@ -334,12 +333,12 @@ def _equality_codes(batch: pa.RecordBatch, names: Sequence[str]) -> Codes:
     codes = row_codes(batch, primitive_keys)
     if codes.limit > len(batch):
         codes = _compacted(codes)
-    if codes.limit < 0.75 * len(batch):
+    if codes.limit < 0.75 * len(batch):  # Many rows are tied, so compare the other columns for all rows.
         return _break_ties(codes, batch, other_keys, is_ordered=False)
     tied_rows = np.flatnonzero(np.bincount(codes.numbers)[codes.numbers] > 1)
     if not len(tied_rows):
         return codes
-    tied_codes = _compacted(row_codes(take(selected(batch, names), tied_rows), keys, is_ordered=False))
+    tied_codes = _compacted(row_codes(take(select_columns(batch, names), tied_rows), keys, is_ordered=False))
     codes.numbers[tied_rows] = codes.limit + tied_codes.numbers
     return Codes(codes.numbers, codes.limit + tied_codes.limit)
 
@@ -355,7 +354,7 @@ def groups_of(batch: pa.RecordBatch, names: Sequence[str]) -> Groups:
         ids = np.zeros(rows, np.int64)
         ids[starts[1:]] = 1
         return Groups(np.cumsum(ids, out=ids), starts)
-    if codes.limit > 4 * rows:
+    if codes.limit > 4 * rows:  # The codes are too sparse for an array with one entry per code.
         codes = _compacted(codes)
     first_rows = np.full(codes.limit, rows)
     for end in sorted({min(rows, _ROWS_PER_CODE * codes.limit), rows}):  # The first rows often have all groups.
@@ -371,11 +370,11 @@ def groups_of(batch: pa.RecordBatch, names: Sequence[str]) -> Groups:
 
 def group_starts(batch: pa.RecordBatch, names: Sequence[str], previous: pa.RecordBatch | None) -> Integers:
     """Return the numbers of the rows whose key differs from the row before, which may be the last of `previous`."""
-    keys = selected(batch, names)
+    keys = select_columns(batch, names)
     if previous is None:
         numbers = _equality_codes(keys, names).numbers
         return np.flatnonzero(np.diff(numbers, prepend=-1))
-    last = selected(previous, names).slice(len(previous) - 1)
+    last = select_columns(previous, names).slice(len(previous) - 1)
     numbers = _equality_codes(concatenated([last, keys]), names).numbers
     return np.flatnonzero(np.diff(numbers))
 
@@ -385,9 +384,9 @@ def group_starts(batch: pa.RecordBatch, names: Sequence[str], previous: pa.Recor
 
 def row_hashes(batch: pa.RecordBatch, names: Sequence[str], *, seed: int = 0) -> Words:
     """Hash the keys of each row. Different seeds give independent hashes."""
-    if len(batch) > _HASHED_ROWS:
-        starts = range(0, len(batch), _HASHED_ROWS)
-        return np.concatenate([row_hashes(batch.slice(start, _HASHED_ROWS), names, seed=seed) for start in starts])
+    if len(batch) > _HASH_SLICE_ROWS:
+        starts = range(0, len(batch), _HASH_SLICE_ROWS)
+        return np.concatenate([row_hashes(batch.slice(start, _HASH_SLICE_ROWS), names, seed=seed) for start in starts])
     hashes: Words = np.full(len(batch), seed, np.uint64)
     for name in names:
         hashes = mix((hashes + _NULL_HASH) ^ _value_hashes(comparable(batch.column(name))))
@@ -398,11 +397,11 @@ def fingerprints(columns: Sequence[pa.Array]) -> Integers:
     """Return a 64-bit hash of each row. The hash of a single int64 column is its value."""
     hashes = _value_hashes(comparable(columns[0]))
     for column in columns[1:]:
-        hashes = scattered(hashes.view(np.int64)) + _value_hashes(comparable(column))
+        hashes = multiplicative_hash(hashes.view(np.int64)) + _value_hashes(comparable(column))
     return hashes.view(np.int64)
 
 
-def scattered(numbers: Integers) -> Words:
+def multiplicative_hash(numbers: Integers) -> Words:
     """Hash integers without collisions, with evenly distributed high bits. This is faster than `mix`."""
     words = numbers.view(np.uint64)
     hashes: Words = words >> np.uint64(32)

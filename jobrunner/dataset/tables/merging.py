@@ -35,7 +35,13 @@ from jobrunner.data.columns.arrow import (
 from jobrunner.data.columns.conversion import conform
 from jobrunner.data.columns.types import NO_CATEGORY_ORDER, ColumnTypeError, is_ordered_categorical
 from jobrunner.data.formats.lakehouse.formats import planned_output
-from jobrunner.data.formats.lakehouse.merging import INTERVALS_MAX, TableFiles, has_intervals, ordered_bytes, united
+from jobrunner.data.formats.lakehouse.merging import (
+    INTERVALS_MAX,
+    TableFiles,
+    has_intervals,
+    ordered_bytes,
+    union_of_ranges,
+)
 from jobrunner.data.formats.lakehouse.scan import ScanFile, SnapshotScan, read_scan, without_rows
 from jobrunner.data.formats.lakehouse.table import REWRITE_FIX, Footprint, Interval, KeyRanges
 from jobrunner.data.formats.merge_rule import MergeRule
@@ -45,19 +51,19 @@ from jobrunner.data.storage.urls import shown_url
 from jobrunner.dataset.expressions.arrays import is_true
 from jobrunner.dataset.fields import FieldReader, blame
 from jobrunner.dataset.operators import Operator, copied_chunks
-from jobrunner.dataset.plan import HIDDEN
+from jobrunner.dataset.plan import HIDDEN_PREFIX
 from jobrunner.dataset.tables.batches import (
     SpilledBatches,
     columns_of,
     concatenated,
     open_spool,
-    selected,
+    select_columns,
     take,
     where,
     with_columns,
 )
 from jobrunner.dataset.tables.columns import is_condition, shown_row
-from jobrunner.dataset.tables.exchange import ByHash, Edges, Part, Partitioner, divided
+from jobrunner.dataset.tables.exchange import ByHash, EdgeBatches, Part, Partitioner, split_by_partition
 from jobrunner.dataset.tables.joins import HashJoin, ShuffleJoin
 from jobrunner.dataset.tables.keys import Codes, SortKey, comparable, group_starts, is_comparable, sort_order
 from jobrunner.dataset.tables.sorting import sorted_batches
@@ -69,15 +75,15 @@ from jobrunner.support.spec.error_policy import BAD_ROW_FIX
 from jobrunner.support.spec.file_counts import DELETED, INSERTED, MERGED, UPDATED
 from jobrunner.support.system.imports import pc
 
-_DELETES = f"{HIDDEN}deletes"  # A new row's `delete_if`, without nulls.
-_SEQUENCE = f"{HIDDEN}sequence"  # A new or an old row's `sequence_by`, with null for NaN.
-_FILE = f"{HIDDEN}file"  # For an old row: file index * number of tasks + index of the task that read it.
-_ROW = f"{HIDDEN}row"  # An old row's position among the live rows of its file, or _KEPT_ROW.
-_RANGES = f"{HIDDEN}ranges"  # The only column of a batch with encoded KeyRanges.
-_HASHED = f"{HIDDEN}hashed_"
+_DELETES = f"{HIDDEN_PREFIX}deletes"  # A new row's `delete_if`, without nulls.
+_SEQUENCE = f"{HIDDEN_PREFIX}sequence"  # A new or an old row's `sequence_by`, with null for NaN.
+_FILE = f"{HIDDEN_PREFIX}file"  # For an old row: file index * number of tasks + index of the task that read it.
+_ROW = f"{HIDDEN_PREFIX}row"  # An old row's position among the live rows of its file, or _KEPT_ROW.
+_RANGES = f"{HIDDEN_PREFIX}ranges"  # The only column of a batch with encoded KeyRanges.
+_HASH_COLUMN_PREFIX = f"{HIDDEN_PREFIX}hashed_"
 _KEPT_ROW = -1  # Marks an old row that matches a new row, but wins against it and so stays unchanged.
 
-_SENT_INTERVALS = 2 * INTERVALS_MAX  # The limit on the total number of intervals that one task sends.
+_SENT_INTERVALS_MAX = 2 * INTERVALS_MAX  # The limit on the total number of intervals that one task sends.
 _INTERVALS_MIN = 16
 _WRITER_BYTES = 64 << 20  # Up to this many bytes of new rows go to one task, so that a small merge adds few files.
 
@@ -172,7 +178,7 @@ class NewBatches(NewRecords, frozen=True):
 
 
 def _known_columns() -> KnownColumns | None:
-    """Return the table's columns as optional, since discarded rows need no values. The writer checks stored rows."""
+    """Return the table's columns, all nullable, since deletions need no values. The writer checks the stored rows."""
     table_columns = planned_output(task().plan.output)._known_columns()
     if table_columns is None:
         return None
@@ -180,7 +186,7 @@ def _known_columns() -> KnownColumns | None:
 
 
 def _sequence_reader(rule: MergeRule) -> FieldReader:
-    """Return a reader that fails the job if no new row has the sequence column. Otherwise updates would be ignored."""
+    """Return a reader that fails the job if no new row has the sequence column, as updates would then be lost."""
     return FieldReader("sequence_by", [name for name in [rule.sequence_by] if name is not None])
 
 
@@ -198,8 +204,8 @@ def _new_rows(rows: pa.StructArray, deletes: pa.Array, rule: MergeRule) -> pa.Re
         fix = "compute it with a comparison"
         raise Fatal(f"delete_if= needs a column of booleans, but {rule.delete_if!r} has the type {deletes.type}; {fix}")
     for field in rows.type:
-        if field.name.startswith(HIDDEN):
-            raise Fatal(f"merge: the column {field.name!r} starts with {HIDDEN!r}, which is reserved")
+        if field.name.startswith(HIDDEN_PREFIX):
+            raise Fatal(f"merge: the column {field.name!r} starts with {HIDDEN_PREFIX!r}, which is reserved")
     with _type_errors_as_fatal():
         row_values.check_text(rows)
     batch = _comparable_rows(pa.RecordBatch.from_struct_array(rows), rule)
@@ -221,36 +227,36 @@ class ByMergeKey(Partitioner, frozen=True):
     def run(self, items: Iterator[pa.RecordBatch]) -> Iterator[Part]:
         has_table = planned_output(task().plan.output).target.merged_version is not None
         partitions = task().output_partitions
-        intervals_max = min(max(_SENT_INTERVALS // partitions, _INTERVALS_MIN), INTERVALS_MAX)
+        intervals_max = min(max(_SENT_INTERVALS_MAX // partitions, _INTERVALS_MIN), INTERVALS_MAX)
         key_ranges = None
         for batch in items:
             if has_table:
                 names_with_intervals = [name for name in self.rule.on if has_intervals(batch.column(name).type)]
                 batch_ranges = {name: _intervals(batch.column(name), intervals_max) for name in names_with_intervals}
-                key_ranges = united(key_ranges, batch_ranges, intervals_max=intervals_max)
+                key_ranges = union_of_ranges(key_ranges, batch_ranges, intervals_max=intervals_max)
                 yield from ByHash(self.rule.on).run(iter([batch]))
             else:
                 key_ranges = {}
-                yield from _by_value(batch, self.rule.on)
+                yield from _partition_by_value(batch, self.rule.on)
         if key_ranges is not None:
             message = _ranges_batch(key_ranges)
             yield from ((partition, message) for partition in range(partitions))
 
 
-def _by_value(batch: pa.RecordBatch, on: Sequence[str]) -> Iterator[Part]:
+def _partition_by_value(batch: pa.RecordBatch, on: Sequence[str]) -> Iterator[Part]:
     """Partition rows whose keys have no common type yet. 1, 1.0 and Decimal("1.00") get the same partition."""
-    hashed = {}
+    hash_columns = {}
     for name in on:
         column = batch.column(name)
         if pa.types.is_timestamp(column.type):
             column = column.cast(pa.timestamp("us", column.type.tz), safe=False)
         elif pa.types.is_decimal(column.type) or pa.types.is_integer(column.type):
             # Drop the fraction, because its conversion to float would depend on the decimal's scale.
-            whole = column.cast(pa.decimal256(76, 0), safe=False)
-            column = whole.cast(pa.float64(), safe=False)
-        hashed[_HASHED + name] = column
-    for partition, part in ByHash(tuple(hashed)).run(iter([with_columns(batch, hashed)])):
-        yield partition, selected(part, batch.schema.names)
+            integer_part = column.cast(pa.decimal256(76, 0), safe=False)
+            column = integer_part.cast(pa.float64(), safe=False)
+        hash_columns[_HASH_COLUMN_PREFIX + name] = column
+    for partition, part in ByHash(tuple(hash_columns)).run(iter([with_columns(batch, hash_columns)])):
+        yield partition, select_columns(part, batch.schema.names)
 
 
 def _intervals(column: pa.Array, count: int) -> list[Interval]:
@@ -289,7 +295,7 @@ def _key_ranges(batches: Iterable[pa.RecordBatch]) -> KeyRanges | None:
     keys = None
     for batch in _batches_with(_RANGES, batches):
         for encoded in batch.column(_RANGES).to_pylist():
-            keys = united(keys, msgspec.msgpack.decode(encoded, type=KeyRanges))
+            keys = union_of_ranges(keys, msgspec.msgpack.decode(encoded, type=KeyRanges))
     return keys
 
 
@@ -325,7 +331,7 @@ class Search(Operator, frozen=True):
                     _FILE: number_column(np.full(len(batch), file_index * tasks + task().partition)),
                     _ROW: number_column(np.arange(first_row, first_row + len(batch))),
                 }
-                rows = selected(_comparable_rows(batch, self.rule), [*self.rule.on, _SEQUENCE])
+                rows = select_columns(_comparable_rows(batch, self.rule), [*self.rule.on, _SEQUENCE])
                 yield with_columns(rows, locations)
 
 
@@ -351,7 +357,7 @@ class Decide(Operator, frozen=True):
 
     def run(self, items: Iterator[StoredBatches]) -> Iterator[Part]:
         old, *others = items
-        new = Edges(others)
+        new = EdgeBatches(others)
         if task().partition == 0 and (keys := _key_ranges(new)) is not None:
             yield 0, _ranges_batch(keys)
         row_type = _common_type(_batches_with(_DELETES, new))
@@ -369,15 +375,17 @@ class Decide(Operator, frozen=True):
             winners, locations = selector.decide(batch)
             _check_replaceable(locations, files)
             yield writer, winners
-            yield from divided(locations, Codes(numbers_of(locations.column(_FILE)) % partitions, partitions))
+            yield from split_by_partition(
+                locations, Codes(numbers_of(locations.column(_FILE)) % partitions, partitions)
+            )
 
-    def _matching_old_rows(self, old: StoredBatches, new: Edges) -> Iterator[pa.RecordBatch]:
+    def _matching_old_rows(self, old: StoredBatches, new: EdgeBatches) -> Iterator[pa.RecordBatch]:
         if not old.rows:
             return iter(())
         on = self.rule.on
-        keys = SpilledBatches(open_spool(), (selected(batch, on) for batch in _batches_with(_DELETES, new)))
-        matching = HashJoin("semi", on, on, left=next(iter(old)).schema, right=pa.schema([]))
-        return ShuffleJoin(matching, left_edges=1).run(iter([old, keys]))
+        keys = SpilledBatches(open_spool(), (select_columns(batch, on) for batch in _batches_with(_DELETES, new)))
+        semi_join = HashJoin("semi", on, on, left=next(iter(old)).schema, right=pa.schema([]))
+        return ShuffleJoin(semi_join, left_edges=1).run(iter([old, keys]))
 
 
 def _check_replaceable(locations: pa.RecordBatch, files: Sequence[ScanFile]) -> None:
@@ -416,7 +424,7 @@ class _SortedGroups:
         is_first = np.zeros(len(batch), np.bool_)
         if len(batch):
             is_first[group_starts(batch, self._names, self._previous)] = True
-            self._previous = selected(batch, self._names)
+            self._previous = select_columns(batch, self._names)
         return is_first
 
 
@@ -450,8 +458,8 @@ class _WinnerSelector:
         is_first = self._keys.are_first(batch)
         is_replaced = is_old & self._new_wins.broadcast(~is_old, is_first=is_first)
         is_stored = self._is_stored.broadcast(~is_old & ~is_true(batch.column(_DELETES)), is_first=is_first)
-        stored_names = [name for name in batch.schema.names if not name.startswith(HIDDEN)]
-        winners = where(selected(batch, stored_names), is_first & is_stored)
+        stored_names = [name for name in batch.schema.names if not name.startswith(HIDDEN_PREFIX)]
+        winners = where(select_columns(batch, stored_names), is_first & is_stored)
 
         # Of several old rows with one key, one is updated and the others are deleted.
         updated = int(self._updated_keys.are_first(where(batch, is_old & is_stored)).sum())
@@ -460,8 +468,8 @@ class _WinnerSelector:
         task().count(INSERTED, len(winners) - updated)
         task().count(DELETED, int(is_replaced.sum()) - updated)
 
-        locations = where(selected(batch, [_FILE, _ROW]), is_old)
-        # An old row that wins is reported too, so that the publisher notices if another writer changes its file.
+        locations = where(select_columns(batch, [_FILE, _ROW]), is_old)
+        # An old row that wins is reported too, so that the commit notices if another writer changes its file.
         rows = np.where(is_replaced[is_old], numbers_of(locations.column(_ROW)), _KEPT_ROW)
         return winners, with_columns(locations, {_ROW: number_column(rows)})
 
@@ -505,7 +513,7 @@ class _TieCheck:
                 )
 
     def _key(self, batch: pa.RecordBatch, row: int) -> str:
-        values = shown_row(selected(batch, self._rule.on), row)
+        values = shown_row(select_columns(batch, self._rule.on), row)
         return ", ".join(f"{name}={value!r:.100}" for name, value in values.items())
 
 
@@ -529,21 +537,21 @@ def _first_difference(first: pa.Array, second: pa.Array) -> int | None:
 
 
 class Rewrite(Operator, frozen=True):
-    """Emit the rows for the table's new files, and report the task's `Footprint` to the publisher."""
+    """Emit the rows for the table's new files, and report the matched files and keys (a `Footprint`) to the commit."""
 
     takes = "stored"
     gives = "batches"
 
     def run(self, items: Iterator[StoredBatches]) -> Iterator[pa.RecordBatch]:
-        (decided,) = items
+        (decisions,) = items
         if task().plan.merge_files:
-            yield from self._remaining_rows(decided)
-        yield from (batch for batch in decided if not batch.schema.names[0].startswith(HIDDEN))
+            yield from self._remaining_rows(decisions)
+        yield from (batch for batch in decisions if not batch.schema.names[0].startswith(HIDDEN_PREFIX))
 
-    def _remaining_rows(self, decided: StoredBatches) -> Iterator[pa.RecordBatch]:
+    def _remaining_rows(self, decisions: StoredBatches) -> Iterator[pa.RecordBatch]:
         scan = _table_files().scan
-        footprint = Footprint(keys=_key_ranges(decided), replaced=[], unchanged=[])
-        for file, rows in _rows_by_file(_batches_with(_FILE, decided)):
+        footprint = Footprint(keys=_key_ranges(decisions), replaced=[], unchanged=[])
+        for file, rows in _rows_by_file(_batches_with(_FILE, decisions)):
             file_index = file // task().stage_tasks
             if not len(rows):
                 footprint.unchanged.append(scan.files[file_index].url)

@@ -31,7 +31,7 @@ from jobrunner.support.spec.error_policy import BAD_ROW_FIX, ErrorPolicy
 
 T = TypeVar("T")
 
-_NOTHING_FITS = "no value of {!r} fits the table; declare its type in read_csv with types="
+_NO_VALUE_FITS_MESSAGE = "no value of {!r} fits the table; declare its type in read_csv with types="
 
 
 class RecordScreen(Operator, frozen=True):
@@ -39,14 +39,14 @@ class RecordScreen(Operator, frozen=True):
 
     policy: ErrorPolicy
     rule: MergeRule | None
-    fixed: tuple[str, ...] | None  # See `fixed_columns`.
+    fixed_names: tuple[str, ...] | None  # The columns whose types were not inferred from CSV. None means all.
 
     @property
     def policies(self) -> tuple[ErrorPolicy, ...]:
         return (self.policy,)
 
     def run(self, items: Iterator[object]) -> Iterator[object]:
-        check = _RowCheck(self.rule, self.fixed)
+        check = _RowCheck(self.rule, self.fixed_names)
         cursor = task_cursor()
         marks: list[CursorMark] = []
 
@@ -56,9 +56,8 @@ class RecordScreen(Operator, frozen=True):
                 yield record
 
         for records in copied_chunks(records_with_marks()):
-            for part in self._valid_ranges(
-                check, partial(check.records, records), len(records), partial(_mark_of_record, marks, records)
-            ):
+            mark_of = partial(_mark_of_record, marks, records)
+            for part in self._valid_ranges(check, partial(check.records, records), len(records), mark_of):
                 yield from part
             marks.clear()
 
@@ -98,11 +97,10 @@ class BatchScreen(RecordScreen, frozen=True):
     gives = "batches"
 
     def run(self, items: Iterator[pa.RecordBatch]) -> Iterator[pa.RecordBatch]:
-        check = _RowCheck(self.rule, self.fixed)
+        check = _RowCheck(self.rule, self.fixed_names)
         for batch in filter(len, items):
-            yield from self._valid_ranges(
-                check, partial(check.batch, batch, self.unparsed), len(batch), partial(_mark_of_row, batch)
-            )
+            check_range = partial(check.batch, batch, self.unparsed)
+            yield from self._valid_ranges(check, check_range, len(batch), partial(_mark_of_row, batch))
 
 
 def _mark_of_record(marks: list[CursorMark], records: list[object], row: int) -> CursorMark:
@@ -119,7 +117,7 @@ def _mark_of_row(batch: pa.RecordBatch, row: int) -> CursorMark:
 class _RowCheck:
     """Checks rows against the job's table. `records` and `batch` return the given range, or raise ColumnTypeError."""
 
-    def __init__(self, rule: MergeRule | None, fixed: tuple[str, ...] | None) -> None:
+    def __init__(self, rule: MergeRule | None, fixed_names: tuple[str, ...] | None) -> None:
         self._rule = rule or MergeRule(on=())
         format = planned_output(task().plan.output)
         table_columns = format._known_columns()
@@ -127,25 +125,25 @@ class _RowCheck:
         fields |= {name: pa.field(name, pa.bool_()) for name in [self._rule.delete_if] if name}
         self._required_names = [name for name, field in fields.items() if not field.nullable]
         columns = KnownColumns(
-            pa.schema(fields.values()), is_open=True, shows_rows=False, checked=format.checked_columns
+            pa.schema(fields.values()), can_grow=True, shows_rows=False, checked=format.checked_columns
         )
         self._columns = columns.all_optional()
         # One bad cell changes the inferred type of a whole column. To avoid rejecting every row because of that, the
         # job fails unless at least one value of each inferred column fits.
-        self._without_valid_value = set[str]() if fixed is None else fields.keys() - fixed
+        self._without_valid_value = set[str]() if fixed_names is None else fields.keys() - fixed_names
 
     def note_rejected(self, row: Any) -> None:
         for name in sorted(self._without_valid_value.intersection(row)):
             try:
                 self._note_fitting(self._columns.convert_rows(row_values.capture_rows([{name: row[name]}])))
             except ColumnTypeError:
-                fail_provisionally(_NOTHING_FITS.format(name))
+                fail_provisionally(_NO_VALUE_FITS_MESSAGE.format(name))
 
     def _note_fitting(self, converted: pa.StructArray) -> None:
         for name in list(self._without_valid_value):
             if converted.field(name).null_count < len(converted):
                 self._without_valid_value.remove(name)
-                dismiss(_NOTHING_FITS.format(name))
+                dismiss(_NO_VALUE_FITS_MESSAGE.format(name))
 
     def records(self, records: list[object], rows: slice) -> list[object]:
         if all(isinstance(record, dict) for record in records[rows]):  # The writer refuses anything else.

@@ -31,16 +31,16 @@ from jobrunner.dataset.tables.batches import (
     concatenated,
     open_spool,
     piece_bytes,
-    selected,
+    select_columns,
     take,
     take_in_pieces,
     with_columns,
 )
-from jobrunner.dataset.tables.exchange import Edges, HeadRows, Part, Partitioner, broadcast, divided
+from jobrunner.dataset.tables.exchange import EdgeBatches, HeadRows, Part, Partitioner, broadcast, split_by_partition
 from jobrunner.dataset.tables.keys import Codes, SortKey, group_starts, row_codes, sort_order
 from jobrunner.engine.functions.context import StoredBatches, task
-from jobrunner.engine.functions.timing import as_input
-from jobrunner.engine.functions.total_order import CUT_BYTES_MAX, CUT_KEYS, task_sample_size
+from jobrunner.engine.functions.timing import timed_as_input
+from jobrunner.engine.functions.total_order import CUT_BYTES_MAX, SORTED_KEYS_PER_PART, task_sample_size
 from jobrunner.engine.runtime.user_code import Steps
 from jobrunner.engine.shuffle.kernels.groups import read_once
 from jobrunner.support.system.imports import pc
@@ -50,9 +50,9 @@ Floats = npt.NDArray[np.float64]
 _SORT_EXPANSION = 6  # Sorting narrow rows takes this many times their memory.
 _MERGED_RUNS_MAX = 32
 _STAGE_KEYS = 16_384  # The usual size of a stage's whole sample. It is larger with many tasks or reducers.
-_TASK_KEYS = 1_024
+_TASK_KEYS = 1_024  # The usual size of one task's sample.
 _GOLDEN_RATIO = np.uint64(0x9E3779B97F4A7C15)  # The fractional part of the golden ratio, times 2**64.
-_SCATTER = 0x6A09E667F3BCC909  # The fractional part of the square root of 2, times 2**64.
+_TASK_OFFSET_STEP = 0x6A09E667F3BCC909  # The fractional part of the square root of 2, times 2**64.
 _WEIGHT = "__jobrunner_weight__"
 _POSITION = "__jobrunner_position__"
 
@@ -87,26 +87,26 @@ class _BatchCursor:
     """A read buffer for one sorted run."""
 
     def __init__(self, run: Iterable[pa.RecordBatch], *, bytes_min: int) -> None:
-        self.held: list[pa.RecordBatch] = []
+        self.buffered: list[pa.RecordBatch] = []
         self.has_more = True
         self._batches = iter(run)
         self._bytes_min = bytes_min
 
     def fill(self) -> None:
-        size = sum(batch.nbytes for batch in self.held)
-        while self.has_more and (not self.held or size < self._bytes_min):
+        size = sum(batch.nbytes for batch in self.buffered)
+        while self.has_more and (not self.buffered or size < self._bytes_min):
             batch = next(self._batches, None)
             if batch is None:
                 self.has_more = False
             else:
-                self.held.append(batch)
+                self.buffered.append(batch)
                 size += batch.nbytes
 
     def pop(self, rows: int) -> Iterator[pa.RecordBatch]:
         while rows:
-            first = self.held.pop(0)
+            first = self.buffered.pop(0)
             if len(first) > rows:
-                self.held.insert(0, first.slice(rows))
+                self.buffered.insert(0, first.slice(rows))
                 first = first.slice(0, rows)
             rows -= len(first)
             yield first
@@ -122,12 +122,12 @@ def _merge_runs(runs: Sequence[Iterable[pa.RecordBatch]], keys: Sequence[SortKey
     while True:
         for cursor in cursors:
             cursor.fill()
-        cursors = [cursor for cursor in cursors if cursor.held]
+        cursors = [cursor for cursor in cursors if cursor.buffered]
         if not cursors:
             return
-        buffered_keys = [selected(batch, _names(keys)) for cursor in cursors for batch in cursor.held]
+        buffered_keys = [select_columns(batch, _names(keys)) for cursor in cursors for batch in cursor.buffered]
         order = sort_order(concatenated(buffered_keys), keys)
-        ends = np.cumsum([sum(map(len, cursor.held)) for cursor in cursors])
+        ends = np.cumsum([sum(map(len, cursor.buffered)) for cursor in cursors])
         rank_of_row = np.empty_like(order)
         rank_of_row[order] = np.arange(len(order))
         last_rows = ends[[cursor.has_more for cursor in cursors]] - 1
@@ -152,13 +152,13 @@ class TopRows(OnBatches, frozen=True):
     count: int
 
     def run(self, items: Iterator[pa.RecordBatch]) -> Iterator[pa.RecordBatch]:
-        best: list[pa.RecordBatch] = []
+        top_rows: list[pa.RecordBatch] = []
         for batch in filter(len, items):
-            best = [self._top(concatenated([*best, self._top(batch)]))]
-            if best[0].nbytes > piece_bytes(per_buffer=4):
-                yield from HeadRows(self.count).run(sorted_batches(chain(best, items), self.keys))
+            top_rows = [self._top(concatenated([*top_rows, self._top(batch)]))]
+            if top_rows[0].nbytes > piece_bytes(per_buffer=4):
+                yield from HeadRows(self.count).run(sorted_batches(chain(top_rows, items), self.keys))
                 return
-        yield from best
+        yield from top_rows
 
     def _top(self, batch: pa.RecordBatch) -> pa.RecordBatch:
         return take(batch, sort_order(batch, self.keys)[: self.count])
@@ -184,7 +184,7 @@ class SampleKeys(Partitioner, frozen=True):
     def run(self, items: Iterator[pa.RecordBatch]) -> Iterator[Part]:
         context = task()
         sample_size = task_sample_size(
-            tasks=context.stage_tasks, reducers=context.reducers_max, stage_keys=_STAGE_KEYS, usual_keys=_TASK_KEYS
+            tasks=context.stage_tasks, reducers=context.reducers_max, stage_keys=_STAGE_KEYS, default_size=_TASK_KEYS
         )
         sample: list[pa.RecordBatch] = []
         numbers: list[Integers] = []  # The numbers of the sampled rows within the task.
@@ -200,7 +200,7 @@ class SampleKeys(Partitioner, frozen=True):
                     numbers = [sampled_numbers[kept_indexes]]
             rows = _sample_indexes(np.arange(rows_seen, rows_seen + len(batch)), stride)
             if len(rows):
-                sample.append(_truncate_keys(take(selected(batch, _names(self.keys)), rows)))
+                sample.append(_truncate_keys(take(select_columns(batch, _names(self.keys)), rows)))
                 numbers.append(rows + rows_seen)
             rows_seen += len(batch)
         if sample:
@@ -216,7 +216,7 @@ def _sample_indexes(numbers: Integers, stride: int) -> Integers:
     Multiples of the golden ratio are evenly spread but have no period, so periodic keys do not bias the sample. Each
     task uses a different offset, or tasks with sorted rows would all sample the same quantiles.
     """
-    origin = np.uint64(task().partition * _SCATTER % (1 << 64))
+    origin = np.uint64(task().partition * _TASK_OFFSET_STEP % (1 << 64))
     fractions = numbers.astype(np.uint64) * _GOLDEN_RATIO + origin
     return np.flatnonzero(fractions <= np.uint64((1 << 64) // stride - 1))
 
@@ -230,9 +230,9 @@ class ThinSample(Operator, frozen=True):
     gives = "partitioned"
 
     def run(self, items: Iterator[StoredBatches]) -> Iterator[Part]:
-        samples = Edges(list(items))
+        samples = EdgeBatches(list(items))
         rows = sum(int(numbers_of(batch.column(_WEIGHT)).sum()) for batch in samples)
-        stride = max(1, rows // max(_STAGE_KEYS, CUT_KEYS * task().reducers_max))
+        stride = max(1, rows // max(_STAGE_KEYS, SORTED_KEYS_PER_PART * task().reducers_max))
         rows_seen = 0
         for batch in filter(len, sorted_batches(samples, self.keys)):
             ends = rows_seen + np.cumsum(numbers_of(batch.column(_WEIGHT)))
@@ -244,7 +244,7 @@ class ThinSample(Operator, frozen=True):
 
 
 def _truncate_keys(keys: pa.RecordBatch) -> pa.RecordBatch:
-    """Truncate long keys, since a prefix is an equally valid cut point."""
+    """Truncate long keys, since a prefix serves equally well as a boundary between partitions."""
     columns = {}
     for name, column in columns_of(keys).items():
         if column.type in (pa.string(), pa.large_string()):
@@ -257,8 +257,7 @@ def _truncate_keys(keys: pa.RecordBatch) -> pa.RecordBatch:
 class ByRange(Partitioner, frozen=True):
     """Partition rows by key range. `edges` are the broadcast edges that carry the output of `SampleKeys`.
 
-    With `breaks_ties`, a key that is the lower bound of several partitions is spread over them, in the order of its
-    rows.
+    With `breaks_ties`, the rows of a key that is the lower bound of several partitions are spread over them, in order.
     """
 
     keys: tuple[SortKey, ...]
@@ -274,11 +273,11 @@ class ByRange(Partitioner, frozen=True):
                 yield 0, batch
                 continue
             if cuts is None:
-                cuts = _Cuts(self, concatenated(list(broadcast(self.edges))), partitions)
-            yield from divided(batch, Codes(cuts.partitions_of(batch), partitions))
+                cuts = _RangeBoundaries(self, concatenated(list(broadcast(self.edges))), partitions)
+            yield from split_by_partition(batch, Codes(cuts.partitions_of(batch), partitions))
 
 
-class _Cuts:
+class _RangeBoundaries:
     """The cut points between partitions. One instance assigns partitions to all batches of a task, in order."""
 
     def __init__(self, operator: ByRange, sample: pa.RecordBatch, partitions: int) -> None:
@@ -288,7 +287,7 @@ class _Cuts:
         rows_so_far = np.cumsum(weights[order])
         cut_ranks = np.arange(1, partitions) * (rows_so_far[-1] / partitions)
         cut_rows = order[np.searchsorted(rows_so_far, cut_ranks, side="right")]
-        self._keys = take(selected(sample, _names(operator.keys)), cut_rows)
+        self._keys = take(select_columns(sample, _names(operator.keys)), cut_rows)
         codes = row_codes(self._keys, operator.keys).numbers
         is_repeated = np.searchsorted(codes, codes, side="right") - np.searchsorted(codes, codes) > 1
         self._breaks_ties = operator.breaks_ties and bool(is_repeated.any())
@@ -301,8 +300,7 @@ class _Cuts:
             self._positions = np.where(is_repeated, positions[cut_rows], -1.0)
 
     def partitions_of(self, batch: pa.RecordBatch) -> Integers:
-        """Return the partition of each row."""
-        cuts_and_keys = concatenated([self._keys, selected(batch, _names(self._operator.keys))])
+        cuts_and_keys = concatenated([self._keys, select_columns(batch, _names(self._operator.keys))])
         codes = row_codes(cuts_and_keys, self._operator.keys).numbers
         cut_codes = codes[: len(self._keys)]
         key_codes = codes[len(self._keys) :]
@@ -324,7 +322,9 @@ class _Cuts:
 # --- groups ----------------------------------------------------------------------------------------------------------
 
 
-def group_pieces(batches: Iterable[pa.RecordBatch], keys: Sequence[str]) -> Iterator[tuple[pa.RecordBatch, list[int]]]:
+def with_group_starts(
+    batches: Iterable[pa.RecordBatch], keys: Sequence[str]
+) -> Iterator[tuple[pa.RecordBatch, list[int]]]:
     """Yield each sorted batch with the numbers of the rows at which a group starts."""
     previous = None
     for batch in filter(len, batches):
@@ -351,10 +351,10 @@ class RowGroups(Operator, frozen=True):
     def _row_lists(self, batches: Iterator[pa.RecordBatch]) -> Iterator[tuple[tuple[int, object], list[Any]]]:
         """Yield lists of rows, each with the number and the key of its group."""
         group: tuple[int, object] = (0, None)
-        pieces = group_pieces(small_batches(batches), self.keys)
-        converted = ((batch, starts, dict_rows(selected(batch, self.columns))) for batch, starts in pieces)
-        for batch, starts, rows in as_input(converted):
-            first_keys = take(selected(batch, self.keys), np.array(starts, np.int64))
+        pieces = with_group_starts(small_batches(batches), self.keys)
+        converted = ((batch, starts, dict_rows(select_columns(batch, self.columns))) for batch, starts in pieces)
+        for batch, starts, rows in timed_as_input(converted):
+            first_keys = take(select_columns(batch, self.keys), np.array(starts, np.int64))
             keys = map(self._key_of, dict_rows(first_keys))
             bounds = [*starts, len(rows)]
             if bounds[0]:

@@ -37,7 +37,7 @@ IN_TASK = "JOBRUNNER_IN_TASK"  # An environment variable, which the programs tha
 PROGRESS_S = 0.2  # Minimum interval between progress messages to the agent.
 COUNTERS_MAX = 500  # All counters must fit in one message.
 NAME_CHARS_MAX = 200
-_DETAILED_TASKS = 4  # Only the first tasks of a stage add detail to a provisional error, to keep the log small.
+_TASKS_WITH_DETAIL = 4  # Only the first tasks of a stage add detail to a provisional error, to keep the log small.
 _BUILT_IN_COUNTERS = re.compile(
     r"jobrunner\..*|(map|reduce)\.output_records|input\.(records|bytes|undecodable_lines|bad_records|bad_records_kept)"
     r"|input\.unreadable_records|join\.filtered_rows|output\.(inserted|updated|deleted|merged|rows_to_write)",
@@ -46,7 +46,6 @@ _BUILT_IN_COUNTERS = re.compile(
 
 
 def is_built_in(counter_name: str) -> bool:
-    """Return whether this is the name of a built-in counter."""
     return _BUILT_IN_COUNTERS.fullmatch(counter_name) is not None
 
 
@@ -123,10 +122,10 @@ class Counter(msgspec.Struct):
 
 
 def _whole_number(counter_name: str, amount: Any) -> int:
-    whole = int(amount)
+    integer = int(amount)
     is_number = isinstance(amount, Number)  # Strings and Arrow scalars never equal an int.
-    if whole == amount or (not is_number and float(whole) == float(amount)):
-        return whole
+    if integer == amount or (not is_number and float(integer) == float(amount)):
+        return integer
     raise Fatal(
         f"counter {counter_name!r} can only count whole numbers, not {amount!r:.100}; count in a smaller unit, such as "
         "round(seconds * 1000), or yield the amounts to Sum()"
@@ -141,21 +140,21 @@ class _UnboundCounter(Counter):
 
     @property  # type: ignore[misc]  # It hides the field.
     def value(self) -> int:
-        return self._bound().value
+        return self._active_counter().value
 
     @value.setter
     def value(self, value: int) -> None:
-        self._bound().value = value
+        self._active_counter().value = value
 
     def add(self, amount: int = 1) -> None:
-        self._bound().add(amount)
+        self._active_counter().add(amount)
 
-    def _bound(self) -> Counter:
+    def _active_counter(self) -> Counter:
         if _current is not None:
             return _current.counter(self.name)
         if IN_TASK in os.environ:
             raise OutsideTask(f"counter {self.name!r}: a child process of a task cannot count; return the amount")
-        return _counters_outside.setdefault(self.name, Counter(self.name))
+        return _counters_outside_task.setdefault(self.name, Counter(self.name))
 
 
 class NamedOutput(msgspec.Struct, frozen=True):
@@ -198,20 +197,20 @@ class Task:
     cache: list[tuple[object, Any]] = field(default_factory=list, init=False)  # The keys and values of `cached`.
     scan_hints: ScanHints = field(default_factory=ScanHints, init=False)
     _split: SplitInfo | SharedSplit | None = field(default=None, init=False)
-    whole_split: SplitInfo | SharedSplit | None = field(default=None, init=False)  # `split` between records.
+    whole_split: SplitInfo | SharedSplit | None = field(default=None, init=False)  # `split` if no record is current.
     write_named: Callable[[str, object], None] = field(default=_refuse_named_row, init=False)  # Set by the attempt.
     cursor: Any = field(default=None, init=False)  # The RecordCursor of a map task.
     bad_records: Any = field(default=None, init=False)  # The BadRecords of the attempt.
     warnings: set[str] = field(default_factory=set, init=False)  # This field and the next two go to AttemptNotes.
     provisional_errors: dict[str, str] = field(default_factory=dict, init=False)
     dismissed: set[str] = field(default_factory=set, init=False)
-    # For the field tracking of datasets.
+    # For datasets: by step number, a function that returns the field names seen so far. See dataset/fields.py.
     noted_fields: dict[int, Callable[[], dict[object, bool]]] = field(default_factory=dict, init=False)
-    _progress_at: float = field(default=0.0, init=False)
+    _last_progress_at: float = field(default=0.0, init=False)
 
     def __post_init__(self, given_params: Params) -> None:
         self.parameters = TaskParams(given_params)
-        self._progress_at = self.clock()  # The agent already counts the start as progress.
+        self._last_progress_at = self.clock()  # The agent already counts the start as progress.
 
     @property
     def params(self) -> Params:
@@ -306,8 +305,8 @@ class Task:
 
     def progress(self) -> None:
         now = self.clock()
-        if now - self._progress_at >= PROGRESS_S:
-            self._progress_at = now
+        if now - self._last_progress_at >= PROGRESS_S:
+            self._last_progress_at = now
             self.on_progress()
 
     def counter(self, name: str) -> Counter:
@@ -334,7 +333,7 @@ class Task:
         """Add to a built-in counter, whose name `counter` would refuse."""
         self.counters.setdefault(name, Counter(name)).add(amount)
 
-    def counted(self) -> dict[str, int]:
+    def counter_values(self) -> dict[str, int]:
         """Return the nonzero counters by name. Raises Fatal if a counter does not fit in 64 bits."""
         for name, counter in self.counters.items():
             if _whole_number(name, counter.value) not in MSGPACK_INTEGERS:
@@ -356,7 +355,7 @@ class Task:
 
 
 _current: Task | None = None
-_counters_outside: dict[str, Counter] = {}  # Counters used outside a task, as in a unit test.
+_counters_outside_task: dict[str, Counter] = {}  # Counters used outside a task, as in a unit test.
 _files: dict[str, str] = {}  # Paths of the current job's side files, by name.
 
 
@@ -374,15 +373,15 @@ def task() -> Task:
 
 
 def fail_provisionally(message: str, detail: str = "") -> None:
-    """Fail the job with this message, unless a task of this stage or a parallel stage passes it to `dismiss`."""
+    """Fail the job with this message, unless a task of this stage or a parallel stage calls `dismiss(message)`."""
     current = task()
-    if current.attempt_id.partition >= _DETAILED_TASKS:
+    if current.attempt_id.partition >= _TASKS_WITH_DETAIL:
         detail = ""
     current.provisional_errors[message] = detail
 
 
 def dismiss(message: str) -> None:
-    """Dismiss the provisional error or the warning with this message. See protocol/tally.py."""
+    """Cancel the provisional error or the warning with this message, from any task. See protocol/tally.py."""
     task().dismissed.add(message)
 
 

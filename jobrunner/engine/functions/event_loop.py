@@ -10,7 +10,7 @@ from typing import Any, TypeVar
 from jobrunner.engine.functions.rate_limit import CONCURRENCY_MAX
 
 Result = TypeVar("Result")
-_CANCEL_S = 5.0  # The time that cancelled coroutines get to clean up.
+_CLEANUP_TIMEOUT_S = 5.0  # The time that cancelled coroutines get to clean up.
 
 
 class LoopThread:
@@ -26,7 +26,7 @@ class LoopThread:
 
     def _serve(self) -> None:
         while not self._is_closed:
-            with suppress(KeyboardInterrupt, SystemExit):  # Raised by a coroutine, whose caller also receives it.
+            with suppress(KeyboardInterrupt, SystemExit):  # If a coroutine raises these, its caller gets them too.
                 self._loop.run_forever()
         self._loop.close()
 
@@ -41,24 +41,24 @@ class LoopThread:
     def cancel(self, find_tasks: Callable[[], Collection[asyncio.Task[Any]]]) -> None:
         """Call `find_tasks` in the loop, and cancel the tasks that it returns. Wait briefly for them to clean up."""
         if not self._is_closed:
-            self._run_briefly(_cancel(find_tasks))
+            self._run_with_timeout(_cancel(find_tasks))
 
     def close(self) -> None:
         """Cancel all tasks, and end the thread."""
         self.cancel(asyncio.all_tasks)
-        self._run_briefly(self._loop.shutdown_asyncgens())
+        self._run_with_timeout(self._loop.shutdown_asyncgens())
         self.call_soon(self._stop)
-        self._thread.join(_CANCEL_S)
+        self._thread.join(_CLEANUP_TIMEOUT_S)
 
     def _stop(self) -> None:
         self._is_closed = True
         self._loop.stop()
 
-    def _run_briefly(self, coroutine: Coroutine[object, object, None]) -> None:
+    def _run_with_timeout(self, coroutine: Coroutine[object, object, None]) -> None:
         future = asyncio.run_coroutine_threadsafe(coroutine, self._loop)
         if threading.current_thread() is not self._thread:  # The garbage collector may run in any thread.
             with suppress(TimeoutError):  # User code blocks the loop, or ignores its cancellation.
-                future.result(_CANCEL_S)
+                future.result(_CLEANUP_TIMEOUT_S)
 
 
 async def _cancel(find_tasks: Callable[[], Collection[asyncio.Task[Any]]]) -> None:
@@ -66,7 +66,7 @@ async def _cancel(find_tasks: Callable[[], Collection[asyncio.Task[Any]]]) -> No
     for task in tasks:
         task.cancel()
     if tasks:
-        await asyncio.wait(tasks, timeout=_CANCEL_S)
+        await asyncio.wait(tasks, timeout=_CLEANUP_TIMEOUT_S)
 
 
 async def in_thread(call: Callable[..., Result], *arguments: object) -> Result:

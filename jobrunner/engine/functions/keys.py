@@ -64,11 +64,11 @@ _MINUS_INFINITY = _NUMBER + b"\x7e"
 _INFINITY = _NUMBER + b"\x82"
 NAN = _NUMBER + b"\x83"
 _SUFFIX = b"\xff"  # Introduces an optional suffix. It sorts after every tag that can follow in a tuple.
-_LONG_TERM = b"\xfe"  # Smaller terms of a continued fraction take one byte.
+_LARGE_TERM_TAG = b"\xfe"  # Precedes a continued fraction's term of 254 or more. Smaller terms take one byte.
 
 _STR_TAG = _STR.decode()
-_NEXT_STR = f"\x00{_STR_TAG}"  # The bytes between two strings of a tuple, and between two tuples of strings.
-_NEXT_TUPLE = f"\x00\x00{_TUPLE.decode()}{_STR_TAG}"
+_STR_SEPARATOR = f"\x00{_STR_TAG}"  # The bytes between two strings of a tuple, and between two tuples of strings.
+_TUPLE_SEPARATOR = f"\x00\x00{_TUPLE.decode()}{_STR_TAG}"
 _UINT64 = struct.Struct(">Q")
 _SIGN_BIT = 1 << 63
 _EPOCH = datetime(1, 1, 1)
@@ -76,7 +76,7 @@ _UTC_EPOCH = datetime(1, 1, 1, tzinfo=UTC)
 _MICROSECOND = timedelta(microseconds=1)
 _COMPLEMENT = bytes(255 - i for i in range(256))  # Complements each byte, which reverses the order.
 _EXPONENT_MAX = 10_000  # The encoding of a Decimal grows with its exponent.
-_FEW_KEYS = 32  # Below this count, keys are encoded individually to avoid the fixed cost of array operations.
+_VECTORIZED_KEYS_MIN = 32  # Fewer keys are encoded individually to avoid the fixed cost of array operations.
 
 
 class UnsupportedKey(TaskError):
@@ -107,11 +107,11 @@ def _encode_other(key: object, nested: bool) -> bytes:
     base = _base_type(type(key))
     if base:
         return _ENCODERS[base](key, nested)
-    return encode_key(_convert_foreign(key), nested)
+    return encode_key(_to_builtin(key), nested)
 
 
 def _base_type(cls: type) -> type[Any] | None:
-    """Return the key type whose equality `cls` has inherited, or None."""
+    """Return the supported key type that `cls` derives from, or None if there is none or `cls` overrides `__eq__`."""
     for base in cls.__mro__:
         if base in _ENCODERS:
             if cls.__eq__ is base.__eq__:
@@ -120,7 +120,7 @@ def _base_type(cls: type) -> type[Any] | None:
     return None
 
 
-def _convert_foreign(key: object) -> object:
+def _to_builtin(key: object) -> object:
     """Convert a numpy scalar or a value of pandas to the equal built-in value. Raises UnsupportedKey."""
     if is_missing(key):
         return None
@@ -131,7 +131,7 @@ def _convert_foreign(key: object) -> object:
             plain = from_numpy(key)
         except NoPythonValue as error:
             raise _unsupported(key, f": {error}") from error
-        # In a dict, a datetime64 is one key whatever its unit, and never the same key as a date.
+        # A dict treats a datetime64 in days as equal to the same instant in other units, but not to a date.
         if type(plain) is date:
             return datetime.combine(plain, _EPOCH.time())
         return plain
@@ -191,10 +191,10 @@ def _encode_fraction(numerator: int, denominator: int) -> bytes:
     while rest:
         term = denominator // rest
         denominator, rest = rest, denominator % rest
-        if term < _LONG_TERM[0]:
+        if term < _LARGE_TERM_TAG[0]:
             terms.append(bytes([term]))
         else:
-            terms.append(_LONG_TERM + _encode_int(term)[1:])
+            terms.append(_LARGE_TERM_TAG + _encode_int(term)[1:])
     terms.append(b"\xff")
     terms[::2] = [term.translate(_COMPLEMENT) for term in terms[::2]]
     return b"".join([_SUFFIX, _UINT64.pack(bits), _SUFFIX, *terms])
@@ -244,11 +244,12 @@ def _encode_datetime(key: datetime, nested: bool) -> bytes:
     zone = getattr(key.tzinfo, "key", None) or first_fold.tzname() or ""
     offset_before = first_fold.utcoffset() or timedelta()
     offset_after = key.replace(fold=1).utcoffset() or timedelta()
-    # Python orders the times of one zone by wall-clock time, so a skipped time follows the last time that exists.
+    # A time in the gap of a clock change has no instant, but Python sorts it by wall-clock time. So encode the last
+    # instant before the gap, and append the distance from that instant.
     gap = range((offset_after - offset_before) // _MICROSECOND)
-    skipped = bisect_left(gap, True, key=lambda back: not _depends_on_fold(first_fold - back * _MICROSECOND))
-    instant = (wall_time - offset_before) // _MICROSECOND - skipped
-    zone_suffix = _SUFFIX + _escape_and_terminate(zone.encode()) + _UINT64.pack(skipped)
+    gap_offset_us = bisect_left(gap, True, key=lambda back: not _depends_on_fold(first_fold - back * _MICROSECOND))
+    instant = (wall_time - offset_before) // _MICROSECOND - gap_offset_us
+    zone_suffix = _SUFFIX + _escape_and_terminate(zone.encode()) + _UINT64.pack(gap_offset_us)
     return _AWARE + _UINT64.pack(instant + _SIGN_BIT) + zone_suffix
 
 
@@ -299,7 +300,7 @@ def normalize_key(key: Any) -> Any:
     """
     base = _base_type(type(key))
     if base is None:
-        return normalize_key(_convert_foreign(key))
+        return normalize_key(_to_builtin(key))
     if base is tuple:
         return tuple(map(normalize_key, key))
     if base is datetime:
@@ -347,7 +348,7 @@ def _in_utc(key: datetime) -> datetime:
 def has_native_order(keys: Sequence[object]) -> bool:
     """Return True if Python's `<` either sorts these keys as their encodings sort, or raises TypeError.
 
-    The result is False for NaNs, for types that are not keys, such as sets, or at clock changes if zones are mixed.
+    This is not so for NaNs, for unsupported types such as sets, or for times at a clock change if zones are mixed.
     """
     zones = Zones()
     times: list[datetime] = []
@@ -436,7 +437,7 @@ def decode_key(data: bytes) -> Any:
     tag = data[:1]
     body = data[1:]
     if tag == _TUPLE:
-        return tuple(body[1:-2].decode("utf-8", "surrogatepass").split(_NEXT_STR))
+        return tuple(body[1:-2].decode("utf-8", "surrogatepass").split(_STR_SEPARATOR))
     if tag == _STR:
         return body.decode("utf-8", "surrogatepass")
     if tag == _BYTES:
@@ -457,7 +458,7 @@ def decode_key(data: bytes) -> Any:
 def encode_keys(keys: Sequence[object], nested: bool = False, *, kind: type | None = None) -> pa.Array:
     """Encode a list of keys as a column. `kind` is the type of all of them, if it is known. Raises UnsupportedKey."""
     types = {kind} if kind else set(map(type, keys))
-    if len(types) == 1 and len(keys) >= _FEW_KEYS:
+    if len(types) == 1 and len(keys) >= _VECTORIZED_KEYS_MIN:
         base = _base_type(types.pop())
         if base in _LIST_ENCODERS:
             column = _LIST_ENCODERS[base](keys, nested)
@@ -474,7 +475,7 @@ def encode_joined(keys: Sequence[str]) -> bytes | None:
     return None
 
 
-def joined_keys(joined: bytes, count: int) -> pa.Array:
+def split_joined_keys(joined: bytes, count: int) -> pa.Array:
     """Convert `count` keys concatenated by `encode_joined` to an encoded column."""
     raw = np.frombuffer(joined, np.uint8)
     if len(raw) >= 1 << 31:
@@ -491,7 +492,7 @@ def _encode_strs(keys: Sequence[str], nested: bool) -> pa.Array | None:
         return None
     if nested:  # Each string ends with a zero byte.
         joined = joined.replace(_STR, b"\x00" + _STR)[1:] + b"\x00"
-    return joined_keys(joined, len(keys))
+    return split_joined_keys(joined, len(keys))
 
 
 def _encode_bytes_list(keys: Sequence[bytes], nested: bool) -> pa.Array:
@@ -549,7 +550,7 @@ def without_tags(column: pa.Array) -> pa.Array:
 def decode_keys(column: pa.Array) -> list[Any]:
     """Decode a column of decodable keys."""
     count = len(column)
-    if count < _FEW_KEYS:
+    if count < _VECTORIZED_KEYS_MIN:
         return list(map(decode_key, column.to_pylist()))
     raw, offsets = binary_contents(column)
     tags = raw[offsets[:-1]]
@@ -561,9 +562,9 @@ def decode_keys(column: pa.Array) -> list[Any]:
         if len(strings) == count:  # Otherwise a key contains the tag.
             return strings
     if tag == _TUPLE:
-        bodies = str(raw[2:-2].data, "utf-8", "surrogatepass").split(_NEXT_TUPLE)
-        return list(map(tuple, map(str.split, bodies, repeat(_NEXT_STR))))
-    if tag == _NUMBER and len(raw) == 10 * count:  # Larger ints have longer encodings.
+        bodies = str(raw[2:-2].data, "utf-8", "surrogatepass").split(_TUPLE_SEPARATOR)
+        return list(map(tuple, map(str.split, bodies, repeat(_STR_SEPARATOR))))
+    if tag == _NUMBER and len(raw) == 10 * count:  # An int64 takes 10 bytes, and a larger int takes more.
         words = np.ascontiguousarray(raw.reshape(count, 10)[:, 2:]).view(">u8").ravel() ^ np.uint64(_SIGN_BIT)
         return words.view(np.int64).tolist()  # type: ignore[no-any-return]
     if tag == _NONE:

@@ -7,9 +7,9 @@ Protocol 3 is the last in which a pickle numbers its memo entries explicitly, so
 row before it. Shared and cyclic references are preserved within a row, and rows never refer to each other. Immutable
 values need no memo, so a whole list of them is pickled with one call and then cut into rows.
 
-Naming a class costs several times as much as pickling one of its instances. Common classes and the job's own classes
-are therefore entered in the memo beforehand, by the prelude. Every process of a job registers the job's classes in the
-same order, which also identifies those that cannot be imported by name, such as a class defined inside a function.
+Pickling a reference to a class costs several times as much as pickling an instance. So the *prelude*, a fixed series
+of opcodes, first puts common classes and the job's own classes in the memo. Every process of a job registers these in
+the same order, so a number identifies even a class that cannot be imported, such as one defined inside a function.
 
 Most values are flat: small containers, dataclasses or named tuples whose items are immutable. A shallow snapshot then
 captures the value (see `ObjectLayout`), and snapshots are pickled together like immutable values.
@@ -38,10 +38,10 @@ from zoneinfo import ZoneInfo
 
 from jobrunner.engine.functions.reducers import BadValue
 
-_COMMON = (set, frozenset, Decimal, date, datetime, timedelta, timezone, UTC, ZoneInfo)
+_COMMON_OBJECTS = (set, frozenset, Decimal, date, datetime, timedelta, timezone, UTC, ZoneInfo)
 _MEMO_CLASSES_MAX = 16  # The memo is copied for each row.
-_UNPICKLABLE = (pickle.PicklingError, AttributeError, TypeError, ValueError, RecursionError)
-# The separator cannot overlap itself, so a value that contains it causes extra matches, which are detected.
+_PICKLING_ERRORS = (pickle.PicklingError, AttributeError, TypeError, ValueError, RecursionError)
+# If a value contains the separator, splitting yields too many rows, which `dump_immutable` detects.
 _SEPARATOR = b"\xf7row\x91end\xc0"
 _PICKLED_SEPARATOR = pickle.SHORT_BINBYTES + bytes([len(_SEPARATOR)]) + _SEPARATOR
 _KEY_BASES = (int, float, str, bytes, tuple, tzinfo)
@@ -50,13 +50,13 @@ _KEEP_FOLD = methodcaller("__reduce_ex__", 4)  # For protocol 3, datetimes and t
 
 Reduction = str | tuple[object, ...]  # The result of `__reduce__`.
 
-_shared_objects: list[Any] = list(_COMMON)  # Pickles refer to these objects by index.
+_shared_objects: list[Any] = list(_COMMON_OBJECTS)  # Pickles refer to these objects by index.
 _registered_classes: list[type] = []
-_order: tuple[Sequence[int], int] = (), 0
+_order: tuple[Sequence[int], int] = (), 0  # The latest arguments of `order_classes`.
 _is_by_value = False
 
 
-def pickle_by_value(*, is_on: bool) -> None:
+def set_pickling_by_value(*, is_on: bool) -> None:
     """Choose whether this process's rows are independent of the identity of immutable objects."""
     global _is_by_value
     _is_by_value = is_on
@@ -85,7 +85,7 @@ def order_classes(order: Sequence[int], memo_size: int) -> None:
         return
     _order = order, memo_size
     classes = [_registered_class(index) for index in order]
-    _shared_objects[:] = [*_COMMON, *classes]
+    _shared_objects[:] = [*_COMMON_OBJECTS, *classes]
     for cached in (_record_layouts, _memo_objects, _initial_memo, _prelude, _subclass_reducers, layouts):
         cached.cache_clear()
 
@@ -116,7 +116,7 @@ def _shared_object(index: int) -> object:
 @cache
 def _memo_objects() -> list[object]:
     """Return the common objects, then two entries for each class: itself, and its `restore` or a placeholder."""
-    objects: list[object] = list(_COMMON)
+    objects: list[object] = list(_COMMON_OBJECTS)
     for cls, layout in _record_layouts().items():
         objects.append(cls)
         if layout is None:
@@ -181,7 +181,7 @@ def layouts() -> dict[type, ObjectLayout]:
 @cache
 def _record_layouts() -> dict[type, ObjectLayout | None]:
     _, memo_size = _order
-    job_classes = _shared_objects[len(_COMMON) :]
+    job_classes = _shared_objects[len(_COMMON_OBJECTS) :]
     return {cls: _record_layout(cls) for cls in job_classes[:memo_size]}
 
 
@@ -253,19 +253,19 @@ def _subclass_reducers() -> dict[type, Callable[[Any], Reduction]]:
     Pickle would call that constructor with the finished value, which fails or converts the value a second time.
     The table also keeps the `fold` of subclasses of datetime and time.
     """
-    job_classes = _shared_objects[len(_COMMON) :]
+    job_classes = _shared_objects[len(_COMMON_OBJECTS) :]
     classes_with_fold = [
         cls for cls in job_classes if cls.__reduce_ex__ in (datetime.__reduce_ex__, time.__reduce_ex__)
     ]
     table: dict[type, Callable[[Any], Reduction]] = dict.fromkeys(classes_with_fold, _KEEP_FOLD)
     for cls in job_classes:
         for base in _KEY_BASES:
-            if issubclass(cls, base) and _has_only_own_constructor(cls, base):
+            if issubclass(cls, base) and _overrides_only_constructor(cls, base):
                 table[cls] = partial(_reduce_subclass, base)
     return table
 
 
-def _has_only_own_constructor(cls: type, base: type) -> bool:
+def _overrides_only_constructor(cls: type, base: type) -> bool:
     if cls.__new__ is base.__new__ and base is not tzinfo:
         return False
     return all(getattr(cls, name, None) is getattr(base, name, None) for name in _PICKLE_METHODS)
@@ -304,7 +304,7 @@ class RowPickler:
         self._pickler.dispatch_table = _dispatch_table()
 
     def dump(self, value: object) -> bytes:
-        """Return the row for a snapshot of a value."""
+        """Pickle one value as a row."""
         pickler = self._pickler
         if _is_by_value:
             pickler = _TreePickler(self._file, 3, fix_imports=False)
@@ -315,7 +315,7 @@ class RowPickler:
         pickler.memo = self._memo
         try:
             pickler.dump(value)
-        except _UNPICKLABLE:
+        except _PICKLING_ERRORS:
             written.clear()
             pickler.memo = self._memo
             pickler.dump(_NestedPickle(value))
@@ -332,7 +332,7 @@ class RowPickler:
         try:
             self._pickler.dump(tuple(separated))
             rows = self._take_written().split(_PICKLED_SEPARATOR)[1:-1]
-        except _UNPICKLABLE:
+        except _PICKLING_ERRORS:
             self._written.clear()
             rows = []
         finally:
@@ -347,14 +347,14 @@ class RowPickler:
     def dump_snapshots(self, snapshots: Sequence[object], kinds: Sequence[type | None]) -> list[bytes]:
         """Return a row for each immutable value or snapshot of a flat value. `kinds` has the types of the values."""
         rows = self.dump_immutable(snapshots)
-        heads: dict[type | None, bytes] = {}  # The opcodes that fetch a type's `restore` from the memo.
+        prefixes: dict[type | None, bytes] = {}  # The opcodes that fetch a type's `restore` from the memo.
         for cls in set(kinds):
             if cls in layouts() and (restore := layouts()[cls].restore):
-                heads[cls] = pickle.BINGET + bytes([_memo_objects().index(restore)])
-        if not heads:
+                prefixes[cls] = pickle.BINGET + bytes([_memo_objects().index(restore)])
+        if not prefixes:
             return rows
-        tail = pickle.TUPLE1 + pickle.REDUCE
-        return [heads[cls] + row + tail if cls in heads else row for cls, row in zip(kinds, rows, strict=True)]
+        suffix = pickle.TUPLE1 + pickle.REDUCE
+        return [prefixes[cls] + row + suffix if cls in prefixes else row for cls, row in zip(kinds, rows, strict=True)]
 
     def _take_written(self) -> bytes:
         data = b"".join(self._written)
@@ -441,14 +441,14 @@ class _NestedPickle:
         pickler.dispatch_table = _dispatch_table()
         try:
             pickler.dump(value)
-        except _UNPICKLABLE as error:
-            raise BadValue(f"value {_shown(value)} cannot be pickled: {error}") from error
+        except _PICKLING_ERRORS as error:
+            raise BadValue(f"value {_describe_value(value)} cannot be pickled: {error}") from error
 
     def __reduce__(self) -> Reduction:
         return pickle.loads, (self._file.getvalue(),)
 
 
-def _shown(value: object) -> str:
+def _describe_value(value: object) -> str:
     try:
         return f"{value!r:.200} of type {type(value).__name__}"
     except RecursionError:

@@ -22,42 +22,42 @@ from typing import Any
 from jobrunner.support.ids import TaskId
 
 _NUMPY = "numpy.random"
-_WORD_AFTER_SEEDING = 0x80000000  # The first state word of a Mersenne Twister, until the first draw.
+_WORD_AFTER_SEEDING = 0x80000000  # The first state word of numpy's Mersenne Twister, until the first draw.
 _task: TaskId | None = None  # The most recently seeded task.
 _seed = 0  # That task's seed for `random`.
-_drawn_in_children: set[str] = set()
+_used_in_children: set[str] = set()
 _unused_generator = random.Random(0)  # Gets the task's seed, to detect whether the task has drawn a number.
 _generators: dict[int, tuple[Any, bytes]] = {}  # The job's RNGs and their initial states, by id.
 
 
 def draw_seeds() -> tuple[int, int]:
     """Draw a job's seeds from the global generators of `random` and `numpy.random`."""
-    first = random.getrandbits(63)
+    python_seed = random.getrandbits(63)
     numpy_random: Any = sys.modules.get(_NUMPY)
     if numpy_random is None:
-        return first, first
-    return first, int.from_bytes(numpy_random.bytes(7))
+        return python_seed, python_seed
+    return python_seed, int.from_bytes(numpy_random.bytes(7))
 
 
 def seed_task(task: TaskId, seeds: Sequence[int]) -> None:
-    """Seed the global and adopted generators for a task. `seeds` come from `draw_seeds`."""
+    """Seed the global generators, and those from `adopt_generators`, for a task. `seeds` come from `draw_seeds`."""
     global _task, _seed
     _task = task
-    _drawn_in_children.clear()
-    for_random, for_numpy = seeds or (task.job, task.job)  # There are no seeds while the input is sampled.
-    _seed = _derive_seed(for_random)
+    _used_in_children.clear()
+    random_seed, numpy_seed = seeds or (task.job, task.job)  # There are no seeds while the input is sampled.
+    _seed = _derive_seed(random_seed)
     random.seed(_seed)
-    _finder.seed = struct.unpack("4I", _derive_seed(f"numpy {for_numpy}").to_bytes(16))
+    _numpy_import_hook.seed = struct.unpack("4I", _derive_seed(f"numpy {numpy_seed}").to_bytes(16))
     numpy_random: Any = sys.modules.get(_NUMPY)
     if numpy_random is not None:
-        numpy_random.seed(_finder.seed)
-    elif _finder not in sys.meta_path:  # Seed on import: importing eagerly would slow down jobs that never use it.
-        sys.meta_path.insert(0, _finder)
+        numpy_random.seed(_numpy_import_hook.seed)
+    elif _numpy_import_hook not in sys.meta_path:  # Importing it now would slow down jobs that never use it.
+        sys.meta_path.insert(0, _numpy_import_hook)
     for generator, state in _generators.values():
         _reseed(generator, state)
 
 
-def drawn_generators() -> tuple[bool, bool, bool]:
+def used_generators() -> tuple[bool, bool, bool]:
     """Return whether the task may have drawn from `random`, from `numpy.random`, and from the job's own RNGs.
 
     Call this once, after the task, because it draws a number itself.
@@ -70,20 +70,20 @@ def drawn_generators() -> tuple[bool, bool, bool]:
         words = state.get("key", [0])  # Only a Mersenne Twister has this entry.
         used_numpy = bool(words[0] != _WORD_AFTER_SEEDING)
     used_random = random.getrandbits(64) != _unused_generator.getrandbits(64)
-    return used_random or "random" in _drawn_in_children, used_numpy or "numpy" in _drawn_in_children, bool(_generators)
+    return used_random or "random" in _used_in_children, used_numpy or "numpy" in _used_in_children, bool(_generators)
 
 
-def peek_drawn() -> tuple[bool, bool, bool]:
-    """Like `drawn_generators`, but leave the generators' state unchanged, so that the task can continue."""
+def peek_used_generators() -> tuple[bool, bool, bool]:
+    """Like `used_generators`, but leave the generators' state unchanged, so that the task can continue."""
     state = random.getstate()
-    drawn = drawn_generators()
+    used_flags = used_generators()
     random.setstate(state)
-    return drawn
+    return used_flags
 
 
-def note_drawn(drawn: Sequence[bool]) -> None:
-    """Record which generators a child process of this task has used. `drawn` is the child's `peek_drawn()`."""
-    _drawn_in_children.update(compress(("random", "numpy"), drawn))
+def note_used_generators(used_flags: Sequence[bool]) -> None:
+    """Record which generators a child process has used, given the result of its `peek_used_generators()`."""
+    _used_in_children.update(compress(("random", "numpy"), used_flags))
 
 
 def advance_generators(values: Iterable[object]) -> None:
@@ -135,7 +135,7 @@ def adopt_generators(values: Iterable[object]) -> None:
 
 
 @contextmanager
-def generators_borrowed(values: Iterable[object]) -> Iterator[None]:
+def adopting_generators(values: Iterable[object]) -> Iterator[None]:
     """Adopt these generators for tasks that run in the user's own process, and restore their states afterwards."""
     global _task
     _task = None
@@ -233,4 +233,4 @@ class _SeededImport:
         return spec
 
 
-_finder = _SeededImport()
+_numpy_import_hook = _SeededImport()

@@ -1,14 +1,14 @@
 """The rate limit of a job: one schedule of calls, from which all running attempts reserve short periods.
 
-    attempt ──reserve(wanted)──► agent ──► the leader's CallSchedule
+    attempt ──reserve(count)───► agent ──► the leader's CallSchedule
             ◄──"start in 0.12 s and make up to 10 calls, evenly spaced"──
 
 No attempt owns a share of the rate, so the limit holds for any number of attempts, including retries, speculative
 attempts, and those on workers that the masters consider lost. Only durations are exchanged, so clocks need not agree.
 This is the generic cell rate algorithm (ITU-T I.371) with reservations.
 
-A late call would add to the calls of the following second, and could exceed the rate there. So a permit expires soon
-after it is due, and permits are spaced slightly wider than the rate requires, to allow for late calls and for jitter.
+A permit allows one call. A late call would count towards the following second and could exceed the rate, so a permit
+expires soon after it is due. Permits are also spaced slightly wider than the rate requires, to allow for jitter.
 """
 
 import math
@@ -18,7 +18,7 @@ import msgspec
 
 RESERVATION_S = 0.05  # The maximum length of a reservation of several calls.
 MARGIN = 0.05  # The fraction that is added to the interval between permits.
-LATE_S = 0.03  # How long a permit stays valid. Below one call per second, it is this fraction of the interval.
+PERMIT_VALID_S = 0.03  # Below one call per second, a permit is instead valid for this fraction of the interval.
 MISSES_MAX = 3  # After this many reservations in a row have expired unused, one late call is allowed.
 # Reservations start at most this far ahead, so a new leader knows when those of the old leader have ended.
 HORIZON_S = 1.0
@@ -57,14 +57,14 @@ class CallSchedule(msgspec.Struct):
     free_at: float = -math.inf
     idle_at: float = -math.inf  # When a request last found the schedule free.
 
-    def reserve(self, rate: float, wanted: int, now: float) -> Reservation:
-        """Reserve the earliest free times for up to `wanted` calls."""
+    def reserve(self, rate: float, requested: int, now: float) -> Reservation:
+        """Reserve the earliest free times for up to `requested` calls."""
         delay_s = max(0.0, self.free_at - now)
         if not delay_s:
             self.idle_at = now
         if delay_s > HORIZON_S:
             return Reservation(delay_s - HORIZON_S / 2, 0)
-        count = max(1, min(wanted, int(rate * RESERVATION_S)))
+        count = max(1, min(requested, int(rate * RESERVATION_S)))
         self.free_at = now + delay_s + count * interval_s(rate)
         return Reservation(delay_s, count)
 
@@ -76,12 +76,12 @@ class RateLimiter:
         self._interval_s = interval_s(rate)
         self._reserve = reserve
         self._clock = clock
-        self._late_s = LATE_S / min(rate, 1)
-        self._misses = 0
+        self._valid_s = PERMIT_VALID_S / min(rate, 1)
+        self._misses = 0  # The number of consecutive reservations that expired unused.
         self._starts_at = -math.inf
-        self._count = 0
-        self._next = 0  # The index of the next permit.
-        self._used = 0
+        self._reserved_permits = 0
+        self._next_permit = 0  # An index into the current reservation.
+        self._used_permits = 0
         self._has_waited = False  # The caller has had to wait for a permit of this reservation.
 
     def take(self) -> float | None:
@@ -89,28 +89,29 @@ class RateLimiter:
         elapsed_s = self._clock() - self._starts_at
         if elapsed_s < 0:
             return -elapsed_s
-        if self._count and self._misses < MISSES_MAX:
-            self._next = max(self._next, math.ceil((elapsed_s - self._late_s) / self._interval_s))
-        if self._next >= self._count:
+        if self._reserved_permits and self._misses < MISSES_MAX:
+            self._next_permit = max(self._next_permit, math.ceil((elapsed_s - self._valid_s) / self._interval_s))
+        if self._next_permit >= self._reserved_permits:
             return None
-        if (delay_s := self._next * self._interval_s - elapsed_s) > 0:
+        if (delay_s := self._next_permit * self._interval_s - elapsed_s) > 0:
             self._has_waited = True
             return delay_s
-        self._next += 1
-        self._used += 1
+        self._next_permit += 1
+        self._used_permits += 1
         self._misses = 0
         return 0.0
 
     def renew(self) -> None:
         """Reserve as many calls as the caller is likely to make in one period. Unused permits are wasted."""
-        wanted = 2 * self._count
+        requested = 2 * self._reserved_permits
         if not self._has_waited:
-            wanted = min(wanted, int(self._used * RESERVATION_S / max(self._clock() - self._starts_at, 1e-9)))
-        if self._count and not self._used:
+            elapsed_s = max(self._clock() - self._starts_at, 1e-9)
+            requested = min(requested, int(self._used_permits * RESERVATION_S / elapsed_s))
+        if self._reserved_permits and not self._used_permits:
             self._misses += 1
-        reservation = self._reserve(max(1, wanted))
+        reservation = self._reserve(max(1, requested))
         self._starts_at = self._clock() + reservation.delay_s
-        self._count = reservation.count
-        self._next = 0
-        self._used = 0
+        self._reserved_permits = reservation.count
+        self._next_permit = 0
+        self._used_permits = 0
         self._has_waited = False

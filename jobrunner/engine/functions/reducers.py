@@ -34,14 +34,14 @@ from jobrunner.support.encoding.missing_values import is_missing
 from jobrunner.support.errors import SpecError, TaskError
 
 _NAN = float("nan")
-_WITHOUT_NAN = frozenset({type(None), bool, int, str, bytes})
+_TYPES_WITHOUT_NAN = frozenset({type(None), bool, int, str, bytes})
 _NAT_TYPES = ("datetime64", "NaTType")  # numpy's and pandas' "not a time" compares like a NaN.
 _PLAIN_NUMBERS = frozenset({int, float})
 _INT64_MAX = (1 << 63) - 1
 # The type in which arrays are added and its size in bytes, by numpy's `dtype.kind`.
 _WIDE_TYPES = {"b": ("int64", 8), "i": ("int64", 8), "u": ("int64", 8), "f": ("float64", 8), "c": ("complex128", 16)}
 _DEPTH_MAX = 16  # Values may be cyclic.
-_DIGITS = 28  # Minimum precision for a mean of Decimals, as in Python's default context.
+_MEAN_DIGITS_MIN = 28  # Minimum precision for a mean of Decimals, as in Python's default context.
 _EXACT = Context(prec=1_000_000, traps=[InvalidOperation, Inexact])  # Python's default rounds sums to 28 digits.
 
 
@@ -317,13 +317,13 @@ class Count(FieldReducer, frozen=True):
         return len(values)
 
 
-def holds_nan(values: list[Any], seen_types: set[type] | None = None) -> bool:
+def contains_nan(values: list[Any], seen_types: set[type] | None = None) -> bool:
     """Return True if any value is a NaN or NaT, or has one among the items or fields that `<` compares.
 
     The types that were searched are added to `seen_types`.
     """
     for depth in range(_DEPTH_MAX):
-        types: set[Any] = set(map(type, values)) - _WITHOUT_NAN
+        types: set[Any] = set(map(type, values)) - _TYPES_WITHOUT_NAN
         if not types:
             break
         if seen_types is not None:
@@ -362,8 +362,8 @@ def _comparable(values: list[object]) -> tuple[list[Any], Callable[[object], Any
     comparisons, which round both numbers to one type.
     """
     types: set[type] = set()
-    if holds_nan(values, types):
-        values = [value for value in values if not holds_nan([value], types)]
+    if contains_nan(values, types):
+        values = [value for value in values if not contains_nan([value], types)]
     if types and any(cls.__module__ == "numpy" for cls in types):
         return values, _without_numpy_numbers
     return values, None
@@ -447,10 +447,10 @@ class Mean(FieldReducer, frozen=True):
     def _finish(self, partial: Any) -> Any:
         total, count = partial
         if type(total) is Decimal:
-            digits = max(_DIGITS, len(total.as_tuple().digits))
+            digits = max(_MEAN_DIGITS_MIN, len(total.as_tuple().digits))
             return Context(prec=digits).divide(total, count)
         if _numpy_kind(total) == "O" and all(type(number) is int for number in total.__array__().flat):
-            return (total / count).astype("float64")  # See `_exact_integers`.
+            return (total / count).astype("float64")  # `_add` switched to Python ints to avoid an overflow.
         return total / count
 
 
@@ -466,11 +466,11 @@ class Std(FieldReducer, frozen=True):
     """
 
     def _first(self, value: object) -> tuple[float, ...]:
-        """Return the count, an origin, the mean's distance from it, and the sum of the squared deviations."""
+        """Return (count, origin, mean - origin, sum of squared deviations). The origin is the first value."""
         number = _as_addend(value)
         if not isinstance(number, Real | Decimal):
             raise TypeError("a standard deviation needs numbers")
-        return 1, float(number), 0.0, 0.0 * float(number)
+        return 1, float(number), 0.0, 0.0 * float(number)  # The product is NaN for an infinity or a NaN.
 
     def _merge(self, left: tuple[float, ...], right: tuple[float, ...]) -> tuple[float, ...]:
         count, origin, mean, squares = left
@@ -615,7 +615,7 @@ class Quantile(msgspec.Struct, frozen=True):
 Reducer = FieldReducer | TopK | Collect | Quantile  # The reducers of a dataset. Each has a `field`.
 
 
-def first_refused(values: list[object], fold: Callable[[list[object]], object]) -> object:
+def first_rejected_value(values: list[object], fold: Callable[[list[object]], object]) -> object:
     """Return the last value of the shortest prefix that cannot be folded."""
 
     def fails(count: int) -> bool:

@@ -61,9 +61,9 @@ class JobSlotState:
             self._limiters[limits.group] = RateLimiter(limits.rate, partial(self._reserve, limits), time.monotonic)
         return self._limiters[limits.group]
 
-    def _reserve_locally(self, limits: CallLimits, wanted: int) -> Reservation:
+    def _reserve_locally(self, limits: CallLimits, requested: int) -> Reservation:
         schedule = self._schedules.setdefault(limits.group, CallSchedule())
-        return schedule.reserve(limits.rate, wanted, time.monotonic())
+        return schedule.reserve(limits.rate, requested, time.monotonic())
 
     @property
     def loop(self) -> "LoopThread":
@@ -114,18 +114,18 @@ def slot_state() -> JobSlotState:
     """Return the state of the current task's job. Raises OutsideTask."""
     global _state
     if _state is None or _state.job != task().job:
-        _discard()
+        _discard_state()
         _state = JobSlotState(task().job, _reserve)
     return _state
 
 
 @lru_cache(maxsize=1)
 def stage_cache(job: str, stage: str, broadcast_digests: tuple[int, ...]) -> list[tuple[object, Any]]:
-    """Return the same `Task.cache` for consecutive tasks with the same broadcasts. Any other task evicts it."""
+    """Return the list for `Task.cache`. Consecutive tasks with the same arguments get the same list."""
     return []
 
 
-def reserve_calls_with(reserve: Reserve) -> None:
+def set_permit_source(reserve: Reserve) -> None:
     """Make all jobs in this process obtain their permits from `reserve`."""
     global _reserve
     _reserve = reserve
@@ -134,15 +134,15 @@ def reserve_calls_with(reserve: Reserve) -> None:
 @contextmanager
 def new_slot() -> Iterator[None]:
     """Run the tasks in this block as one new slot, and release its state afterwards."""
-    _discard()
+    _discard_state()
     try:
         yield
     finally:
         stage_cache.cache_clear()
-        _discard()
+        _discard_state()
 
 
-def _discard() -> None:
+def _discard_state() -> None:
     global _state
     state = _state
     _state = None

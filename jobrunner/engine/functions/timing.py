@@ -24,7 +24,7 @@ Item = TypeVar("Item")
 Result = TypeVar("Result")
 
 _SAMPLE_SIZE = 4
-_FREE_MEASUREMENTS = 256  # The initial budget, so that a small task is timed completely.
+_INITIAL_MEASUREMENTS = 256  # The initial budget, so that a small task is timed completely.
 _NS_PER_MEASUREMENT = 2_000_000  # The budget grows by one measurement in this time.
 
 
@@ -39,7 +39,7 @@ class FunctionTimes:
 
     def __init__(self) -> None:
         self.clock: Callable[[], int] = time.perf_counter_ns
-        self.input_ns = 0  # See `as_input`.
+        self.input_ns = 0  # The time spent producing the functions' input. See `timed_as_input`.
         self._totals: dict[str, _Total] = {}
 
     def begin(self) -> None:
@@ -62,16 +62,16 @@ class FunctionTimes:
 function_times = FunctionTimes()
 
 
-def as_input(parts: Iterable[Item]) -> Iterator[Item]:
+def timed_as_input(parts: Iterable[Item]) -> Iterator[Item]:
     """Yield a function's input. The time spent producing the input is not counted as the function's time."""
     source = iter(parts)
     while True:
         began = function_times.clock() - function_times.input_ns
-        taken = list(islice(source, 1))
+        next_item = list(islice(source, 1))
         function_times.input_ns = function_times.clock() - began  # `+=` would count nested iterators twice.
-        if not taken:
+        if not next_item:
             return
-        yield taken.pop()
+        yield next_item.pop()
 
 
 class FunctionTimer:
@@ -125,7 +125,7 @@ class FunctionTimer:
                 self._items_left -= size
                 yield False, islice(source, size)
                 continue
-            first = iter(list(islice(source, 1)))  # Unlike a variable, this releases a large item once it is used.
+            first = iter(list(islice(source, 1)))  # Peek, without keeping a large item alive after its use.
             if not length_hint(first):
                 return
             if not self._items_left:
@@ -157,22 +157,23 @@ class FunctionTimer:
                 return
 
     def _new_schedule(self) -> Iterator[tuple[bool, int]]:
-        """Yield (is a sample, size) for each run of a stream. After each sample, estimate the run before it."""
+        """Yield (whether to measure, number of calls) for each run. Each sample estimates the untimed run before it."""
         began = self._clock()
         count = 0
         skipped = 0
-        unexplained_ns = 0  # The time of unmeasured runs that no estimate has used yet. It caps the estimates.
+        unattributed_ns = 0  # The elapsed time of untimed runs, minus the estimates so far. It caps the next estimate.
         while True:
             ns_before = self._ns
             yield True, _SAMPLE_SIZE
-            estimate_ns = min((self._ns - ns_before) * skipped // _SAMPLE_SIZE, unexplained_ns)
+            estimate_ns = min((self._ns - ns_before) * skipped // _SAMPLE_SIZE, unattributed_ns)
             self._add(estimate_ns)
-            unexplained_ns -= estimate_ns
+            unattributed_ns -= estimate_ns
             count += skipped + _SAMPLE_SIZE
             now = self._clock()
-            debt_ns = (self._measurements - _FREE_MEASUREMENTS) * _NS_PER_MEASUREMENT - (now - self._began)
-            affordable = max(0, debt_ns) * count // max(1, now - began)
-            skipped = min(affordable, count // 2)  # The last run is never estimated, so keep it short.
+            # If the budget is overdrawn, leave as many calls untimed as it takes for the budget to recover.
+            debt_ns = (self._measurements - _INITIAL_MEASUREMENTS) * _NS_PER_MEASUREMENT - (now - self._began)
+            calls_to_repay = max(0, debt_ns) * count // max(1, now - began)
+            skipped = min(calls_to_repay, count // 2)  # No sample follows the last run, so keep runs short.
             if skipped:
                 yield False, skipped
-                unexplained_ns += self._clock() - now
+                unattributed_ns += self._clock() - now

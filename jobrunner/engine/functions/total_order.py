@@ -13,13 +13,13 @@ from collections.abc import Iterable
 import msgspec
 
 CUT_BYTES_MAX = 1_024  # Longer keys are truncated, since a prefix is an equally valid cut point.
-# The number of keys to sample for each part. Among thousands of parts, the largest is then about 1.5 times the mean.
-PART_KEYS = 64
-CUT_KEYS = 4  # Once a sample is sorted, this many evenly spaced keys for each part are enough.
+# With this sample size, the largest of thousands of parts is about 1.5 times the mean.
+SAMPLE_KEYS_PER_PART = 64
+SORTED_KEYS_PER_PART = 4  # Once a sample is sorted, this many evenly spaced keys for each part are enough.
 
 _TASK_KEYS_MIN = 16
 _TASK_KEYS_MAX = 65_536
-_SCATTER = 0x9E3779B1  # Odd, so that the multiples of consecutive numbers differ modulo any power of two.
+_OFFSET_MULTIPLIER = 0x9E3779B1  # Odd, so that the multiples of consecutive numbers differ modulo any power of two.
 
 
 class TotalOrder(msgspec.Struct, frozen=True):
@@ -30,37 +30,33 @@ class TotalOrder(msgspec.Struct, frozen=True):
     """
 
 
-def task_sample_size(*, tasks: int, reducers: int, stage_keys: int, usual_keys: int) -> int:
-    """Return each task's sample size.
-
-    It is normally `usual_keys`. It shrinks to keep the stage's total within `stage_keys`, and grows if there are many
-    reducers.
-    """
-    for_stage = min(usual_keys, stage_keys // tasks)
-    for_reducers = min(-(-PART_KEYS * reducers // tasks), _TASK_KEYS_MAX)
-    return max(for_stage, for_reducers, _TASK_KEYS_MIN)
+def task_sample_size(*, tasks: int, reducers: int, stage_keys: int, default_size: int) -> int:
+    """Return a task's sample size: `default_size`, less to fit a total of `stage_keys`, or more for many reducers."""
+    size_for_stage = min(default_size, stage_keys // tasks)
+    size_for_reducers = min(-(-SAMPLE_KEYS_PER_PART * reducers // tasks), _TASK_KEYS_MAX)
+    return max(size_for_stage, size_for_reducers, _TASK_KEYS_MIN)
 
 
 class StrideSampler:
-    """Samples every `stride`-th row of a stream of unknown length, keeping between `wanted` and twice as many rows.
+    """Samples every `stride`-th row of a stream of unknown length, keeping one to two times `target_size` rows.
 
     Each `task_number` starts at a different row. Otherwise tasks with sorted rows would sample the same few quantiles.
     """
 
-    def __init__(self, wanted: int, task_number: int = 0) -> None:
+    def __init__(self, target_size: int, task_number: int = 0) -> None:
         self.stride = 1
-        self._wanted = wanted
-        self._origin = task_number * _SCATTER  # A row is chosen if its number equals this, modulo the stride.
-        self._seen = 0
+        self._target_size = target_size
+        self._offset = task_number * _OFFSET_MULTIPLIER  # A row is chosen if its number equals this, modulo the stride.
+        self._rows_seen = 0
 
     def advance(self, rows: int) -> tuple[slice, range]:
         """Advance by `rows`. Return the slice of the sample to keep, and the indices of the new rows to add to it."""
         old_stride = self.stride
-        while (self._seen + rows) // self.stride > 2 * self._wanted:
+        while (self._rows_seen + rows) // self.stride > 2 * self._target_size:
             self.stride *= 2
-        retained = slice(self._origin % self.stride // old_stride, None, self.stride // old_stride)
-        chosen = range((self._origin - self._seen) % self.stride, rows, self.stride)
-        self._seen += rows
+        retained = slice(self._offset % self.stride // old_stride, None, self.stride // old_stride)
+        chosen = range((self._offset - self._rows_seen) % self.stride, rows, self.stride)
+        self._rows_seen += rows
         return retained, chosen
 
 

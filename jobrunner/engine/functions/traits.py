@@ -39,11 +39,11 @@ class FunctionTraits(msgspec.Struct, frozen=True):
     takes: Takes = "records"
     gives: Gives = "records"
     is_stage_function: bool = False
-    # The function runs a Streaming program, so it reads ahead, accepts any split, and yields columns of pairs.
+    # The function runs a Hadoop Streaming program, so it reads ahead, accepts any split, and yields columns of pairs.
     runs_program: bool = False
     functions: tuple[Any, ...] | None = None  # For a fused chain of dataset operators, the user's functions in it.
     policies: "tuple[ErrorPolicy, ...]" = ()  # The error policies of `functions`.
-    stops_early: bool = False  # It ends each task after its first results, as for a dataset's `limit`.
+    stops_early: bool = False  # It stops reading once it has enough results, as a dataset's `limit` does.
     takes_headers: bool = False  # The values of the key None go to every task of this reduce function, and come first.
 
 
@@ -99,5 +99,4 @@ def is_async(function: object) -> bool:
 
 
 def has_slot_setup(function: object) -> bool:
-    """Return whether this is a class or an object with a `setup_slot` method."""
     return callable(getattr(function, "setup_slot", None))

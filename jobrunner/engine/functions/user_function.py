@@ -39,10 +39,10 @@ if TYPE_CHECKING:
 Item = TypeVar("Item")
 
 _PLAIN_ITERABLES = frozenset({list, set, frozenset, zip, chain, type({}.items())})  # These need no validation.
-_TEXTS = (str, bytes, bytearray, memoryview)
+_STRING_TYPES = (str, bytes, bytearray, memoryview)
 _ITERATORS_WITH_CALLBACKS = (map, filter, starmap, filterfalse, takewhile, dropwhile, accumulate, groupby)
-_ONE_ROW = "for one row write `yield row`, or return [row]"
-AWAIT_IT = "define the function itself with `async def`, and await this; functools.partial() binds arguments"
+_ONE_ROW_HINT = "for one row write `yield row`, or return [row]"
+AWAIT_HINT = "define the function itself with `async def`, and await this; functools.partial() binds arguments"
 
 
 class BadPair(TaskError):
@@ -60,9 +60,9 @@ class UserFunction(msgspec.Struct, frozen=True):
     call: Callable[..., Any]
     setup: Callable[[], Any] | None = None
     close: Callable[[], Any] | None = None
-    always_iterable: bool = False  # True for generator functions without a return value, which need no validation.
+    is_plain_generator: bool = False  # A generator function without a return value. It needs no validation.
     traits: FunctionTraits = FunctionTraits()
-    counted: bool = False  # The function feeds Count(), so it may emit bare keys.
+    allows_bare_keys: bool = False  # The function feeds Count(), so it may emit keys without values.
     is_async: bool = False  # `call` returns a coroutine or an async generator. See runtime/async_calls.py.
     limits: CallLimits = CallLimits()  # `call` enforces the rate limit itself, unless `is_concurrent`.
     label: FunctionLabel | None = None  # The name under which its time is reported. None for jobrunner's own functions.
@@ -72,28 +72,25 @@ class UserFunction(msgspec.Struct, frozen=True):
     def is_concurrent(self) -> bool:
         return (self.is_async or self.limits.in_threads) and not self.is_isolated
 
-    def opening(self) -> Iterable[Any]:
+    def run_setup(self) -> Iterable[Any]:
         """Run setup() and return its pairs or tables. Raises BadResult."""
         return self.items(self.setup(), "setup()") if self.setup else ()
 
-    def closing(self) -> Iterable[Any]:
+    def run_close(self) -> Iterable[Any]:
         """Run close() and return its pairs or tables. Raises BadResult."""
         return self.items(self.close(), "close()") if self.close else ()
 
-    def around(self, body: Iterable[Any]) -> Iterator[Any]:
-        """Yield the pairs of setup(), then `body`, then the pairs of close().
+    def with_setup_and_close(self, body: Iterable[Any]) -> Iterator[Any]:
+        """Lazily yield the pairs of setup(), then `body`, then the pairs of close()."""
+        return chain.from_iterable(self._setup_body_and_close(body))
 
-        Each part starts only after the previous one is exhausted.
-        """
-        return chain.from_iterable(self._around(body))
-
-    def _around(self, body: Iterable[Any]) -> Iterator[Iterable[Any]]:
-        yield self.opening()
+    def _setup_body_and_close(self, body: Iterable[Any]) -> Iterator[Iterable[Any]]:
+        yield self.run_setup()
         yield body
-        yield self.closing()
+        yield self.run_close()
 
     def results(self, call: Callable[[object], Any], records: Iterable[object]) -> Iterator[Iterable[Any]]:
-        """Apply `call` or its timed form to each record, and yield the results, skipping None. Raises BadResult."""
+        """Yield the result of `call` for each record, skipping None. Raises BadResult."""
         checked_code = None  # The code of a generator that is known to have no return value.
         for record in records:  # map() would mistake a StopIteration from user code for the end.
             result = call(record)
@@ -104,27 +101,27 @@ class UserFunction(msgspec.Struct, frozen=True):
                 checked_code = result.gi_code
                 yield result
             elif result is not None:
-                yield items_of(result, counted=self.counted)
+                yield items_of(result, allows_bare_keys=self.allows_bare_keys)
 
-    def items(self, result: object, part: str = "") -> Iterable[Any]:
+    def items(self, result: object, origin: str = "") -> Iterable[Any]:
         """Return the pairs or tables in the result of a call. Raises BadResult."""
         if self.traits.gives == "tables":
-            return _tables(result, part)
-        return items_of(result, part, counted=self.counted)
+            return _tables(result, origin)
+        return items_of(result, origin, allows_bare_keys=self.allows_bare_keys)
 
 
 class TimedCalls:
     """One stream of calls of a function, whose time is reported under `label`.
 
-    If `gives_many` is true, the caller iterates over each result, which may run the function's code too.
+    If `returns_iterable` is true, the caller iterates over each result, which may run the function's code too.
     """
 
     def __init__(
-        self, call: Callable[..., Any], label: FunctionLabel | None, *, gives_many: bool, is_setup: bool = False
+        self, call: Callable[..., Any], label: FunctionLabel | None, *, returns_iterable: bool, is_setup: bool = False
     ) -> None:
         self._call = call
         self._is_reported = label is not None
-        self._gives_many = gives_many
+        self._gives_many = returns_iterable
         self._timer = FunctionTimer(label, is_setup=is_setup)
 
     def call(self, *arguments: object) -> Any:
@@ -137,12 +134,12 @@ class TimedCalls:
         if type(result) is GeneratorType and _only_yields(result.gi_code):
             return self._timer.items(result)
         if type(result) is GeneratorType:
-            return self._with_returned(result)
+            return self._chain_return(result)
         if isinstance(result, _ITERATORS_WITH_CALLBACKS):
             return self._timer.items(until_exhausted(result))
         return result
 
-    def _with_returned(self, generator: Generator[object, None, object]) -> Generator[object, None, object]:
+    def _chain_return(self, generator: Generator[object, None, object]) -> Generator[object, None, object]:
         returned = []
 
         def items() -> Iterator[object]:
@@ -152,7 +149,7 @@ class TimedCalls:
         return returned.pop()
 
     def runs(self, items: Iterable[Item]) -> Iterator[tuple[Callable[..., Any], Iterator[Item]]]:
-        """Divide the arguments of many calls into runs, and yield each with the plain or the timed function."""
+        """Yield (function, consecutive items to call it with). For a sample of the items, the function is timed."""
         if not self._is_reported:
             yield self._call, iter(items)
             return
@@ -163,10 +160,10 @@ class TimedCalls:
                 yield self._call, run
 
 
-def items_of(result: Any, part: str = "", *, counted: bool = False) -> Iterable[Any]:
-    """Return a function's result as pairs (or keys, if `counted`), without validating individual items.
+def items_of(result: Any, origin: str = "", *, allows_bare_keys: bool = False) -> Iterable[Any]:
+    """Return a function's result as pairs or bare keys, without validating individual items.
 
-    None means no pairs. `part` names the result's origin in error messages, such as "setup()". Raises BadResult.
+    None means no pairs. `origin` names the result's origin in error messages, such as "setup()". Raises BadResult.
     """
     if type(result) in _PLAIN_ITERABLES:
         return result  # type: ignore[no-any-return]
@@ -175,20 +172,21 @@ def items_of(result: Any, part: str = "", *, counted: bool = False) -> Iterable[
     if type(result) is GeneratorType:
         if _only_yields(result.gi_code):
             return result
-        return _with_returned(result, part, counted)
+        return _chain_return(result, origin, allows_bare_keys)
     if isinstance(result, _ITERATORS_WITH_CALLBACKS):
         return until_exhausted(result)
-    remedy = _remedy(result, counted=counted)
+    remedy = _suggest_fix(result, allows_bare_keys=allows_bare_keys)
     if remedy is None:
         return result  # type: ignore[no-any-return]
-    wanted = "keys" if counted else "(key, value) pairs"
-    raise BadResult(f"expected an iterable of {wanted}, or None; {_describe_result(result, part)}: {remedy}")
+    expected = "keys" if allows_bare_keys else "(key, value) pairs"
+    raise BadResult(f"expected an iterable of {expected}, or None; {_describe_result(result, origin)}: {remedy}")
 
 
-def _with_returned(generator: Generator[object, None, object], part: str, counted: bool) -> Iterator[object]:
+def _chain_return(generator: Generator[object, None, object], origin: str, allows_bare_keys: bool) -> Iterator[object]:
     result = yield from generator
     if result is not None and not isinstance(result, bool):  # True and False are treated as a status.
-        yield from items_of(result, f"a return statement of {part or 'the generator'}", counted=counted)
+        origin = f"a return statement of {origin or 'the generator'}"
+        yield from items_of(result, origin, allows_bare_keys=allows_bare_keys)
 
 
 @lru_cache(maxsize=64)
@@ -214,26 +212,26 @@ def _is_plain_generator(function: object) -> bool:
     return inspect.isgeneratorfunction(function) and code is not None and _only_yields(code)
 
 
-def _remedy(result: object, *, counted: bool) -> str | None:
+def _suggest_fix(result: object, *, allows_bare_keys: bool) -> str | None:
     """Return a suggested fix, or None if the result is valid."""
     single = "`yield key, value`, or return [(key, value)]"
-    if counted:
+    if allows_bare_keys:
         single = "`yield key`, or return [key]"
     if inspect.iscoroutine(result) or inspect.isasyncgen(result):
-        return AWAIT_IT
+        return AWAIT_HINT
     if hasattr(result, "columns"):  # Iterating over a DataFrame would yield its column names.
         return "only a @batch function may return tables, and they must be pyarrow tables"
     if hasattr(type(result), "model_dump"):  # Iterating over a pydantic model would yield its fields as pairs.
-        return _ONE_ROW
+        return _ONE_ROW_HINT
     if hasattr(type(result), "__dataclass_fields__") and not isinstance(result, Iterable):
-        return _ONE_ROW
-    if isinstance(result, _TEXTS) or not isinstance(result, Iterable):
+        return _ONE_ROW_HINT
+    if isinstance(result, _STRING_TYPES) or not isinstance(result, Iterable):
         return f"for a single result, write {single}"
     if isinstance(result, Mapping):
-        if counted:
+        if allows_bare_keys:
             return "return list(it) for its keys"
-        return f"return its .items(); {_ONE_ROW}"
-    if isinstance(result, tuple) and (len(result) == 2 or (counted and result)):  # One pair, or two items?
+        return f"return its .items(); {_ONE_ROW_HINT}"
+    if isinstance(result, tuple) and (len(result) == 2 or (allows_bare_keys and result)):  # One pair, or two items?
         return f"for a single result, write {single}; for several, return a list of them"
     return None
 
@@ -256,30 +254,30 @@ def until_exhausted(items: Iterable[object]) -> Iterator[object]:
         yield item
 
 
-def _tables(result: object, part: str = "") -> Iterable[Any]:
+def _tables(result: object, origin: str = "") -> Iterable[Any]:
     """Return the result of a batch function as an iterable of at most one table."""
     if result is None:
         return ()
     if isinstance(result, pa.RecordBatch | pa.Table):
         return (result,)
     remedy = "return a single table; pa.concat_tables() combines several"
-    raise BadResult(f"expected a pa.RecordBatch or pa.Table, or None; {_describe_result(result, part)}: {remedy}")
+    raise BadResult(f"expected a pa.RecordBatch or pa.Table, or None; {_describe_result(result, origin)}: {remedy}")
 
 
-def _describe_result(result: object, part: str) -> str:
+def _describe_result(result: object, origin: str) -> str:
     got = f"got {result!r:.200} of type {type(result).__name__}"
-    if part:
-        return f"{got} from {part}"
+    if origin:
+        return f"{got} from {origin}"
     return got
 
 
-def prepare_function(function: Any, role: str, *, counted: bool = False) -> UserFunction:
+def prepare_function(function: Any, role: str, *, allows_bare_keys: bool = False) -> UserFunction:
     """Prepare a function for an attempt: instantiate a class, copy a callable object, or use a function as is.
 
     This runs user code. `role` is the argument or method that took the function, such as "reduce" or "filter".
     """
     if inspect.isroutine(function):
-        return _prepare_routine(function, role, counted)
+        return _prepare_routine(function, role, allows_bare_keys)
     call: Callable[[Callable[[], Any]], Any] = call_and_await
     if is_async(function):  # An async class may open connections anywhere, which needs a running event loop.
         call = slot_state().call_in_loop
@@ -296,8 +294,8 @@ def prepare_function(function: Any, role: str, *, counted: bool = False) -> User
         method = getattr(instance, name, None)
         if method is None:
             return None
-        gives_many = traits_of(instance).gives != "tables"
-        return TimedCalls(partial(call, method), label, gives_many=gives_many, is_setup=name == "setup").call
+        is_iterable = traits_of(instance).gives != "tables"
+        return TimedCalls(partial(call, method), label, returns_iterable=is_iterable, is_setup=name == "setup").call
 
     method = getattr(type(instance), "__call__", None)  # noqa: B004 - inspected, not called
     per_record = instance
@@ -308,9 +306,9 @@ def prepare_function(function: Any, role: str, *, counted: bool = False) -> User
         call=per_record,
         setup=hook("setup"),
         close=hook("close"),
-        always_iterable=_is_plain_generator(method),
+        is_plain_generator=_is_plain_generator(method),
         traits=traits_of(instance),
-        counted=counted,
+        allows_bare_keys=allows_bare_keys,
         is_async=is_async(instance),
         label=label,
     )
@@ -386,14 +384,14 @@ def with_limits(function: UserFunction, limits: CallLimits | None) -> UserFuncti
 
 
 @lru_cache(maxsize=16)
-def _prepare_routine(function: Any, role: str, counted: bool) -> UserFunction:
+def _prepare_routine(function: Any, role: str, allows_bare_keys: bool) -> UserFunction:
     """Prepare a plain function. Cached, because inspection is slow relative to a short attempt."""
     return UserFunction(
         name=function_name(function),
         call=function,
-        always_iterable=_is_plain_generator(function),
+        is_plain_generator=_is_plain_generator(function),
         traits=traits_of(function),
-        counted=counted,
+        allows_bare_keys=allows_bare_keys,
         is_async=is_async(function),
         label=function_label(function, role),
     )
@@ -411,17 +409,18 @@ def combiner_of(stage: "StageFunctions") -> Any:
     return stage.combine
 
 
+# Takes the arguments of `prepare_with_isolation`.
 Isolation = Callable[[object, str, Callable[[Any], UserFunction], float], UserFunction]
 _isolation: Isolation | None = None
 
 
-def isolate_with(isolation: Isolation) -> None:
+def set_isolation(isolation: Isolation) -> None:
     """Let this process run functions in child processes. See runtime/isolated_calls.py."""
     global _isolation
     _isolation = isolation
 
 
-def prepare_protected(
+def prepare_with_isolation(
     function: object, role: str, prepare: Callable[[Any], UserFunction], timeout_s: float
 ) -> UserFunction:
     """Return `prepare(function)`. It runs in a child process if it has a timeout, or if its task has crashed."""
@@ -432,9 +431,9 @@ def prepare_protected(
 
 def prepare_map(stage: "StageFunctions", timeout_s: float = 0.0) -> UserFunction:
     """Prepare a stage's map function. It may emit bare keys if they are only counted."""
-    prepare = partial(prepare_function, role="map", counted=isinstance(combiner_of(stage), Count))
+    prepare = partial(prepare_function, role="map", allows_bare_keys=isinstance(combiner_of(stage), Count))
     if traits_of(stage.map).takes == "records":
-        function = prepare_protected(stage.map, "map", prepare, timeout_s)
+        function = prepare_with_isolation(stage.map, "map", prepare, timeout_s)
     else:
         function = prepare(stage.map)
     return with_limits(function, stage.limits)

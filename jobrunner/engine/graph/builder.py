@@ -46,8 +46,8 @@ _Stages = dict[str, Stage]  # By name, in topological order.
 class GraphBuilder:
     """A stage graph under construction. Methods that add a stage return its name, by which later stages refer to it.
 
-    Stages exchange (key, value) pairs, or record batches if the parent gives "partitioned" and its consumer takes
-    "stored" (see functions/traits.py). A function finds the stages of its `broadcasts` in `Task.broadcasts`.
+    Stages exchange (key, value) pairs, or record batches if their functions declare `gives="partitioned"` and
+    `takes="stored"` (see functions/traits.py). A function reads its stage's `broadcasts` from `Task.broadcasts`.
     `status` shows a stage's `label`, which defaults to the name of its function. All methods raise SpecError for
     invalid arguments.
     """

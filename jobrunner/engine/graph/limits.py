@@ -39,7 +39,6 @@ class StepResources(msgspec.Struct, frozen=True):
 
     @classmethod
     def read(cls, *, cpus: float | None, memory: int | str | None, gpus: float | None) -> "StepResources":
-        """Validate a step's arguments. Raises SpecError."""
         milli_gpus = None if gpus is None else _milli_gpus(gpus)
         return cls(_milli_cpus(cpus) or None, _memory_bytes(memory) or None, milli_gpus)
 

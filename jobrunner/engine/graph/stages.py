@@ -26,7 +26,7 @@ ROLES = ("map", "reduce", "combine", "partition")
 
 
 class IncrementalOptions(msgspec.Struct, frozen=True):
-    """The options of a source that reads only the files which its table has not loaded."""
+    """The options of a source that reads only files not yet loaded into the output table."""
 
     on_changed: OnChanged = "fail"
     files: Sequence[InputFile] = ()  # The new files, once the submitter has listed them.
@@ -53,7 +53,7 @@ class Source(msgspec.Struct, frozen=True):
         if is_batch(self.map) and self.format._one_record_per_file:
             raise SpecError("a @batch function cannot read Files(); use a function of one file, or @whole_split")
 
-    def is_like(self, other: "Source") -> bool:
+    def has_same_reader(self, other: "Source") -> bool:
         """Return whether two sources have the same format, map function and options."""
         if self.map is not other.map or self.incremental != other.incremental or self.on_error != other.on_error:
             return False
@@ -77,7 +77,6 @@ class StageFunctions(msgspec.Struct, frozen=True):
     limits: CallLimits | None = None  # Limits on the calls of the map function.
 
     def for_source(self, source: int) -> "StageFunctions":
-        """Return the functions for the splits of one source."""
         if self.maps:
             return replace(self, map=self.maps[source])
         return self
@@ -182,7 +181,7 @@ class JobGraph(msgspec.Struct, frozen=True, kw_only=True):
     check_versions: bool = True
     depends_on: Sequence[str | PathLike[str]] = ()
     module: str = ""  # The module that defines the job. Workers import it first.
-    recipe: str = ""  # The method calls that built a dataset. Unlike the stages, they do not depend on the input.
+    dataset_summary: str = ""  # The method calls that built a dataset. Unlike stages, they are the same for any input.
     operations: Mapping[str, str] = {}  # For display, the dataset's operations that each stage serves.
     # Settings that a front end derives from its own options, as {"section.key": value}. They override all others.
     settings: Mapping[str, object] = {}
@@ -206,7 +205,6 @@ class JobGraph(msgspec.Struct, frozen=True, kw_only=True):
         return tuple(source for stage in self.stages for source in stage.sources)
 
     def source_indexes(self, stage: Stage) -> range:
-        """Return the indexes of the sources that a stage reads."""
         first = 0
         for earlier in self.stages:
             if earlier.name == stage.name:
@@ -219,7 +217,7 @@ class JobGraph(msgspec.Struct, frozen=True, kw_only=True):
         """True if one stage reads all sources, in the same format and with the same map function."""
         first, *others = self.sources
         is_one_stage = not any(stage.sources for stage in self.stages[1:])
-        return is_one_stage and all(first.is_like(other) for other in others)
+        return is_one_stage and all(first.has_same_reader(other) for other in others)
 
     @property
     def first_map(self) -> Any:
@@ -274,7 +272,6 @@ class JobGraph(msgspec.Struct, frozen=True, kw_only=True):
         return any(source.incremental for source in self.sources)
 
     def with_sources(self, change: Callable[[Source], Source]) -> "JobGraph":
-        """Return the graph with each source changed."""
         stages = tuple(replace(stage, sources=tuple(map(change, stage.sources))) for stage in self.stages)
         return replace(self, stages=stages)
 

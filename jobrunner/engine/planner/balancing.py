@@ -7,10 +7,10 @@ from msgspec.structs import replace
 from jobrunner.engine.functions.traits import traits_of, user_functions
 from jobrunner.engine.graph.builder import is_built_in_reducer
 from jobrunner.engine.graph.stages import JobGraph, Stage
-from jobrunner.protocol.client import EDGES_MAX, StageSpec, may_have_fewer_tasks, with_followers
+from jobrunner.protocol.client import EDGES_MAX, StageSpec, may_have_fewer_tasks, one_to_one_group
 from jobrunner.protocol.values import BalancingRule
 
-_EXPANSION = 8  # Rows may take this many times more memory than in a block file, and a coalesced task should not spill.
+_MEMORY_FACTOR = 8  # Rows may take this many times more space in memory than in a block file.
 
 
 def balancing_rules(
@@ -18,7 +18,7 @@ def balancing_rules(
 ) -> dict[str, BalancingRule]:
     """Return the balancing rule of each stage that has one. If `coalesce_bytes` is 0, no stage coalesces."""
     stages = {stage.name: stage for stage in graph.stages}
-    bytes_max = max(coalesce_bytes, buffer_bytes // _EXPANSION)
+    bytes_max = max(coalesce_bytes, buffer_bytes // _MEMORY_FACTOR)  # A coalesced task should not spill.
     rules = dict[str, BalancingRule]()
     for spec in specs:
         if spec.is_side or spec.tasks == 1:
@@ -27,10 +27,10 @@ def balancing_rules(
         rule = BalancingRule()
         if coalesce_bytes and stage.may_coalesce and may_have_fewer_tasks(specs, spec.name):
             bytes_min = coalesce_bytes
-            if any(_calls_user_code(stages[name]) for name in with_followers(specs, spec.name)):
+            if any(_calls_user_code(stages[name]) for name in one_to_one_group(specs, spec.name)):
                 bytes_min = 1  # The size of the input says nothing about the time that a user's function needs for it.
             rule = BalancingRule(task_bytes_min=bytes_min, task_bytes_max=bytes_max, slots=slots)
-        rule = _with_sides(rule, stage, edges=len(spec.edges))
+        rule = _with_join_sides(rule, stage, edges=len(spec.edges))
         if rule.coalesces or rule.sides:
             rules[spec.name] = rule
     return rules
@@ -42,7 +42,7 @@ def _calls_user_code(stage: Stage) -> bool:
     return bool(user_functions(stage.function))
 
 
-def _with_sides(rule: BalancingRule, stage: Stage, *, edges: int) -> BalancingRule:
+def _with_join_sides(rule: BalancingRule, stage: Stage, *, edges: int) -> BalancingRule:
     if not (stage.sides and traits_of(stage.function).takes_headers):
         return replace(rule, sides=stage.sides)
     # Each divided edge needs an extra edge for its header rows, and an attempt has at most EDGES_MAX edges.

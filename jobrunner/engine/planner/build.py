@@ -21,10 +21,12 @@ from jobrunner.engine.graph.limits import stage_request
 from jobrunner.engine.graph.stages import JobGraph, Stage
 from jobrunner.engine.planner.balancing import balancing_rules, stages_with_headers
 from jobrunner.engine.planner.counts import STAGE_TASKS
+from jobrunner.engine.planner.packing import Split
 from jobrunner.engine.planner.plan import AttemptPlan, JobPlan, Splits, StagePlan, blob_hash, encode_plan, group_inputs
 from jobrunner.engine.planner.request import JobRequest
-from jobrunner.engine.planner.splits import InputDivision, Split, model_tasks
-from jobrunner.engine.planner.workloads import shuffles_before_models, workloads_of
+from jobrunner.engine.planner.splits import InputDivision
+from jobrunner.engine.planner.task_goals import tasks_for_slot_setup
+from jobrunner.engine.planner.workloads import shuffles_before_slot_setup, workloads_of
 from jobrunner.protocol.client import Edge, EdgeKind, HostRules, LargeBlob, SubmitJob, WorkRetention, check_graph
 from jobrunner.protocol.secret_masking import mask_params
 from jobrunner.protocol.status import limit_note
@@ -55,10 +57,10 @@ _PROCESS_BYTES = 64 << 20  # Baseline memory of an attempt, excluding buffers.
 _WORKING_BYTES = 256 << 20  # An attempt's usual memory use. Half of any memory above this is `spare_bytes`.
 _SPARE_BYTES_MAX = 2 << 30  # One Arrow column, limited by 32-bit offsets, may take a third of the spare memory.
 _BUFFER_BYTES_MIN = 65_536
-_SPECULATIVE_MIN = 10
+_SPECULATIVE_MIN = 10  # Even a job with few tasks may have this many speculative attempts.
 _WAVES_MAX = 64  # Beyond this many tasks for each slot, small blocks cost more than spilling.
-_LOGGED_DIVISOR = 16  # A plan in the log may take 1/16 of limits.job_bytes_max.
-_NAME_CHARS_MAX = 26  # A side stage is named after its parent's position if the parent's name is longer than this.
+_LOGGED_PLAN_DIVISOR = 16  # A plan in the masters' log may take 1/16 of limits.job_bytes_max.
+_NAME_CHARS_MAX = 26  # A side stage uses its parent's position in place of a name that is longer than this.
 _LABEL_CHARS_MAX = 500
 _EXTENSIONS = {"none": "", "gzip": ".gz", "zstd": ".zst", "bz2": ".bz2", "deflate": ".deflate", "snappy": ".snappy"}
 _HADOOP_CODECS = ("bz2", "deflate", "snappy")
@@ -151,7 +153,6 @@ def build_plan(
 
 
 def input_plans(graph: JobGraph, section: InputSection) -> list[InputPlan]:
-    """Return the plan for reading each source."""
     template = InputPlan(
         format=None,
         on_error=graph.on_error,
@@ -186,9 +187,8 @@ def _stage_splits(graph: JobGraph, division: InputDivision) -> tuple[Splits, dic
 
 
 def _check_task_counts(maps: int, division: InputDivision, reducers: int, tasks_max: int) -> None:
-    """Raise SpecError if a number of tasks exceeds the limit, and name the option or setting that caused it."""
     excess = f"but limits.tasks_max allows at most {tasks_max}"
-    if maps > tasks_max and division.wanted_tasks > tasks_max:
+    if maps > tasks_max and division.required_tasks > tasks_max:
         raise SpecError(f"{option('mappers')} asks for {maps} map tasks, {excess}")
     if maps > tasks_max:
         raise SpecError(f"input.split_bytes = {division.section.split_bytes} makes {maps} map tasks, {excess}")
@@ -258,18 +258,18 @@ class _StagePlanner:
             self._spare_bytes = min(_SPARE_BYTES_MAX, max(0, least_bytes - _WORKING_BYTES) // 2)
         reducers = [stage for stage in self._graph.stages if stage.is_reduce]
         self._reducer_of = {parent: stage for stage in reducers for parent in stage.parents}
-        self._model_tasks: dict[str, int] = {}
+        self._slot_setup_tasks: dict[str, int] = {}
         if not self._has_given_reducers:
             slots = min(shuffling.slots, request.options["slots_max"] or shuffling.slots) or 1
-            tasks = min(request.options["mappers"] or model_tasks(slots), settings.limits.tasks_max)
-            self._model_tasks = dict.fromkeys(shuffles_before_models(self._graph), tasks)
+            tasks = min(request.options["mappers"] or tasks_for_slot_setup(slots), settings.limits.tasks_max)
+            self._slot_setup_tasks = dict.fromkeys(shuffles_before_slot_setup(self._graph), tasks)
         self._tasks = self._count_tasks(split_counts)
         is_small = 0 <= division.data_bytes <= settings.output.regroup_bytes
         self._is_small_and_remote = is_small and not is_local(request.output) and not request.options["mappers"]
         self._regrouped = self._find_regrouped(formats)
 
     def plan(self) -> list[StagePlan]:
-        specs = list(_numbered([*map(self._stage_plan, self._graph.stages), *self._side_plans()]))
+        specs = list(_with_offsets([*map(self._stage_plan, self._graph.stages), *self._side_plans()]))
         check_graph(specs)
         rules = balancing_rules(
             self._graph,
@@ -278,8 +278,8 @@ class _StagePlanner:
             buffer_bytes=self._buffer_bytes,
             slots=self._shuffling.slots,
         )
-        for name in rules.keys() & self._model_tasks.keys():  # Only their empty partitions are coalesced.
-            rules[name] = replace(rules[name], slots=self._model_tasks[name])
+        for name in rules.keys() & self._slot_setup_tasks.keys():  # Coalescing must not undo their higher task count.
+            rules[name] = replace(rules[name], slots=self._slot_setup_tasks[name])
         with_headers = stages_with_headers(specs, rules)
         return [
             replace(spec, balancing=rules.get(spec.name), header_partitions=int(spec.name in with_headers))
@@ -291,7 +291,7 @@ class _StagePlanner:
         counts = dict[str, int]()
         for stage in self._graph.stages:
             if stage.is_reduce:
-                tasks = max(self._reduce_tasks(stage), self._model_tasks.get(stage.name, 0))
+                tasks = max(self._reduce_tasks(stage), self._slot_setup_tasks.get(stage.name, 0))
             elif stage.parents:
                 tasks = counts[stage.parents[0]]
             else:
@@ -311,7 +311,7 @@ class _StagePlanner:
         return min(waves * reducers, self._settings.limits.tasks_max)
 
     def _find_regrouped(self, formats: Mapping[str, OutputFormat]) -> set[str]:
-        """Return the stages whose rows are regrouped. Otherwise each task would write a file to each partition.
+        """Return the stages whose rows are regrouped by partition directory, so that each directory gets few files.
 
         Regrouping applies to stages that follow a hash shuffle. With a partitioner, the user has chosen each row's
         part. A small copy to a remote store is regrouped too, because the requests for its files cost more than its
@@ -428,7 +428,7 @@ def _default_resources(graph: JobGraph, settings: Settings) -> ResourceRequest:
     return replace(graph.resources, memory_bytes=settings.attempt.memory_bytes)
 
 
-def _numbered(stages: Iterable[StagePlan]) -> Iterator[StagePlan]:
+def _with_offsets(stages: Iterable[StagePlan]) -> Iterator[StagePlan]:
     """Set each stage's `first_split`, and each final stage's `first_partition` and `first_part`."""
     splits = 0
     parts = Counter[str]()
@@ -466,7 +466,7 @@ def with_splits(plan: JobPlan, files: list[PlannedInput], splits: Mapping[str, S
         stages[stage.name] = replace(stage, tasks=tasks)
     packed = Splits.pack(split for stage in plan.stages for split in splits.get(stage.name, ()))
     paths = group_inputs(files, packed)
-    return replace(plan, inputs=files, splits=packed, stages=list(_numbered(stages.values())), input_paths=paths)
+    return replace(plan, inputs=files, splits=packed, stages=list(_with_offsets(stages.values())), input_paths=paths)
 
 
 # --- the command, for masters ----------------------------------------------------------------------------------------
@@ -515,7 +515,7 @@ def build_job(
         keeps=_retention(plan),
         key=request.key,
         operations={StageName(stage): name for stage, name in request.graph.operations.items()},
-        labels={StageName(stage.name): _shortened(stage.label) for stage in request.graph.stages},
+        labels={StageName(stage.name): _display_label(stage.label) for stage in request.graph.stages},
         is_split_by_size=not fills_slots,
         queue=options["queue"] or DEFAULT_QUEUE,
         priority=Priority(options["priority"]),
@@ -539,7 +539,7 @@ def _retention(plan: JobPlan) -> WorkRetention | None:
     return None
 
 
-def _shortened(label: str) -> str:
+def _display_label(label: str) -> str:
     label = label.encode(errors="replace").decode()  # A file name may be in any encoding.
     return shorten(label, _LABEL_CHARS_MAX)
 
@@ -558,7 +558,7 @@ def _speculative_max(settings: Settings, tasks: int) -> int:
 
 def logged_bytes_max(limits: LimitsSection) -> int:
     """Return the size above which a plan or the splits of an input become a large blob."""
-    return limits.job_bytes_max // _LOGGED_DIVISOR
+    return limits.job_bytes_max // _LOGGED_PLAN_DIVISOR
 
 
 def _large_blobs(plan: bytes, code: bytes, spools: "BlobSpools | None", limits: LimitsSection) -> tuple[LargeBlob, ...]:
@@ -574,6 +574,6 @@ def _large_blobs(plan: bytes, code: bytes, spools: "BlobSpools | None", limits: 
         sizes = {spool.hash: spool.size for spool in spools.by_name.values()}
     if len(plan) > min(logged_bytes_max(limits), limits.job_bytes_max - len(code)):
         if spools:
-            spools.check_room("input", len(plan))
+            spools.check_size_limit("input", len(plan))
         sizes[blob_hash(plan)] = len(plan)
     return tuple(LargeBlob(*blob) for blob in sizes.items())

@@ -23,7 +23,7 @@ _SPLIT_BYTES = InputSection().split_bytes
 _LARGE_SPLIT_BYTES = 512 << 20  # A larger split would make a task too expensive to lose.
 _SMALL_SPLIT_BYTES = 4 << 20  # Python takes about a second to shuffle such a split, far longer than to start a task.
 _SMALL_INPUT_SPLITS = 4
-_TASKS_MAX_DIVISOR = 4  # Plan for 1/4 of limits.tasks_max, because the remainders of files add more splits.
+TASKS_MAX_DIVISOR = 4  # Plan for 1/4 of limits.tasks_max, because the remainders of files add more splits.
 _REDUCER_BYTES_MIN = 1 << 30
 _SPLITS_PER_REDUCER = 8
 
@@ -35,13 +35,13 @@ def split_bytes_for(input_bytes: int, *, slots: Callable[[], int], tasks_max: in
         if divide_up(input_bytes, 2 * size) < SPLITS_PER_SLOT * slots():
             break
         size *= 2
-    while divide_up(input_bytes, size) > max(1, tasks_max // _TASKS_MAX_DIVISOR):
+    while divide_up(input_bytes, size) > max(1, tasks_max // TASKS_MAX_DIVISOR):
         size *= 2
     return size
 
 
 def small_split_bytes(input_bytes: int) -> int:
-    """Return the split size for a small input whose maps are slow, and have no combiner that larger splits would help.
+    """Return the split size for a small input with slow maps. Without a combiner, large splits have no benefit.
 
     The size does not depend on the slots, so that a resumed run has the same splits on any cluster.
     """
@@ -56,7 +56,7 @@ def small_split_bytes(input_bytes: int) -> int:
 def default_reducers(input_bytes: int, *, slots: int, tasks_max: int, earlier: int = 0) -> int:
     """Return the default number of reducers: one for each slot, in as many waves as the input needs.
 
-    `earlier` is this function's result in the run that is being resumed, or 0. It is kept unless the input has more
+    `earlier` is the number of reducers of the run that is being resumed, or 0. It is kept unless the input has more
     than doubled, because any other number would discard all map output.
     """
     split_bytes = split_bytes_for(input_bytes, slots=lambda: 0, tasks_max=tasks_max)

@@ -54,5 +54,5 @@ def with_locations(built: BuiltJob, extents: Extents, *, bytes_max: int) -> Buil
         if 0 < len(blob) <= bytes_max:
             name = blob_hash(blob)
             blobs[name] = blob
-            submit = submit.located(name, position)
+            submit = submit.with_locations(name, position)
     return replace(built, blobs=blobs, submit=submit)

@@ -83,8 +83,8 @@ class Splits(PlanValue, array_like=True, frozen=True):
         """Return the indices of the files that some split reads, in order."""
         return list(dict.fromkeys(_columns(self)[1]))
 
-    def reading(self, first: int, end: int) -> range:
-        """Return the partitions that read files `first` to `end - 1`, some of which must be in a split."""
+    def tasks_reading(self, first: int, end: int) -> range:
+        """Return the map tasks that read files `first` to `end - 1`, some of which must be in a split."""
         ends, file, _, _ = _columns(self)
         first_row = bisect_left(file, first)
         end_row = bisect_left(file, end)
@@ -113,12 +113,12 @@ def _inflate(data: bytes, *, bytes_max: int) -> bytes:
     """Decompress data. Raise CorruptData if it is corrupt or exceeds `bytes_max`."""
     inflater = zlib.decompressobj()
     try:
-        whole = inflater.decompress(data, bytes_max)
+        decompressed = inflater.decompress(data, bytes_max)
     except zlib.error as error:
         raise CorruptData(f"cannot read the plan: {error}") from None
     if not inflater.eof:
         raise CorruptData(f"the plan is truncated or larger than {bytes_max} bytes")
-    return whole
+    return decompressed
 
 
 class TaskSplit(PlanValue, array_like=True, frozen=True):
@@ -131,7 +131,6 @@ class TaskSplit(PlanValue, array_like=True, frozen=True):
 
     @property
     def source(self) -> int:
-        """The index of the input that the split belongs to."""
         if not self.files:
             return 0
         return self.files[0].source
@@ -153,8 +152,6 @@ class _ListingBlob(PlanValue, frozen=True):
 
 
 class AttemptPlan(AttemptSection, frozen=True):
-    """The job's `attempt` settings."""
-
     import_timeout_ms: int  # The only `worker` setting that a job chooses for itself.
 
 
@@ -190,7 +187,6 @@ class StagePlan(StageSpec, frozen=True, kw_only=True):
 
     @property
     def one_to_one(self) -> list[StageName]:
-        """The parents that are connected to this stage by one-to-one edges."""
         return [edge.source for edge in self.edges if edge.kind is EdgeKind.ONE_TO_ONE]
 
     @property
@@ -204,7 +200,7 @@ class Fingerprint(PlanValue, frozen=True):
 
     stage: str
     source: int
-    parts: dict[str, str]  # Hashes, by the name that messages use.
+    parts: dict[str, str]  # The hash of each component, by the name that error messages give it.
     variables: tuple[str, ...] = ()  # The environment variables that the stage or its ancestors may read.
     uses_position: bool = False  # Its output may depend on a task's number.
     invariants: str = ""  # A hash of what must be unchanged even with `ignore_code_changes`.
@@ -229,7 +225,7 @@ class ResumePlan(PlanValue, frozen=True, omit_defaults=True):
     reusable: dict[str, list[tuple[int, int, int] | None]] = msgspec.field(default_factory=dict)
     # The environments in which the reusable tasks ran, by id.
     environments: dict[str, dict[str, str]] = msgspec.field(default_factory=dict)
-    # By stage: the `FinishedTask.opened` of its ancestors. A change can reorder their rows, which digests ignore.
+    # By stage: (path, version) of the files that its ancestors opened. A change may reorder rows, which digests miss.
     opened: dict[str, list[tuple[str, str]]] = msgspec.field(default_factory=dict)
     checkpoint_key: str = ""  # Signs the files in the checkpoint, unless that is a private directory.
 
@@ -241,7 +237,6 @@ class ResumePlan(PlanValue, frozen=True, omit_defaults=True):
 
     @property
     def variables(self) -> tuple[str, ...]:
-        """The environment variables that any stage may read."""
         return tuple(dict.fromkeys(name for fingerprint in self.fingerprints for name in fingerprint.variables))
 
 
@@ -305,14 +300,14 @@ class JobPlan(CommitPlan, frozen=True):
         for file_range in self.splits[number]:
             position = positions.setdefault(file_range.file, len(positions))
             ranges.append(FileRange(position, file_range.start, file_range.length))
-        files = [_for_task(self.inputs[file]) for file in positions]
+        files = [_without_split_starts(self.inputs[file]) for file in positions]
         return TaskSplit(number, files, ranges, list(positions))
 
     def split_for(self, attempt: AttemptId) -> TaskSplit | None:
         """Return the split that an attempt reads, or None if its stage reads no splits."""
         if not self.reads_split(attempt):
             return None
-        return self.split(self.split_of(attempt))
+        return self.split(self.split_index(attempt))
 
     def reads_split(self, attempt: AttemptId) -> bool:
         stage = self.find_stage(attempt.stage)
@@ -341,8 +336,7 @@ class JobPlan(CommitPlan, frozen=True):
         assert stage is not None, name
         return stage
 
-    def split_of(self, attempt: AttemptId) -> int:
-        """Return the index of the split that an attempt reads."""
+    def split_index(self, attempt: AttemptId) -> int:
         return self.stage(attempt.stage).first_split + attempt.partition
 
     def output_of(self, attempt: AttemptId) -> OutputPlan:
@@ -361,7 +355,7 @@ class JobPlan(CommitPlan, frozen=True):
         return stage.first_part + attempt.partition
 
 
-def _for_task(file: PlannedInput) -> PlannedInput:
+def _without_split_starts(file: PlannedInput) -> PlannedInput:
     """Drop the file's list of split offsets, which would otherwise be repeated in each of its splits."""
     if isinstance(file, InputFile) and isinstance(file.cut, SplitStarts):
         return msgspec.structs.replace(file, cut=None)
@@ -393,7 +387,6 @@ def encode_split(split: TaskSplit) -> bytes:
 
 
 def with_own_split(plan: JobPlan, encoded: bytes) -> JobPlan:
-    """Return the plan with `own_split` decoded from the output of `encode_split`."""
     return msgspec.structs.replace(plan, own_split=msgspec.msgpack.decode(encoded, type=TaskSplit))
 
 
@@ -438,13 +431,13 @@ def group_inputs(files: Sequence[PlannedInput], splits: Splits) -> tuple[InputPa
             break
         runs = merged
     stride = max(1, math.ceil(len(runs) / INPUT_PATHS_MAX))
-    firsts = [first for _, first in runs[::stride]]
+    first_files = [first for _, first in runs[::stride]]
     paths = []
-    for first, end in pairwise([*firsts, len(files)]):
+    for first, end in pairwise([*first_files, len(files)]):
         members = numbers[bisect_left(numbers, first) : bisect_left(numbers, end)]
         url = _common_path([files[number].url for number in members])
-        if len(firsts) > 1:
-            partitions = splits.reading(first, end)
+        if len(first_files) > 1:
+            partitions = splits.tasks_reading(first, end)
         else:
             partitions = range(len(splits))
         paths.append(InputPath(shown_url(url), first, partitions.start, partitions.stop))

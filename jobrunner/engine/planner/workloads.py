@@ -2,6 +2,9 @@
 
 from collections.abc import Callable
 
+import msgspec
+
+from jobrunner.data.formats.inputs import InputFormat, ScanWork
 from jobrunner.engine.functions.reducers import BuiltinReducer
 from jobrunner.engine.functions.traits import (
     has_slot_setup,
@@ -13,13 +16,26 @@ from jobrunner.engine.functions.traits import (
     user_functions,
 )
 from jobrunner.engine.graph.stages import JobGraph, StageFunctions
-from jobrunner.engine.planner.splits import Workload
+
+
+class Workload(msgspec.Struct, frozen=True, kw_only=True):
+    """The format of one input, and the needs of the functions that process it."""
+
+    format: InputFormat
+    fills_slots: bool = False  # Use all slots, because even a small input may take long.
+    prefers_small_splits: bool = False  # Repeating a task costs much more than starting one.
+    prefers_large_splits: bool = False  # Fewer tasks shuffle fewer rows or write fewer files.
+    shuffles_every_pair: bool = False  # A per-record map function feeds a shuffle without a combiner.
+    needs_whole_files: bool = False  # The function may rely on seeing a compressed or small file whole.
+    calls_python: bool = False  # Processing a record takes much longer than decoding it.
+    may_share_records: bool = True  # Several tasks may divide the records of a small file.
+    scan: ScanWork | None = None  # Set if a dataset has read the Parquet footers of the input.
 
 
 def workloads_of(graph: JobGraph) -> list[Workload]:
     """Return the workload of each of the job's sources."""
     before_expensive = _upstream_stages(graph, _is_expensive)
-    before_models = _upstream_stages(graph, _keeps_model)
+    before_slot_setup = _upstream_stages(graph, _benefits_from_small_tasks)
     before_python = _upstream_stages(graph, _calls_python)
     # Each map task may write a file to every partition, so fewer tasks write fewer files.
     writes_partitions = len(graph.stages) == 1 and bool(graph.output_format.partitioning())
@@ -40,9 +56,9 @@ def workloads_of(graph: JobGraph) -> list[Workload]:
             workload = Workload(
                 format=format,
                 fills_slots=has_unsized_work or stage.name in before_expensive or _is_expensive(source.map),
-                prefers_small_splits=stage.name in before_models or _keeps_model(source.map),
+                prefers_small_splits=stage.name in before_slot_setup or _benefits_from_small_tasks(source.map),
                 prefers_large_splits=combines_batches or writes_partitions,
-                shuffles_every_pair=is_per_record and _reduces_uncombined(stage.functions),
+                shuffles_every_pair=is_per_record and _reduces_without_combiner(stage.functions),
                 needs_whole_files=needs_whole_files and not is_fused(source.map),
                 calls_python=stage.name in before_python or _calls_python(source.map),
                 may_share_records=calls_per_record or not needs_whole_files,
@@ -52,24 +68,24 @@ def workloads_of(graph: JobGraph) -> list[Workload]:
     return workloads
 
 
-def shuffles_before_models(graph: JobGraph) -> set[str]:
+def shuffles_before_slot_setup(graph: JobGraph) -> set[str]:
     """Return the reduce stages that decide how many tasks a class with `setup_slot()` gets."""
-    upstream = _upstream_stages(graph, _keeps_model)
+    upstream = _upstream_stages(graph, _benefits_from_small_tasks)
     resizable = [stage for stage in graph.stages if stage.is_reduce and not stage.tasks and not stage.samples_input]
-    return {stage.name for stage in resizable if stage.name in upstream or _keeps_model(stage.function)}
+    return {stage.name for stage in resizable if stage.name in upstream or _benefits_from_small_tasks(stage.function)}
 
 
-def _reduces_uncombined(functions: StageFunctions) -> bool:
+def _reduces_without_combiner(functions: StageFunctions) -> bool:
     if functions.reduce is None or isinstance(functions.reduce, BuiltinReducer):
         return False
     return functions.combine is None
 
 
-def _upstream_stages(graph: JobGraph, is_wanted: Callable[[object], bool]) -> set[str]:
-    """Return the stages that decide the task count of a later map stage whose function satisfies `is_wanted`."""
+def _upstream_stages(graph: JobGraph, predicate: Callable[[object], bool]) -> set[str]:
+    """Return the stages that decide the task count of a later map stage whose function satisfies `predicate`."""
     upstream = set[str]()
     for stage in reversed(graph.stages):
-        if not stage.is_reduce and (stage.name in upstream or is_wanted(stage.functions.map)):
+        if not stage.is_reduce and (stage.name in upstream or predicate(stage.functions.map)):
             upstream.update(stage.parents)
     return upstream
 
@@ -83,7 +99,7 @@ def _is_expensive(function: object) -> bool:
     return any(is_async(called) or has_slot_setup(called) for called in user_functions(function))
 
 
-def _keeps_model(function: object) -> bool:
+def _benefits_from_small_tasks(function: object) -> bool:
     """Return True for a class with `setup_slot()`, whose calls are slow but whose extra tasks are cheap.
 
     Before a limit, extra tasks are not cheap, because each task computes as many records as the limit allows.

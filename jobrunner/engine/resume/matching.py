@@ -8,8 +8,8 @@ A record with the same key is reusable if its files exist, and if the values tha
 unchanged. The attempt checks the rest: its input digests, its environment, the files that it or its ancestors
 opened, and the checksums.
 
-With `ignores_code`, keys contain only `Fingerprint.invariants`. Such a run records which of its reused tasks ran with
-earlier code, so that no later run mistakes their output, or data derived from it, for the output of its own code.
+With `ignores_code`, keys use only `Fingerprint.invariants`, which omits the map and reduce functions. The run then
+records which reused tasks ran with earlier code, so that no later run attributes their output to the current code.
 """
 
 from bisect import bisect_left, bisect_right, insort
@@ -57,7 +57,7 @@ UNFINISHED = "they did not finish"
 _CONCURRENT_READS_MAX = 16  # Concurrent requests to a remote store.
 _NAMES_SHOWN_MAX = 3
 _OPENED_FILES_MAX = 1_000  # The limit on files opened by a stage's ancestors, because the plan lists them.
-_START = attrgetter("start")
+_BY_START = attrgetter("start")
 
 
 class StoredTask(msgspec.Struct, frozen=True):
@@ -133,7 +133,7 @@ def _split_of(run: RunRecord, stage: StagePlan, partition: int) -> list[FileRang
     return run.splits[stage.first_split + partition]
 
 
-def _tasks_of(run: RunRecord, name: str) -> int:
+def _task_count(run: RunRecord, name: str) -> int:
     return next(stage.tasks for stage in run.stages if stage.name == name)
 
 
@@ -154,7 +154,7 @@ def _fingerprint_lookup(run: RunRecord) -> Callable[[str, int | None], Fingerpri
 
 
 def _has_version(file: PlannedInput) -> bool:
-    """Return whether a change to the file can be detected. An opaque split must be pinned to a version."""
+    """Return whether a change to the input can be detected. One that is not a file must be pinned to a version."""
     if isinstance(file, OpaqueSplit):
         return file.is_pinned
     if file.etag:
@@ -180,7 +180,7 @@ def task_keys(run: RunRecord, *, ignores_code: bool = False) -> dict[str, list[s
     files = [digest(replace(file, source=0), _has_version(file) or run.run) for file in run.inputs]
 
     @cache
-    def of_stage(name: str, source: int | None) -> tuple[str, bool]:
+    def stage_key(name: str, source: int | None) -> tuple[str, bool]:
         fingerprint = find_fingerprint(name, source)
         assert fingerprint is not None, name
         return digest(name, _compared_code(fingerprint, ignores_code=ignores_code)), fingerprint.uses_position
@@ -190,7 +190,7 @@ def task_keys(run: RunRecord, *, ignores_code: bool = False) -> dict[str, list[s
         shuffled_keys = digest([keys[edge.source] for edge in stage.edges if edge.kind is not EdgeKind.ONE_TO_ONE])
         keys[stage.name] = []
         for partition in range(stage.tasks):
-            code, uses_position = of_stage(stage.name, _source_of(run, stage, partition))
+            code, uses_position = stage_key(stage.name, _source_of(run, stage, partition))
             split = [(files[piece.file], piece.start, piece.length) for piece in _split_of(run, stage, partition)]
             parents = [parent[partition] for parent in paired_keys]
             position = None
@@ -208,14 +208,14 @@ class StageMatch(msgspec.Struct):
 
     reusable: dict[int, StoredTask] = {}
     reasons: Counter[str] = msgspec.field(default_factory=Counter)
-    opened: set[tuple[str, str]] = set()  # The files that the stage's ancestors have opened in any run.
-    authors: dict[int, str] = {}  # For each partition that earlier code produced, the id of that job.
+    opened: set[tuple[str, str]] = set()  # (path, version) of the files that the stage's ancestors opened in any run.
+    earlier_jobs: dict[int, str] = {}  # For each partition that earlier code produced, the id of that job.
 
     @property
     def earlier_code(self) -> dict[str, list[int]]:
         """The reusable partitions that earlier code produced, grouped by the job that ran that code."""
         by_job: dict[str, list[int]] = {}
-        for partition, job in self.authors.items():
+        for partition, job in self.earlier_jobs.items():
             if partition in self.reusable:
                 by_job.setdefault(job, []).append(partition)
         return by_job
@@ -249,7 +249,7 @@ class _Matcher:
         self._stages_with_kept_records = {
             report.attempt.stage for report in reports if BAD_RECORDS_KEPT in report.counters
         }
-        self._reads: dict[str, set[str]] = {}  # The values that each stage or its ancestors may have read.
+        self._reads: dict[str, set[str]] = {}  # By stage, the keys of `RunRecord.values` that it or an ancestor read.
         self._opened: dict[str, set[tuple[str, str]]] = {}  # Likewise for files.
         self._unobserved: set[str] = set()  # Stages whose file reads are unknown, and their descendants.
         self._fingerprint = _fingerprint_lookup(run)
@@ -284,16 +284,16 @@ class _Matcher:
                     reason = task.record.reuse_blocker
                 elif follows_unobserved or len(result.opened) > _OPENED_FILES_MAX:
                     reason = "the files that the tasks before them opened cannot be compared"
-                elif obstacle := self._reason_to_rerun(task, partition, ancestor_reads):
-                    reason = obstacle
+                elif rerun_reason := self._reason_to_rerun(task, partition, ancestor_reads):
+                    reason = rerun_reason
                 elif (earlier_job := self._job_of_earlier_code(task, partition)) and not self._ignores_code:
                     reason = "their output comes from earlier code"
                 elif earlier_job is None:
                     result.reusable[partition] = task
-                    result.authors.pop(partition, None)
-                elif partition in result.authors or partition not in result.reusable:  # The current code's output wins.
+                    result.earlier_jobs.pop(partition, None)
+                elif partition in result.earlier_jobs or partition not in result.reusable:  # Prefer current code.
                     result.reusable[partition] = task
-                    result.authors[partition] = earlier_job
+                    result.earlier_jobs[partition] = earlier_job
             # Without a record, assume that the task read every value.
             if key not in finished_by_key and key not in coalesced:
                 reads.update(*self._changed_values_by_run.values())
@@ -331,7 +331,7 @@ class _Matcher:
     def _reason_to_rerun(self, task: StoredTask, partition: int, ancestor_reads: set[str]) -> str:
         """Return why a record with the right key cannot be reused, or "".
 
-        `ancestor_reads` names the values that ancestors read. These can change the order of rows, which digests ignore.
+        `ancestor_reads` names the values that ancestors read. A change may reorder their rows without changing digests.
         """
         record = task.record
         changed = self._changed_values_by_run[record.run]
@@ -344,7 +344,7 @@ class _Matcher:
         if POSITION in record.reads and record.report.attempt.partition != partition:
             return "they depend on their task number, which changed"
         name = record.report.attempt.stage
-        if TASK_COUNT in record.reads and _tasks_of(earlier, name) != _tasks_of(self._run, name):
+        if TASK_COUNT in record.reads and _task_count(earlier, name) != _task_count(self._run, name):
             return "they depend on the number of tasks, which changed"
         if any(counts._must_fail_job(self._run.max_error_rate) for counts in record.report.notes.calls.values()):
             return "too many of their calls failed"  # Reusing the failures would fail the job again.
@@ -370,6 +370,7 @@ class _Matcher:
         if now is None or before is None:
             return "the stage or its input is new"
         if not _is_same_code(now, before, ignores_code=self._ignores_code):
+            # For code that cannot be compared, the part's name is the reason, and its value is the run's id.
             if blockers := [name for name, value in now.parts.items() if value == self._run.run]:
                 return blockers[0]
             differing = [name for name in now.parts if name in before.parts and now.parts[name] != before.parts[name]]
@@ -383,7 +384,7 @@ class _Matcher:
             return "their input is new or changed"
         return "their input has neither a modification time nor an ETag"
 
-    def drop_widened(self, matches: dict[str, StageMatch]) -> None:
+    def exclude_widened_parts(self, matches: dict[str, StageMatch]) -> None:
         """Do not reuse parts whose column types may have been widened by a task that runs again."""
         reused = [task for match in matches.values() for task in match.reusable.values()]
         reused_ids = set(map(id, reused))
@@ -440,7 +441,7 @@ def match(run: RunRecord, history: History, *, ignores_code: bool) -> dict[str, 
     """Return what each stage of `run` may reuse."""
     matcher = _Matcher(run, history, ignores_code=ignores_code)
     matches: dict[str, StageMatch] = {stage.name: matcher.match(stage) for stage in run.stages}
-    matcher.drop_widened(matches)
+    matcher.exclude_widened_parts(matches)
     return matches
 
 
@@ -450,14 +451,14 @@ def match(run: RunRecord, history: History, *, ignores_code: bool) -> dict[str, 
 
 
 def with_layout(file: PlannedInput, other: PlannedInput) -> PlannedInput:
-    """Return `file` with the `cut` of `other`, so that a byte range selects the same records in both."""
+    """Return `file`, divided in the same way as `other`, so that a byte range selects the same records in both."""
     if isinstance(file, InputFile) and isinstance(other, InputFile):
         return replace(file, cut=other.cut)
     return file
 
 
 def _identity(file: PlannedInput) -> PlannedInput:
-    """Return a key that identifies a file across runs. It omits a `cut` that depends on the cluster's size."""
+    """Return a key that identifies a file across runs. It omits how the file is divided, if that varies by cluster."""
     if isinstance(file, InputFile) and isinstance(file.cut, TextRanges | RecordShares):
         return replace(file, cut=None)
     return file
@@ -476,7 +477,7 @@ def keep_splits(
     find_fingerprint = _fingerprint_lookup(run)
     earlier_lookups = {id: _fingerprint_lookup(earlier) for id, earlier in history.runs.items()}
     files: dict[int, PlannedInput] = {}
-    taken: dict[int, list[FileRange]] = {}
+    kept_ranges: dict[int, list[FileRange]] = {}
     reused_splits: dict[str, list[list[FileRange]]] = {}
     for earlier, task in sorted(history.known_tasks(), key=lambda pair: pair[0].run, reverse=True):
         attempt = task.record.report.attempt
@@ -497,29 +498,29 @@ def keep_splits(
         earlier_files = {new.file: earlier.inputs[piece.file] for new, piece in zip(split, earlier_split, strict=True)}
         consecutive = range(ranks[split[0].file], ranks[split[-1].file] + 1)
         is_in_order = [ranks[file] for file in earlier_files] == list(consecutive)
-        is_free = not any(_overlapping(piece, taken) for piece in split)
+        is_free = not any(_overlapping(piece, kept_ranges) for piece in split)
         keeps_layouts = all(files.get(number, file) == file for number, file in earlier_files.items())
         if is_in_order and is_free and keeps_layouts:
             files |= earlier_files
             reused_splits.setdefault(stage.name, []).append(split)
             for piece in split:
-                insort(taken.setdefault(piece.file, []), piece, key=_START)
+                insort(kept_ranges.setdefault(piece.file, []), piece, key=_BY_START)
     roots = [stage for stage in run.stages if stage.reads_splits]
-    return files, {stage.name: _fill_gaps(run, stage, reused_splits.get(stage.name, []), taken) for stage in roots}
+    return files, {root.name: _fill_gaps(run, root, reused_splits.get(root.name, []), kept_ranges) for root in roots}
 
 
-def _overlapping(whole: FileRange, taken: dict[int, list[FileRange]]) -> list[FileRange]:
-    """Return the ranges in `taken` that overlap `whole`. The ranges of each file must be disjoint and sorted."""
-    ranges = taken.get(whole.file, [])
-    if not whole.length:  # An empty file, in a format that reads each file as one record.
+def _overlapping(target: FileRange, kept_ranges: dict[int, list[FileRange]]) -> list[FileRange]:
+    """Return the `kept_ranges` that overlap `target`. The ranges of each file must be disjoint and sorted."""
+    ranges = kept_ranges.get(target.file, [])
+    if not target.length:  # An empty file, in a format that reads each file as one record.
         return ranges
-    first = bisect_right(ranges, whole.start, key=lambda piece: piece.start + piece.length)
-    end = bisect_left(ranges, whole.start + whole.length, key=_START)
+    first = bisect_right(ranges, target.start, key=lambda piece: piece.start + piece.length)
+    end = bisect_left(ranges, target.start + target.length, key=_BY_START)
     return ranges[first:end]
 
 
 def _fill_gaps(
-    run: RunRecord, stage: StagePlan, reused: list[list[FileRange]], taken: dict[int, list[FileRange]]
+    run: RunRecord, stage: StagePlan, reused: list[list[FileRange]], kept_ranges: dict[int, list[FileRange]]
 ) -> list[list[FileRange]]:
     """Return the `reused` splits and the parts of the newly planned splits that they do not cover, in input order."""
     planned = [_split_of(run, stage, partition) for partition in range(stage.tasks)]
@@ -528,18 +529,18 @@ def _fill_gaps(
     # Each range is labelled with its split. Reused splits have negative numbers.
     labelled = [(piece, -1 - number) for number, split in enumerate(reused) for piece in split]
     for number, split in enumerate(planned):
-        labelled += [(gap, number) for piece in split for gap in _gaps(piece, taken)]
+        labelled += [(gap, number) for piece in split for gap in _gaps(piece, kept_ranges)]
     labelled.sort(key=lambda pair: (pair[0].file, pair[0].start))
     return [[piece for piece, _ in group] for _, group in groupby(labelled, key=lambda pair: pair[1])]
 
 
-def _gaps(whole: FileRange, taken: dict[int, list[FileRange]]) -> Iterator[FileRange]:
-    start = whole.start
-    end = whole.start + whole.length
-    overlapping = _overlapping(whole, taken)
+def _gaps(target: FileRange, kept_ranges: dict[int, list[FileRange]]) -> Iterator[FileRange]:
+    start = target.start
+    end = target.start + target.length
+    overlapping = _overlapping(target, kept_ranges)
     for piece in overlapping:
         if piece.start > start:
-            yield FileRange(whole.file, start, piece.start - start)
+            yield FileRange(target.file, start, piece.start - start)
         start = piece.start + piece.length
     if start < end or not overlapping:
-        yield FileRange(whole.file, start, end - start)
+        yield FileRange(target.file, start, end - start)

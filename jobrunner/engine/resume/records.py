@@ -41,11 +41,11 @@ class RunRecord(JournalRecord, frozen=True):
     fingerprints: tuple[Fingerprint, ...]
     values: dict[str, str]  # Hashes of the values that only some tasks depend on.
     seeds: tuple[int, ...]
-    classes: tuple[str, ...]  # This field and the next three are as in ResumePlan.
-    memo_classes: int
-    slots: int
-    reducers: int
-    earlier_code: tuple[EarlierCode, ...] = ()
+    classes: tuple[str, ...]  # The names of the classes that shuffle rows refer to by number.
+    memo_classes: int  # How many of these are in the pickle memo. See functions/pickling.py.
+    slots: int  # The slot count that the plan is sized for, or 0 if it does not depend on that.
+    reducers: int  # The default number of reducers, or 0 if the run uses none.
+    earlier_code: tuple[EarlierCode, ...] = ()  # The reused tasks that ran with an earlier version of the code.
     max_error_rate: float | None = None
 
 
@@ -70,7 +70,7 @@ class FinishedTask(JournalRecord, frozen=True):
     schemas: dict[str, str] = {}  # The schemas that it was given, by output.
     opened: tuple[tuple[str, str], ...] = ()  # The path and version of each file that its functions have opened.
     reuse_blocker: str = ""  # If `opened` could not be observed, the reason. No other run may then reuse the task.
-    stage_tasks: int = 0  # As in `Start`.
+    stage_tasks: int = 0  # The number of tasks of its stage, after coalescing.
 
     @property
     def files(self) -> tuple[str, ...]:
@@ -139,7 +139,7 @@ def encode_records(*records: JournalRecord) -> bytes:
 
 def decode_record(line: bytes) -> RunRecord | Environment | FinishedTask | None:
     """Return the record of one line, or None if it is damaged or from an incompatible version."""
-    data = line[9:]
+    data = line[9:]  # After the checksum's 8 hexadecimal digits and a space.
     if line[:9] != b"%08x " % crc32(data):
         return None
     try:

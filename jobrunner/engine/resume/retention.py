@@ -20,7 +20,7 @@ from jobrunner.support.system.ownership import other_writers
 
 FINISHED = "finished"  # The name of the store in a worker's directory, and in the user's cache.
 
-# A disk is short of space if less than a tenth of it is free, within these bounds.
+# A disk is nearly full if its free space is below a reserve: a tenth of its size, clamped to these bounds.
 _RESERVE_DIVISOR = 10
 _RESERVE_BYTES_MIN = 16 << 20
 _RESERVE_BYTES_MAX = 1 << 30
@@ -31,7 +31,7 @@ class _Usage(msgspec.Struct):
 
     path: str
     written_at: float
-    files: list[tuple[int, str]] = []  # The size and path of each data file that is not shared.
+    files: list[tuple[int, str]] = []  # The size and path of each data file without a second hard link.
     journal_bytes: int = 0
     is_in_use: bool = False
 
@@ -60,7 +60,7 @@ def create_cache() -> str:
     return path
 
 
-def is_disk_short(path: str) -> bool:
+def is_disk_nearly_full(path: str) -> bool:
     """Return whether the disk of `path` is low on bytes or inodes. Raises OSError."""
     disk = os.statvfs(path)
     proportional_reserve = disk.f_blocks * disk.f_frsize // _RESERVE_DIVISOR
@@ -73,7 +73,7 @@ def is_disk_short(path: str) -> bool:
 def prune(root: str, limits: ResumeSection) -> None:
     """Delete expired work, and then the oldest work while there is too much or the disk is low on space.
 
-    A `limits.bytes_max` of 0 only disables storing new work, so the default size limit then applies. Ignores errors.
+    A `limits.bytes_max` of 0 stops new work from being stored, but old work keeps the default limit. Ignores errors.
     """
     with contextlib.suppress(OSError):
         usages = [_usage(os.path.join(root, name)) for name in DirectoryStore(root).lineages()]
@@ -82,7 +82,7 @@ def prune(root: str, limits: ResumeSection) -> None:
         expired_at = time.time() - limits.expiry_ms / 1000
         for usage in sorted(usages, key=lambda usage: usage.written_at):
             is_expired = usage.written_at < expired_at and not usage.is_in_use
-            if is_expired or is_disk_short(root):
+            if is_expired or is_disk_nearly_full(root):
                 excess -= _shrink(usage, usage.bytes)
             elif excess > 0:
                 excess -= _shrink(usage, excess)
@@ -112,14 +112,14 @@ def _usage(path: str) -> _Usage:
     return usage
 
 
-def _shrink(usage: _Usage, wanted_bytes: int) -> int:
-    """Free about `wanted_bytes` of a lineage, largest files first, and return the bytes freed."""
-    if wanted_bytes >= usage.bytes - usage.journal_bytes and not usage.is_in_use:
+def _shrink(usage: _Usage, bytes_to_free: int) -> int:
+    """Free about `bytes_to_free` of a lineage, largest files first, and return the bytes freed."""
+    if bytes_to_free >= usage.bytes - usage.journal_bytes and not usage.is_in_use:
         remove_tree(usage.path)
         return usage.bytes
     freed = 0
     for size, path in sorted(usage.files, reverse=True):
-        if freed < wanted_bytes:
+        if freed < bytes_to_free:
             remove_tree(path)
             freed += size
     with contextlib.suppress(OSError):  # Deleting files must not postpone the expiry.
@@ -139,6 +139,6 @@ def move_to_cache(root: str, limits: ResumeSection) -> None:
                 if path.suffix == JOURNAL:  # The cache may have a journal of the same name, for the output files.
                     with open(os.path.join(target, path.name), "ab") as journal:
                         journal.write(path.read_bytes())
-                elif bytes_left >= 0 and not is_disk_short(target):
+                elif bytes_left >= 0 and not is_disk_nearly_full(target):
                     shutil.move(path, os.path.join(target, path.name))
                 path.unlink(missing_ok=True)

@@ -3,7 +3,7 @@
 Map output contains pickles, so whoever can forge it can run code in the tasks that read it. A local directory that only
 this user can write to needs no signatures. The permissions of a remote store cannot be checked.
 
-    the user's key file ──HMAC of the scope──► the key in a job's plan ──HMAC of name and content──► a line per page
+    the user's key file ──HMAC of user and output──► the key in a job's plan ──HMAC──► a signature for each file page
 """
 
 import contextlib
@@ -30,7 +30,7 @@ def key_file(settings: ResumeSection) -> str:
 
 
 def checkpoint_key(checkpoint: str, scope: str, settings: ResumeSection) -> str:
-    """Return the key for a scope's work in a checkpoint, or "" for a private local checkpoint. Raises SpecError."""
+    """Return the signing key for a scope (a user and an output), or "" for a private checkpoint. Raises SpecError."""
     if is_local(checkpoint):
         root = checkpoint_store(checkpoint).url
         with contextlib.suppress(OSError):  # The first use of the store reports the error.

@@ -18,7 +18,7 @@ import pyarrow as pa
 from jobrunner.data.columns.arrow import copy_if_table
 from jobrunner.data.columns.object_reuse import copy_pair_if_mutable
 from jobrunner.engine.functions.context import Task
-from jobrunner.engine.functions.timing import as_input
+from jobrunner.engine.functions.timing import timed_as_input
 from jobrunner.engine.functions.traits import FunctionTraits
 from jobrunner.engine.functions.user_function import TimedCalls, UserFunction, items_of
 from jobrunner.engine.runtime.inputs import MapInput, StepOutput
@@ -52,12 +52,12 @@ class InputReader:
     def read(self, traits: FunctionTraits) -> Iterable[object]:
         """Return the input in the form that a function with these traits takes."""
         if traits.takes == "records":
-            return read_once(as_input(self.steps()))
+            return read_once(timed_as_input(self.steps()))
         if traits.takes == "lists":
-            return as_input(self._counted_lists())
+            return timed_as_input(self._counted_lists())
         if traits.takes == "stored":
             return cast(StepOutput, self.input).stored(self.task.progress)
-        return as_input(self._batches(tracks_position=not traits.runs_program))
+        return timed_as_input(self._batches(tracks_position=not traits.runs_program))
 
     def leave(self) -> None:
         """Clear the current record and restore `task.split`, which still describes the last byte range."""
@@ -65,7 +65,7 @@ class InputReader:
         self.task.split = self.task.whole_split
 
     def steps(self) -> Iterator[Iterator[object]]:
-        """Yield the records in short slices, called steps (see `user_code.py`), and report progress after each."""
+        """Yield the records in short slices, called steps, and report progress after each."""
         steps = Steps(self.task)
         for records in self._lists():
             end = 0
@@ -121,30 +121,31 @@ def map_results(function: UserFunction, reader: InputReader, policy: ErrorPolicy
 
 def _result_groups(function: UserFunction, reader: InputReader, policy: ErrorPolicy | None) -> _ResultGroups:
     reporting_progress = partial(with_progress, progress=reader.task.progress)
-    yield reporting_progress(function.opening())
+    yield reporting_progress(function.run_setup())
     if function.is_concurrent:
-        yield from _concurrently(function, reader, policy)
+        yield from _call_concurrently(function, reader, policy)
     elif function.traits.is_stage_function:
-        call = TimedCalls(function.call, function.label, gives_many=True).call
-        yield reporting_progress(items_of(call(reader.read(function.traits)), counted=function.counted))
+        call = TimedCalls(function.call, function.label, returns_iterable=True).call
+        allows_bare_keys = function.allows_bare_keys
+        yield reporting_progress(items_of(call(reader.read(function.traits)), allows_bare_keys=allows_bare_keys))
     elif function.traits.takes != "records":
-        call = TimedCalls(function.call, function.label, gives_many=False).call
+        call = TimedCalls(function.call, function.label, returns_iterable=False).call
         yield from (function.items(call(batch)) for batch in reader.read(function.traits))
     elif policy is not None:
-        yield from _each_record_guarded(function, reader, ErrorGuard(policy, function.limits))
+        yield from _call_per_record_guarded(function, reader, ErrorGuard(policy, function.limits))
     else:
-        yield from _each_record(function, reader)
+        yield from _call_per_record(function, reader)
     reader.leave()
-    yield reporting_progress(function.closing())
+    yield reporting_progress(function.run_close())
 
 
-def _each_record(function: UserFunction, reader: InputReader) -> _ResultGroups:
+def _call_per_record(function: UserFunction, reader: InputReader) -> _ResultGroups:
     reporting_progress = partial(with_progress, progress=reader.task.progress)
-    calls = TimedCalls(function.call, function.label, gives_many=True)
+    calls = TimedCalls(function.call, function.label, returns_iterable=True)
     for step in reader.steps():
-        is_slow = length_hint(step) == 1
+        is_slow = length_hint(step) == 1  # The step size drops to 1 if records are slow to process.
         for call, records in calls.runs(step):
-            if function.always_iterable:
+            if function.is_plain_generator:
                 pairs = chain.from_iterable(map(call, records))
             else:
                 pairs = chain.from_iterable(function.results(call, records))
@@ -154,16 +155,16 @@ def _each_record(function: UserFunction, reader: InputReader) -> _ResultGroups:
                 yield pairs
 
 
-def _each_record_guarded(function: UserFunction, reader: InputReader, guard: ErrorGuard) -> _ResultGroups:
+def _call_per_record_guarded(function: UserFunction, reader: InputReader, guard: ErrorGuard) -> _ResultGroups:
     def pairs_of(call: Callable[[object], object], record: object) -> Iterable[Any]:
         return map(copy_pair_if_mutable, function.items(call(record)))
 
-    calls = TimedCalls(function.call, function.label, gives_many=True)
+    calls = TimedCalls(function.call, function.label, returns_iterable=True)
     for call, records in calls.runs(chain.from_iterable(reader.steps())):
         yield from guard.each(partial(pairs_of, call), records)
 
 
-def _concurrently(function: UserFunction, reader: InputReader, policy: ErrorPolicy | None) -> _ResultGroups:
+def _call_concurrently(function: UserFunction, reader: InputReader, policy: ErrorPolicy | None) -> _ResultGroups:
     """Yield the results of async calls in input order, with the cursor at the corresponding input record."""
     from jobrunner.engine.runtime.async_calls import AsyncCalls  # Lazy: asyncio is slow to import.
 
@@ -171,8 +172,8 @@ def _concurrently(function: UserFunction, reader: InputReader, policy: ErrorPoli
     if function.traits.takes == "records":
         calls = AsyncCalls(
             function,
-            returned=lambda result: map(copy_pair_if_mutable, function.items(result)),
-            yielded=lambda pair: (copy_pair_if_mutable(pair),),
+            convert_result=lambda result: map(copy_pair_if_mutable, function.items(result)),
+            convert_item=lambda pair: (copy_pair_if_mutable(pair),),
             guard=ErrorGuard(policy, function.limits) if policy else None,
         )
         arguments = chain.from_iterable(reader.steps())
@@ -181,7 +182,7 @@ def _concurrently(function: UserFunction, reader: InputReader, policy: ErrorPoli
         def copied_tables(result: object) -> Iterable[Any]:
             return map(copy_if_table, function.items(result))
 
-        calls = AsyncCalls(function, returned=copied_tables, yielded=copied_tables, batches=True)
+        calls = AsyncCalls(function, convert_result=copied_tables, convert_item=copied_tables, batches=True)
         arguments = reader.read(function.traits)
     if function.traits.is_stage_function:
         arguments = [reader.read(function.traits)]

@@ -22,7 +22,7 @@ from typing import Any, TypeVar
 
 import msgspec
 
-from jobrunner.data.columns.object_reuse import is_large, own_copy
+from jobrunner.data.columns.object_reuse import defensive_copy, is_large
 from jobrunner.engine.functions.context import PROGRESS_S, CallContext, SharedSplit, SplitInfo, current_call, task
 from jobrunner.engine.functions.event_loop import in_thread
 from jobrunner.engine.functions.rate_limit import RateLimiter
@@ -53,32 +53,32 @@ class _PendingCall(msgspec.Struct, eq=False):
 class AsyncCalls:
     """The concurrent calls of one function in one task.
 
-    returned: Converts the result of a call to items that user code can no longer modify.
-    yielded:  Does the same for each item of an async generator.
-    batches:  The arguments are large, so no more of them are held than there are calls in flight.
-    guard:    Repeats or skips failed calls. The items of a call are then held until it has succeeded.
-    blames:   The argument is not the input record, so the failure report must show the argument.
+    convert_result:   Converts the result of a call to items that user code can no longer modify.
+    convert_item:     Does the same for each item of an async generator.
+    batches:          The arguments are large, so no more of them are held than there are calls in flight.
+    guard:            Repeats or skips failed calls. The items of a call are then held until it has succeeded.
+    reports_argument: A failure report shows the call's argument instead of the stage's input record.
     """
 
     def __init__(
         self,
         function: UserFunction,
         *,
-        returned: Callable[[Any], Iterable[Any]],
-        yielded: Callable[[Any], Iterable[Any]],
+        convert_result: Callable[[Any], Iterable[Any]],
+        convert_item: Callable[[Any], Iterable[Any]],
         batches: bool = False,
         guard: ErrorGuard | None = None,
-        blames: bool = False,
+        reports_argument: bool = False,
     ) -> None:
         self._function = function.call
         self._is_blocking = not function.is_async
         self._timer = FunctionTimer(function.label)  # Calls overlap, so this times the task's waits for them.
-        self._returned = returned
-        self._yielded = yielded
+        self._convert_result = convert_result
+        self._convert_item = convert_item
         self._guard = guard
         self._skips_failures = guard is not None and guard.policy.on_error != "fail"
-        self._blames = blames
-        self._reads_input = function.traits.is_stage_function
+        self._reports_argument = reports_argument
+        self._is_stage_function = function.traits.is_stage_function
         self._task = task()
         self._loop = slot_state().loop
         self._cursor: RecordCursor = self._task.cursor or RecordCursor()
@@ -96,10 +96,10 @@ class AsyncCalls:
         self._unstarted: deque[tuple[_PendingCall, object]] = deque()  # Calls on their way to the loop, with arguments.
         # Owned by the task's thread.
         self._window: deque[_PendingCall] = deque()
-        self._started = 0
+        self._started_count = 0
         # Owned by the event loop.
         self._running: dict[_PendingCall, asyncio.Task[None]] = {}  # In the order of the input.
-        self._finished = 0
+        self._finished_count = 0
         self._is_stopped = False  # No further call may start.
         self._permit_lock = asyncio.Lock()  # Makes calls take their rate-limit permits in order.
 
@@ -129,7 +129,7 @@ class AsyncCalls:
 
     @property
     def _has_capacity(self) -> bool:
-        in_flight = self._started - self._finished
+        in_flight = self._started_count - self._finished_count
         return in_flight < self._concurrency and len(self._window) < self._window_max and not self._is_stopped
 
     def _is_ready(self, call: _PendingCall) -> bool:
@@ -138,12 +138,12 @@ class AsyncCalls:
     def _start_next(self, unread: Iterator[object]) -> bool:
         """Start a call for the next argument. Return False if there is none."""
         for argument in unread:
-            mark = None if self._reads_input else self._cursor.mark()
+            mark = None if self._is_stage_function else self._cursor.mark()
             call = _PendingCall(argument, self._task.split, mark)
             if self._guard is not None:
                 call.record = self._guard.original(argument)
             self._window.append(call)
-            self._started += 1
+            self._started_count += 1
             self._unstarted.append((call, argument))
             if len(self._unstarted) == 1:  # Otherwise a wake-up, which is expensive, is already pending.
                 self._loop.call_soon(self._start_calls)
@@ -159,7 +159,7 @@ class AsyncCalls:
             error = call.error
         else:
             self._loop.call_soon(partial(_resume, call))
-        if self._reads_input:  # The function itself moves the cursor.
+        if self._is_stage_function:  # The function itself moves the cursor.
             yield self._outcome(call, items, error)
         else:
             split_before = self._task.split
@@ -174,7 +174,7 @@ class AsyncCalls:
         self._task.progress()
 
     def _outcome(self, call: _PendingCall, items: list[Any], error: BaseException | None) -> Iterable[Any]:
-        if error is not None and self._blames:
+        if error is not None and self._reports_argument:
             blame_record(error, call.record)
         if self._guard is not None:
             return self._guard.finish_record(call.record, items, error)
@@ -196,23 +196,23 @@ class AsyncCalls:
 
     async def _call(self, call: _PendingCall, argument: object) -> None:
         context = CallContext(call.split, call.named_rows)
-        if not self._reads_input:
+        if not self._is_stage_function:
             current_call.set(context)
         try:
             if self._guard is None:
-                await self._try(call, argument)
+                await self._call_once(call, argument)
             else:
-                await self._try_repeatedly(call, argument, self._guard)
+                await self._call_with_retries(call, argument, self._guard)
         except BaseException as error:  # Includes SystemExit, and a CancelledError that user code lets escape.
             call.error = error
             self._cancel_after(call)
         context.named_rows = None
         del self._running[call]
-        self._finished += 1
+        self._finished_count += 1
         call.is_done = True
         self._notify()
 
-    async def _try(self, call: _PendingCall, argument: object) -> None:
+    async def _call_once(self, call: _PendingCall, argument: object) -> None:
         if self._limiter is not None:
             await self._take_permit(self._limiter)
         if self._is_blocking:
@@ -228,19 +228,19 @@ class AsyncCalls:
                 async for item in result:
                     await self._add(call, item)
         else:
-            call.items.extend(self._returned(await result))
+            call.items.extend(self._convert_result(await result))
 
-    async def _try_repeatedly(self, call: _PendingCall, argument: object, guard: ErrorGuard) -> None:
+    async def _call_with_retries(self, call: _PendingCall, argument: object, guard: ErrorGuard) -> None:
         for tries in count(1):
             try:
-                await self._try(call, argument)
+                await self._call_once(call, argument)
                 return
             except Exception as error:
                 if not guard.is_retried(error, tries):
                     raise
             call.items.clear()
             call.named_rows.clear()
-            argument = own_copy(call.record)
+            argument = defensive_copy(call.record)
             for pause_s in guard.pauses(tries):
                 await asyncio.sleep(pause_s)
 
@@ -249,7 +249,7 @@ class AsyncCalls:
             self._changed.set()
 
     async def _add(self, call: _PendingCall, item: object) -> None:
-        call.items.extend(self._yielded(item))
+        call.items.extend(self._convert_item(item))
         self._task.progress()
         if self._guard is not None:
             return
@@ -287,7 +287,7 @@ class AsyncCalls:
         """
         items = []
         try:
-            for item in self._returned(self._function(argument)):
+            for item in self._convert_result(self._function(argument)):
                 items.append(item)
                 self._task.progress()
         except StopIteration as error:  # asyncio cannot set StopIteration on a future.

@@ -25,7 +25,7 @@ from jobrunner.commit.directory.paths import part_name
 from jobrunner.data.formats.binary.whole_files import Files
 from jobrunner.data.storage.urls import is_local
 from jobrunner.engine.functions.pickling import order_classes
-from jobrunner.engine.functions.random_numbers import drawn_generators
+from jobrunner.engine.functions.random_numbers import used_generators
 from jobrunner.engine.planner.plan import JobPlan
 from jobrunner.engine.resume import records, retention
 from jobrunner.engine.resume.records import Environment, FinishedTask, digest, encode_records
@@ -44,9 +44,9 @@ from jobrunner.support.spec import params
 from jobrunner.support.spec.column_types import is_row_schema, merge_schemas
 from jobrunner.support.spec.notes import TEXT_CHARS_MAX
 from jobrunner.support.spec.plan_values import files_among
-from jobrunner.support.system.files import make_directories, open_named, remove_tree
+from jobrunner.support.system.files import make_directories, open_with_named_errors, remove_tree
 
-Done = MapResult | OutputResult
+AttemptResult = MapResult | OutputResult
 
 _VARIABLE_PREFIX = "environment variable "
 _HASH_SEED = "the hash seed (PYTHONHASHSEED)"
@@ -56,12 +56,12 @@ _PART_NUMBER = re.compile(r"part-\d+(?=[^/]*$)")
 
 
 class _ReuseError(Exception):
-    """A record cannot be used. The message completes "the task runs because"."""
+    """A finished task cannot be reused. The message completes the sentence "the tasks run because ..."."""
 
 
 def run_or_reuse(
-    run: ipc.ExecuteAttempt, plan: JobPlan, progress: Callable[[], None], compute: Callable[[], Done]
-) -> Done:
+    run: ipc.ExecuteAttempt, plan: JobPlan, progress: Callable[[], None], compute: Callable[[], AttemptResult]
+) -> AttemptResult:
     """Return a copy of the task's finished work, or else the result of `compute`. Store the result for later reuse.
 
     Raises the errors of `compute`, LostOutput if the output of a draining worker cannot be copied, and StorageFailed if
@@ -115,20 +115,20 @@ class _RecordedAttempt(OutputObserver):
         if run.start.schema:
             self._schemas[stage.output] = run.start.schema
 
-    def finish(self, compute: Callable[[], Done]) -> Done:
+    def finish(self, compute: Callable[[], AttemptResult]) -> AttemptResult:
         if self._start.earlier is not None:
             return self._take_over(self._start.earlier)
         rerun_reason = ""
         if location := self._resume.record_of(self._start.attempt):
             try:
-                store, record = self._earlier_run(*location)
-                done = self._copy(store, record)
+                store, record = self._load_earlier_record(*location)
+                result = self._copy(store, record)
             except _ReuseError as reason:
                 rerun_reason = str(reason)[:TEXT_CHARS_MAX]
                 self.close()  # A copy that turned out to be damaged has created files.
             else:
-                self._keep(replace(record, report=done), store)
-                return done
+                self._keep(replace(record, report=result), store)
+                return result
         named_files = {path for fingerprint in self._fingerprints for path in fingerprint.files}
         opens_input = any(isinstance(source.format, Files) for source in self._plan.sources)
         with (
@@ -137,22 +137,22 @@ class _RecordedAttempt(OutputObserver):
             ),
             self.observing(self._plan.job),
         ):
-            done = compute()
+            result = compute()
         observed = opened_files.observer.reads
         record = FinishedTask(
             run="",
             environment="",
-            report=done,
+            report=result,
             input=self._hash_input_digests(),
-            reads=_values_read(done, has_side_partitions=self._side_partitions > 1),
+            reads=_values_read(result, has_side_partitions=self._side_partitions > 1),
             schemas=self._schemas,
             opened=observed.files,
             reuse_blocker=observed.reuse_blocker,
         )
         self._keep(record)
         if rerun_reason:
-            return replace(done, notes=replace(done.notes, rerun_reason=rerun_reason))
-        return done
+            return replace(result, notes=replace(result.notes, rerun_reason=rerun_reason))
+        return result
 
     def close(self) -> None:
         for copy in self._files.values():
@@ -166,26 +166,26 @@ class _RecordedAttempt(OutputObserver):
     def _open(self, url: str) -> WorkStore:
         return open_store(url, self._run.cluster_token, self._run.certificates, key=self._resume.checkpoint_key)
 
-    def _take_over(self, earlier: EarlierAttempt) -> Done:
+    def _take_over(self, earlier: EarlierAttempt) -> AttemptResult:
         """Copy the output of a draining worker, or raise LostOutput. The task cannot run: its input may be gone."""
         store = self._open(WORKER + earlier.address)
         try:
-            with self._reading(store):
+            with self._translating_errors(store):
                 record = store.find(self._resume.lineage, self._resume.run, earlier.token)
             if record is None:
                 raise _ReuseError("their output was deleted")
-            done = self._copy(store, record)
+            result = self._copy(store, record)
         except _ReuseError as reason:
             raise LostOutput([self._start.attempt], LossKind.MISSING, str(reason)) from None
-        self._keep(replace(record, report=done), store)
-        return done
+        self._keep(replace(record, report=result), store)
+        return result
 
-    def _earlier_run(self, journal: int, offset: int, length: int) -> tuple[WorkStore, FinishedTask]:
+    def _load_earlier_record(self, journal: int, offset: int, length: int) -> tuple[WorkStore, FinishedTask]:
         resume = self._resume
         stage = self._start.attempt.stage
         url, name = resume.journals[journal]
         store = self._open(url)
-        with self._reading(store):
+        with self._translating_errors(store):
             record = records.decode_record(store.read(f"{resume.lineage}/{name}", offset, length))
         if not isinstance(record, FinishedTask):
             raise _ReuseError("their record is damaged")
@@ -204,10 +204,10 @@ class _RecordedAttempt(OutputObserver):
         return store, record
 
     @contextlib.contextmanager
-    def _reading(self, store: WorkStore) -> Iterator[None]:
+    def _translating_errors(self, store: WorkStore) -> Iterator[None]:
         """Convert the errors of a store. Only an inaccessible checkpoint fails the attempt.
 
-        A timeout creates a marker among the job's scratch directories, so that later tasks do not wait again.
+        After a timeout, a marker in the job's scratch space tells later tasks not to wait for the same store.
         """
         unreachable_marker = Path(self._run.scratch).with_name(f"silent-{digest(store.url)}")
         if unreachable_marker.exists():
@@ -250,7 +250,7 @@ class _RecordedAttempt(OutputObserver):
 
     # --- copying ---
 
-    def _copy(self, store: WorkStore, record: FinishedTask) -> Done:
+    def _copy(self, store: WorkStore, record: FinishedTask) -> AttemptResult:
         """Make a record's files the output of this attempt, and return its report. Raises _ReuseError."""
         start = self._start
         report = record.report
@@ -264,7 +264,7 @@ class _RecordedAttempt(OutputObserver):
         return report
 
     def _chunks(self, store: WorkStore, name: str) -> Iterator[bytes]:
-        with self._reading(store):
+        with self._translating_errors(store):
             for chunk in store.chunks(f"{self._resume.lineage}/{name}"):
                 self._progress()
                 yield chunk
@@ -274,7 +274,7 @@ class _RecordedAttempt(OutputObserver):
         make_directories(path.parent, levels=3)  # blocks/<job>/<stage>
         copy = path.with_suffix(".tmp")
         try:
-            with open_named(copy) as file:
+            with open_with_named_errors(copy) as file:
                 file.writelines(self._chunks(store, record.block))
             return adopt_block(copy, path, report)
         except CorruptData:
@@ -284,12 +284,12 @@ class _RecordedAttempt(OutputObserver):
 
     def _copy_parts(self, store: WorkStore, record: FinishedTask, files: list[OutputFile]) -> list[OutputFile]:
         for output_name, schema in self._schemas.items():
-            if _is_narrow(schema, [file for file in files if file.output == output_name]):
+            if _has_narrower_types(schema, [file for file in files if file.output == output_name]):
                 raise _ReuseError("other parts have wider column types")
         with open_files(self._plan, self._start) as output:
             with finishing_in_background() as finish:
                 for file, stored_name in zip(files, record.parts, strict=True):
-                    writer = output.create(self._renumbered(file), file.output)
+                    writer = output.create(self._renumbered_name(file), file.output)
                     self.on_file(file.output, writer)
                     for chunk in self._chunks(store, stored_name):
                         writer.write(chunk)
@@ -303,7 +303,7 @@ class _RecordedAttempt(OutputObserver):
                     finish(writer)
             return output.seal()
 
-    def _renumbered(self, file: OutputFile) -> str:
+    def _renumbered_name(self, file: OutputFile) -> str:
         """Return the name that this attempt gives to a file of an earlier attempt."""
         number = self._plan.part_number(self._start.attempt, file.output)
         return _PART_NUMBER.sub(part_name(number, ""), file.file, count=1)
@@ -315,7 +315,9 @@ class _RecordedAttempt(OutputObserver):
         self._writers.append((output, writer))
         if writer.path:
             self._files[writer.name] = writer.path
-        elif self._checkpoint is not None or (self._local_stores and not retention.is_disk_short(self._run.directory)):
+        elif self._checkpoint is not None or (
+            self._local_stores and not retention.is_disk_nearly_full(self._run.directory)
+        ):
             make_directories(os.path.dirname(self._run.scratch), levels=1)
             path = f"{self._run.scratch}.{len(self._files)}"
             bytes_max = None  # A checkpoint needs every file.
@@ -326,22 +328,22 @@ class _RecordedAttempt(OutputObserver):
 
     def _keep(self, record: FinishedTask, source: WorkStore | None = None) -> None:
         """Store an attempt's result. If it was copied from the store `source`, that store gets only a new record."""
-        done = record.report
+        result = record.report
         resume = self._resume
-        has_block = isinstance(done, MapResult) and done.bytes > 0
-        if isinstance(done, OutputResult):  # The report may only summarize the files, but the record lists them all.
-            done = replace(done, files=[writer.describe(output) for output, writer in self._writers])
+        has_block = isinstance(result, MapResult) and result.bytes > 0
+        if isinstance(result, OutputResult):  # The report may only summarize the files, but the record lists them all.
+            result = replace(result, files=[writer.describe(output) for output, writer in self._writers])
         paths = [self._path_of(writer) for _, writer in self._writers]
         if has_block:
             paths.insert(0, self._run.block_file)
-        names = [f"{resume.run}.{done.token}.{number}" for number in range(len(paths))]
+        names = [f"{resume.run}.{result.token}.{number}" for number in range(len(paths))]
         # These notes describe the attempt, not its result.
-        notes = replace(done.notes, phase_us={}, phase_bytes={}, functions=(), warnings=(), is_reused=False)
+        notes = replace(result.notes, phase_us={}, phase_bytes={}, functions=(), warnings=(), is_reused=False)
         with_existing_files = replace(
             record,
             run=resume.run,
             environment=self._environment.id,
-            report=replace(done, notes=notes),
+            report=replace(result, notes=notes),
             stage_tasks=self._start.stage_tasks,
         )
         if has_block:
@@ -383,16 +385,16 @@ class _RecordedAttempt(OutputObserver):
         journal = f"{directory}/{record.run}.{record.environment}{records.JOURNAL}"
         try:
             descriptor = os.open(journal, os.O_WRONLY | os.O_APPEND | os.O_CLOEXEC)
-            head: tuple[records.JournalRecord, ...] = ()
+            first_records: tuple[records.JournalRecord, ...] = ()
         except FileNotFoundError:  # Slots that race here each write the first lines, which is harmless.
             make_directories(directory, levels=2)
             descriptor = os.open(journal, os.O_WRONLY | os.O_APPEND | os.O_CREAT | os.O_CLOEXEC, 0o600)
-            head = (self._environment,)
+            first_records = (self._environment,)
             if self._plan.listing is None:
-                head = (records.run_of(self._plan), *head)
+                first_records = (records.run_of(self._plan), *first_records)
         try:
-            if head:
-                os.write(descriptor, encode_records(*head))
+            if first_records:
+                os.write(descriptor, encode_records(*first_records))
             self._link_run(f"{directory}/{record.run}.run{records.JOURNAL}")
             if all(self._link(path, f"{directory}/{name}") for path, name in zip(paths, record.files, strict=False)):
                 os.write(descriptor, encode_records(record))
@@ -400,7 +402,7 @@ class _RecordedAttempt(OutputObserver):
             os.close(descriptor)
 
     def _link_run(self, target: str) -> None:
-        """If the plan has a stored listing, the run's record is a blob. Link it, if this worker has fetched it."""
+        """Link the run's record into the store. If the plan's file list is a separate blob, so is that record."""
         listing = self._plan.listing
         if listing is None or listing.journal is None or os.path.exists(target):
             return
@@ -415,7 +417,7 @@ class _RecordedAttempt(OutputObserver):
         except FileExistsError:  # Copying would overwrite the file that it is linked to.
             return False
         except OSError:
-            if os.path.getsize(path) > self._resume.bytes_max or retention.is_disk_short(os.path.dirname(target)):
+            if os.path.getsize(path) > self._resume.bytes_max or retention.is_disk_nearly_full(os.path.dirname(target)):
                 return False
             try:
                 shutil.copyfile(path, target)
@@ -458,7 +460,7 @@ class _LocalCopy:
             if self._bytes_max is not None and self._bytes > self._bytes_max:
                 self.delete()
             if self.path:
-                with open_named(self.path, "a") as file:  # Reopen each time, to save file descriptors.
+                with open_with_named_errors(self.path, "a") as file:  # Reopen each time, to save file descriptors.
                     file.write(data)
         except OSError:
             self.delete()
@@ -471,20 +473,20 @@ class _LocalCopy:
         self.path = ""
 
 
-def _is_narrow(schema: str, files: list[OutputFile]) -> bool:
+def _has_narrower_types(schema: str, files: list[OutputFile]) -> bool:
     """Return whether these files have narrower types than the output's `schema`, and must be written again."""
     if schemas := {file.schema for file in files if file.schema}:
         return any(merge_schemas(schema, written) != written for written in schemas)
     return is_row_schema(schema) and any(file.records for file in files)
 
 
-def _values_read(done: Done, *, has_side_partitions: bool) -> tuple[str, ...]:
+def _values_read(result: AttemptResult, *, has_side_partitions: bool) -> tuple[str, ...]:
     """Return the `FinishedTask.reads` of the attempt that has just run in this process."""
     params_read = params.names_read
-    drawn = drawn_generators()
-    reads = [seed for seed, is_drawn in zip(records.SEEDS, drawn, strict=False) if is_drawn]
+    used_flags = used_generators()
+    reads = [seed for seed, is_drawn in zip(records.SEEDS, used_flags, strict=False) if is_drawn]
     # The task number selects the side partition, so an attempt with side partitions depends on it too.
-    if any(drawn) or params.TASK_NUMBER in params_read or has_side_partitions:
+    if any(used_flags) or params.TASK_NUMBER in params_read or has_side_partitions:
         reads.append(records.POSITION)
     if params.TASK_COUNT in params_read:
         reads.append(records.TASK_COUNT)
@@ -492,7 +494,7 @@ def _values_read(done: Done, *, has_side_partitions: bool) -> tuple[str, ...]:
         reads.append(records.ALL_PARAMETERS)
     else:
         reads += [records.parameter(name) for name in params_read - {params.TASK_NUMBER, params.TASK_COUNT}]
-    if "input.bad_records" in done.counters:
+    if "input.bad_records" in result.counters:
         reads.append(records.BAD_RECORD_POLICY)
     return tuple(reads)
 

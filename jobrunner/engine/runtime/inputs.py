@@ -103,7 +103,7 @@ class SplitInput:
         open_range: Callable[..., RecordReader] = partial(open_file_range, hints=task.scan_hints)
         if budget:
             open_range = budget.open_file_range
-            task.scan_hints.key_ranges = ()  # Skipping would change which records are the first.
+            task.scan_hints.key_ranges = ()  # Skipping by key would change which records fall within the limit.
         with reading_ranges(self._remote_ranges()):
             for file_range in self._ranges:
                 if budget and not budget.left:
@@ -185,7 +185,7 @@ class FetchedInput(msgspec.Struct, frozen=True):
     """The input of an attempt over its one-to-one or shuffle edges, which carry either pairs or batches."""
 
     runs: list[StoredRun]
-    stored: list[StoredBatches]  # One for each edge.
+    stored: list[StoredBatches]  # One for each edge that carries record batches. `runs` has the pairs.
     input_digest: int  # Over all edges, including broadcasts.
 
 
@@ -245,7 +245,7 @@ def fetch_input(
             runs += fetched.runs
     broadcast_digests = tuple(digest for edge, digest in zip(edges, digests, strict=True) if edge.is_broadcast)
     task.cache = stage_cache(task.job, task.stage, broadcast_digests)
-    stopwatch.moved("fetch", fetched_bytes)
+    stopwatch.add_bytes("fetch", fetched_bytes)
     return FetchedInput(runs, stored, combine_digests(digests))
 
 

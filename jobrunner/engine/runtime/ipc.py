@@ -48,7 +48,7 @@ class AgentHello(IpcMessage, frozen=True):
 
 
 class StartForkServer(IpcMessage, frozen=True):
-    """Fork a spare fork server. Descriptors: its socket, stdout and stderr."""
+    """Fork a spare fork server, which has no job yet. Attached file descriptors: its socket, stdout and stderr."""
 
     child: int
 
@@ -63,7 +63,7 @@ class ImportModules(IpcMessage, frozen=True):
 
 
 class ForkSlot(IpcMessage, frozen=True):
-    """Fork a slot. Descriptors: its socket, stdout, stderr and its attempt socket.
+    """Fork a slot. Attached file descriptors: its socket, stdout, stderr and its socket for ExecuteAttempt.
 
     A slot forked from the base fork server loads `imports` on its first attempt.
     """
@@ -157,7 +157,7 @@ class ExecuteAttempt(IpcMessage, frozen=True):
     gpus: tuple[str, ...] = ()  # Assigned to the slot for its whole lifetime.
     thread_variables: tuple[str, ...] = ()  # Variables such as OMP_NUM_THREADS, to be set to the task's CPUs.
     finished: tuple[str, ...] = ()  # The directories in which to keep finished work. See AgentConfig.
-    split: str = ""  # Path of the attempt's TaskSplit, if the plan has a stored listing.
+    split: str = ""  # Path of the attempt's TaskSplit, if the list of input files is stored outside the plan.
 
     @property
     def block_file(self) -> str:
@@ -282,11 +282,11 @@ class MessageSocket(Generic[_T]):
         self.fds: list[int] = []  # Received but not yet consumed, in order.
         self.waiting: list[_T] = []  # Received but not yet consumed.
         self._frames = FrameDecoder[_T](kind)
-        self._sending = threading.Lock()
+        self._send_lock = threading.Lock()
 
     def send(self, message: IpcMessage) -> None:
         """Send one frame. Thread-safe."""
-        with self._sending:
+        with self._send_lock:
             self.socket.sendall(frame(message))
 
     def receive(self) -> list[_T] | None:

@@ -3,9 +3,9 @@
     slot: reads, counts, writes ──one record──► child: holds the function, and calls it
                                 ◄──the result, counter increments and rows for named outputs──
 
-A function is isolated if it has a timeout, and in the attempt after a crash. Its proxy raises an exception for a call
-that takes too long or ends its process twice, so `on_error` and `retries` apply as usual. Each function has its
-own child, which makes one call at a time and serves the slot's later tasks too.
+A function is isolated if it has a timeout, or if an earlier attempt crashed. If a call times out or crashes twice, a
+proxy in the slot raises an exception, so `on_error` and `retries` apply as usual. Each function has its own child,
+which makes one call at a time and serves the slot's later tasks too.
 """
 
 import contextlib
@@ -35,7 +35,12 @@ from jobrunner.engine.functions.user_function import UserFunction, call_and_awai
 from jobrunner.engine.resume.task.opened_files import ReadSet, observer
 from jobrunner.engine.runtime.job_code import JobCode
 from jobrunner.engine.runtime.record_errors import may_be_caused_by_record
-from jobrunner.engine.runtime.user_code import FailureReport, IsolatedError, coroutines_awaited, describe_failure
+from jobrunner.engine.runtime.user_code import (
+    FailureReport,
+    IsolatedError,
+    describe_failure,
+    detecting_unawaited_coroutines,
+)
 from jobrunner.protocol.values import EndCause
 from jobrunner.support.ids import AttemptId
 from jobrunner.support.spec import params
@@ -47,21 +52,21 @@ _EXIT_POLL_S = 0.002
 _MUST_PICKLE = "its records and results must be picklable; merge the functions that exchange this value"
 
 
-class _Begin(msgspec.Struct, frozen=True):
-    """A request to prepare a function for a task. The response is a UserFunction with True in place of each hook."""
+class _BeginTask(msgspec.Struct, frozen=True):
+    """A request to prepare a function. The response is a UserFunction whose `setup` and `close` are True or None."""
 
     attempt: AttemptId
     scratch: str
     function: int  # Its position in `_functions_of`.
     prepare: Callable[[Any], UserFunction]
     class_order: tuple[Any, int]
-    observed: dict[str, Any]  # The arguments of `observing`.
-    resize_pools: Callable[[], None] | None
-    stream: int = 0  # Distinguishes the random numbers of a task's children.
+    observer_arguments: dict[str, Any]  # For `ReadObserver.observing`.
+    resize_pools: Callable[[], None] | None  # Sets the sizes of the child's thread pools.
+    stream: int = 0  # Part of the random seed, so that the children of a task get different numbers.
 
 
 class _ChildRequest(msgspec.Struct, frozen=True):
-    method: _Begin | str  # "call", "setup" or "close".
+    method: _BeginTask | str  # "call", "setup" or "close".
     argument: bytes
     split: SplitInfo | SharedSplit | None
 
@@ -71,7 +76,7 @@ class _Dependencies(msgspec.Struct, frozen=True):
 
     files: ReadSet
     params_read: set[str]
-    drawn: tuple[bool, bool, bool]
+    used_generators: tuple[bool, bool, bool]
 
 
 class _ChildResponse(msgspec.Struct):
@@ -128,16 +133,16 @@ class FunctionProcesses:
 
     def __init__(self, load_code: Callable[[], JobCode], private: Iterable[socket.socket]) -> None:
         self.forker = Forker(lambda connection: _FunctionServer(connection, load_code()).serve(), private)
-        # Keyed by the function's position and its occurrence number within a task.
+        # The pid and connection of each child, by the function's position and its occurrence number within a task.
         self.children: dict[tuple[int, int], tuple[int, Connection]] = {}
-        self.streams = 0  # The number of the random stream that the current task's next child gets.
+        self.next_stream = 0  # The `_BeginTask.stream` of the current task's next child.
         self._load_code = load_code
         self._prepared_positions: list[int] = []
         self._has_crashed = False
         self._resize_pools: Callable[[], None] | None = None
 
     def begin_attempt(self, *, has_crashed: bool, resize_pools: Callable[[], None] | None) -> None:
-        self.streams = 0
+        self.next_stream = 0
         self._prepared_positions = []
         self._has_crashed = has_crashed
         self._resize_pools = resize_pools
@@ -150,13 +155,13 @@ class FunctionProcesses:
             return prepare(function)
         position = [id(other) for other in _functions_of(self._load_code())].index(id(function))
         self._prepared_positions.append(position)
-        begin = _Begin(
+        begin = _BeginTask(
             attempt=task().attempt_id,
             scratch=task().scratch,
             function=position,
             prepare=partial(_prepare_filter, prepare) if role == "filter" else prepare,
             class_order=pickling.class_order(),
-            observed=observer.arguments(),
+            observer_arguments=observer.arguments(),
             resize_pools=self._resize_pools,
         )
         proxy = _FunctionProxy(self, (position, self._prepared_positions.count(position)), begin, timeout_s)
@@ -166,7 +171,7 @@ class FunctionProcesses:
 class _FunctionProxy:
     """The slot's stand-in for one function in one task. It restarts the child process when necessary."""
 
-    def __init__(self, processes: FunctionProcesses, key: tuple[int, int], begin: _Begin, timeout_s: float) -> None:
+    def __init__(self, processes: FunctionProcesses, key: tuple[int, int], begin: _BeginTask, timeout_s: float) -> None:
         self._processes = processes
         self._key = key
         self._begin = begin
@@ -175,11 +180,11 @@ class _FunctionProxy:
         self._pickler = pickling.RowPickler()
 
     def prepare(self) -> UserFunction:
-        self._function = self._start(is_repeated=False)
+        self._function = self._start(is_restart=False)
         hooks = {name: partial(self._call_hook, name) for name in ("setup", "close") if getattr(self._function, name)}
         return replace(self._function, call=self._call, is_isolated=True, **hooks)
 
-    def _start(self, *, is_repeated: bool) -> UserFunction:
+    def _start(self, *, is_restart: bool) -> UserFunction:
         processes = self._processes
         if self._key in processes.children:
             pid, connection = processes.children[self._key]
@@ -189,20 +194,20 @@ class _FunctionProxy:
         if self._key not in processes.children:
             processes.children[self._key] = processes.forker.start()
         if self._timeout_s:  # Random stream 0 is reserved for the functions without a timeout, which run in the slot.
-            processes.streams = max(processes.streams, 1)
-        begin = replace(self._begin, stream=processes.streams)
-        processes.streams += 1
-        function: UserFunction = self._call_hook(begin, is_repeated=is_repeated)
+            processes.next_stream = max(processes.next_stream, 1)
+        begin = replace(self._begin, stream=processes.next_stream)
+        processes.next_stream += 1
+        function: UserFunction = self._call_hook(begin, is_restart=is_restart)
         return function
 
-    def _call_hook(self, method: _Begin | str, *, is_repeated: bool = False) -> Any:
+    def _call_hook(self, method: _BeginTask | str, *, is_restart: bool = False) -> Any:
         try:
             response = self._exchange(_ChildRequest(method, b"", self._task.split), timeout_s=0)
         except _ProcessEndedError as ended:
             message = f"the function {ended} while it was being {'closed' if method == 'close' else 'set up'}"
             raise IsolatedError(FailureReport(EndCause.EXITED, message, "")) from None
         response.is_record_error = False
-        if is_repeated:  # The first setup has already reported its counters and rows.
+        if is_restart:  # The first setup has already reported its counters and rows.
             response.counters = {}
             response.named_rows = []
         return self._result_of(response)
@@ -212,17 +217,17 @@ class _FunctionProxy:
         crashes = 0
         while True:
             if self._key not in self._processes.children:
-                self._start(is_repeated=True)
+                self._start(is_restart=True)
                 if self._function.setup:
-                    self._call_hook("setup", is_repeated=True)
+                    self._call_hook("setup", is_restart=True)
             try:
                 return self._result_of(self._exchange(request, self._timeout_s))
             except _ProcessEndedError as ended:
                 crashes += 1
                 if ended.is_timeout or crashes == _CRASHES_MAX or self._function.close:
-                    raise self._bad_record(ended) from None
+                    raise self._record_error(ended) from None
 
-    def _bad_record(self, ended: _ProcessEndedError) -> IsolatedError:
+    def _record_error(self, ended: _ProcessEndedError) -> IsolatedError:
         message = f"{'TimeoutError' if ended.is_timeout else 'ProcessCrash'}: {self._function.name} {ended}"
         if self._function.close:
             message += "; the record cannot be skipped or retried, because close() would miss the earlier ones"
@@ -267,15 +272,15 @@ class _FunctionProxy:
         if response.dependencies is not None:
             observer.add(response.dependencies.files)
             self._task.parameters.note_reads(response.dependencies.params_read)
-            random_numbers.note_drawn(response.dependencies.drawn)
+            random_numbers.note_used_generators(response.dependencies.used_generators)
         if response.failure is not None:
             raise IsolatedError(response.failure, is_record_error=response.is_record_error)
         if response.items is not None:
-            return _replayed(response.items, _load(response.value))
+            return _replay_generator(response.items, _load(response.value))
         return _load(response.value)
 
 
-def _replayed(items: list[bytes], returned: object) -> Generator[object, None, object]:
+def _replay_generator(items: list[bytes], returned: object) -> Generator[object, None, object]:
     yield from map(_load, items)
     return returned
 
@@ -302,7 +307,7 @@ class _FunctionServer:
     def __init__(self, connection: Connection, code: JobCode) -> None:
         self._connection = connection
         self._code = code
-        self._sending = threading.Lock()  # The function's threads may report progress.
+        self._send_lock = threading.Lock()  # The function's threads may report progress.
         self._is_calling = False
         self._task_scope = contextlib.ExitStack()
         self._named_rows = deque[bytes]()
@@ -311,12 +316,12 @@ class _FunctionServer:
         faulthandler.enable(file=2, all_threads=False)  # The attempt's log then shows the line that has crashed.
         while True:
             request: _ChildRequest = self._connection.recv()
-            if isinstance(request.method, _Begin):
+            if isinstance(request.method, _BeginTask):
                 self._enter_task(request.method)
             task().split = request.split
             self._is_calling = True
             try:
-                with observer.observing(**self._observer_arguments), coroutines_awaited():
+                with observer.observing(**self._observer_arguments), detecting_unawaited_coroutines():
                     response = self._response_for(self._run(request))
             except BaseException as error:
                 response = _ChildResponse(
@@ -326,29 +331,29 @@ class _FunctionServer:
             self._send(response)
 
     def _send(self, response: _ChildResponse | None = None) -> None:
-        with self._sending:
+        with self._send_lock:
             if self._is_calling:
                 self._is_calling = response is None
                 self._connection.send(response)
 
-    def _enter_task(self, begin: _Begin) -> None:
+    def _enter_task(self, begin: _BeginTask) -> None:
         plan = self._code.plan
         self._task_scope.close()
         current = Task(begin.attempt, plan.params, begin.scratch, on_progress=self._send, plan=plan)
         current.write_named = lambda name, row: self._named_rows.append(_dump(pickling.RowPickler(), (name, row)))
         self._task_scope.enter_context(running(current))
-        seeded = begin.attempt.task
+        seed_task_id = begin.attempt.task
         if begin.stream:
-            seeded = replace(seeded, stage=f"{seeded.stage} {begin.stream}")
-        random_numbers.seed_task(seeded, plan.seeds)
+            seed_task_id = replace(seed_task_id, stage=f"{seed_task_id.stage} {begin.stream}")
+        random_numbers.seed_task(seed_task_id, plan.seeds)
         pickling.order_classes(*begin.class_order)
         self._pickler = pickling.RowPickler()
-        self._observer_arguments = begin.observed
+        self._observer_arguments = begin.observer_arguments
         self._reported_counts: dict[str, int] = {}
         self._dependencies: _Dependencies | None = None
 
     def _run(self, request: _ChildRequest) -> object:
-        if isinstance(request.method, _Begin):
+        if isinstance(request.method, _BeginTask):
             begin = request.method
             if begin.resize_pools is not None:
                 begin.resize_pools()
@@ -379,6 +384,6 @@ class _FunctionServer:
         self._reported_counts = totals
         while self._named_rows:
             response.named_rows.append(self._named_rows.popleft())
-        dependencies = _Dependencies(observer.reads, set(params.names_read), random_numbers.peek_drawn())
+        dependencies = _Dependencies(observer.reads, set(params.names_read), random_numbers.peek_used_generators())
         if dependencies != self._dependencies:
             response.dependencies = self._dependencies = dependencies

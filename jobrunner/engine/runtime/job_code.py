@@ -15,7 +15,7 @@ import msgspec
 from jobrunner.data.formats.registry import is_built_in, load_format, require_extras
 from jobrunner.data.storage.blobs import catalog
 from jobrunner.data.storage.filesystem import preload, use_config_dir
-from jobrunner.engine.functions.pickling import pickle_by_value
+from jobrunner.engine.functions.pickling import set_pickling_by_value
 from jobrunner.engine.functions.random_numbers import seed_task
 from jobrunner.engine.functions.timing import function_times
 from jobrunner.engine.functions.traits import traits_of
@@ -26,10 +26,10 @@ from jobrunner.engine.runtime import ipc
 from jobrunner.engine.runtime.finished_work import environment_of, run_or_reuse
 from jobrunner.engine.runtime.map_task import run_map
 from jobrunner.engine.runtime.reduce_task import run_reduce
-from jobrunner.engine.runtime.user_code import coroutines_awaited
+from jobrunner.engine.runtime.user_code import detecting_unawaited_coroutines
 from jobrunner.engine.shipping.bundle import Bundle, JobFunctions, open_code
-from jobrunner.engine.shipping.distributions import installed_distributions, own_requirements
-from jobrunner.engine.shipping.loading.importing import import_warnings, importing, serve_modules, warn
+from jobrunner.engine.shipping.distributions import installed_distributions, jobrunner_requirements
+from jobrunner.engine.shipping.loading.importing import import_warnings, importing, install_bundle_importer, warn
 from jobrunner.engine.shipping.loading.process_reuse import may_leave_state
 from jobrunner.engine.shuffle.reduce_side.fetch import OutputTracker
 from jobrunner.engine.shuffle.timing import stopwatch
@@ -63,7 +63,7 @@ class StageCode(msgspec.Struct, frozen=True):
         """Run an attempt. Raises LostOutput and propagates errors from user code and I/O."""
         if not self.plan.is_small_query:
             seed_task(run.start.attempt.task, self.plan.seeds)
-        pickle_by_value(is_on=self.reuse_processes)
+        set_pickling_by_value(is_on=self.reuse_processes)
         if self.plan.resume is None:
             return self._compute(run, progress, tracker)
         try:
@@ -80,16 +80,16 @@ class StageCode(msgspec.Struct, frozen=True):
     ) -> MapResult | OutputResult:
         function_times.begin()
         run_task = run_reduce if run.start.kind is TaskKind.REDUCE else run_map
-        with coroutines_awaited():
-            done = run_task(run, self.plan, self.functions, progress, tracker)
+        with detecting_unawaited_coroutines():
+            result = run_task(run, self.plan, self.functions, progress, tracker)
         notes = msgspec.structs.replace(
-            done.notes,
+            result.notes,
             phase_us=stopwatch.spent_us(),
             phase_bytes=stopwatch.moved_bytes(),
             functions=function_times.notes(),
-            warnings=(*done.notes.warnings, *sorted(import_warnings)),
+            warnings=(*result.notes.warnings, *sorted(import_warnings)),
         )
-        return msgspec.structs.replace(done, notes=notes)
+        return msgspec.structs.replace(result, notes=notes)
 
 
 class JobCode(msgspec.Struct, frozen=True):
@@ -133,7 +133,7 @@ def load_code(code_file: str, plan_file: str) -> JobCode:
         enter_packages(bundle.packages, code_file)
     if bundle.versions:
         _check_versions(bundle)
-    serve_modules(bundle)
+    install_bundle_importer(bundle)
     _check_installed(bundle.installed)
     if bundle.files:
         from jobrunner.engine.shipping.loading.side_files import enter_files
@@ -165,7 +165,7 @@ def load_code(code_file: str, plan_file: str) -> JobCode:
     _import_format_libraries(code.plan_with_formats())
     maps = [function for stage in functions.stages.values() for function in (stage.map, *stage.maps)]
     if any(traits_of(function).gives == "tables" for function in maps):
-        import numpy.ma  # noqa: F401 - pyarrow imports it when a function makes a column of a numpy array
+        import numpy.ma  # noqa: F401 - pyarrow would import it in each slot, to convert numpy arrays
     return code
 
 
@@ -204,7 +204,7 @@ def load_plan(plan_file: str) -> JobPlan:
 
 
 def load_whole_plan(plan_file: str) -> JobPlan:
-    """Load a plan with all its files and splits. A stored listing must be next to it."""
+    """Load a plan with all its files and splits. If these are in a separate blob, it must be in the same directory."""
     plan = load_plan(plan_file)
     if plan.listing is None:
         return plan
@@ -255,7 +255,7 @@ def _check_versions(bundle: Bundle) -> None:
         if name not in installed or installed[name].version.partition("+")[0] == submitted.partition("+")[0]:
             continue
         difference = f"the job was submitted with {name} {submitted}, but a worker has {installed[name].version}"
-        if bundle.check_versions and all(requirement.name != name for requirement in own_requirements()):
+        if bundle.check_versions and all(requirement.name != name for requirement in jobrunner_requirements()):
             errors.append(difference)
         else:
             warn(difference)

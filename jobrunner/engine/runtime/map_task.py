@@ -37,7 +37,7 @@ from jobrunner.support.spec.error_policy import error_policy
 from jobrunner.support.spec.notes import AttemptNotes, CallCounts
 from jobrunner.support.system.files import empty_directory
 
-_BAD_OUTPUT = (UnsupportedKey, BadPair, BadValue, BadOutput)
+_OUTPUT_ERRORS = (UnsupportedKey, BadPair, BadValue, BadOutput)
 
 
 def run_map(
@@ -56,15 +56,15 @@ def run_map(
     stopwatch.begin("fetch" if run.outputs else "map")
     task = Task(run.start.attempt, plan.params, run.scratch + "/user", on_progress=progress, plan=plan)
     if code.maps and stage.reads_splits:
-        code = code.for_source(plan.split(plan.split_of(run.start.attempt)).source)
+        code = code.for_source(plan.split(plan.split_index(run.start.attempt)).source)
     try:
         records, input_digest = _open_input(run, plan, stage, task, tracker)
         with running(task):
             function = prepare_map(code, plan.input.timeout_s)
             mapper = MapRunner(records, function, task, name=_name_of_map(code, stage))
-            done = write_results(run, plan, code, mapper, input_digest)
-        stopwatch.moved("read", records.bytes)
-        return done
+            result = write_results(run, plan, code, mapper, input_digest)
+        stopwatch.add_bytes("read", records.bytes)
+        return result
     finally:
         empty_directory(run.scratch)
 
@@ -102,7 +102,7 @@ def _open_input(
             return StepOutput(fetched, bad), input_digest
     else:
         stage_cache.cache_clear()
-    split = plan.split(plan.split_of(task.attempt_id))
+    split = plan.split(plan.split_index(task.attempt_id))
     limit = dict(plan.split_limits).get(split.number, 0)
     return SplitInput(plan, split, task, bad, limit=limit), input_digest
 
@@ -130,14 +130,14 @@ class MapRunner:
         """Return the attempt's nonzero counters, and its notes."""
         bad = self.bad
         calls = bad.calls
-        if self._name and not calls:  # A resumed run with `on_error` may reuse this task.
+        if self._name and not calls:  # Count calls anyway: a resumed run with `on_error` may reuse this task.
             calls = {self._name: CallCounts(self._reader.records)}
         built_in = {**self._input.counters(self._reader.records), "map.output_records": self.written}
         nonzero = {name: count for name, count in built_in.items() if count}
         notes = msgspec.structs.replace(
             self.task.notes(), bad_records=bad.by_file, calls=calls, undecodable_lines=self._input.undecodable_lines()
         )
-        return {**self.task.counted(), **nonzero, **bad.counters}, notes
+        return {**self.task.counter_values(), **nonzero, **bad.counters}, notes
 
     @contextmanager
     def locate_errors(self) -> Iterator[None]:
@@ -147,15 +147,15 @@ class MapRunner:
         on by the time that the pair is checked.
         """
         try:
-            with name_function_in_errors(f"map function {self.function.name}", *_BAD_OUTPUT):
+            with name_function_in_errors(f"map function {self.function.name}", *_OUTPUT_ERRORS):
                 yield
         except BaseException as error:
             if isinstance(error, UnicodeDecodeError) and self.gives == "tables":
                 remedy = "set input.encoding correctly, or set input.errors = replace"
                 error.add_note(f"a column contains undecodable bytes: {remedy}")
-            mark = self._reader.cursor.mark(is_kept=False)
+            mark = self._reader.cursor.mark(is_durable=False)
             position = mark.position()
-            is_detected_late = isinstance(error, _BAD_OUTPUT) and not isinstance(error, BadResult)
+            is_detected_late = isinstance(error, _OUTPUT_ERRORS) and not isinstance(error, BadResult)
             if position is None or is_detected_late or isinstance(error, BadInput | GeneratorExit):
                 raise
             raise UserCodeError(error, position, mark.shown_record()) from error

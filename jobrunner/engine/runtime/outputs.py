@@ -6,7 +6,8 @@
     other stages     named_output() ──► side partition of the block file ──► side stage ──► RowBuffer ──► staged parts
 
 In each case, the rows of a named output are stored together with the attempt's other results, so both are committed or
-discarded together. Kept bad records are the rows of a reserved named output, BAD_RECORDS.
+discarded together. Bad records that are kept go to a reserved named output, BAD_RECORDS. A *regrouped* stage passes all
+its rows to a side stage, which writes the files.
 """
 
 import threading
@@ -27,7 +28,7 @@ from jobrunner.data.columns.rows import capture_rows, capture_table
 from jobrunner.data.formats.bad_records import KeptRecordFormat
 from jobrunner.data.formats.outputs import BadOutput, PartWriter, writing, writing_rows
 from jobrunner.data.formats.registry import row_output
-from jobrunner.data.formats.values.file_sizes import FileDivision
+from jobrunner.data.formats.values.file_sizes import PartFileSplitter
 from jobrunner.data.formats.values.row_buffer import RowBuffer, SerializedRows, as_bad_output
 from jobrunner.data.formats.values.spool import TableSpool, WriterContext
 from jobrunner.engine.functions.context import Task
@@ -131,7 +132,7 @@ class NamedRows:
         for name in self._rows:
             self._store_rows(name)
 
-    def only_in(self, results: Iterable[Any]) -> Iterator[Any]:
+    def allow_only_during(self, results: Iterable[Any]) -> Iterator[Any]:
         """From now on, allow this thread to write only while it computes the next item of `results`."""
         thread = threading.get_ident()
         self._forbidden_thread = thread
@@ -210,7 +211,7 @@ class FinalOutputs:
         self._buffers: dict[str, RowBuffer] = {}
         names = plan.named_outputs
         if plan.merge_files:
-            names += (FOOTPRINT,)
+            names += (FOOTPRINT,)  # A merge lists the table files that it replaces in this reserved output.
         self.named = NamedRows(task, names, self._add_named)
 
     # --- the result ---
@@ -243,7 +244,7 @@ class FinalOutputs:
         if first is None:
             return self._write_nothing()
 
-        def same_kind() -> Iterator[pa.Table | pa.RecordBatch]:
+        def checked_tables() -> Iterator[pa.Table | pa.RecordBatch]:
             for table in chain((first,), rest):
                 if _has_pairs(table) != _has_pairs(first):
                     columns = f"the columns {table.schema.names} after one with {first.schema.names}"
@@ -251,8 +252,8 @@ class FinalOutputs:
                 yield table
 
         if _has_pairs(first):
-            return self.write(chain.from_iterable(map(table_pairs, same_kind())))
-        return self._write_rows(lambda buffer: buffer.add_tables(same_kind()))
+            return self.write(chain.from_iterable(map(table_pairs, checked_tables())))
+        return self._write_rows(lambda buffer: buffer.add_tables(checked_tables()))
 
     def write_columns(self, tables: Iterable[pa.Table | pa.RecordBatch]) -> int:
         """Write pairs from plain columns, in columnar form if the format supports it. Return their number."""
@@ -278,7 +279,7 @@ class FinalOutputs:
     @contextmanager
     def _writing_pairs(self) -> Iterator[PartWriter]:
         """Open the part file for pairs. Raises BadOutput if the output needs rows."""
-        if reason := self._output.format._rows_required():
+        if reason := self._output.format._rows_only_reason():
             raise BadOutput(f"got (key, value) pairs, but {reason}: yield rows, such as {{'id': key, 'total': value}}")
         if self._expects_rows:
             raise BadOutput(f"got (key, value) pairs, and another task got rows: {MIXED_RESULTS}")
@@ -287,7 +288,7 @@ class FinalOutputs:
 
     @property
     def _expects_rows(self) -> bool:
-        return is_row_schema(self._start.schema) or bool(self._output.schema or self._output.format._rows_required())
+        return is_row_schema(self._start.schema) or bool(self._output.schema or self._output.format._rows_only_reason())
 
     @contextmanager
     def _writing_part(self) -> Iterator[tuple[OutputWriter, PartWriter]]:
@@ -347,7 +348,7 @@ class FinalOutputs:
         self._task.progress()
         with phase("sync"):
             files = self._files.seal()
-        stopwatch.moved("sync", sum(file.bytes for file in files))
+        stopwatch.add_bytes("sync", sum(file.bytes for file in files))
         counters, notes = tally()
         return OutputResult(
             attempt=self._start.attempt,
@@ -424,9 +425,9 @@ class _RegroupedOutputs(FinalOutputs):
         }
 
         def next_partition() -> Iterator[pa.RecordBatch]:
-            for name, writers in regrouped.items():
+            for name, partition_chunks in regrouped.items():
                 with _name_output_in_errors(name):
-                    for serialized in next(writers):  # Numbering makes the digest depend on the order.
+                    for serialized in next(partition_chunks):  # Numbering makes the digest depend on the order.
                         yield _side_row(name, serialized, next(numbers))
 
         path = Path(self._run.block_file)
@@ -468,10 +469,10 @@ def open_files(plan: JobPlan, start: Start) -> AttemptFiles:
     return committer_for(plan).open_attempt(plan.output_partition(start.attempt), start.attempt.attempt, start.token)
 
 
-def _files_of(buffer: RowBuffer, bytes_max: int | None) -> Iterator[tuple[str, str, FileDivision]]:
+def _files_of(buffer: RowBuffer, bytes_max: int | None) -> Iterator[tuple[str, str, PartFileSplitter]]:
     """Yield the directory of each file, the suffix of its name, and the source of its batches."""
     for directory, batches in buffer.parts():
-        division = FileDivision(batches, bytes_max)
+        division = PartFileSplitter(batches, bytes_max)
         for suffix in division.suffixes():
             yield directory, suffix, division
 

@@ -17,7 +17,7 @@ from typing import Any
 import msgspec
 
 from jobrunner.data.columns.arrow import copy_if_table
-from jobrunner.data.columns.object_reuse import own_copy
+from jobrunner.data.columns.object_reuse import defensive_copy
 from jobrunner.data.formats.bad_records import BadRecords
 from jobrunner.engine.functions.context import PROGRESS_S, CallContext, current_call, task
 from jobrunner.engine.functions.rate_limit import RETRY_DELAY_MAX_S, CallLimits
@@ -34,22 +34,22 @@ Results = Callable[[Any], Iterable[Any]]  # Calls the function for a record, per
 
 
 class ErrorGuard:
-    """Applies the error policy of one function in one task. A skipped record has the results `dropped`."""
+    """Applies the error policy of one function in one task. `dropped` is emitted in place of a skipped record."""
 
     def __init__(self, policy: ErrorPolicy, limits: CallLimits, *, dropped: tuple[object, ...] = ()) -> None:
         self.policy = policy
         self._backoff = Backoff(first_s=limits.retry_delay_s, max_s=RETRY_DELAY_MAX_S)
         self._dropped = dropped
         self._task = task()
-        self._bad: BadRecords = self._task.bad_records
+        self._bad_records: BadRecords = self._task.bad_records
         self._cursor: RecordCursor = self._task.cursor or RecordCursor()
-        self._counts = self._bad.calls_of(policy)
+        self._counts = self._bad_records.calls_of(policy)
         self._needs_original = policy.retries > 0 or policy.on_error == "keep"
 
     def original(self, record: object) -> object:
         """Return a copy of the record if it may be retried or kept, because the function may modify its argument."""
         if self._needs_original:
-            return own_copy(copy_if_table(record))  # The pickle of a slice would include the whole table.
+            return defensive_copy(copy_if_table(record))  # The pickle of a slice would include the whole table.
         return record
 
     def is_retried(self, error: BaseException, tries: int) -> bool:
@@ -76,9 +76,9 @@ class ErrorGuard:
                 original_error(error).add_note(f"(the last of {self.policy.retries + 1} tries)")
             raise error
         reason = summary(original_error(error))
-        mark = self._cursor.mark(is_kept=False)
+        mark = self._cursor.mark(is_durable=False)
         position = None if mark.record is msgspec.UNSET else mark.position()  # A batch has no exact position.
-        self._bad.failed(self.policy, position, original, reason)
+        self._bad_records.failed(self.policy, position, original, reason)
         return self._dropped
 
     def each(self, results_of: Results, records: Iterable[object]) -> Iterator[Iterable[Any]]:
@@ -88,7 +88,7 @@ class ErrorGuard:
                 yield self._call_with_retries(results_of, record)
             else:
                 original = self.original(record)
-                yield self.finish_record(original, *self._try(results_of, record))
+                yield self.finish_record(original, *self._call_once(results_of, record))
 
     def _call_with_retries(self, results_of: Results, record: object) -> Iterable[Any]:
         """Call until a try succeeds or none is left. Only the last try writes to named outputs."""
@@ -97,13 +97,13 @@ class ErrorGuard:
         context = CallContext(self._task.split, named_rows)
         token = current_call.set(context)
         try:
-            results, error = self._try(results_of, record)
+            results, error = self._call_once(results_of, record)
             tries = 1
             while error is not None and self.is_retried(error, tries):
                 for pause_s in self.pauses(tries):
                     time.sleep(pause_s)
                 named_rows.clear()
-                results, error = self._try(results_of, own_copy(original))
+                results, error = self._call_once(results_of, defensive_copy(original))
                 tries += 1
         finally:
             current_call.reset(token)
@@ -112,7 +112,7 @@ class ErrorGuard:
             self._task.write_named(name, row)
         return self.finish_record(original, results, error)
 
-    def _try(self, results_of: Results, record: object) -> tuple[list[Any], Exception | None]:
+    def _call_once(self, results_of: Results, record: object) -> tuple[list[Any], Exception | None]:
         results = []
         try:
             for result in results_of(record):
@@ -124,7 +124,7 @@ class ErrorGuard:
 
 
 def may_be_caused_by_record(error: BaseException) -> bool:
-    """Return False for a fault of the job or the worker, for which skipping would drop every record."""
+    """Return False for an error of the job or the worker. It would recur, so skipping would drop every record."""
     if isinstance(error, IsolatedError):
         return error.is_record_error
     return isinstance(error, Exception) and not isinstance(error, JobrunnerError | MemoryError | ImportError)

@@ -106,7 +106,7 @@ class ReduceRunner:
         runs = _runs_to_merge(self._fetched.runs, self._stage.shuffle, self.task)
         if traits_of(self._reducer).takes == "stored":
             function = prepare_function(self._reducer, "reduce")
-            yield function.around(function.call(self._fetched.stored))
+            yield function.with_setup_and_close(function.call(self._fetched.stored))
         elif self.gives == "shuffle_rows":
             yield reduce_rows(runs, self._reducer, self._stage.shuffle, self._scratch)
         else:
@@ -130,21 +130,21 @@ class ReduceRunner:
                 raise
 
     def tally(self) -> tuple[dict[str, int], AttemptNotes]:
-        counters = self.task.counted()
+        counters = self.task.counter_values()
         if self.written:
             counters["reduce.output_records"] = self.written
         return counters | self.bad.counters, msgspec.structs.replace(self.task.notes(), calls=self.bad.calls)
 
 
 def _runs_to_merge(runs: Sequence[StoredRun], limits: ShufflePlan, task: Task) -> list[SortedRun]:
-    return [WatchedRun(run, task.progress) for run in join_small_runs(runs, limits)]
+    return [ProgressReportingRun(run, task.progress) for run in join_small_runs(runs, limits)]
 
 
-class WatchedRun:
+class ProgressReportingRun:
     """A run that reports progress for each batch that is read from it."""
 
     def __init__(self, run: SortedRun, progress: Callable[[], None]) -> None:
-        self.peak = run.peak
+        self.peak_bytes = run.peak_bytes
         self._run = run
         self._progress = progress
 

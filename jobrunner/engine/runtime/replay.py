@@ -80,7 +80,7 @@ class LocalAttempts:
         self.plan_file = code.plan_file
         self.work_directory = work_directory
         self.log = log
-        self.finished: tuple[str, ...] = ()  # Where finished work is. For this and the next two, see ExecuteAttempt.
+        self.finished: tuple[str, ...] = ()  # The directories that hold finished work.
         self.cluster_token = ""
         self.certificates: Certificates | None = None
         self._resume = code.plan.resume
@@ -138,7 +138,7 @@ class LocalAttempts:
             maps = [self.tasks_of(edge.source) for edge in spec.edges]
             sizes = [PartitionSizes() for _ in spec.edges]
             for edge, tasks, edge_sizes in zip(spec.edges, maps, sizes, strict=True):
-                for done in self._results_of(spec.name, edge.source, range(tasks)).values():
+                for done in self._run_or_get_results(spec.name, edge.source, range(tasks)).values():
                     if edge.kind is EdgeKind.SHUFFLE and done.weights is not None:
                         edge_sizes.add(done.weights, file_bytes=done.bytes, file_rows=done.rows)
             self._slices[spec.name] = choose_slices(spec.balancing, spec.tasks, sizes, maps)
@@ -150,10 +150,10 @@ class LocalAttempts:
         partitions = range(tasks)
         if edge.share:
             partitions = range(edge.share.first, edge.share.last)
-        done = self._results_of(str(reader), edge.stage, partitions)
+        done = self._run_or_get_results(str(reader), edge.stage, partitions)
         return ipc.EncodedOutputs(data=msgspec.msgpack.encode(_map_outputs(done, tasks)))
 
-    def _results_of(self, reader: str, source: StageName, partitions: range) -> dict[int, MapResult]:
+    def _run_or_get_results(self, reader: str, source: StageName, partitions: range) -> dict[int, MapResult]:
         """Return the results of some tasks of a stage, running those that have not run yet."""
         done = dict[int, MapResult]()
         for partition in partitions:

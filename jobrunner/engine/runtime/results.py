@@ -86,7 +86,8 @@ def write_results(
         summary = _store_sorted(run, stage, runner, input_digest)
     else:
         summary = _store(run, plan, code, runner, input_digest)
-    stopwatch.moved("reduce" if is_reduce else "write", summary.bytes)
+    stopwatch.add_bytes("reduce" if is_reduce else "write", summary.bytes)
+    # Weights are the sizes of the largest partitions and keys.
     has_weights = summary is not NO_ROWS and (not is_reduce or stage.batch_partitions > 0)
     return block_report(run.start, summary, input_digest, runner.tally, has_weights=has_weights)
 
@@ -100,7 +101,7 @@ def _store(
     runner.bad.store = partial(side.named.write_reserved, BAD_RECORDS)
     results = runner.results()
     if plan.named_outputs and stage.kind is TaskKind.MAP and (code.combine is not None or code.partition is not None):
-        results = side.named.only_in(results)
+        results = side.named.allow_only_during(results)
     with ExitStack() as stack:
         writer: BatchWriter | MapOutputWriter
         if runner.gives == "partitioned":
@@ -175,14 +176,14 @@ def _pair_writer(run: ipc.ExecuteAttempt, stage: StagePlan, code: StageFunctions
 def _store_sorted(run: ipc.ExecuteAttempt, stage: StagePlan, runner: TaskRunner, input_digest: int) -> BlockSummary:
     """Stream a reducer's shuffle rows to the block file. They are already sorted, so they need no buffer."""
 
-    def counted() -> Iterator[pa.RecordBatch]:
+    def counted_batches() -> Iterator[pa.RecordBatch]:
         for rows in runner.results():
             runner.written += len(rows)
             yield rows
 
     path = Path(run.block_file)
     start = run.start
-    batches = counted()
+    batches = counted_batches()
     with runner.locate_errors():
         first = next(batches, None)
         if first is None:

@@ -24,7 +24,7 @@ from jobrunner.data.formats.detection import escape_surrogates
 from jobrunner.data.formats.inputs import BadRecord, RecordReader
 from jobrunner.data.storage.filesystem import InputChanged
 from jobrunner.engine.functions.context import Task, task
-from jobrunner.engine.functions.user_function import AWAIT_IT
+from jobrunner.engine.functions.user_function import AWAIT_HINT
 from jobrunner.protocol.values import EndCause
 from jobrunner.support.errors import BadInput, CorruptData, Fatal, Refused, StorageFailed, TaskError
 from jobrunner.support.ids import RecordPosition
@@ -52,8 +52,8 @@ _SKIP_HINT = '(on_error="skip" in the source, or input.bad_records = skip, ignor
 _STORAGE_ERRORS = (OSError, StorageFailed, CorruptData, Refused)
 _RECORD_ATTRIBUTE = "__jobrunner_record__"
 _UNAWAITED_FILTER = ("error", re.compile("coroutine .* was never awaited"), RuntimeWarning, None, 0)
-_QUICK_S = 0.001  # A faster step doubles the step size.
-_SLOW_S = 0.05  # A slower step resets the step size to 1.
+_FAST_STEP_S = 0.001  # A faster step doubles the step size.
+_SLOW_STEP_S = 0.05  # A slower step resets the step size to 1.
 _STEP_MAX = 4_096
 
 
@@ -75,7 +75,7 @@ class FailureReport(msgspec.Struct, frozen=True):
     traceback: str
     position: RecordPosition | None = None
     record: str = ""
-    is_crash: bool = False  # As in AttemptFailure.
+    is_crash: bool = False  # The functions could not run in a child process. The masters treat this like a crash.
 
 
 class IsolatedError(Exception):
@@ -175,15 +175,15 @@ class RecordCursor:
         self._records = records
         return self._step
 
-    def mark(self, *, is_kept: bool = True) -> CursorMark:
-        """Return a mark for the current record. Without `is_kept`, it is valid only until the cursor advances."""
+    def mark(self, *, is_durable: bool = True) -> CursorMark:
+        """Return a mark for the current record. Unless `is_durable`, it is valid only until the cursor advances."""
         if self.pinned is not None:
             return self.pinned
         if self._source is None:
             return CursorMark()
-        if self._positions is None and is_kept:
+        if self._positions is None and is_durable:
             self._positions = self._source.positions(self._count)
-        source = self._positions if is_kept else self._source
+        source = self._positions if is_durable else self._source
         from_end = length_hint(self._step) + 1
         if from_end > len(self._records):
             return CursorMark(source, self._end - from_end)
@@ -238,9 +238,9 @@ class Steps:
 
 def next_step(size: int, seconds: float) -> int:
     """Return the next step size, given that `size` items took `seconds`. Slow items are processed one at a time."""
-    if seconds < _QUICK_S:
+    if seconds < _FAST_STEP_S:
         return min(size * 2, _STEP_MAX)
-    if seconds > _SLOW_S:
+    if seconds > _SLOW_STEP_S:
         return 1
     return size
 
@@ -259,7 +259,7 @@ def name_function_in_errors(name: str, *error_types: type[BaseException]) -> Ite
 
 
 @contextmanager
-def coroutines_awaited() -> Iterator[None]:
+def detecting_unawaited_coroutines() -> Iterator[None]:
     """Raise Fatal after the block if synchronous code in it has dropped a coroutine, which therefore never ran.
 
     This finds coroutines anywhere in a record, at no cost per record: Python warns when it deletes one. Async code is
@@ -269,7 +269,7 @@ def coroutines_awaited() -> Iterator[None]:
     dropped: list[str] = []
     previous_hook = sys.unraisablehook
 
-    def note(unraisable: "sys.UnraisableHookArgs") -> None:
+    def on_unraisable(unraisable: "sys.UnraisableHookArgs") -> None:
         is_unawaited = isinstance(unraisable.object, CoroutineType) and unraisable.exc_type is RuntimeWarning
         if not is_unawaited or threading.get_ident() != thread or _is_in_event_loop():
             previous_hook(unraisable)
@@ -277,7 +277,7 @@ def coroutines_awaited() -> Iterator[None]:
             dropped.append(str(unraisable.exc_value))
 
     warnings.filters.insert(0, _UNAWAITED_FILTER)  # type: ignore[attr-defined]
-    sys.unraisablehook = note
+    sys.unraisablehook = on_unraisable
     try:
         yield
     finally:
@@ -285,7 +285,7 @@ def coroutines_awaited() -> Iterator[None]:
         with contextlib.suppress(ValueError):  # User code has reset the filters.
             warnings.filters.remove(_UNAWAITED_FILTER)  # type: ignore[attr-defined]
     if dropped:
-        raise Fatal(f"{dropped[0]}, so it never ran: {AWAIT_IT}")
+        raise Fatal(f"{dropped[0]}, so it never ran: {AWAIT_HINT}")
 
 
 def _is_in_event_loop() -> bool:
@@ -356,7 +356,7 @@ def user_traceback(error: BaseException) -> str:
     It is empty if no user code was running (as with `map=len`), for errors about invalid results, and for errors of
     the storage that jobrunner itself uses.
     """
-    first_frame = first_foreign(error)
+    first_frame = first_external_frame(error)
     if first_frame is None or (isinstance(error, (TaskError, *_STORAGE_ERRORS)) and not raised_by_user(error)):
         return ""
     try:
@@ -384,7 +384,7 @@ def _cause(error: BaseException) -> EndCause:
     return EndCause.EXCEPTION
 
 
-def first_foreign(error: BaseException) -> TracebackType | None:
+def first_external_frame(error: BaseException) -> TracebackType | None:
     """Return the first frame that belongs neither to jobrunner, nor to Python's import system or contextlib."""
     trace = error.__traceback__
     while trace is not None and trace.tb_frame.f_code.co_filename.startswith(_INTERNAL_PATHS):
@@ -394,7 +394,7 @@ def first_foreign(error: BaseException) -> TracebackType | None:
 
 def raised_by_user(error: BaseException) -> bool:
     """Return whether jobrunner was calling user code, not one of its own libraries, when the error was raised."""
-    trace = first_foreign(error)
+    trace = first_external_frame(error)
     if trace is None:
         return False
     file = trace.tb_frame.f_code.co_filename

@@ -2,5 +2,5 @@
 
     functions ──► packing/ ──► bundle.py: one blob, which only workers open ──► loading/ ──► functions
 
-The submitter uses all three. Workers never import `packing`. `loop_variables` checks functions before they are shipped.
+The submitter uses all three, but workers never import `packing`. `loop_variables` detects late-binding closures.
 """

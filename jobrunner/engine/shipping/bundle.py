@@ -61,7 +61,7 @@ class Requirements(msgspec.Struct, frozen=True):
 class PackageFiles(msgspec.Struct, frozen=True):
     """The content of a job's local packages. All paths, including the names of `files`, are the submitter's."""
 
-    roots: dict[str, str]  # Maps each spelling of a package's path to its real path.
+    roots: dict[str, str]  # Maps each package's path, with and without symlinks resolved, to its real path.
     importable: dict[str, str]  # The directory that contains each top-level package.
     files: list[SideFile]
     modified_ns: dict[str, int]
@@ -119,8 +119,8 @@ class CodePickler(cloudpickle.Pickler):  # type: ignore[misc]
 
 def _reduce_code(code: CodeType) -> tuple[Callable[..., CodeType], tuple[Any, ...]]:
     """Preserve the file name, so that tracebacks and pdb show source lines. cloudpickle drops it as of 3.1.3."""
-    make, arguments = cloudpickle.Pickler.dispatch_table[CodeType](code)
-    return make, tuple(code.co_filename if argument == _NO_FILE else argument for argument in arguments)
+    constructor, arguments = cloudpickle.Pickler.dispatch_table[CodeType](code)
+    return constructor, tuple(code.co_filename if argument == _NO_FILE else argument for argument in arguments)
 
 
 CachedFunction: Any = type(functools.cache(len))
@@ -158,16 +158,16 @@ def _make_cached_property(function: Callable[..., Any], name: str | None) -> "fu
     return instance
 
 
-def _reduce_weak(weak: Any) -> Any:
-    return type(weak), (dict(weak),)
+def _reduce_weak_dict(dictionary: Any) -> Any:
+    return type(dictionary), (dict(dictionary),)
 
 
 REDUCERS: ChainMap[type, Callable[[Any], Any]] = ChainMap(
     {
         CodeType: _reduce_code,
         functools.cached_property: _reduce_cached_property,
-        weakref.WeakKeyDictionary: _reduce_weak,  # functools.singledispatch uses one.
-        weakref.WeakValueDictionary: _reduce_weak,
+        weakref.WeakKeyDictionary: _reduce_weak_dict,  # functools.singledispatch uses one.
+        weakref.WeakValueDictionary: _reduce_weak_dict,
     },
     cloudpickle.Pickler.dispatch_table,
 )

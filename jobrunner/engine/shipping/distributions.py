@@ -62,22 +62,22 @@ def versions_of(modules: Iterable[str]) -> dict[str, str]:
 
 
 @cache
-def _modules_of(distribution: Distribution, top: str) -> set[str]:
-    """Return a distribution's modules and packages under `top`, which may be a shared namespace such as `google`."""
-    paths = re.findall(rf"\n({re.escape(top)}(?:/\w+)*)\.(?:py|[\w.-]*so),", "\n" + distribution.read("RECORD"))
+def _modules_of(distribution: Distribution, top_level: str) -> set[str]:
+    """Return a distribution's modules under `top_level`, which may be a shared namespace such as `google`."""
+    paths = re.findall(rf"\n({re.escape(top_level)}(?:/\w+)*)\.(?:py|[\w.-]*so),", "\n" + distribution.read("RECORD"))
     if distribution.metadata.endswith(".egg-info"):
         paths = distribution.read("top_level.txt").split()
     return {path.removesuffix("/__init__").replace("/", ".") for path in paths}
 
 
-def own_requirements(more: Iterable[str] = (), *, replaced: Collection[str] = ()) -> Iterator["Requirement"]:
-    """Yield jobrunner's requirements, `more`, and their transitive dependencies, without following `replaced`."""
+def jobrunner_requirements(others: Iterable[str] = (), *, replaced: Collection[str] = ()) -> Iterator["Requirement"]:
+    """Yield jobrunner's requirements, `others`, and recursively the dependencies of all but `replaced`."""
     from importlib.metadata import PackageNotFoundError, requires
 
     from packaging.requirements import Requirement
 
     seen = set(replaced)
-    lines = [*DEPENDENCIES, *more]
+    lines = [*DEPENDENCIES, *others]
     for line in lines:  # The loop appends dependencies to `lines`.
         requirement = Requirement(line)
         requirement.name = normalized(requirement.name)

@@ -1,4 +1,4 @@
-"""The check for functions that are defined in a loop, and use a variable that the loop has changed since.
+"""Detection of late-binding closures: functions defined in a loop that use a variable which has since changed.
 
     for day in days:
         parts.append(sales.filter(lambda sale: sale["day"] == day))

@@ -3,8 +3,8 @@
     parent ─┬─► sample ─► cuts ─┐ (broadcast)
             └───────────────► ranges ─► reduce
 
-The submitter can sample only the job's input. Any other stage stores its output unpartitioned, and the `ranges` stage
-partitions it once the cut points are known. No user function runs twice, and no value is unpickled on the way.
+The submitter can sample only the job's input. To sort the output of a later stage, that stage stores it unpartitioned,
+and the `ranges` stage partitions it once the cut points are known. No user function runs twice.
 Submitters import this module, so it must not import pyarrow or numpy at the top.
 """
 
@@ -15,7 +15,13 @@ from typing import TYPE_CHECKING
 import msgspec
 
 from jobrunner.engine.functions.context import task
-from jobrunner.engine.functions.total_order import CUT_BYTES_MAX, CUT_KEYS, StrideSampler, cut_points, task_sample_size
+from jobrunner.engine.functions.total_order import (
+    CUT_BYTES_MAX,
+    SORTED_KEYS_PER_PART,
+    StrideSampler,
+    cut_points,
+    task_sample_size,
+)
 from jobrunner.engine.functions.traits import stage_function
 
 if TYPE_CHECKING:
@@ -47,10 +53,10 @@ class KeySampler(msgspec.Struct, frozen=True):
         from jobrunner.engine.shuffle.kernels.columns import key_prefixes
 
         current = task()
-        wanted = task_sample_size(
-            tasks=current.stage_tasks, reducers=current.reducers_max, stage_keys=_STAGE_KEYS, usual_keys=_TASK_KEYS
+        target_size = task_sample_size(
+            tasks=current.stage_tasks, reducers=current.reducers_max, stage_keys=_STAGE_KEYS, default_size=_TASK_KEYS
         )
-        sampler = StrideSampler(wanted, current.partition)
+        sampler = StrideSampler(target_size, current.partition)
         sample: list[bytes] = []
         for rows in chain.from_iterable(stored):
             if self.is_composite:
@@ -65,17 +71,17 @@ class KeySampler(msgspec.Struct, frozen=True):
 @stage_function("records", "records")
 def merge_samples(groups: Iterator[tuple[bytes, Iterator[int]]]) -> Iterator[tuple[bytes, None]]:
     """Reduce the samples of all tasks to one of bounded size, in which each key stands for the same number of rows."""
-    merged_keys = max(_MERGED_KEYS, CUT_KEYS * task().reducers_max)
+    merged_keys = max(_MERGED_KEYS, SORTED_KEYS_PER_PART * task().reducers_max)
     sample: list[bytes] = []
     stride = 1
-    seen = 0
+    rows_seen = 0
     for key, weights in groups:
-        seen += sum(weights)
-        while seen // stride > 2 * merged_keys:
+        rows_seen += sum(weights)
+        while rows_seen // stride > 2 * merged_keys:
             sample = sample[::2]
             stride *= 2
-        wanted = (seen + stride - 1) // stride
-        sample += [key] * (wanted - len(sample))
+        target_size = (rows_seen + stride - 1) // stride
+        sample += [key] * (target_size - len(sample))
     yield from ((key, None) for key in sample)
 
 

@@ -39,7 +39,7 @@ class Stopwatch:
         self._phase_started_ns = now
         return previous
 
-    def moved(self, name: str, count: int) -> None:
+    def add_bytes(self, name: str, count: int) -> None:
         """Count bytes that a phase has read or written."""
         self._bytes[name] = self._bytes.get(name, 0) + count
 
@@ -63,7 +63,7 @@ stopwatch = Stopwatch()
 
 @contextmanager
 def phase(name: str) -> Iterator[None]:
-    """Attribute the time of the `with` block to this phase. The block must not yield to other phases."""
+    """Attribute the time of the `with` block to this phase. The block must not contain a `yield`."""
     previous = stopwatch.switch(name)
     try:
         yield

@@ -31,9 +31,9 @@ from jobrunner.protocol.worker import Denial
 from jobrunner.support.error_text import first_few
 from jobrunner.support.ids import AttemptId, SessionId, StageName
 
-OUTPUT = 1 << OUTPUT_PATH
+OUTPUT_MASK = 1 << OUTPUT_PATH
 _WORKERS_NAMED_MAX = 5  # Maximum number of workers listed in a message.
-_REMOUNT_MS = 15_000  # Grace period for a previously accessible path to be remounted.
+_REMOUNT_GRACE_MS = 15_000  # Grace period for a previously accessible path to be remounted.
 _TEXT_CHARS_MAX = 400
 _HOST_CHARS_MAX = 100
 _PUBLISH = StageName(TaskKind.PUBLISH.value)
@@ -53,17 +53,17 @@ def _inputs(job: JobRecord) -> tuple[InputPath, ...]:
 def _url_of(job: JobRecord, path: int) -> str:
     if path == OUTPUT_PATH:
         return job.submit.output
-    return _inputs(job)[path - 1].url
+    return _inputs(job)[path - 1].url  # Path 0 is the output.
 
 
 def checked_paths(job: JobRecord, kind: TaskKind) -> int:
-    """Return the bitmask of paths that a worker checks before its first attempt of this kind.
+    """Return the bit mask of paths that a worker checks before its first attempt of this kind.
 
     Setup skips remote inputs because it runs without the job's code, which may provide their library or credentials.
     """
     if kind in COMMIT_KINDS and kind != TaskKind.SETUP:
-        return OUTPUT
-    paths = OUTPUT
+        return OUTPUT_MASK
+    paths = OUTPUT_MASK
     for number, input_path in enumerate(_inputs(job), 1):
         if kind != TaskKind.SETUP or "://" not in input_path.url:
             paths |= 1 << number
@@ -84,7 +84,7 @@ def paths_to_check(job: JobRecord, kind: TaskKind, session: SessionId, *, is_fir
 
 
 def _confirmed_paths(job: JobRecord) -> int:
-    """Return the bitmask of paths that at least one worker has accessed successfully."""
+    """Return the bit mask of paths that at least one worker has accessed successfully."""
     if any(stage.ends.get(EndCause.DONE) for stage in job.split_stages):
         return checked_paths(job, TaskKind.MAP)
     is_set_up = job.commit_stages[StageName(TaskKind.SETUP.value)].done
@@ -94,13 +94,12 @@ def _confirmed_paths(job: JobRecord) -> int:
 
 
 def requirement(job: JobRecord, stage: StageRecord, partition: int) -> Requirement:
-    """Return the access that a task requires of its worker."""
     spec = stage.spec
     if spec.kind in COMMIT_KINDS and spec.kind != TaskKind.SETUP:
-        return Requirement(OUTPUT)
+        return Requirement(OUTPUT_MASK)
     unconfirmed = checked_paths(job, TaskKind.MAP) & ~_confirmed_paths(job)
     if spec.kind == TaskKind.SETUP:
-        return Requirement(OUTPUT | unconfirmed)
+        return Requirement(OUTPUT_MASK | unconfirmed)
     paths = unconfirmed
     if spec.reads_splits:
         split = spec.first_split + partition
@@ -108,7 +107,7 @@ def requirement(job: JobRecord, stage: StageRecord, partition: int) -> Requireme
             if input_path.first <= split < input_path.last:
                 paths |= 1 << number
     if spec.final:
-        paths |= OUTPUT
+        paths |= OUTPUT_MASK
     return Requirement(paths, fetches=bool(spec.edges), serves=not spec.final)
 
 
@@ -118,7 +117,6 @@ def allows(job: JobRecord, stage: StageRecord, partition: int, session: SessionI
 
 
 def barred_workers(job: JobRecord, stage: StageRecord, partition: int) -> set[SessionId]:
-    """Return the workers that are excluded from a task."""
     if job.exclusions.has_any:
         return job.exclusions.barred(requirement(job, stage, partition))
     return set()
@@ -133,7 +131,7 @@ def same_requirement_until(job: JobRecord, stage: StageRecord, partition: int) -
     return min((bound for bound in bounds if partition < bound < spec.tasks), default=spec.tasks)
 
 
-def others_may_differ(job: JobRecord, stage: StageRecord, partition: int) -> bool:
+def later_requirements_may_differ(job: JobRecord, stage: StageRecord, partition: int) -> bool:
     """Return whether a worker that is excluded from this task may be eligible for later tasks of the stage."""
     return bool(job.exclusions.denied) and same_requirement_until(job, stage, partition) < stage.spec.tasks
 
@@ -189,15 +187,14 @@ def eligible_workers(
                 yield id
 
 
-def _draining_for(state: MasterState, job: JobRecord, needed: Requirement) -> list[WorkerSession]:
-    """Return the draining workers that may meet a requirement."""
+def _eligible_draining_workers(state: MasterState, job: JobRecord, needed: Requirement) -> list[WorkerSession]:
     draining = filter(state.sessions.is_draining, state.sessions.live.values())
     return [worker for worker in draining if job.exclusions.allows(worker.id, needed, with_retries=False)]
 
 
 def unmet_requirement(state: MasterState, job: JobRecord) -> Requirement | None:
     """Return a requirement that no live worker meets, or None if the job is not stranded."""
-    if not job.exclusions.has_any or state.sessions.all_drain() or not state.assigned.slots_total:
+    if not job.exclusions.has_any or state.sessions.are_all_draining() or not state.assigned.slots_total:
         return None
     for stage, needed in open_requirements(job):
         if not any(eligible_workers(state, job, stage, needed)):
@@ -217,15 +214,15 @@ def deny(
     denials: Iterable[Denial],
 ) -> bool:
     """Record the paths that an attempt could not access. Return False if none of them belongs to the job."""
-    valid = [denial for denial in denials if 0 <= denial.path <= len(_inputs(job))]
-    if not valid:
+    valid_denials = [denial for denial in denials if 0 <= denial.path <= len(_inputs(job))]
+    if not valid_denials:
         return False
     exclusions = job.exclusions
     confirm(job, stage, session.id)
     worker = exclusions.denied.setdefault(session.id, DeniedWorker(session, attempt))
     worker.attempt = attempt
     worker.may_retry = False
-    for denial in valid:
+    for denial in valid_denials:
         worker.denials[denial.path] = msgspec.structs.replace(denial, reason=denial.reason[:_TEXT_CHARS_MAX])
         worker.paths |= 1 << denial.path
     exclusions.confirmed |= checked_paths(job, stage.spec.kind) & ~worker.paths
@@ -319,7 +316,8 @@ def stranded_timeout_ms(state: MasterState, job: JobRecord, needed: Requirement)
         return rules.commit_timeout_ms
     if job.phase in (JobPhase.FAILED, JobPhase.KILLED):
         if _has_begun(job.commit_stages[_CLEANUP]):
-            # Cleanup deletes the sentinel. If it succeeded but its report was lost, every retry is denied access.
+            # Cleanup deletes the sentinel, the marker file by which workers verify access. If cleanup succeeded but
+            # its report was lost, every retry is denied access, so waiting would not help.
             return 0
         if not _has_begun(job.commit_stages[StageName(TaskKind.SETUP.value)]):
             return 0
@@ -329,7 +327,7 @@ def stranded_timeout_ms(state: MasterState, job: JobRecord, needed: Requirement)
     if DenialKind.TEMPORARY in denial_kinds:
         return rules.access_timeout_ms
     if denial_kinds - {DenialKind.CHANGED}:
-        return min(_REMOUNT_MS, rules.access_timeout_ms)
+        return min(_REMOUNT_GRACE_MS, rules.access_timeout_ms)
     return 0
 
 
@@ -337,11 +335,11 @@ def _may_recover(state: MasterState, job: JobRecord, needed: Requirement) -> boo
     """Return whether a possibly eligible worker is lost, is draining, or restarted before its mount was ready."""
     exclusions = job.exclusions
     denied_workers = (worker for worker, denial in _denials_of(job, needed) if denial.kind != DenialKind.CHANGED)
-    unmounted_directories = {worker.session.directory for worker in denied_workers}
+    denied_directories = {worker.session.directory for worker in denied_workers}
     had_access = (directory for directory, paths in exclusions.absent.items() if not paths & needed.paths)
     live_directories = state.sessions.by_directory
-    is_away = any(directory in unmounted_directories or directory not in live_directories for directory in had_access)
-    return is_away or bool(_draining_for(state, job, needed))
+    may_return = any(directory in denied_directories or directory not in live_directories for directory in had_access)
+    return may_return or bool(_eligible_draining_workers(state, job, needed))
 
 
 def has_network_retries(job: JobRecord, needed: Requirement) -> bool:
@@ -352,7 +350,6 @@ def has_network_retries(job: JobRecord, needed: Requirement) -> bool:
 
 
 def recheck(state: MasterState, job: JobRecord) -> None:
-    """Allow the job's excluded workers to retry."""
     exclusions = job.exclusions
     needed = unmet_requirement(state, job)
     for worker in exclusions.denied.values():
@@ -375,7 +372,7 @@ def give_up(state: MasterState, job: JobRecord) -> None:
         is_set_up = job.commit_stages[StageName(TaskKind.SETUP.value)].done
         if is_set_up and (job.phase == JobPhase.COMMITTED or not _has_begun(job.commit_stages[_CLEANUP])):
             job.cleanup_error = f"no worker can access {output}; `jobrunner gc` deletes temporary files there"
-        _end_clean_up(state, job)
+        _abandon_cleanup(state, job)
     elif is_outcome_unknown(job):
         fail_with_unknown_outcome(state, job, problem)
     else:
@@ -388,10 +385,10 @@ def fail_with_unknown_outcome(state: MasterState, job: JobRecord, problem: str) 
     advice = f"run `jobrunner recover {job.submit.output}` on a host that can access it"
     job.error = JobError(UNKNOWN_OUTCOME_ERROR, f"the output may or may not be published: {problem}; {advice}")
     state.move_job(job, JobEvent.GIVE_UP)
-    _end_clean_up(state, job)
+    _abandon_cleanup(state, job)
 
 
-def _end_clean_up(state: MasterState, job: JobRecord) -> None:
+def _abandon_cleanup(state: MasterState, job: JobRecord) -> None:
     for running in job.commit_stages[_CLEANUP].attempts():
         state.drop_attempt(running, EndCause.OPERATOR, "cleanup was abandoned")
     state.move_job(job, JobEvent.CLEANED_UP)
@@ -421,7 +418,7 @@ def _stranded_error(state: MasterState, job: JobRecord, needed: Requirement, pro
 
 def describe_ineligible(state: MasterState, job: JobRecord, needed: Requirement) -> str:
     """List some of the workers that do not meet a requirement, each with its reason."""
-    rows = [_row(session, None, "is draining") for session in _draining_for(state, job, needed)]
+    rows = [_status_row(session, None, "is draining") for session in _eligible_draining_workers(state, job, needed)]
     rows += [_denied_row(job, worker, denial) for worker, denial in _denials_of(job, needed)]
     if needed.fetches or needed.serves:
         rows += _network_rows(job)
@@ -440,7 +437,7 @@ def describe_requirement(job: JobRecord, needed: Requirement) -> str:
 
 
 def excluded_workers(job: JobRecord) -> tuple[ExcludedWorker, ...]:
-    """Return up to LISTED_MAX exclusions. Omit a finished cleanup's denials, since cleanup deletes the sentinel."""
+    """Return up to LISTED_MAX exclusions. Omit denials that a finished cleanup may have caused itself."""
     if not job.exclusions.has_any:
         return ()
     excluded = job.exclusions.denied.values()
@@ -449,7 +446,7 @@ def excluded_workers(job: JobRecord) -> tuple[ExcludedWorker, ...]:
     return tuple(islice(chain(denied, _network_rows(job)), LISTED_MAX))
 
 
-def _row(session: WorkerSession, path: str | None, reason: str) -> ExcludedWorker:
+def _status_row(session: WorkerSession, path: str | None, reason: str) -> ExcludedWorker:
     """Build a status row, truncating its strings so that LISTED_MAX rows fit in one message."""
     host = session.host.hostname[:_HOST_CHARS_MAX]
     address = session.address[:_HOST_CHARS_MAX]
@@ -463,7 +460,7 @@ def _row(session: WorkerSession, path: str | None, reason: str) -> ExcludedWorke
 
 
 def _denied_row(job: JobRecord, worker: DeniedWorker, denial: Denial) -> ExcludedWorker:
-    return _row(worker.session, _url_of(job, denial.path), denial.reason)
+    return _status_row(worker.session, _url_of(job, denial.path), denial.reason)
 
 
 def _network_rows(job: JobRecord) -> Iterator[ExcludedWorker]:
@@ -472,7 +469,7 @@ def _network_rows(job: JobRecord) -> Iterator[ExcludedWorker]:
         yield unreachable_row(job, id)
     for id, reader in exclusions.cut_off.items():
         if not exclusions.allows(id, Requirement(0, fetches=True)):
-            yield _row(reader.session, None, f"cannot fetch map output from {_describe_workers(reader.sources)}")
+            yield _status_row(reader.session, None, f"cannot fetch map output from {_describe_workers(reader.sources)}")
 
 
 def unreachable_row(job: JobRecord, source: SessionId) -> ExcludedWorker:
@@ -480,7 +477,7 @@ def unreachable_row(job: JobRecord, source: SessionId) -> ExcludedWorker:
     readers = job.exclusions.cut_off.values()
     links = [(reader.session, peer) for reader in readers for peer in reader.sources if peer.id == source]
     _, session = links[0]
-    return _row(session, None, f"is unreachable from {_describe_workers([reader for reader, _ in links])}")
+    return _status_row(session, None, f"is unreachable from {_describe_workers([reader for reader, _ in links])}")
 
 
 def _describe_workers(sessions: Collection[WorkerSession]) -> str:

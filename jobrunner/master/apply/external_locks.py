@@ -26,7 +26,8 @@ def mark_locks_in_doubt(state: MasterState) -> None:
     """Mark all held locks as in doubt after a leader change, since the old leader may have failed long ago."""
     for id, lock in list(state.external_locks.locks.items()):
         if lock.state == ExternalLockState.HELD:
-            _change(state, id, lock, ExternalLockState.IN_DOUBT, "which the new leader is confirming")
+            # The last argument continues the status message "the lock NAME at SERVICE, ...".
+            _set_state(state, id, lock, ExternalLockState.IN_DOUBT, "which the new leader is confirming")
 
 
 def record_external_lock(state: MasterState, command: RecordExternalLock) -> None:
@@ -35,22 +36,22 @@ def record_external_lock(state: MasterState, command: RecordExternalLock) -> Non
         external_locks.begin_session(command.lock_service, command.session)
         for id, lock in external_locks.of(command.lock_service).items():
             if lock.state != ExternalLockState.WAITING:
-                _change(state, id, lock, ExternalLockState.WAITING, "whose session has ended")
+                _set_state(state, id, lock, ExternalLockState.WAITING, "whose session has ended")
     for response in command.responses:
         job_lock = external_locks.locks.get(response.job)
         if job_lock is None or job_lock.lock_service != command.lock_service:
             continue
-        if response.state is None:
+        if response.state is None:  # The lock was released.
             if job_lock.is_over:
                 external_locks.remove(response.job)
             continue
-        _change(state, response.job, job_lock, response.state, response.detail)
+        _set_state(state, response.job, job_lock, response.state, response.detail)
         job = state.active.get(response.job)
         if response.is_final and job is not None and job.phase == JobPhase.QUEUED:
             state.fail_job(job, JobError("external_lock", f"output.external_lock, {response.detail}"))
 
 
-def _change(state: MasterState, id: JobId, lock: ExternalLock, lock_state: ExternalLockState, detail: str) -> None:
+def _set_state(state: MasterState, id: JobId, lock: ExternalLock, lock_state: ExternalLockState, detail: str) -> None:
     updated = lock.after(lock_state, detail, state.at_ms)
     if updated == lock:
         return

@@ -1,6 +1,6 @@
 """Rules that rerun tasks whose output was lost and decide whether downstream tasks can continue.
 
-Map output is stored on one worker's disk until all partitions that depend on it are sealed.
+Map output is stored on one worker's disk until all partitions that depend on it are sealed (have a winning attempt).
 `accept_output` decides what happens when a task produces output:
 
     new output               sealed partitions depend on it    result
@@ -40,10 +40,10 @@ from jobrunner.support.ids import AttemptId, SessionId, Token
 
 _WORKERS_NAMED_MAX = 10  # Maximum number of workers listed in a message.
 # Once a task has had this many attempts, no worker loss is excused. Otherwise it could be retried forever: it may
-# itself cause the SIGTERM of an announced loss (as under earlyoom), and in a cluster that constantly loses workers,
-# every loss looks like part of a mass loss.
+# itself cause a graceful shutdown (earlyoom sends SIGTERM when memory runs out), and in a cluster that constantly
+# loses workers, every loss looks like part of a mass loss.
 EXCUSED_ATTEMPTS_MAX = 100
-_WAITING_MAX = 512  # Limit on queued attempts that a lost worker may have started without reporting it.
+_QUEUED_ATTEMPTS_MAX = 512  # Limit on queued attempts that a lost worker may have started without reporting it.
 MASS_LOSS_MS = 10_000
 _INDEPENDENT_LOSSES_MIN = 2
 
@@ -98,7 +98,7 @@ def worker_lost(state: MasterState, session: WorkerSession, reason: str, *, is_a
         # Count before dropping the attempts, while the state still shows which of them ran and which were queued.
         culprit = _count_loss(state, session, attempts)
     else:
-        excuse_mass_loss(state, (), is_independent=not _has_suspect(state, attempts))
+        excuse_mass_loss(state, (), is_independent=not _has_suspect_task(state, attempts))
     for running in attempts:
         cause = f"worker {session.name} was lost: {reason}"
         state.drop_attempt(running, EndCause.LOST_WORKER, cause, worker_id=session.name)
@@ -124,7 +124,7 @@ def _fall_back_to_checkpoint(job: JobRecord, session: SessionId) -> None:
     for stage in job.stages.values():
         for partition in stage.outputs_at(session):
             # Workers refresh only the locations marked as changed. Otherwise they would keep the old address.
-            stage.note_change(partition)
+            stage.record_change(partition)
 
 
 def _rerun_outputs_at(state: MasterState, job: JobRecord, session: SessionId) -> Iterator[tuple[StageRecord, int]]:
@@ -145,25 +145,27 @@ def _rerun_outputs_at(state: MasterState, job: JobRecord, session: SessionId) ->
 
 def _count_loss(state: MasterState, session: WorkerSession, attempts: list[AssignedAttempt]) -> AttemptId | None:
     """Count a worker loss against its tasks. Return the culprit if a task ran alone and is at its loss limit."""
-    waiting = state.assigned.waiting.get(session.id, ())
-    ran = {attempt.token: attempt for attempt in attempts if attempt.token not in waiting or attempt.is_borrowing}
-    borrowers = [attempt for attempt in ran.values() if attempt.is_borrowing]
-    if len(borrowers) == 1 and borrowers[0].size.slots == session.slots:  # The other attempts were all waiting.
-        ran = {borrowers[0].token: borrowers[0]}
-    is_independent = not _has_suspect(state, ran.values())
+    queued_tokens = state.assigned.queued.get(session.id, ())
+    started = {
+        attempt.token: attempt for attempt in attempts if attempt.token not in queued_tokens or attempt.is_borrowing
+    }
+    borrowers = [attempt for attempt in started.values() if attempt.is_borrowing]
+    if len(borrowers) == 1 and borrowers[0].size.slots == session.slots:  # It borrowed every slot, so it ran alone.
+        started = {borrowers[0].token: borrowers[0]}
+    is_independent = not _has_suspect_task(state, started.values())
     worker = f"worker {session.name} on {session.host.hostname}"
     loss = WorkerLoss(directory=session.directory, worker=worker, at_ms=state.at_ms, is_independent=is_independent)
-    queued = [attempt for attempt in attempts if attempt.token not in ran]
-    for assigned in (*ran.values(), *queued[:_WAITING_MAX]):
+    queued = [attempt for attempt in attempts if attempt.token not in started]
+    for assigned in (*started.values(), *queued[:_QUEUED_ATTEMPTS_MAX]):
         task = assigned.attempt
         job = state.jobs[task.job]
         # The loss is not counted against a queued attempt, although it may have started without a report. Its empty
         # list of losses disables prefetching for the stage, so that the next loss can be attributed.
         losses = job.losses.setdefault(task.stage, {}).setdefault(task.partition, [])
-        if assigned.token in ran:
+        if assigned.token in started:
             _add_loss(losses, loss, losses_max=job.submit.rules.losses_max)
-    excuse_mass_loss(state, ran.values(), is_independent=is_independent)
-    candidates = [attempt for attempt in ran.values() if attempt.kind not in COMMIT_KINDS] or list(ran.values())
+    excuse_mass_loss(state, started.values(), is_independent=is_independent)
+    candidates = [attempt for attempt in started.values() if attempt.kind not in COMMIT_KINDS] or list(started.values())
     if len(candidates) != 1:
         return None
     task = candidates[0].attempt
@@ -173,7 +175,7 @@ def _count_loss(state: MasterState, session: WorkerSession, attempts: list[Assig
     return None
 
 
-def _has_suspect(state: MasterState, attempts: Iterable[AssignedAttempt]) -> bool:
+def _has_suspect_task(state: MasterState, attempts: Iterable[AssignedAttempt]) -> bool:
     for running in attempts:
         job = state.jobs[running.attempt.job]
         losses = job.losses.get(running.attempt.stage, {}).get(running.attempt.partition, ())
@@ -263,7 +265,7 @@ def lose_output(state: MasterState, reader: AttemptId, lost: list[AttemptId], ki
         _rerun(state, job, stage, [attempt.partition])
         cause = f"{reader.stage}/{reader.partition} found it {kind}"
         job.add_attempt_event(attempt, state.at_ms, "output lost", cause=cause)
-        if _is_lost_too_often(state, job, stage, attempt, kind):
+        if _fail_if_lost_too_often(state, job, stage, attempt, kind):
             return
     running = state.find_attempt(reader)
     if running is None or not unusable_workers:
@@ -367,7 +369,7 @@ def _cancel_move(state: MasterState, job: JobRecord, stage: StageRecord, partiti
     job.version += 1
 
 
-def _is_lost_too_often(
+def _fail_if_lost_too_often(
     state: MasterState, job: JobRecord, stage: StageRecord, attempt: AttemptId, kind: LossKind
 ) -> bool:
     """Count a corrupt or missing output. If that reaches the limit, fail the job and return True."""
@@ -395,7 +397,7 @@ def _rerun(state: MasterState, job: JobRecord, stage: StageRecord, partitions: l
 def _reopen(state: MasterState, job: JobRecord, stage: StageRecord, partitions: list[int], *, event: str) -> None:
     for partition in partitions:
         stage.move(partition, TaskEvent.OUTPUT_LOST)
-        stage.note_change(partition)
+        stage.record_change(partition)
         job.add_attempt_event(AttemptId(job.submit.job, stage.spec.name, partition, NO_TASK), state.at_ms, event)
     job.version += len(partitions)
 

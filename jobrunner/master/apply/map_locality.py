@@ -16,17 +16,17 @@ LOCAL_MAPS = "input.local_maps"
 REMOTE_MAPS = "input.remote_maps"
 
 
-def worker_keys(session: WorkerSession) -> list[str]:
+def host_keys_of(session: WorkerSession) -> list[str]:
     return host_keys(session.host.hostname, session.address.rpartition(":")[0])
 
 
-def _is_on(session: WorkerSession, host: DataHost) -> bool:
-    return not set(worker_keys(session)).isdisjoint(host_keys(host.name, host.address))
+def _runs_on_host(session: WorkerSession, host: DataHost) -> bool:
+    return not set(host_keys_of(session)).isdisjoint(host_keys(host.name, host.address))
 
 
 def count_locality(state: MasterState, job: JobRecord, stage: StageRecord, partition: int, worker: SessionId) -> None:
     """Count a finished map as local or remote, if its split has hosts."""
     if hosts := state.blobs.locations(stage.spec.locations).of(partition):
         session = state.sessions.live.get(worker)
-        is_local = session is not None and any(_is_on(session, host) for host in hosts)
+        is_local = session is not None and any(_runs_on_host(session, host) for host in hosts)
         add_counts(job.tally.counters, {LOCAL_MAPS: int(is_local), REMOTE_MAPS: int(not is_local)})

@@ -11,7 +11,7 @@ from jobrunner.master.state.model import MasterState
 from jobrunner.master.state.resources import grow_memory
 from jobrunner.master.state.tasks import COMMIT_KINDS, StageRecord, estimate_start_ms
 from jobrunner.protocol.client import AttemptInfo, JobError
-from jobrunner.protocol.values import CHARGED, FAILS_JOB, OUTPUT_PATH, DenialKind, EndCause, TaskKind
+from jobrunner.protocol.values import COUNTS_AS_FAILURE, FAILS_JOB, OUTPUT_PATH, DenialKind, EndCause, TaskKind
 from jobrunner.protocol.worker import AttemptFailure, Denial, Verdict
 from jobrunner.support.ids import SessionId
 
@@ -29,7 +29,7 @@ def fail_attempt(
     worker = state.describe_worker(reporter)
     session = state.sessions.live[reporter]
     job.add_attempt_event(failure.attempt, state.at_ms, failure.cause, worker=worker, cause=failure.message)
-    # Check before recording this failure. With a single worker, it would otherwise match itself.
+    # Check before recording this failure. With a single worker, it would otherwise count as a repeat of itself.
     is_permanent = failure.cause in FAILS_JOB or _is_repeated_failure(state, job, stage, reporter, failure)
     job.add_unsuccessful(
         AttemptInfo(
@@ -55,9 +55,9 @@ def fail_attempt(
     if failure.cause == EndCause.LOST_INPUT and partition in stage.moving:
         lost_output.copy_failed(state, job, stage, partition)
     if failure.is_crash and running.kind not in COMMIT_KINDS and not stage.attempts_of(partition):
-        # Alternate between isolated and ordinary attempts, because the crash may have had a transient cause.
+        # Alternate between isolated (`Start.is_isolated`) and ordinary attempts, since the crash may not recur.
         stage.isolated[partition] = not stage.isolated.get(partition)
-    if failure.cause not in CHARGED:
+    if failure.cause not in COUNTS_AS_FAILURE:
         return Verdict.ACCEPTED
     if failure.cause == EndCause.MEMORY and grow_memory(stage, running, session, state.assigned.shapes):
         return Verdict.ACCEPTED

@@ -50,13 +50,13 @@ from jobrunner.support.ids import JobId, SessionId
 # - It interrupted an update of the assignment index. A master that has rebuilt that index might not raise.
 # - The job's output may have been published, so reporting the job as failed could be wrong.
 #
-# A contained exception is part of its entry's outcome, so a fix that avoids the exception needs a new log level.
+# A fix for such an exception changes the result of applying the entry, so it needs a new log level.
 
 logger = logging.getLogger(__name__)
 
 INTERNAL_ERROR = "internal"  # A JobError kind.
 _NOT_CONTAINED = (JobrunnerError, MemoryError, RecursionError, OSError, ImportError, SystemError)
-_UNPUBLISHED = (JobPhase.QUEUED, JobPhase.RUNNING, JobPhase.FAILED, JobPhase.KILLED)
+_UNPUBLISHED_PHASES = (JobPhase.QUEUED, JobPhase.RUNNING, JobPhase.FAILED, JobPhase.KILLED)
 
 
 class JobErrorBoundary:
@@ -78,7 +78,7 @@ class JobErrorBoundary:
         if not isinstance(error, Exception) or isinstance(error, _NOT_CONTAINED):
             return
         job = self._state.active.get(self._id)
-        if job is None or job.phase not in _UNPUBLISHED or self._state.assigned.is_updating:
+        if job is None or job.phase not in _UNPUBLISHED_PHASES or self._state.assigned.is_updating:
             return
         logger.error("%s fails because of a bug in the masters", self._id, exc_info=error)
         _discard_tasks(self._state, job)
@@ -90,13 +90,13 @@ class JobErrorBoundary:
 
 def _discard_tasks(state: MasterState, job: JobRecord) -> None:
     id = job.submit.job
-    blank = JobRecord(job.submit)
+    empty_job = JobRecord(job.submit)
     state.locks.forget(id, list(job.stages))
-    job.stages = blank.stages
-    job.commit_stages = blank.commit_stages
+    job.stages = empty_job.stages
+    job.commit_stages = empty_job.commit_stages
     job.written = OutputTotals()
-    job.exclusions = blank.exclusions
-    job.losses = blank.losses
+    job.exclusions = empty_job.exclusions
+    job.losses = empty_job.losses
     job.version += 1
     other_jobs_tokens = [
         (session, [token for token, running in attempts.items() if running.attempt.job != id])
@@ -140,11 +140,11 @@ def _register(state: MasterState, command: commands.RegisterSession) -> Result:
         # Cloned machines may share a hostname.
         return other.host == command.host and other.address.rpartition(":")[0] == command.address.rpartition(":")[0]
 
-    number = state.sessions.free_number(command.directory, command.name, is_same_machine)
+    number = state.sessions.choose_worker_id(command.directory, command.name, is_same_machine)
     slots = command.slots
-    earlier = state.sessions.latest(command.directory)
-    if earlier is not None and command.capacity.reserved is not None:  # Reservations outlast the worker's process.
-        slots = earlier.slots
+    previous = state.sessions.latest(command.directory)
+    if previous is not None and command.capacity.reserved is not None:  # Reservations outlast the worker's process.
+        slots = previous.slots
     session = WorkerSession(
         id=SessionId(state.locks.next_token()),
         directory=command.directory,
@@ -194,11 +194,11 @@ def _drain_workers(state: MasterState, command: commands.DrainWorkers) -> Result
 
 
 def _resize_workers(state: MasterState, command: commands.ResizeWorkers) -> Result:
-    for id, wanted in command.slots:
+    for id, requested_slots in command.slots:
         session = state.sessions.live.get(id)
         if session is not None and session.capacity.reserved is not None:
-            used = min(session.slots, state.assigned.tasks[id])
-            slots = max(wanted, used)
+            used_slots = min(session.slots, state.assigned.load[id])
+            slots = max(requested_slots, used_slots)
             state.sessions.live[id] = replace(session, slots=slots)
             state.assigned.resize(id, slots)
     return None
@@ -241,7 +241,7 @@ def _submit(state: MasterState, command: commands.Submit) -> Result:
         check_stages(submit.stages)
     except SpecError as error:
         raise Refused(f"job {submit.job}: {error}") from None
-    missing = [hash for hash in submit.blobs if hash not in state.blobs.whole]
+    missing = [hash for hash in submit.blobs if hash not in state.blobs.complete]
     if missing:
         raise Refused(f"job {submit.job}: blob {missing[0][:12]} is missing; upload it first")
     for spec in submit.stages:
@@ -258,7 +258,6 @@ def _submit(state: MasterState, command: commands.Submit) -> Result:
 
 
 def _reserve_output(state: MasterState, submit: SubmitJob) -> None:
-    """Reserve the output path and its lock for the job, or raise OutputBusy."""
     overlapping = state.locks.find_overlapping(submit.output)
     if overlapping is not None:
         path, other_job = overlapping
@@ -337,8 +336,8 @@ def _forget_jobs(state: MasterState, command: commands.ForgetJobs) -> Result:
 def _assign(state: MasterState, command: commands.Assign) -> Result:
     """Start the placed attempts and return how many were started."""
     started = 0
-    open_stages: dict[JobId, list[StageRecord]] = {}  # Cached per job: assigning a task closes no other stage.
-    # The leader has counted every placement as load, including those that turn out to be stale.
+    open_stages: dict[JobId, list[StageRecord]] = {}  # Cached per job: assigning a task affects no other stage.
+    # The leader has counted even stale placements as load, so make it recount the load of all these workers.
     state.assigned.mark_changed(placement.session for placement in command.placements)
     for placement in command.placements:
         target = _find_target(state, placement)
@@ -453,7 +452,7 @@ def _set_lock_limits(state: MasterState, command: commands.SetLockLimits) -> Res
 
 # --- masters ----------------------------------------------------------------------------------------------------------
 def _set_sinks(state: MasterState, command: commands.SetSinks) -> Result:
-    state.outbox.set_wanted(command.wanted)
+    state.outbox.set_subscriptions(command.wanted)
     return None
 
 

@@ -2,7 +2,8 @@
 
 - A result is accepted whenever it arrives and from any reporter, if its attempt was assigned and its task is not done.
 - A failed attempt is retried, or fails its job (see retries.py).
-- Map output can be lost and recomputed (see lost_output.py). A sealed partition keeps its winner.
+- Map output can be lost and recomputed (see lost_output.py). An output partition is sealed by the first attempt
+  whose result is accepted, and keeps that attempt as its winner.
 
 This module also unifies the schemas of output tables and limits the size of a job's counters.
 """
@@ -17,7 +18,7 @@ from jobrunner.master.state.commands import Placement
 from jobrunner.master.state.job_lifecycle import JobEvent, JobPhase
 from jobrunner.master.state.jobs import KILL_ERROR, JobRecord
 from jobrunner.master.state.model import MasterState
-from jobrunner.master.state.resources import ONE_SLOT, size_at, task_resource_request
+from jobrunner.master.state.resources import ONE_SLOT, attempt_size_on, task_resource_request
 from jobrunner.master.state.tasks import (
     COMMIT_KINDS,
     AssignedAttempt,
@@ -63,7 +64,7 @@ def widen_schema(job: JobRecord, stage: StageRecord, item: OutputResult) -> str:
             merged = merge_schemas(schema, file.schema)
             if merged is None:
                 return _describe_mismatch(schema, file)
-            job.has_mixed_schemas |= bool(schema) or is_row_schema(merged)  # Pairs may have no schema.
+            job.has_mixed_schemas |= bool(schema) or is_row_schema(merged)  # Sealed pairs may lack a schema.
             job.schemas[output] = merged
     return ""
 
@@ -162,7 +163,8 @@ def assign(state: MasterState, job: JobRecord, stage: StageRecord, placement: Pl
     """
     partition = placement.partition
     session = placement.session
-    size = size_at(task_resource_request(job, stage, partition, state.assigned.shapes), state.sessions.live[session])
+    resources = task_resource_request(job, stage, partition, state.assigned.shapes)
+    size = attempt_size_on(resources, state.sessions.live[session])
     if stage.spec.kind in COMMIT_KINDS:  # A commit task needs no slot, so it fits any worker.
         size = ONE_SLOT
     if size is None or not access.allows(job, stage, partition, session):
@@ -171,7 +173,7 @@ def assign(state: MasterState, job: JobRecord, stage: StageRecord, placement: Pl
     attempt = AttemptId(job.submit.job, stage.spec.name, partition, stage.next_attempt(partition))
     running = stage.assign(attempt, state.locks.next_token(), session, size, at_ms=state.at_ms)
     running.is_borrowing = placement.is_borrowing
-    stage.note_begun(partition, state.at_ms - job.submitted_ms, state.sessions.live[session].name)
+    stage.record_start(partition, state.at_ms - job.submitted_ms, state.sessions.live[session].name)
     state.assigned.add(running, job.submit)
     job.workers_used[session] = None
     job.add_attempt_event(attempt, state.at_ms, "assigned", worker=state.describe_worker(session), cause=cause)
@@ -483,8 +485,8 @@ def _record_run_statistics(
     partition = item.attempt.partition
     began_ms = estimate_start_ms(running, ended_ms=state.at_ms, ran_ms=item.ran_ms) - job.submitted_ms
     if running is not None and running.token != stage.last_token[partition]:  # A later attempt started elsewhere.
-        stage.note_begun(partition, began_ms, state.sessions.live[running.session].name)
-    stage.note_run(partition, began_ms, item.ran_ms, read, written)
+        stage.record_start(partition, began_ms, state.sessions.live[running.session].name)
+    stage.record_run(partition, began_ms, item.ran_ms, read, written)
 
 
 def _end_if_running(

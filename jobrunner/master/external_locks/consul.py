@@ -16,7 +16,7 @@ from jobrunner.master.external_locks.address import ExternalLockAddress
 from jobrunner.master.external_locks.session import CALL_S, TTL_S, ExternalLockError, ExternalSessionEnded, read_secret
 from jobrunner.support.ids import JobId
 
-_LOCK_FLAGS = 0x2DDCCBC058A50C18
+_LOCK_FLAGS = 0x2DDCCBC058A50C18  # The value by which Consul's own client recognizes a lock.
 
 
 class ConsulSession:
@@ -35,11 +35,11 @@ class ConsulSession:
             cert=cert,
             connections_timeout=CALL_S,
         )
-        with _errors():
+        with _translate_errors():
             self.id = id or self._client.session.create("jobrunner", ttl=TTL_S)
 
     def renew(self) -> None:
-        with _errors():
+        with _translate_errors():
             try:
                 self._client.session.renew(self.id)
             except NotFound:
@@ -47,7 +47,7 @@ class ConsulSession:
 
     def take(self, lock: str, job: JobId) -> str | None:
         key = f"{lock}/.lock"
-        with _errors():
+        with _translate_errors():
             _, entry = self._client.kv.get(key, consistency="consistent")
             if entry is not None and entry["Flags"] != _LOCK_FLAGS:
                 return "`consul lock -n`, which uses it as a semaphore"
@@ -71,7 +71,7 @@ class ConsulSession:
     def release(self, lock: str, job: JobId) -> None:
         """Release the lock, and delete its key unless another session has acquired it."""
         key = f"{lock}/.lock"
-        with _errors():
+        with _translate_errors():
             _, entry = self._client.kv.get(key, consistency="consistent")
             if entry is None or entry.get("Session") != self.id:
                 return
@@ -81,15 +81,15 @@ class ConsulSession:
                 self._client.kv.delete(key, cas=entry["ModifyIndex"])
 
     def end(self) -> None:
-        with _errors():
+        with _translate_errors():
             self._client.session.destroy(self.id)
 
-    def leave(self) -> None:
+    def disconnect(self) -> None:
         pass
 
 
 @contextlib.contextmanager
-def _errors() -> Iterator[None]:
+def _translate_errors() -> Iterator[None]:
     try:
         yield
     except (ACLDisabled, ACLPermissionDenied):

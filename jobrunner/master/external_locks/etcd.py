@@ -29,7 +29,7 @@ class EtcdSession:
             http.cert = (options["cert"], options["key"])
         protocol = "https" if "ca" in options else "http"
         self._client = Etcd3Client(host, port, protocol, timeout=CALL_S, session=http)
-        with _errors():
+        with _translate_errors():
             if secret := read_secret(address):
                 user, _, password = secret.partition(":")
                 credentials = {"name": user, "password": password}
@@ -42,13 +42,13 @@ class EtcdSession:
         self.id = str(self._lease.id)
 
     def renew(self) -> None:
-        with _errors():
+        with _translate_errors():
             if self._lease.refresh() <= 0:
                 raise ExternalSessionEnded
 
     def take(self, lock: str, job: JobId) -> str | None:
         own_key = self._key(lock)
-        with _errors():
+        with _translate_errors():
             queue = self._queue(lock)
             if own_key not in queue:
                 self._client.create(own_key, f"jobrunner job {job}", self._lease)
@@ -67,20 +67,20 @@ class EtcdSession:
         return f"{lock}/{self._lease.id:x}"
 
     def release(self, lock: str, job: JobId) -> None:
-        with _errors():
+        with _translate_errors():
             self._client.delete(self._key(lock))
 
     def end(self) -> None:
-        with contextlib.suppress(ExternalSessionEnded), _errors():
+        with contextlib.suppress(ExternalSessionEnded), _translate_errors():
             self._lease.revoke()
-        self.leave()
+        self.disconnect()
 
-    def leave(self) -> None:
+    def disconnect(self) -> None:
         self._http.close()
 
 
 @contextlib.contextmanager
-def _errors() -> Iterator[None]:
+def _translate_errors() -> Iterator[None]:
     """Classify errors as transient or permanent. etcd3gw uses one exception class for most of them."""
     try:
         yield

@@ -55,7 +55,7 @@ class ExternalLockReport(msgspec.Struct, frozen=True):
 
 
 class LockHolder:
-    """A polling thread, started by the first call to `want`. It calls `report` after every poll."""
+    """A polling thread, started by the first call to `set_desired`. It calls `report` after every poll."""
 
     def __init__(
         self,
@@ -67,16 +67,16 @@ class LockHolder:
         self._report = report
         self._open = open_session
         self._session: ExternalSession | None = None
-        self._wanted: tuple[str, Mapping[JobId, ExternalLock]] = ("", {})
+        self._desired: tuple[str, Mapping[JobId, ExternalLock]] = ("", {})
         self._changed = threading.Event()
         self._stopped = False
-        self._problem = ""
+        self._problem = ""  # Continues the status message "the lock NAME at SERVICE, ...".
         self._responded_at = time.monotonic()
         self._thread = threading.Thread(target=self._run, name=f"lock holder {self._address.shown}", daemon=True)
 
-    def want(self, session: str, locks: Mapping[JobId, ExternalLock]) -> None:
+    def set_desired(self, session: str, locks: Mapping[JobId, ExternalLock]) -> None:
         """Set the session and the locks to hold. `locks` must not be mutated afterwards."""
-        self._wanted = session, locks
+        self._desired = session, locks
         self._changed.set()
         if not self._thread.ident:  # Start only now: without the session id, the thread would open a new session.
             self._thread.start()
@@ -89,17 +89,17 @@ class LockHolder:
     def _run(self) -> None:
         while not self._stopped:
             self._changed.clear()
-            report = self.poll(*self._wanted)
+            report = self.poll(*self._desired)
             if not self._stopped:
                 self._report(report)
                 self._changed.wait(_POLL_S)
-        self._leave()
+        self._disconnect()
 
     def poll(self, id: str, locks: Mapping[JobId, ExternalLock]) -> ExternalLockReport:
         """Poll the lock service once for each lock."""
         try:
             if self._session is None or (id and self._session.id != id):
-                self._leave()
+                self._disconnect()
                 self._session = self._open(self._address, id)
             if self._session.id != id:
                 return ExternalLockReport(self._session.id)  # A session must be in the log before it holds a lock.
@@ -109,10 +109,10 @@ class LockHolder:
             self._responded_at = time.monotonic()
             return report
         except ExternalSessionEnded:
-            self._leave()
+            self._disconnect()
             return ExternalLockReport("")
         except Exception as error:  # Each library has its own exceptions. A later poll may succeed.
-            self._leave()
+            self._disconnect()
             return self._report_failure(error, id, locks)
 
     def _report_failure(self, error: Exception, id: str, locks: Mapping[JobId, ExternalLock]) -> ExternalLockReport:
@@ -127,6 +127,7 @@ class LockHolder:
             self._problem = self._explain(error)
         if self._problem != previous_problem:
             logger.warning("%s: %s", self._address.shown, self._problem)
+        # Rotate the hosts, so that the next poll tries another server.
         self._address = replace(self._address, hosts=(*self._address.hosts[1:], self._address.hosts[0]))
         return ExternalLockReport(
             id, [ExternalLockResponse(job, ExternalLockState.IN_DOUBT, self._problem, is_final) for job in locks]
@@ -166,11 +167,11 @@ class LockHolder:
         self._session = None
         return ExternalLockReport("", responses)
 
-    def _leave(self) -> None:
+    def _disconnect(self) -> None:
         session = self._session
         self._session = None
         if session is not None:
             try:
-                session.leave()
+                session.disconnect()
             except Exception as error:
                 logger.info("%s: %s", self._address.shown, type(error).__name__)

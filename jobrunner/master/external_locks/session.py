@@ -52,7 +52,7 @@ class ExternalSession(Protocol):
         """End the session, releasing all its locks."""
         ...
 
-    def leave(self) -> None:
+    def disconnect(self) -> None:
         """Close all connections. The session stays alive and can be resumed until it expires."""
         ...
 

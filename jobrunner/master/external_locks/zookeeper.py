@@ -56,7 +56,7 @@ class ZooKeeperSession:
             auth_data = [("digest", secret)]
         hosts = ",".join(f"[{host}]:{port}" if ":" in host else f"{host}:{port}" for host, port in address.hosts)
         options = address.options
-        self._node = _NODE_TEMPLATES[options.get("recipe", "kazoo")]
+        self._node_template = _NODE_TEMPLATES[options.get("recipe", "kazoo")]
         self._handler = _DisconnectingHandler()
         self._client = KazooClient(
             hosts,
@@ -74,7 +74,7 @@ class ZooKeeperSession:
         try:
             self.id = self._session_id()
         except Exception:
-            self.leave()
+            self.disconnect()
             raise
         if id and self.id != id:
             self.end()
@@ -103,7 +103,7 @@ class ZooKeeperSession:
         queue = self._queue(lock)
         own_node = self._own_node(queue, job)
         if own_node is None:
-            node = f"{lock}/{self._node.format(job)}"
+            node = f"{lock}/{self._node_template.format(job)}"
             with contextlib.suppress(NodeExistsError):  # Another client created the path concurrently.
                 self._call(
                     "create", node, f"jobrunner job {job}".encode(), ephemeral=True, sequence=True, makepath=True
@@ -114,10 +114,10 @@ class ZooKeeperSession:
             return "nobody"
         if queue[0] == own_node:
             return None
-        return self._describe(lock, queue[0])
+        return self._describe_holder(lock, queue[0])
 
     def _own_node(self, queue: list[str], job: JobId) -> str | None:
-        return next((node for node in queue if node.startswith(self._node.format(job))), None)
+        return next((node for node in queue if node.startswith(self._node_template.format(job))), None)
 
     def _queue(self, lock: str) -> list[str]:
         """Return the nodes of the holder and the waiters in queue order."""
@@ -128,7 +128,7 @@ class ZooKeeperSession:
         numbered = [(match[1], node) for node in nodes if (match := _QUEUE_NODE.search(node))]
         return [node for _, node in sorted(numbered)]
 
-    def _describe(self, lock: str, node: str) -> str:
+    def _describe_holder(self, lock: str, node: str) -> str:
         try:
             data, status = self._call("get", f"{lock}/{node}")
         except NoNodeError:
@@ -146,6 +146,6 @@ class ZooKeeperSession:
         self._client.stop()
         self._client.close()
 
-    def leave(self) -> None:
+    def disconnect(self) -> None:
         self._handler.disconnect()
         self.end()

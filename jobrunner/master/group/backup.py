@@ -18,10 +18,10 @@ from jobrunner.support.errors import CorruptData, LogTooNew, Refused
 from jobrunner.support.ids import MemberId
 
 VERSION = 1
-TOKENS_PER_SECOND = 1 << 20  # Upper bound on the rate at which a group issues tokens.
-TOKEN_MAX = 1 << 53
+TOKENS_PER_SECOND = 1 << 20  # Upper bound on the rate at which a group issues fencing tokens.
+TOKEN_MAX = 1 << 53  # Larger integers lose precision as double-precision floats.
 _MAGIC = b"JRBACKUP"
-_HEAD = struct.Struct("<8sHIQ")
+_HEADER = struct.Struct("<8sHIQ")
 _DIGEST_BYTES = 32
 
 
@@ -47,24 +47,24 @@ class Backup(msgspec.Struct, frozen=True):
 
 def encode_backup(backup: Backup) -> bytes:
     meta = msgspec.msgpack.encode(backup.about)
-    head = _HEAD.pack(_MAGIC, VERSION, len(meta), len(backup.state))
-    digest = hashlib.sha256(head + meta)
+    header = _HEADER.pack(_MAGIC, VERSION, len(meta), len(backup.state))
+    digest = hashlib.sha256(header + meta)
     digest.update(backup.state)
-    return b"".join((head, digest.digest(), meta, backup.state))
+    return b"".join((header, digest.digest(), meta, backup.state))
 
 
 def decode_backup(data: bytes, source: str) -> Backup:
     """Decode a backup file. Raises CorruptData if it is damaged, or LogTooNew if a newer version wrote it."""
-    body_start = _HEAD.size + _DIGEST_BYTES
+    body_start = _HEADER.size + _DIGEST_BYTES
     if len(data) < body_start or not data.startswith(_MAGIC):
         raise CorruptData(f"{source} is not a backup of the masters' state", path=source)
-    _, version, meta_length, length = _HEAD.unpack_from(data)
+    _, version, meta_length, length = _HEADER.unpack_from(data)
     if version > VERSION:
         raise LogTooNew(f"{source}: backup version {version}; this program knows {VERSION}", path=source)
     body = memoryview(data)[body_start:]
-    digest = hashlib.sha256(data[: _HEAD.size])
+    digest = hashlib.sha256(data[: _HEADER.size])
     digest.update(body)
-    if len(body) != meta_length + length or digest.digest() != data[_HEAD.size : body_start]:
+    if len(body) != meta_length + length or digest.digest() != data[_HEADER.size : body_start]:
         raise CorruptData(f"{source}: the backup is damaged or truncated", path=source)
     try:
         info = msgspec.msgpack.decode(body[:meta_length], type=BackupInfo)

@@ -35,14 +35,14 @@ logger = logging.getLogger(__name__)
 PATH = "/peer-status/"
 _RESPONSE_BYTES_MAX = 4096
 _POLL_S = 0.1
-_WAIT_FOR_ALL_PROBES = 4  # Probe timeouts for which a new group waits for all masters. After that, a majority suffices.
-_REMIND_S = 10.0
+_WAIT_FOR_ALL_PROBES = 4  # A new group waits this many probe timeouts for all masters, then accepts a majority.
+_WARNING_INTERVAL_S = 10.0
 
 
 class BootstrapRecord(msgspec.Struct, frozen=True):
     """The content of founding.json."""
 
-    directory: str
+    directory: str  # This directory's id.
     seen_at_bootstrap: dict[MemberId, str] = {}  # The ids of the other new directories.
 
     @classmethod
@@ -57,7 +57,6 @@ class BootstrapRecord(msgspec.Struct, frozen=True):
             raise CorruptData(f"{path} is damaged: {error}", path=str(path)) from None
 
     def write(self, directory: Path) -> None:
-        """Write the file and sync it."""
         files = RealFileSystem()
         files.make_dir(str(directory))
         write_atomically(os.path.join(directory, BOOTSTRAP_FILE), msgspec.json.encode(self) + b"\n", files=files)
@@ -106,7 +105,7 @@ class PeerStatusHandler:
     async def read_status(self, name: str) -> bytes:
         member = MemberId(name)
         term, index = self._driver.acknowledged_by(member)
-        # A joining master has no log yet.
+        # A joining master has no log yet, so it reports its directory as new.
         new_id = ""
         if self._driver.status().last_index == 0:
             new_id = self._config.member
@@ -136,12 +135,11 @@ async def wait_admission(config: MasterConfig, host: str, port: int) -> Admissio
         missing = [
             f"master {config.members[peer][0]} ({address})" for peer, address in others.items() if peer not in peers
         ]
-        waits = ""
+        waiting_clause = ""
         if missing:
-            waits = f" and waits for {', '.join(missing)}"
-        return (
-            f"master {config.master_id} is new{waits}: a new group starts once its masters have discovered each other"
-        )
+            waiting_clause = f" and waits for {', '.join(missing)}"
+        rule = "a new group starts once its masters have discovered each other"
+        return f"master {config.master_id} is new{waiting_clause}: {rule}"
 
     async def read_status(member: str) -> bytes:
         seen_id = record.seen_at_bootstrap.get(MemberId(member), "")
@@ -162,7 +160,7 @@ async def wait_admission(config: MasterConfig, host: str, port: int) -> Admissio
     http = ClusterSession(config.cluster_token, certificates_of(config.settings.cluster))
     try:
         timeout_s = config.settings.probe_timeout_s
-        began_at = reminded_at = time.monotonic()
+        began_at = warned_at = time.monotonic()
         while not stop.is_set():
             peers |= await fetch_peer_statuses(http, config.member, others, timeout_s=timeout_s)
             wait_for_all = time.monotonic() - began_at < _WAIT_FOR_ALL_PROBES * timeout_s
@@ -172,8 +170,8 @@ async def wait_admission(config: MasterConfig, host: str, port: int) -> Admissio
                 BootstrapRecord(record.directory, seen_at_bootstrap).write(config.directory)
             if admission is not Admission.WAIT:
                 return admission
-            if time.monotonic() - reminded_at >= _REMIND_S:
-                reminded_at = time.monotonic()
+            if time.monotonic() - warned_at >= _WARNING_INTERVAL_S:
+                warned_at = time.monotonic()
                 logger.warning("%s", wait_message())
             await asyncio.sleep(_POLL_S)
         return Admission.WAIT

@@ -228,10 +228,10 @@ class CorruptionCheck:
         self._member = member
         self._version = version
         self._check_s = check_s
-        self._next = START
+        self._next_cursor = START
         self._hashes: dict[int, StateHash] = {}
         self._changed = True  # An entry was applied since the current round started.
-        self._due = 0.0
+        self._next_check_at = 0.0
         self._inconclusive = False  # In this round, a master did not respond or there was no majority.
         self._recheck_at = 0.0
         self._backoff = Backoff(first_s=check_s, max_s=BACKOFF_FACTOR_MAX * check_s)
@@ -256,7 +256,7 @@ class CorruptionCheck:
         start = StateCursor(command.source, command.row)
         if start == START:
             self._changed = False
-        data, self._next = encode_part(state, start, command.rows)
+        data, self._next_cursor = encode_part(state, start, command.rows)
         self.newest = StateHash(index, self._version, hashlib.sha1(data, usedforsecurity=False).hexdigest())
         self._hashes[index] = self.newest
         while len(self._hashes) > HASHES_KEPT_MAX:
@@ -275,7 +275,7 @@ class CorruptionCheck:
         self._inconclusive = True
 
     def may_be_due(self, now: float) -> bool:
-        return bool(self._check_s) and now >= self._due
+        return bool(self._check_s) and now >= self._next_check_at
 
     def due(self, state: MasterState, now: float) -> HashState | None:
         """Return the command to propose if a part is due. The leader calls this on every tick.
@@ -284,10 +284,10 @@ class CorruptionCheck:
         """
         if not self.may_be_due(now):
             return None
-        if self._next == START and not self._try_start_round(now):
+        if self._next_cursor == START and not self._try_start_round(now):
             return None
-        self._due = now + self._check_s
-        return HashState(self._next.source, self._next.row, PART_ROWS)
+        self._next_check_at = now + self._check_s
+        return HashState(self._next_cursor.source, self._next_cursor.row, PART_ROWS)
 
     def _try_start_round(self, now: float) -> bool:
         if self._changed:

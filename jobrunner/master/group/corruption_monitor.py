@@ -47,11 +47,11 @@ class CorruptionMonitor:
         self._members = members
         self._propose = propose
         self._fetch = fetch
-        self._running: asyncio.Task[None] | None = None
+        self._check_task: asyncio.Task[None] | None = None
         self._undecided = False
 
     def applied(self, index: int, command: AnyCommand, state: MasterState) -> None:
-        """Raises CorruptData if this master must stop."""
+        """Process an applied entry. Raises CorruptData if this master must stop."""
         # The failpoint corrupts the first part of the state, so trigger it just before that part is hashed.
         if isinstance(command, HashState) and not command.source and not command.row:
             _inject_corruption(state)
@@ -69,18 +69,18 @@ class CorruptionMonitor:
         return msgspec.json.encode(state_hash)
 
     def tick(self, state: MasterState, now: float) -> None:
-        if self._running is not None or not self._check.may_be_due(now) or len(list(self._members())) < 2:
+        if self._check_task is not None or not self._check.may_be_due(now) or len(list(self._members())) < 2:
             return
         command = self._check.due(state, now)
         if command is not None:
-            self._running = asyncio.get_running_loop().create_task(self._run_part(command))
+            self._check_task = asyncio.get_running_loop().create_task(self._check_part(command))
 
     async def stop(self) -> None:
-        if self._running is not None:
-            self._running.cancel()
-            await asyncio.gather(self._running, return_exceptions=True)
+        if self._check_task is not None:
+            self._check_task.cancel()
+            await asyncio.gather(self._check_task, return_exceptions=True)
 
-    async def _run_part(self, command: HashState) -> None:
+    async def _check_part(self, command: HashState) -> None:
         try:
             await self._propose(command)
             own_hash = self._check.newest
@@ -90,7 +90,7 @@ class CorruptionMonitor:
             self._check.mark_inconclusive()
             logger.info("comparing the masters' states: %s", error)
         finally:
-            self._running = None
+            self._check_task = None
 
     async def _compare(self, own_hash: StateHash) -> None:
         index = own_hash.index

@@ -52,8 +52,8 @@ def group_changes(before: MasterList, after: MasterList) -> list[RecordEvent]:
 class GroupMembership:
     """Handles membership changes.
 
-    `leading` raises NotLeader on a non-leader. `addresses` returns the peers' addresses. `on_fatal` exits the process.
-    `info_of` asks a member for its status.
+    `require_leader` raises NotLeader on a non-leader. `addresses` returns the peers' addresses. `on_fatal` exits the
+    process. `info_of` asks a member for its status.
     """
 
     def __init__(
@@ -61,29 +61,29 @@ class GroupMembership:
         config: MasterConfig,
         driver: Driver,
         *,
-        leading: Callable[[], object],
+        require_leader: Callable[[], object],
         addresses: Callable[[], list[str]],
         info_of: Callable[[MemberId], Awaitable[MasterInfo]],
         on_fatal: Callable[[BaseException], None],
     ) -> None:
         self._config = config
         self._driver = driver
-        self._leading = leading
+        self._require_leader = require_leader
         self._addresses = addresses
         self._info_of = info_of
         self._on_fatal = on_fatal
-        self._replacing: asyncio.Task[None] | None = None
-        self._watching: asyncio.Task[None] | None = None
+        self._replacement_task: asyncio.Task[None] | None = None
+        self._task: asyncio.Task[None] | None = None
         self._checked_at = 0.0
         self._group: MasterList | None = None  # The membership at this leader's last check.
-        self._led_since: float | None = None
+        self._leader_since: float | None = None
 
     def start(self, *, fresh: bool) -> None:
         """Start the background task. With `fresh`, this master has an empty directory and joins the group."""
-        self._watching = asyncio.get_running_loop().create_task(self._join() if fresh else self._watch_for_removal())
+        self._task = asyncio.get_running_loop().create_task(self._join() if fresh else self._watch_for_removal())
 
     async def stop(self) -> None:
-        tasks = [task for task in (self._replacing, self._watching) if task is not None]
+        tasks = [task for task in (self._replacement_task, self._task) if task is not None]
         for task in tasks:
             task.cancel()
         await asyncio.gather(*tasks, return_exceptions=True)
@@ -101,13 +101,13 @@ class GroupMembership:
         return await self.masters()
 
     async def masters(self) -> MasterList:
-        self._leading()
+        self._require_leader()
         await self._driver.read_barrier()
         return master_list(self._driver.status().members)
 
     async def add(self, request: AddMaster) -> MasterList:
         """Add a learner. Raises Refused if its id already has a learner or its address belongs to another master."""
-        self._leading()
+        self._require_leader()
         members = self._driver.status().members
         for other in (*members.voters, *members.learners):
             if other.id == request.member:
@@ -126,7 +126,7 @@ class GroupMembership:
 
     async def promote(self, member: MemberId) -> MasterList:
         """Promote a learner to voter. Raises Unavailable until it has the log and the large blobs."""
-        self._leading()
+        self._require_leader()
         if self._is_voter(member):
             return await self.masters()
         if any(follower.member == member and not follower.caught_up for follower in self._driver.status().followers):
@@ -144,7 +144,7 @@ class GroupMembership:
             raise
 
     async def remove(self, member: MemberId) -> MasterList:
-        self._leading()
+        self._require_leader()
         if not self._is_member(member):
             return await self.masters()
         await self._check_copies_remain(member)
@@ -185,7 +185,7 @@ class GroupMembership:
 
     def _responsive(self, status: ConsensusStatus, *, within_ms: float) -> set[MemberId]:
         """Return this leader and the members that it has heard from in the last `within_ms`."""
-        heard = (peer for peer in status.followers if peer.responded_ms is not None and peer.responded_ms < within_ms)
+        heard = (peer for peer in status.followers if peer.silent_ms is not None and peer.silent_ms < within_ms)
         return {self._config.member, *(peer.member for peer in heard)}
 
     async def _check_quorum(self, change: Callable[[set[MemberId]], set[MemberId]], member: MemberId) -> None:
@@ -206,8 +206,8 @@ class GroupMembership:
             status = self._driver.status()
             waited_ms = (loop.time() - began_at) * 1000
             voters = change({voter.id for voter in status.members.voters})
-            late_ms = 2 * section.heartbeat_ms  # Allows for in-flight messages and the driver's coarse clock.
-            responsive = len(voters & self._responsive(status, within_ms=waited_ms - late_ms))
+            margin_ms = 2 * section.heartbeat_ms  # Allows for in-flight messages and the driver's coarse clock.
+            responsive = len(voters & self._responsive(status, within_ms=waited_ms - margin_ms))
             may_be_up = member in self._responsive(status, within_ms=section.election_ms)
             needed = voters_needed_for_change(
                 len(status.members.voters),
@@ -217,7 +217,7 @@ class GroupMembership:
             )
             if responsive >= needed:
                 return
-        self._leading()
+        self._require_leader()
         raise QuorumAtRisk(
             f"of the {len(voters)} voters after this change, {responsive} can be reached, but {needed} are needed",
             member=member,
@@ -235,7 +235,7 @@ class GroupMembership:
         loop = asyncio.get_running_loop()
         deadline = loop.time() + section.election_ms / 1000  # A new leader has not heard from its followers yet.
         while True:
-            self._leading()
+            self._require_leader()
             status = self._driver.status()
             voters = {voter.id for voter in status.members.voters}
             responsive = len(voters & self._responsive(status, within_ms=section.election_ms))
@@ -254,8 +254,8 @@ class GroupMembership:
         The leader calls this on every tick. Return the membership changes since the last call, for the cluster event
         log.
         """
-        if self._led_since is None:
-            self._led_since = now
+        if self._leader_since is None:
+            self._leader_since = now
         if now - self._checked_at < _CHECK_S:
             return []
         self._checked_at = now
@@ -269,15 +269,15 @@ class GroupMembership:
         return []
 
     def _replace_lost(self, now: float) -> None:
-        if self._replacing is not None:
+        if self._replacement_task is not None:
             return
-        assert self._led_since is not None
-        lost = replaceable(self._driver, self._config.settings.raft, led_s=now - self._led_since)
+        assert self._leader_since is not None
+        lost = find_replacement(self._driver, self._config.settings.raft, led_s=now - self._leader_since)
         if lost is not None:
-            self._replacing = asyncio.get_running_loop().create_task(self._replace(*lost))
+            self._replacement_task = asyncio.get_running_loop().create_task(self._replace(*lost))
 
     def on_leadership_lost(self) -> None:
-        self._led_since = self._group = None
+        self._leader_since = self._group = None
 
     async def _replace(self, old: Member, new: Member) -> None:
         try:
@@ -287,7 +287,7 @@ class GroupMembership:
         except JobrunnerError as error:
             logger.info("master %d is not replaced yet: %s", old.master_id, error)
         finally:
-            self._replacing = None
+            self._replacement_task = None
 
     # --- joining, and detecting removal ------------------------------------------------------------------------------
 
@@ -308,7 +308,7 @@ class GroupMembership:
                         await peers.call(PromoteMaster(config.member))
                         return
                     if predecessors[0].member != config.member:
-                        when = when_replaced(predecessors[0], config)
+                        when = describe_replacement_time(predecessors[0], config)
                         logger.warning("will replace member %s %s", predecessors[0].member, when)
                     return
                 except Unavailable as error:
@@ -363,11 +363,11 @@ class GroupMembership:
         )
 
 
-def replaceable(driver: Driver, section: RaftSection, *, led_s: float) -> tuple[Member, Member] | None:
+def find_replacement(driver: Driver, section: RaftSection, *, led_s: float) -> tuple[Member, Member] | None:
     """Find a lost voter and a member with the same master id that can replace it.
 
     A voter is lost after being unreachable for `raft.replace_after_ms`, or for the longest election timeout if the
-    other member listens at its address.
+    other member listens at its address. `led_s` is how long this master has been the leader.
     """
     after_s = section.replace_after_ms / 1000 or math.inf
     unresponsive_s = 2 * section.election_ms / 1000
@@ -377,22 +377,22 @@ def replaceable(driver: Driver, section: RaftSection, *, led_s: float) -> tuple[
         old_status = followers.get(old.id)
         if old_status is None:
             continue
-        silent_s = led_s if old_status.responded_ms is None else old_status.responded_ms / 1000
+        silent_s = led_s if old_status.silent_ms is None else old_status.silent_ms / 1000
         for new in (*status.members.learners, *status.members.voters):
             if new.master_id == old.master_id and new.id != old.id and new.id in followers:
                 if new.address == old.address:
                     timeout_s = min(after_s, unresponsive_s)
                 else:
                     timeout_s = after_s
-                responded_ms = followers[new.id].responded_ms
-                is_responsive = responded_ms is not None and responded_ms / 1000 < timeout_s
+                silent_ms = followers[new.id].silent_ms
+                is_responsive = silent_ms is not None and silent_ms / 1000 < timeout_s
                 if silent_s >= timeout_s and is_responsive and followers[new.id].caught_up:
                     return old, new
     return None
 
 
-def when_replaced(lost: MasterMember, config: MasterConfig) -> str:
-    """Describe when the master of `config` will replace the voter `lost`, following the rule in `replaceable`."""
+def describe_replacement_time(lost: MasterMember, config: MasterConfig) -> str:
+    """Describe when the master of `config` will replace the voter `lost`, following the rule in `find_replacement`."""
     after_ms = config.settings.raft.replace_after_ms
     if lost.address == config.address:
         return "when it has caught up"

@@ -1,8 +1,8 @@
 """The roster of other masters: their addresses, connections and status.
 
 Membership comes from the log. A joining master has no log yet and uses its configuration. An unknown master that
-connects also gets a link: it may have been added by entries that have not arrived yet, and may be the leader or able to
-supply them.
+connects also gets a link: it may have been added by entries that have not arrived yet, and it may be the leader or
+another master that can supply those entries.
 """
 
 import asyncio
@@ -66,7 +66,6 @@ class Roster:
         self._probes: dict[MemberId, asyncio.Task[MasterInfo]] = {}  # Status requests in flight.
 
     def on_members(self, members: MemberList) -> None:
-        """Adopt the membership from the log."""
         if members.voters:
             self.peers = {peer.id: PeerAddress(peer.master_id, peer.address) for peer in members.reachable}
             self._leaving = {peer.id for peer in members.leaving}
@@ -86,9 +85,9 @@ class Roster:
     def opened(self, peer: Peer) -> None:
         """Record an incoming connection from another master."""
         member = MemberId(peer.identity)
-        if peer.reached_at:
+        if peer.listen_address:
             _, count = self._unknown_peers.get(member, ("", 0))
-            self._unknown_peers[member] = (peer.reached_at, count + 1)
+            self._unknown_peers[member] = (peer.listen_address, count + 1)
             self.link()
 
     def closed(self, peer: Peer) -> None:
@@ -112,7 +111,6 @@ class Roster:
         return self._config.address
 
     def address_of(self, member: MemberId | None) -> str:
-        """Return the address of a member, or "" if it is not known."""
         if member is None:
             return ""
         peer = self.peers.get(member)

@@ -16,29 +16,29 @@ from jobrunner.master.state.model import MasterState
 from jobrunner.support.backoff import Backoff
 from jobrunner.support.ids import JobId, SessionId
 
-_SCAN_S = 0.1  # Interval between scans of all jobs.
-_RECHECK = Backoff(first_s=1.0, max_s=60.0)
-_WAITED_SHARE = 0.25  # A stranded job's recheck interval, as a fraction of the time it has waited.
+_SCAN_INTERVAL_S = 0.1
+_RECHECK_BACKOFF = Backoff(first_s=1.0, max_s=60.0)
+_RECHECK_FRACTION = 0.25  # A stranded job's recheck interval, as a fraction of the time it has waited.
 
 
 class _Timer(msgspec.Struct):
     checked_at: float
-    stranded_at: float | None = None
+    stranded_at: float | None = None  # Since when the job has had a task that no live worker can run.
     unreachable: set[SessionId] = set()  # Workers already reported to `health`.
 
 
-class AccessWatch:
+class AccessMonitor:
     def __init__(self, capacity: WorkerCapacity, health: WorkerHealth) -> None:
         self._capacity = capacity
         self._health = health
         self._timers: dict[JobId, _Timer] = {}
-        self._scan_at = 0.0
+        self._next_scan_at = 0.0
 
     def proposals(self, state: MasterState, now: float) -> Iterator[tuple[str, AnyCommand]]:
         """Yield the commands that are due, each with a deduplication key."""
-        if now < self._scan_at:
+        if now < self._next_scan_at:
             return
-        self._scan_at = now + _SCAN_S
+        self._next_scan_at = now + _SCAN_INTERVAL_S
         jobs = [job for job in state.active.values() if job.exclusions.has_any]
         self._timers = {job.submit.job: self._timers.get(job.submit.job) or _Timer(now) for job in jobs}
         for job in jobs:
@@ -52,7 +52,7 @@ class AccessWatch:
         for id in job.exclusions.unreachable:
             if id not in timer.unreachable:
                 timer.unreachable.add(id)
-                self._health.unreachable(id, access.unreachable_row(job, id).reason, now)
+                self._health.record_unreachable(id, access.unreachable_row(job, id).reason, now)
         if self._health.avoids_any:
             for stage, needed in access.open_requirements(job):
                 if not any(id in self._capacity.slots_of for id in access.eligible_workers(state, job, stage, needed)):
@@ -65,15 +65,15 @@ def _next_command(state: MasterState, job: JobRecord, timer: _Timer, now: float)
     should_recheck = any(not worker.may_retry for worker in denied.values())
     if needed is None:
         timer.stranded_at = None
-        pause_s = _RECHECK.max_s
+        pause_s = _RECHECK_BACKOFF.max_s
     else:
         if timer.stranded_at is None:
             timer.stranded_at = timer.checked_at = now
         waited_s = now - timer.stranded_at
-        pause_s = min(_RECHECK.max_s, max(_RECHECK.first_s, waited_s * _WAITED_SHARE))
+        pause_s = min(_RECHECK_BACKOFF.max_s, max(_RECHECK_BACKOFF.first_s, waited_s * _RECHECK_FRACTION))
         if access.has_network_retries(job, needed):
             should_recheck = True
-            pause_s = _RECHECK.pause_s(job.exclusions.network_retries)
+            pause_s = _RECHECK_BACKOFF.pause_s(job.exclusions.network_retries)
         elif waited_s * 1000 >= access.stranded_timeout_ms(state, job, needed):
             # Let running rechecks finish, but start no more. On a hung mount they would overlap forever.
             if _is_retrying(job):

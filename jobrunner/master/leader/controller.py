@@ -11,13 +11,13 @@ from itertools import chain, islice
 import msgspec
 
 from jobrunner.master.apply.lost_output import holders_of, movable_outputs
-from jobrunner.master.leader.access_watch import AccessWatch
+from jobrunner.master.leader.access_watch import AccessMonitor
 from jobrunner.master.leader.leases import Leases, LockTimers, heartbeat_ms_of
 from jobrunner.master.leader.rate_limits import RateLimits
 from jobrunner.master.leader.reconciler import NOT_HELD, Drops, WorkerReconciler
 from jobrunner.master.locks.limits import LockLimits
 from jobrunner.master.scheduling.capacity import WorkerCapacity
-from jobrunner.master.scheduling.fair_share import JobWatch, SharingRules, UsageHistory
+from jobrunner.master.scheduling.fair_share import PendingWork, SharingRules, UsageHistory
 from jobrunner.master.scheduling.lending import SlotLending
 from jobrunner.master.scheduling.locality import InputLocator
 from jobrunner.master.scheduling.scheduler import FailureTracker, Placer
@@ -28,7 +28,7 @@ from jobrunner.master.state.jobs import JobRecord
 from jobrunner.master.state.model import AssignmentIndex, MasterState
 from jobrunner.master.state.tasks import COMMIT_KINDS, StageRecord
 from jobrunner.protocol.cluster import ScaleWorkers
-from jobrunner.protocol.values import CHARGED, EndCause, WorkerLoad
+from jobrunner.protocol.values import COUNTS_AS_FAILURE, EndCause, WorkerLoad
 from jobrunner.protocol.worker import (
     AttemptFailure,
     CommitTaskResult,
@@ -43,12 +43,12 @@ from jobrunner.support.settings.structs import NotificationEvent, Settings
 from jobrunner.support.system.clock import update_median
 
 LONG_MS = 50.0  # Longer attempts are not prefetched, because another worker may have a free slot sooner.
-PREFETCH_MS = 200.0  # Amount of work to prefetch. It must last until reports are batched and applied.
+PREFETCH_MS = 200.0  # Amount of work to prefetch. It must keep a slot busy until the leader assigns more.
 ORPHAN_BLOB_S = 600.0  # An unreferenced blob is dropped if no client has queried it for this long.
-_BLOBS_S = 1.0  # Interval between scans for orphaned blobs.
-_HAND_OVER_S = 0.25  # Interval between scans for map output on draining workers.
+_BLOB_SCAN_INTERVAL_S = 1.0  # Interval between scans for orphaned blobs.
+_HANDOVER_INTERVAL_S = 0.25  # Interval between scans for map output on draining workers.
 LOST_WORKERS_KEPT_MAX = 100  # Maximum number of lost workers in `cluster status`.
-FORGET_MAX = 1_000  # Jobs per command. Lowering jobs_kept_max can leave tens of thousands to drop.
+FORGOTTEN_JOBS_MAX = 1_000  # Jobs per command. Lowering jobs_kept_max can leave tens of thousands to drop.
 GAP_S = 0.5  # A longer gap between ticks means this process was paused or starved. Leases are extended by the gap.
 
 
@@ -87,11 +87,11 @@ class Controller:
 
     A tick must not scan every worker, so the controller caches what it needs:
 
-        cache         content                                   invalidated by          updated by
-        workers       attempts on each live worker              a heartbeat             on_heartbeat
-        _with_queue   workers with attempts queued for a slot   a heartbeat             on_heartbeat
-        _capacity     load of each schedulable worker           attempt start or end    _update_capacity
-        _job_watch    pending work of each job                  a log entry             _job_watch.update
+        cache                content                                   invalidated by          updated by
+        workers              attempts on each live worker              a heartbeat             on_heartbeat
+        _workers_with_queue  workers with attempts queued for a slot   a heartbeat             on_heartbeat
+        _capacity            load of each schedulable worker           attempt start or end    _update_capacity
+        _pending_work        pending work of each job                  a log entry             _pending_work.update
 
     `_reconcile` visits only the workers in `_changed` and `state.assigned.changed`. A session starting or ending
     invalidates all of these caches, and `_track_sessions` refreshes them.
@@ -107,25 +107,25 @@ class Controller:
         self.workers: dict[SessionId, WorkerReconciler] = {}
         self._limits = limits
         self._ticked_at = now
-        self._proposed: set[str] = set()  # Keys of pending proposals.
+        self._pending_keys: set[str] = set()  # Keys of pending proposals.
         self._is_election_recorded = False  # This master's election has been proposed for the cluster event log.
-        self._sessions_seen: tuple[AssignmentIndex, int] | None = None
+        self._sessions_seen: tuple[AssignmentIndex, int] | None = None  # The index and its `sessions_version`.
         self._changed: dict[SessionId, None] = {}
         self._capacity = WorkerCapacity()
-        self._job_watch = JobWatch()
+        self._pending_work = PendingWork()
         self._usage = UsageHistory(limits.sharing, now)
-        self._with_queue: dict[SessionId, None] = {}
-        self._run_ms: dict[tuple[JobId, StageName], float] = {}  # Median run time of the attempts of each stage.
-        self._ran_s: dict[JobId, float] = {}  # Run time that was reported since the last tick.
+        self._workers_with_queue: dict[SessionId, None] = {}
+        self._median_run_ms: dict[tuple[JobId, StageName], float] = {}  # Of each stage's attempts.
+        self._reported_run_s: dict[JobId, float] = {}  # Since the last tick.
         self._failures = FailureTracker()
         self._locator = InputLocator()
         self._stragglers = StragglerFinder(limits.slow_ms_min)
         self._lending = SlotLending(self._capacity, self._failures)
         self.health = WorkerHealth(limits.settings.worker.avoid_ms / 1000)
-        self._access = AccessWatch(self._capacity, self.health)
+        self._access = AccessMonitor(self._capacity, self.health)
         self.loads: dict[SessionId, WorkerLoad] = {}  # The latest host load reported by each worker.
         self.scaling = ScaleWorkers(slots=[], planned_slots=0, shortages=[])  # The autoscaler's latest request.
-        self._blob_seen: dict[Hash, float] = {}  # When each unreferenced blob was first seen or last queried.
+        self._blob_seen_at: dict[Hash, float] = {}  # When each unreferenced blob was first seen or last queried.
         self._blobs_due = self._hand_over_due = now
 
     # --- inputs -------------------------------------------------------------------------------------------------------
@@ -137,40 +137,40 @@ class Controller:
         self._stragglers.on_heartbeat(heartbeat.session, heartbeat.held)
         if heartbeat.load is not None:
             self.loads[heartbeat.session] = heartbeat.load
-        if worker.waited:
-            self._with_queue[heartbeat.session] = None
+        if worker.queued_heartbeats:
+            self._workers_with_queue[heartbeat.session] = None
         else:
-            self._with_queue.pop(heartbeat.session, None)
+            self._workers_with_queue.pop(heartbeat.session, None)
         self._changed[heartbeat.session] = None
 
-    def reported(self, session: SessionId, items: list[Ended], run_us: int, now: float) -> None:
+    def on_report(self, session: SessionId, items: list[Ended], run_us: int, now: float) -> None:
         """Process an acknowledged report. `run_us` is the total run time of its attempts, excluding commit tasks."""
         worker = self.workers.get(session)
         if worker is not None:
-            worker.reported(items)
+            worker.on_report(items)
         tasks = [item for item in items if not isinstance(item, CommitTaskResult)]
         if tasks:
             last = tasks[-1].attempt
             key = (last.job, last.stage)
             mean_ms = run_us / 1000 / len(tasks)
-            self._ran_s[last.job] = self._ran_s.get(last.job, 0.0) + run_us / 1e6
+            self._reported_run_s[last.job] = self._reported_run_s.get(last.job, 0.0) + run_us / 1e6
             if not any(isinstance(item, AttemptFailure) for item in tasks):
-                median_ms = self._run_ms.get(key, mean_ms)
-                self._run_ms[key] = update_median(median_ms, mean_ms)
+                median_ms = self._median_run_ms.get(key, mean_ms)
+                self._median_run_ms[key] = update_median(median_ms, mean_ms)
                 if not any(isinstance(item, MapResult | OutputResult) and item.notes.is_reused for item in tasks):
                     # Skip reused results: they are so fast that every task that runs would look like a straggler.
-                    self._stragglers.record(*key, mean_ms)
+                    self._stragglers.record_run_time(*key, mean_ms)
                 if max(mean_ms, median_ms) > LONG_MS:  # Shorter run times may be dominated by CPU contention.
-                    self.health.finished(session, mean_ms / max(median_ms, 1.0), now)
+                    self.health.record_success(session, mean_ms / max(median_ms, 1.0), now)
         for item in items:
             if isinstance(item, AttemptFailure):
-                if item.cause in CHARGED and not item.denials:
+                if item.cause in COUNTS_AS_FAILURE and not item.denials:
                     self._failures.add(session, item.attempt, now)
                 continue
             task = item.attempt
             failed_workers = self._failures.of(task.job, task.stage, task.partition)
             for other in sorted(failed_workers - {session}):
-                self.health.failed(other, str(task.task), now)
+                self.health.record_failure(other, str(task.task), now)
 
     def is_link_broken(self, state: MasterState, reader: AttemptId, lost: list[AttemptId]) -> bool:
         """Process a report of unreachable outputs. Return whether it indicates a network fault.
@@ -193,12 +193,12 @@ class Controller:
     def touch_blobs(self, hashes: list[Hash], now: float) -> None:
         """Postpone the expiry of these blobs, because a client has queried them and will rely on them."""
         for hash in hashes:
-            if hash in self._blob_seen:
-                self._blob_seen[hash] = now
+            if hash in self._blob_seen_at:
+                self._blob_seen_at[hash] = now
 
     def proposal_completed(self, key: str) -> None:
         """Mark a proposal as applied or failed, which allows a new one with the same key."""
-        self._proposed.discard(key)
+        self._pending_keys.discard(key)
 
     # --- outputs ------------------------------------------------------------------------------------------------------
 
@@ -209,17 +209,17 @@ class Controller:
         self._track_sessions(state, now)
         self._changed |= self.health.changes(now)
         drops: Drops = {}
-        instructs = self._reconcile(state, drops, now)
+        instructions = self._reconcile(state, drops, now)
         lost = self.leases.lost(now)
         for id, _ in lost:  # Stop scheduling on them while EndSession is pending.
             self._capacity.remove(id)
         proposals = [Proposal(f"end {id}", commands.EndSession(id, reason)) for id, reason in lost]
         proposals += self._revoke(state, drops)
-        is_moving = NOT_HELD in drops or _drop_key(EndCause.UNSTARTED) in self._proposed
+        is_moving = NOT_HELD in drops or _drop_key(EndCause.UNSTARTED) in self._pending_keys
         proposals += self._proposals(state, now, is_moving=is_moving)
-        proposals = [proposal for proposal in proposals if proposal.key not in self._proposed]
-        self._proposed.update(proposal.key for proposal in proposals)
-        return proposals, instructs
+        proposals = [proposal for proposal in proposals if proposal.key not in self._pending_keys]
+        self._pending_keys.update(proposal.key for proposal in proposals)
+        return proposals, instructions
 
     def _extend_deadlines_after_pause(self, now: float) -> None:
         """Extend all deadlines by the time for which this process was paused.
@@ -229,8 +229,8 @@ class Controller:
         gap = now - self._ticked_at
         self._ticked_at = now
         if gap > self._limits.gap_s:
-            self.leases.add_gap(gap)
-            self.lock_timers.add_gap(gap)
+            self.leases.extend_all(gap)
+            self.lock_timers.extend_all(gap)
 
     def _track_sessions(self, state: MasterState, now: float) -> None:
         """Add new sessions to the per-worker caches and drop ended ones."""
@@ -249,7 +249,7 @@ class Controller:
         self._lending.retain_workers(live)
         self.health.retain_workers(live)
         self.loads = {id: load for id, load in self.loads.items() if id in live}
-        for cache in (self._with_queue, self._changed):
+        for cache in (self._workers_with_queue, self._changed):
             for id in [id for id in cache if id not in live]:
                 cache.pop(id)
         for id in [id for id in self._capacity.slots_of if id not in live]:
@@ -259,26 +259,26 @@ class Controller:
         """Reconcile the workers that have changed, and refresh their cache entries."""
         changed = self._changed | state.assigned.changed
         state.assigned.changed.clear()
-        due = list(islice(changed, self._limits.reconciled_max))
-        self._changed = dict.fromkeys(islice(changed, len(due), None))
+        batch = list(islice(changed, self._limits.reconciled_max))
+        self._changed = dict.fromkeys(islice(changed, len(batch), None))
         self.has_backlog = bool(self._changed)
-        instructs = []
-        for id in due:
+        instructions = []
+        for id in batch:
             worker = self.workers.get(id)
             if worker is None or not worker.has_sent_heartbeat:
                 continue
-            worker.drops(state, id, drops)
+            worker.collect_drops(state, id, drops)
             instruct = worker.instruct(state, id, self.epoch, self._limits.instructions_max)
             if instruct is not None:
-                instructs.append(instruct)
+                instructions.append(instruct)
                 if len(instruct.items) == self._limits.instructions_max:
                     self._changed[id] = None
             for attempt in self._stragglers.overtaken(state, id):
-                self.health.overtaken(id, str(attempt.task), now)
+                self.health.record_overtaken(id, str(attempt.task), now)
             self._stragglers.find_stragglers(state, id, self.health.slowdown(id))
             self._update_capacity(state, id)
             self._lending.update(state, id, worker.waiting)
-        return instructs
+        return instructions
 
     def _update_capacity(self, state: MasterState, id: SessionId) -> None:
         """Update a worker's load, or stop scheduling on a worker that is draining, avoided or without slots."""
@@ -287,33 +287,33 @@ class Controller:
         if state.sessions.is_draining(session) or is_avoided or not session.slots:
             self._capacity.remove(id)
         else:
-            self._capacity.update(id, session.slots, state.assigned.tasks[id])
+            self._capacity.update(id, session.slots, state.assigned.load[id])
 
     def _revoke(self, state: MasterState, drops: Drops) -> Iterator[Proposal]:
         for (cause, reason), tokens in drops.items():
             key = _drop_key(cause)
-            if key in self._proposed:  # `tick` will skip this proposal, so revisit these workers in the next tick.
+            if key in self._pending_keys:  # `tick` will skip this proposal, so revisit these workers in the next tick.
                 self._changed |= {state.assigned.by_token[token].session: None for token in tokens}
             yield Proposal(key, commands.DropAttempts(tokens, cause, reason))
 
     def _proposals(self, state: MasterState, now: float, *, is_moving: bool) -> Iterator[Proposal]:
-        """Yield the proposals that are due. With `is_moving`, reclaimed tasks are about to take the free slots."""
-        for id, seconds in self._ran_s.items():
+        """Yield the proposals that are due. `is_moving` means that reclaimed tasks will soon fill the free slots."""
+        for id, seconds in self._reported_run_s.items():
             if id in state.active:
                 self._usage.add_run(state.active[id].submit, seconds, now)
-        self._ran_s.clear()
-        self._job_watch.update(state)
-        for id in self._job_watch.sealed:
+        self._reported_run_s.clear()
+        self._pending_work.update(state)
+        for id in self._pending_work.ready_to_commit:
             yield Proposal(f"commit {id}", commands.CommitJob(id))
         if self._may_assign and self._capacity.slots_of:
             placer = self._placer(state, now)
             placements = placer.place_all()
             count_max = self._limits.placements_max - len(placements)
-            placements += self._lending.place(state, self._job_watch.open.values(), placements, count_max)
+            placements += self._lending.place(state, self._pending_work.open.values(), placements, count_max)
             if placements:
                 yield Proposal("assign", commands.Assign(placements))
             elif not is_moving:
-                yield from self._rebalance(state, now, placer.waiting)
+                yield from self._rebalance(state, now, placer.waiting_job)
         for key, command in chain(self.lock_timers.proposals(state.service, now), self._access.proposals(state, now)):
             yield Proposal(key, command)
         yield from self._hand_overs(state, now)
@@ -322,29 +322,29 @@ class Controller:
     @property
     def _may_assign(self) -> bool:
         """Whether the cached worker loads include all assignments, so that more tasks can be placed."""
-        return "assign" not in self._proposed and not self.has_backlog
+        return "assign" not in self._pending_keys and not self.has_backlog
 
     def _hand_overs(self, state: MasterState, now: float) -> Iterator[Proposal]:
         """Move map output off draining workers, provided that another worker can take it."""
         if not state.sessions.draining or not self._capacity.slots_of or now < self._hand_over_due:
             return
         # One handover is not enough, because attempts that are still running on a draining worker add more output.
-        self._hand_over_due = now + _HAND_OVER_S
+        self._hand_over_due = now + _HANDOVER_INTERVAL_S
         for session in filter(state.sessions.is_draining, state.sessions.live.values()):
             if any(movable_outputs(state, session.id)):
                 yield Proposal(f"hand over {session.id}", commands.HandOver(session.id))
 
     def _speculative_attempts(self, state: MasterState, now: float) -> list[commands.Placement]:
-        if not self._capacity.free or "speculate" in self._proposed:
+        if not self._capacity.free or "speculate" in self._pending_keys:
             return []
-        # A second attempt of a throttled task would only take permits from the first.
+        # A second attempt of a throttled task would only compete with the first for the job's rate limit.
         self._stragglers.ignore_jobs(state, self.rate_limits.throttled(now))
         limits = self._limits
         return self._stragglers.place(state, self._capacity, limits.sharing, self._failures, limits.placements_max)
 
     def _rebalance(self, state: MasterState, now: float, next_job: JobRecord | None) -> Iterator[Proposal]:
         """Move queued attempts, or else start speculative ones. Called when there is no task to place."""
-        if movable := self._movable(state, next_job):
+        if movable := self._movable_attempts(state, next_job):
             for token in movable:
                 session = state.assigned.by_token[token].session
                 if self.workers[session].reclaim(token):
@@ -352,12 +352,12 @@ class Controller:
         elif self._stragglers and (placements := self._speculative_attempts(state, now)):
             yield Proposal("speculate", commands.Speculate(placements))
 
-    def _movable(self, state: MasterState, next_job: JobRecord | None) -> list[Token]:
+    def _movable_attempts(self, state: MasterState, next_job: JobRecord | None) -> list[Token]:
         """Return attempts that are queued behind a long attempt, up to the number of free slots on other workers.
 
         If the next free slot belongs to `next_job`, return all such attempts, so that they do not take that slot.
         """
-        workers_with_queue = self._with_queue.keys() & state.assigned.waiting.keys()
+        workers_with_queue = self._workers_with_queue.keys() & state.assigned.queued.keys()
         if not workers_with_queue:
             return []
         if next_job:
@@ -367,9 +367,10 @@ class Controller:
         if not count_max:
             return []
         movable: list[Token] = []
-        for id in self._with_queue:
+        for id in self._workers_with_queue:
             if id in workers_with_queue:
-                movable += [token for token in self.workers[id].stuck() if self._may_move(state, token, next_job)]
+                stuck_tokens = self.workers[id].stuck_attempts()
+                movable += [token for token in stuck_tokens if self._may_move(state, token, next_job)]
         return movable[:count_max]
 
     def _may_move(self, state: MasterState, token: Token, next_job: JobRecord | None) -> bool:
@@ -388,7 +389,7 @@ class Controller:
         return Placer(
             state=state,
             capacity=self._capacity,
-            watch=self._job_watch,
+            pending_work=self._pending_work,
             usage=self._usage,
             failures=self._failures,
             locator=self._locator,
@@ -403,7 +404,7 @@ class Controller:
         Prefetching is off while tasks from a lost worker rerun, so that the masters know exactly which tasks were
         running if another worker is lost.
         """
-        median_ms = self._run_ms.get((job.submit.job, stage.spec.name), LONG_MS + 1)
+        median_ms = self._median_run_ms.get((job.submit.job, stage.spec.name), LONG_MS + 1)
         if median_ms > LONG_MS or stage.spec.name in job.losses:
             return 0
         return min(self._limits.queue_max, max(1, int(PREFETCH_MS / max(median_ms, 0.1))))
@@ -416,7 +417,7 @@ class Controller:
             yield Proposal("level", commands.RaiseLevel(self.level))
         if self._limits.sinks != state.outbox.wanted:
             yield Proposal("sinks", commands.SetSinks(self._limits.sinks))
-        excess = min(len(state.jobs) - len(state.active) - self._limits.jobs_kept_max, FORGET_MAX)
+        excess = min(len(state.jobs) - len(state.active) - self._limits.jobs_kept_max, FORGOTTEN_JOBS_MAX)
         if excess > 0:
             forgotten = (id for id, job in state.jobs.items() if job.cleaned_up and self._is_forgotten_by_workers(job))
             deletable = list(islice(forgotten, excess))
@@ -425,24 +426,25 @@ class Controller:
         lost = list(state.sessions.lost)
         if len(lost) > LOST_WORKERS_KEPT_MAX:
             yield Proposal("forget workers", commands.ForgetWorkers(lost[:-LOST_WORKERS_KEPT_MAX]))
-        if len(self._run_ms) + len(self._failures) > 4 * len(state.active) + 16:
-            self._run_ms = {key: ms for key, ms in self._run_ms.items() if key[0] in state.active}
+        # Prune the caches only once they far outgrow the active jobs, to amortize the cost of the scan.
+        if len(self._median_run_ms) + len(self._failures) > 4 * len(state.active) + 16:
+            self._median_run_ms = {key: ms for key, ms in self._median_run_ms.items() if key[0] in state.active}
             self._failures.keep_only(state.active)
             self._stragglers.keep_only(state.active)
             self._locator.keep_only(state.active)
         if len(self._usage.used) > 4 * len(state.active) + 100:
             self._usage.keep_only(state.active)
         if now >= self._blobs_due:
-            self._blobs_due = now + _BLOBS_S
+            self._blobs_due = now + _BLOB_SCAN_INTERVAL_S
             self.rate_limits.keep_only(state.active)
             yield from self._drop_blobs(state, now)
 
     def _drop_blobs(self, state: MasterState, now: float) -> Iterator[Proposal]:
         hashes = state.blobs.names()
-        if hashes or self._blob_seen:
+        if hashes or self._blob_seen_at:
             in_use = state.blobs_in_use()
-            self._blob_seen = {hash: self._blob_seen.get(hash, now) for hash in hashes if hash not in in_use}
-            expired = [hash for hash in hashes if now - self._blob_seen.get(hash, now) > ORPHAN_BLOB_S]
+            self._blob_seen_at = {hash: self._blob_seen_at.get(hash, now) for hash in hashes if hash not in in_use}
+            expired = [hash for hash in hashes if now - self._blob_seen_at.get(hash, now) > ORPHAN_BLOB_S]
             if expired:
                 yield Proposal("drop blobs", commands.DropBlobs(expired))
 

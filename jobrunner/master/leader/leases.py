@@ -48,7 +48,7 @@ class Deadlines(Generic[K]):
         if key in self.at:
             self.at[key] = now + duration_ms / 1000
 
-    def add_gap(self, seconds: float) -> None:
+    def extend_all(self, seconds: float) -> None:
         self.at = {key: at + seconds for key, at in self.at.items()}
         self._earliest += seconds
 
@@ -81,8 +81,8 @@ class Leases:
         if session in self._deadlines.at:
             self._exited[session] = reason
 
-    def add_gap(self, seconds: float) -> None:
-        self._deadlines.add_gap(seconds)
+    def extend_all(self, seconds: float) -> None:
+        self._deadlines.extend_all(seconds)
 
     def lost(self, now: float) -> list[tuple[SessionId, str]]:
         """Return the sessions to end, each with a human-readable reason."""
@@ -120,13 +120,13 @@ class LockTimers:
         """Return whether the client's expiry has been proposed. If so, its session must not be reported as alive."""
         return client in self._ending
 
-    def add_gap(self, seconds: float) -> None:
-        self._clients.add_gap(seconds)
-        self._delays.add_gap(seconds)
+    def extend_all(self, seconds: float) -> None:
+        self._clients.extend_all(seconds)
+        self._delays.extend_all(seconds)
 
     def proposals(self, service: LockService, now: float) -> Iterator[tuple[str, AnyCommand]]:
         """Yield the commands that are due, each with a deduplication key."""
-        self._follow(service, now)
+        self._sync_deadlines(service, now)
         for client in self._clients.due(now):
             self._ending.add(client)
             ttl_s = service.clients.live[client].ttl_ms / 1000
@@ -136,7 +136,7 @@ class LockTimers:
         if self._limits is not None and service.limits != self._limits:
             yield "lock limits", SetLockLimits(self._limits)
 
-    def _follow(self, service: LockService, now: float) -> None:
+    def _sync_deadlines(self, service: LockService, now: float) -> None:
         if self._version != service.clients.version:
             self._version = service.clients.version
             live = service.clients.live

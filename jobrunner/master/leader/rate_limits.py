@@ -21,7 +21,7 @@ class ThrottledPeriod(msgspec.Struct):
 
     rate: float
     since_ms: int  # Unix time.
-    until: float
+    until: float  # Monotonic time, in seconds.
 
 
 class RateLimits:
@@ -29,21 +29,22 @@ class RateLimits:
 
     def __init__(self, now: float) -> None:
         self._elected_at = now
-        self._inherited: set[JobId] | None = None
+        self._inherited_jobs: set[JobId] | None = None
         self._schedules: dict[JobId, dict[int, CallSchedule]] = {}
         self._throttled: dict[JobId, ThrottledPeriod] = {}
 
     def inherit(self, active: Iterable[JobId]) -> None:
         """Record the jobs that an earlier leader may have served. Only the first call has an effect."""
-        if self._inherited is None:
-            self._inherited = set(active)
+        if self._inherited_jobs is None:
+            self._inherited_jobs = set(active)
 
     def reserve(self, request: ReserveCalls, now: float, wall_ms: int) -> Reservation:
         schedules = self._schedules.setdefault(request.job, {})
         schedule = schedules.get(request.group)
         if schedule is None:
             schedule = schedules[request.group] = CallSchedule()
-            if self._inherited is None or request.job in self._inherited:
+            if self._inherited_jobs is None or request.job in self._inherited_jobs:
+                # The latest time at which a reservation from an earlier leader could end.
                 schedule.free_at = (
                     self._elected_at + RESERVE_TIMEOUT_S + HORIZON_S + RESERVATION_S + interval_s(request.rate)
                 )
@@ -67,7 +68,6 @@ class RateLimits:
         return {job for job in self._throttled if self.throttling(job, now)}
 
     def keep_only(self, jobs: Container[JobId]) -> None:
-        """Drop the schedules of jobs that are not in `jobs`."""
         for job in [job for job in self._schedules if job not in jobs]:
             del self._schedules[job]
             self._throttled.pop(job, None)

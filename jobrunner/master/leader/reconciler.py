@@ -51,22 +51,22 @@ STUCK_HEARTBEATS = 2  # An attempt that stays queued for this many heartbeats ma
 
 class WorkerReconciler(msgspec.Struct):
     has_sent_heartbeat: bool = False  # In this epoch. Until then, `held` is unknown.
-    sequence: int = 0
-    received: int = 0
+    sequence: int = 0  # Sequence number of the last instruction sent.
+    received: int = 0  # The sequence number that the worker last acknowledged.
     abandoned_up_to: int = 0  # Undelivered instructions up to this sequence number are replaced by new ones.
-    held: dict[Token, HeldAttempt] = msgspec.field(default_factory=dict)
+    held: dict[Token, HeldAttempt] = msgspec.field(default_factory=dict)  # The attempts listed in its last heartbeat.
     waiting: dict[Token, HeldAttempt] = msgspec.field(default_factory=dict)  # The held attempts that wait for input.
     sent: dict[Token, int] = msgspec.field(default_factory=dict)
     stopped: dict[Token, int] = msgspec.field(default_factory=dict)
     forgotten: dict[JobId, int] = msgspec.field(default_factory=dict)
     # Queued attempts that the worker is asked to give back. The sequence number is 0 until the request is sent.
     reclaimed: dict[Token, int] = msgspec.field(default_factory=dict)
-    resized: dict[int, int] = msgspec.field(default_factory=dict)  # The last slot count sent to an elastic worker.
+    resized: dict[int, int] = msgspec.field(default_factory=dict)  # The last slot count sent, with its sequence number.
     unacked_heartbeats: int = 0
     # Number of heartbeats for which each attempt has been queued.
-    waited: dict[Token, int] = msgspec.field(default_factory=dict)
+    queued_heartbeats: dict[Token, int] = msgspec.field(default_factory=dict)
     # Jobs whose paths the worker has checked, as shown by a finished task.
-    checked: dict[JobId, None] = msgspec.field(default_factory=dict)
+    checked_jobs: dict[JobId, None] = msgspec.field(default_factory=dict)
     heartbeats: int = 0
     # For each attempt, the workers that it could not reach, with their heartbeat counts when it first reported that.
     unreachable: dict[Token, dict[SessionId, int]] = msgspec.field(default_factory=dict)
@@ -84,7 +84,9 @@ class WorkerReconciler(msgspec.Struct):
         self.received = received
         self.held = {held.token: held for held in heartbeat.held}
         self.waiting = {held.token: held for held in heartbeat.held if held.waits}
-        self.waited = {held.token: self.waited.get(held.token, 0) + 1 for held in heartbeat.held if not held.running}
+        self.queued_heartbeats = {
+            held.token: self.queued_heartbeats.get(held.token, 0) + 1 for held in heartbeat.held if not held.running
+        }
         if self.unacked_heartbeats >= RESEND_HEARTBEATS:
             _drop_unacknowledged(self.sent, received)
             _drop_unacknowledged(self.stopped, received)
@@ -94,24 +96,25 @@ class WorkerReconciler(msgspec.Struct):
             self.abandoned_up_to = self.sequence
             self.unacked_heartbeats = 0
 
-    def reported(self, items: list[Ended]) -> None:
+    def on_report(self, items: list[Ended]) -> None:
         """Remove attempts whose reports were acknowledged, since the worker no longer holds them."""
         for item in items:
             self.held.pop(item.token, None)
             if isinstance(item, MapResult | OutputResult):
-                self.checked[item.attempt.job] = None
+                self.checked_jobs[item.attempt.job] = None
 
-    def stuck(self) -> list[Token]:
-        """Return the attempts that have been queued for too long."""
+    def stuck_attempts(self) -> list[Token]:
         return [
-            token for token, heartbeats in self.waited.items() if heartbeats >= STUCK_HEARTBEATS and token in self.held
+            token
+            for token, heartbeats in self.queued_heartbeats.items()
+            if heartbeats >= STUCK_HEARTBEATS and token in self.held
         ]
 
     def reclaim(self, token: Token) -> bool:
         """Ask the worker to give back a queued attempt. Return False if it has been asked before.
 
         Only the worker knows whether the attempt has started since its last heartbeat. If it has not started, the
-        worker omits it from the next heartbeat, and `drops` then revokes it.
+        worker omits it from the next heartbeat, and `collect_drops` then revokes it.
         """
         if token in self.reclaimed:
             return False
@@ -122,7 +125,7 @@ class WorkerReconciler(msgspec.Struct):
         """Return whether the worker has acknowledged the instruction to delete a job's data."""
         return job in self.forgotten and self.forgotten[job] <= self.received
 
-    def drops(self, state: MasterState, session: SessionId, drops: Drops) -> None:
+    def collect_drops(self, state: MasterState, session: SessionId, drops: Drops) -> None:
         """Add this worker's attempts that must be revoked to `drops`.
 
         These are attempts that the worker has rejected or given back, and those that must not wait for their input.
@@ -156,16 +159,16 @@ class WorkerReconciler(msgspec.Struct):
             items.append(Resize(slots))
         unsent = [running for token, running in assigned.items() if token not in self.sent and token not in self.held]
         for running in sorted(unsent, key=attrgetter("token"))[: items_max - len(items)]:
-            start = _start(state, running, is_first=running.attempt.job not in self.checked)
-            items_max -= len(start.inputs[1:])
+            start = _start_instruction(state, running, is_first=running.attempt.job not in self.checked_jobs)
+            items_max -= len(start.inputs[1:])  # Each input after the first counts as another item.
             items_max -= start.schema_bytes // _START_BYTES  # A large schema counts as several items.
             if items and len(items) >= items_max:
                 break
             items.append(start)
             self.sent[running.token] = sequence
-        reclaims = self._reclaims(assigned, sequence, max(0, items_max - len(items)))
+        reclaims = self._next_reclaims(assigned, sequence, max(0, items_max - len(items)))
         items += reclaims
-        items += self._forgets(state, session, sequence, max(0, items_max - len(items)))
+        items += self._next_forgets(state, session, sequence, max(0, items_max - len(items)))
         if not items:
             return None
         self.sequence = sequence
@@ -178,7 +181,7 @@ class WorkerReconciler(msgspec.Struct):
             wants_heartbeat=bool(reclaims),
         )
 
-    def _reclaims(self, assigned: dict[int, AssignedAttempt], sequence: int, count_max: int) -> list[Reclaim]:
+    def _next_reclaims(self, assigned: dict[int, AssignedAttempt], sequence: int, count_max: int) -> list[Reclaim]:
         if not self.reclaimed:
             return []
         _keep_only(self.reclaimed, assigned)
@@ -188,12 +191,12 @@ class WorkerReconciler(msgspec.Struct):
             self.sent.setdefault(token, sequence)  # An earlier leader may have sent its Start.
         return [Reclaim(token) for token in tokens]
 
-    def _forgets(self, state: MasterState, session: SessionId, sequence: int, count_max: int) -> list[Forget]:
+    def _next_forgets(self, state: MasterState, session: SessionId, sequence: int, count_max: int) -> list[Forget]:
         forgettable = state.assigned.forgettable.get(session, {})
         if self.forgotten.keys() == forgettable.keys():  # Fast path for the common case.
             return []
         _keep_only(self.forgotten, forgettable)
-        self.checked = dict.fromkeys(filterfalse(forgettable.__contains__, self.checked))
+        self.checked_jobs = dict.fromkeys(filterfalse(forgettable.__contains__, self.checked_jobs))
         jobs = list(islice(filterfalse(self.forgotten.__contains__, forgettable), count_max))
         self.forgotten |= dict.fromkeys(jobs, sequence)
         return [Forget(job, _is_resumable(state.jobs.get(job))) for job in jobs]
@@ -212,7 +215,7 @@ def _must_not_wait(state: MasterState, running: AssignedAttempt) -> bool:
     return job.input_lost(stage, running.attempt.partition)
 
 
-def _start(state: MasterState, running: AssignedAttempt, *, is_first: bool) -> Start:
+def _start_instruction(state: MasterState, running: AssignedAttempt, *, is_first: bool) -> Start:
     job, stage = state.records_of(running.attempt)
     inputs = tuple(
         EdgeInput(edge.source.spec.name, edge.source.version, edge.share, edge.kind == EdgeKind.BROADCAST)

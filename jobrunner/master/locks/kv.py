@@ -17,9 +17,9 @@ from jobrunner.support.errors import Compacted, Refused
 from jobrunner.support.ids import ClientId
 
 CHANGE_BYTES = 64  # Overhead of a retained change, excluding its key and value.
-_REVISION_LIMIT = 1 << 40  # Greater than any revision. See `_start_within`.
+_REVISION_LIMIT = 1 << 40  # Greater than any revision. See `_encode_cursor`.
 
-Staged = dict[str, lock_protocol.KeyValue | None]
+StagedChanges = dict[str, lock_protocol.KeyValue | None]
 
 
 class KvStore:
@@ -31,7 +31,7 @@ class KvStore:
         self.history: deque[lock_protocol.KeyChange] = deque()
         self.history_bytes = 0
         self.compacted = 0  # Changes up to this revision have been discarded.
-        self._sorted: list[str] | None = None
+        self._sorted_keys: list[str] | None = None
 
     def transact(
         self, client: ClientId, request: lock_protocol.Transact, limits: LockLimits
@@ -39,10 +39,10 @@ class KvStore:
         """Apply a transaction atomically. Raises Refused, leaving the store unchanged."""
         if len(request.compares) + len(request.then) + len(request.otherwise) > limits.steps_max:
             raise Refused(f"a transaction may have at most {limits.steps_max} steps")
-        succeeded = all(self._holds(compare) for compare in request.compares)
-        staged: Staged = {}
+        succeeded = all(self._is_satisfied(compare) for compare in request.compares)
+        staged: StagedChanges = {}
         steps = request.then if succeeded else request.otherwise
-        results = [self._step(client, step, staged, limits) for step in steps]
+        results = [self._stage_step(client, step, staged, limits) for step in steps]
         self._check_capacity(staged, limits)
         self._commit(staged, limits)
         return lock_protocol.TransactionResult(self.revision, succeeded, results)
@@ -51,7 +51,7 @@ class KvStore:
         """Delete the ephemeral keys of a client, in one revision."""
         self._commit(dict.fromkeys(self.of_client.get(client, {})), limits)
 
-    def _holds(self, compare: lock_protocol.Compare) -> bool:
+    def _is_satisfied(self, compare: lock_protocol.Compare) -> bool:
         item = self.items.get(compare.key)
         if item is None:  # A missing key has no value, and both of its revisions are 0.
             return compare.modified in (None, 0) and compare.created in (None, 0) and compare.value is None
@@ -61,8 +61,8 @@ class KvStore:
             and compare.value in (None, item.value)
         )
 
-    def _step(
-        self, client: ClientId, step: lock_protocol.KeyStep, staged: Staged, limits: LockLimits
+    def _stage_step(
+        self, client: ClientId, step: lock_protocol.KeyStep, staged: StagedChanges, limits: LockLimits
     ) -> lock_protocol.KeyValue | None:
         if not step.key or len(step.key.encode()) > limits.name_bytes_max:
             raise Refused(f"a key must have 1 to {limits.name_bytes_max} bytes")
@@ -86,12 +86,12 @@ class KvStore:
         staged[step.key] = item
         return item
 
-    def _check_capacity(self, staged: Staged, limits: LockLimits) -> None:
+    def _check_capacity(self, staged: StagedChanges, limits: LockLimits) -> None:
         growth = sum(_size(item) - _size(self.items.get(key)) for key, item in staged.items())
         if growth > 0 and self.bytes + growth > limits.kv_bytes_max:
             raise Refused(f"{self.bytes} bytes are stored: locks.kv_bytes_max is {limits.kv_bytes_max}")
 
-    def _commit(self, staged: Staged, limits: LockLimits) -> None:
+    def _commit(self, staged: StagedChanges, limits: LockLimits) -> None:
         changed = {key: item for key, item in staged.items() if item is not None or key in self.items}
         if not changed:
             return
@@ -113,7 +113,7 @@ class KvStore:
             if not keys:
                 del self.of_client[old_item.client]
         if (old_item is None) != (item is None):
-            self._sorted = None
+            self._sorted_keys = None
         if item is None:
             del self.items[key]
             return
@@ -140,12 +140,12 @@ class KvStore:
             if item is None:
                 return lock_protocol.KeyPage(self.revision, [], more=False)
             return lock_protocol.KeyPage(self.revision, [item], more=False)
-        if self._sorted is None:
-            self._sorted = sorted(self.items)
+        if self._sorted_keys is None:
+            self._sorted_keys = sorted(self.items)
         items: list[lock_protocol.KeyValue] = []
         budget = bytes_max
-        first = max(bisect_left(self._sorted, prefix), bisect_right(self._sorted, after))
-        for key in islice(self._sorted, first, None):
+        first = max(bisect_left(self._sorted_keys, prefix), bisect_right(self._sorted_keys, after))
+        for key in islice(self._sorted_keys, first, None):
             if not key.startswith(prefix):
                 break
             item = self.items[key]
@@ -161,7 +161,7 @@ class KvStore:
         `start` is a revision or a previously returned cursor. A page holds up to `bytes_max`, but at least one change.
         A revision is split only if it alone exceeds the limit.
         """
-        revision, skipped = _parse_start(start)
+        revision, skipped = _decode_cursor(start)
         if revision <= self.compacted:
             raise Compacted(
                 f"revision {revision} was requested, but changes up to {self.compacted} have been compacted",
@@ -178,7 +178,7 @@ class KvStore:
             if budget < 0 and complete_count:
                 return changes[:complete_count], change.revision
             if budget < 0 and changes:
-                return changes, _start_within(change.revision, skipped + len(changes))
+                return changes, _encode_cursor(change.revision, skipped + len(changes))
             changes.append(change)
         return changes, max(revision, self.revision + 1)
 
@@ -199,7 +199,7 @@ def _change_bytes(change: lock_protocol.KeyChange) -> int:
     return len(change.key.encode()) + len(change.value or b"") + CHANGE_BYTES
 
 
-def _start_within(revision: int, skipped: int) -> int:
+def _encode_cursor(revision: int, skipped: int) -> int:
     """Return a cursor into a revision, positioned after `skipped` changes under the watched prefix.
 
     It is encoded as a single negative number, which clients pass back unchanged.
@@ -207,8 +207,7 @@ def _start_within(revision: int, skipped: int) -> int:
     return -(skipped * _REVISION_LIMIT + revision)
 
 
-def _parse_start(start: int) -> tuple[int, int]:
-    """Return the revision of `start`, and how many of its changes to skip."""
+def _decode_cursor(start: int) -> tuple[int, int]:
     if start > -_REVISION_LIMIT:
         return start, 0
     skipped, revision = divmod(-start, _REVISION_LIMIT)

@@ -36,7 +36,7 @@ FORCED_KEPT_MAX = 100
 WAITERS_SHOWN_MAX = 100
 OWNERS_SHOWN_MAX = 1_000  # Limit on the listed holders, and on the listed delays, of one lock.
 
-Ticket = tuple[ClientId, int]
+Ticket = tuple[ClientId, int]  # Identifies a lock request: the client, and the sequence number of its Acquire.
 
 
 class LockRequest(msgspec.Struct, frozen=True):

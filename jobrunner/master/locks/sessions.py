@@ -18,16 +18,16 @@ from jobrunner.protocol.values import Capacity, HostInfo
 from jobrunner.support.errors import Refused, SessionEnded
 from jobrunner.support.ids import ClientId, SessionId
 
-STOPPING = "it is shutting down"  # The reason recorded when a worker drains itself. Such a drain ends with the session.
+STOPPING = "it is shutting down"  # The reason recorded when a worker drains itself. That drain ends with the session.
 
 
 class WorkerSession(msgspec.Struct, frozen=True):
     """The registration of one worker process."""
 
     id: SessionId
-    directory: str
-    process: str
-    name: int  # The worker id. See SessionTable.free_number.
+    directory: str  # The UUID of the worker's directory, which outlives the process.
+    process: str  # A UUID that the process generated when it started.
+    name: int  # The worker id. See SessionTable.choose_worker_id.
     address: str
     pid: int
     host: HostInfo
@@ -62,14 +62,14 @@ class SessionTable:
         """Return the live session of a directory, or else its last one."""
         return self.live.get(self.by_directory.get(directory, SessionId(-1))) or self.lost.get(directory)
 
-    def free_number(self, directory: str, wanted: int, is_same_machine: Callable[[WorkerSession], bool]) -> int:
-        """Choose the id for a worker of this directory that requests worker-`wanted`.
+    def choose_worker_id(self, directory: str, requested: int, is_same_machine: Callable[[WorkerSession], bool]) -> int:
+        """Choose the id for a worker of this directory that asks for `requested`.
 
         Each machine may number its workers from 0. If a worker on another host has the id, use this directory's
         previous id or a free one.
         """
         previous = self.latest(directory)
-        preferred = wanted
+        preferred = requested
         if previous is not None:
             preferred = previous.name
         if not self._number_counts[preferred]:  # Fast path: the search below scans all workers.
@@ -78,8 +78,8 @@ class SessionTable:
         taken = {worker.name for worker in others if not is_same_machine(worker)}
         if previous is not None and previous.name not in taken:
             return previous.name
-        if wanted not in taken:
-            return wanted
+        if requested not in taken:
+            return requested
         return next(number for number in count() if number not in taken)
 
     def register(self, session: WorkerSession) -> WorkerSession | None:
@@ -115,7 +115,7 @@ class SessionTable:
     def is_draining(self, session: WorkerSession) -> bool:
         return session.directory in self.draining
 
-    def all_drain(self) -> bool:
+    def are_all_draining(self) -> bool:
         """Return whether every live worker is draining. True if there are none."""
         return len(self.draining) >= len(self.live) and all(map(self.is_draining, self.live.values()))
 
@@ -144,7 +144,7 @@ class ClientSession(msgspec.Struct):
     """A client session. Requests below `lowest` are refused. `responses` caches later responses by sequence number."""
 
     id: ClientId
-    key: str
+    key: str  # Chosen by the client, so that a retried request to open the session finds it again.
     owner: str
     ttl_ms: int
     lowest: int = 1

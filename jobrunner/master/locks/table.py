@@ -33,7 +33,7 @@ class SealedOutput(msgspec.Struct, frozen=True):
     input_digest: int
 
 
-_HEAD_BYTES_MAX = 5
+_HEADER_BYTES_MAX = 5  # The largest msgpack map header.
 _SIZE_BITS = 24
 _SIZE_MAX = (1 << _SIZE_BITS) - 1  # Sixteen times the largest message that can report an output.
 _encode = msgspec.msgpack.Encoder().encode
@@ -46,7 +46,7 @@ class PackedWinners(Mapping[int, SealedOutput]):
 
     def __init__(self) -> None:
         # Reserved for the map header, so that a snapshot copies the data only once.
-        self._data = bytearray(_HEAD_BYTES_MAX)
+        self._data = bytearray(_HEADER_BYTES_MAX)
         self._positions = array("Q")
         self._count = 0
 
@@ -58,7 +58,7 @@ class PackedWinners(Mapping[int, SealedOutput]):
         self._data += key + encoded
 
     def _index(self, partition: int, start: int, size: int) -> None:
-        if partition >= len(self._positions):
+        if partition >= len(self._positions):  # Append zeros, with some spare room so that growth is rare.
             self._positions.extend(bytes(partition + partition // 8 + 64 - len(self._positions)))
         if self._positions[partition]:
             raise ValueError(f"partition {partition} has a winner")
@@ -85,9 +85,9 @@ class PackedWinners(Mapping[int, SealedOutput]):
 
     def pack(self) -> msgspec.Raw:
         """Return a msgpack map from partition to output. It is a view, and must be released before the next `add`."""
-        head = _msgpack_map_header(self._count)
-        first = _HEAD_BYTES_MAX - len(head)
-        self._data[first:_HEAD_BYTES_MAX] = head
+        header = _msgpack_map_header(self._count)
+        first = _HEADER_BYTES_MAX - len(header)
+        self._data[first:_HEADER_BYTES_MAX] = header
         return msgspec.Raw(memoryview(self._data)[first:])
 
     @classmethod
@@ -96,7 +96,7 @@ class PackedWinners(Mapping[int, SealedOutput]):
         unpacked = cls()
         outputs = _decode_map(data)
         unpacked._data += memoryview(data)[len(_msgpack_map_header(len(outputs))) :]
-        offset = _HEAD_BYTES_MAX
+        offset = _HEADER_BYTES_MAX
         for partition, output in outputs.items():
             offset += len(_encode(partition))
             size = len(memoryview(output))
@@ -109,10 +109,10 @@ class PackedWinners(Mapping[int, SealedOutput]):
 
 def _msgpack_map_header(count: int) -> bytes:
     if count < 16:
-        return bytes([0x80 | count])
+        return bytes([0x80 | count])  # fixmap
     if count < 1 << 16:
-        return struct.pack(">BH", 0xDE, count)
-    return struct.pack(">BI", 0xDF, count)
+        return struct.pack(">BH", 0xDE, count)  # map 16
+    return struct.pack(">BI", 0xDF, count)  # map 32
 
 
 class LockTable:

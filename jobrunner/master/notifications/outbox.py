@@ -31,18 +31,19 @@ class NotificationOutbox(msgspec.Struct, array_like=True):
     pending: dict[JobId, list[Notification]] = {}  # In event order.
     given_up: dict[str, int] = {}  # Number of dropped notifications by sink.
 
-    def set_wanted(self, wanted: dict[str, tuple[NotificationEvent, ...]]) -> None:
+    def set_subscriptions(self, subscriptions: dict[str, tuple[NotificationEvent, ...]]) -> None:
         """Replace the subscriptions, and drop pending notifications that no longer match."""
-        self.wanted = wanted
+        self.wanted = subscriptions
         for job, notifications in list(self.pending.items()):
-            self._keep(job, [entry for entry in notifications if entry.event in wanted.get(entry.sink, ())])
+            subscribed = [entry for entry in notifications if entry.event in subscriptions.get(entry.sink, ())]
+            self._set_pending(job, subscribed)
 
     def add(self, job: JobId, event: str, at_ms: int) -> None:
         """Add a notification for each sink that subscribes to `event`."""
         for sink, events in self.wanted.items():
-            for wanted in events:
-                if wanted == event:
-                    self.pending.setdefault(job, []).append(Notification(sink, job, wanted, at_ms))
+            for subscribed_event in events:
+                if subscribed_event == event:
+                    self.pending.setdefault(job, []).append(Notification(sink, job, subscribed_event, at_ms))
 
     def record(self, job: JobId, sink: str, event: NotificationEvent, problem: str) -> bool:
         """Record a delivery attempt (`problem` is "" on success). Return True if retries are now exhausted."""
@@ -56,7 +57,7 @@ class NotificationOutbox(msgspec.Struct, array_like=True):
             position = notifications.index(notification)
             notifications[position] = msgspec.structs.replace(notification, tries=notification.tries + 1)
             return False
-        self._keep(job, [other for other in notifications if other is not notification])
+        self._set_pending(job, [other for other in notifications if other is not notification])
         if failed:
             self._count_given_up(notification.sink)
         return failed
@@ -66,7 +67,7 @@ class NotificationOutbox(msgspec.Struct, array_like=True):
         for notification in self.pending.pop(job, []):
             self._count_given_up(notification.sink)
 
-    def _keep(self, job: JobId, notifications: list[Notification]) -> None:
+    def _set_pending(self, job: JobId, notifications: list[Notification]) -> None:
         if notifications:
             self.pending[job] = notifications
         else:

@@ -32,15 +32,15 @@ logger = logging.getLogger(__name__)
 BACKOFF_S = (0, 5, 30, 120, 300, 600, 1200, 1200)  # Delay before each attempt, about an hour in total.
 _POLL_S = 0.1
 _CONCURRENCY_MAX = 4  # Concurrent requests per sink, so that a hung sink cannot block the others.
-_POST_S = 10.0
-_RECORD_S = 1.0  # Retry interval for recording a result.
+_POST_TIMEOUT_S = 10.0
+_RECORD_RETRY_S = 1.0  # Retry interval for recording a result.
 assert len(BACKOFF_S) == TRIES_MAX
 
 Key = tuple[JobId, str, str]  # (job, sink, event) of a notification.
 
 
 class NotificationSender:
-    """Delivery loop that runs until `run` is cancelled or `leads` returns False.
+    """Delivery loop that runs until `run` is cancelled or `is_leader` returns False.
 
     `execute` runs a request on the master. `record` writes a delivery result to the log and may raise NotLeader.
     """
@@ -50,18 +50,18 @@ class NotificationSender:
         sinks: Mapping[str, SinkSection],
         *,
         outbox: Callable[[], NotificationOutbox],
-        leads: Callable[[], bool],
+        is_leader: Callable[[], bool],
         execute: Callable[[msgspec.Struct], Awaitable[msgspec.Struct]],
         record: Callable[[Notification, str], Awaitable[None]],
         now: Callable[[], float],
     ) -> None:
         self._sinks = sinks
         self._outbox = outbox
-        self._leads = leads
+        self._is_leader = is_leader
         self._execute = execute
         self._record = record
         self._now = now
-        self._due: dict[Key, float] = {}
+        self._due_at: dict[Key, float] = {}
         self._sending: dict[tuple[JobId, str], asyncio.Task[None]] = {}
 
     async def run(self) -> None:
@@ -72,11 +72,11 @@ class NotificationSender:
         async with aiohttp.ClientSession(
             connector=aiohttp.TCPConnector(limit=0, ssl=context),
             cookie_jar=aiohttp.DummyCookieJar(),
-            timeout=aiohttp.ClientTimeout(total=_POST_S),
+            timeout=aiohttp.ClientTimeout(total=_POST_TIMEOUT_S),
             headers={"User-Agent": f"jobrunner/{jobrunner.__version__}"},
         ) as session:
             try:
-                while self._leads():
+                while self._is_leader():
                     self._send_due(session)
                     await asyncio.sleep(_POLL_S)
             finally:
@@ -88,7 +88,7 @@ class NotificationSender:
         pending = self._outbox().pending
         now = self._now()
         requests_by_sink = Counter(sink for _, sink in self._sending)
-        self._due = {key: due_at for key, due_at in self._due.items() if key[0] in pending}
+        self._due_at = {key: due_at for key, due_at in self._due_at.items() if key[0] in pending}
         for job, notifications in pending.items():
             seen_sinks: set[str] = set()
             for notification in notifications:
@@ -99,7 +99,7 @@ class NotificationSender:
                     continue
                 seen_sinks.add(sink)
                 # A new leader restarts the delay, because the times of attempts are not logged.
-                due_at = self._due.setdefault(_key(notification), now + BACKOFF_S[notification.tries])
+                due_at = self._due_at.setdefault(_key(notification), now + BACKOFF_S[notification.tries])
                 if now >= due_at:
                     self._sending[job, sink] = asyncio.create_task(self._send(session, notification))
                     requests_by_sink[sink] += 1
@@ -117,12 +117,12 @@ class NotificationSender:
                     return
                 except JobrunnerError as error:  # The log is busy. Retry the write to avoid a duplicate delivery.
                     logger.info("notification for %s: %s", notification.sink, error)
-                    await asyncio.sleep(_RECORD_S)
+                    await asyncio.sleep(_RECORD_RETRY_S)
             if problem:
                 logger.warning(
                     "notification %s of %s for %s: %s", notification.event, notification.job, notification.sink, problem
                 )
-                self._due[_key(notification)] = self._now() + BACKOFF_S[min(notification.tries + 1, TRIES_MAX - 1)]
+                self._due_at[_key(notification)] = self._now() + BACKOFF_S[min(notification.tries + 1, TRIES_MAX - 1)]
         finally:
             del self._sending[notification.job, notification.sink]
 
@@ -143,7 +143,7 @@ class NotificationSender:
         except JobrunnerError as error:
             return str(error)
         except TimeoutError:
-            return f"no response within {_POST_S:g} s"
+            return f"no response within {_POST_TIMEOUT_S:g} s"
         except aiohttp.ClientConnectorError as error:
             return f"cannot connect: {error.strerror or type(error).__name__}"
         except aiohttp.ClientError as error:  # Its message may contain the URL.

@@ -68,7 +68,6 @@ def _shortened(error: JobError | None) -> JobError | None:
 
 
 def summary_line(notification: Notification, status: JobStatus) -> str:
-    """Summarize the event in one sentence."""
     seconds = max(0, notification.at_ms - parse_rfc3339(status.submitted_at)) / 1000
     verb = "runs" if notification.event == "running" else notification.event
     text = f"{status.name} {verb} after {seconds:.1f} s"

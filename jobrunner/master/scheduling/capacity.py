@@ -26,7 +26,7 @@ def prefetch_limit(slots: int, depth: int) -> int:
     return min(slots * depth, PREFETCH_MAX)
 
 
-def refill_at(slots: int, depth: int) -> int:
+def refill_threshold(slots: int, depth: int) -> int:
     """Return the low-water mark, in attempts, at which a worker's queue is refilled.
 
     By then half of the queued attempts have started, so one log entry can assign many at once.
@@ -61,18 +61,18 @@ class WorkerCapacity:
     def __init__(self) -> None:
         self.slots_of: dict[SessionId, int] = {}
         self.slots = 0  # Total across these workers.
-        self.free: dict[SessionId, int] = {}  # Load of each worker that has a free slot.
+        self.free: dict[SessionId, int] = {}  # The load (slots needed by attempts) of each worker with a free slot.
         self.full: dict[SessionId, int] = {}  # Load of the other workers.
         self.reserved: dict[SessionId, WideTask] = {}  # Workers reserved for a wide task.
 
-    def update(self, id: SessionId, slots: int, attempts: int) -> None:
+    def update(self, id: SessionId, slots: int, load: int) -> None:
         self.slots += slots - self.slots_of.get(id, 0)
         self.slots_of[id] = slots
-        if attempts < slots:
-            self.free[id] = attempts
+        if load < slots:
+            self.free[id] = load
             self.full.pop(id, None)
         else:
-            self.full[id] = attempts
+            self.full[id] = load
             self.free.pop(id, None)
 
     def remove(self, id: SessionId) -> None:
@@ -89,7 +89,7 @@ class WorkerCapacity:
     def is_reserved_for(self, job: JobId) -> bool:
         return any(task.job == job for task in self.reserved.values())
 
-    def attempts(self, id: SessionId) -> int:
+    def load_of(self, id: SessionId) -> int:
         used = self.free.get(id)
         if used is None:
             return self.full[id]
@@ -102,20 +102,20 @@ class LeastLoadedWorkers:
     Selectors with different depths can share one WorkerCapacity.
     """
 
-    def __init__(self, capacity: WorkerCapacity, depth: int, has_short_task: Callable[[SessionId], bool]) -> None:
-        """Queue attempts only where `has_short_task` is true; other workers may have no free slot for hours."""
+    def __init__(self, capacity: WorkerCapacity, depth: int, has_short_attempt: Callable[[SessionId], bool]) -> None:
+        """Queue attempts only where `has_short_attempt` is true; other workers may have no free slot for hours."""
         self._capacity = capacity
         self._depth = depth
-        self._has_short_attempt = has_short_task
-        self.fills_one_by_one = False  # When no slot is free, fill one worker's queue before starting on the next.
+        self._has_short_attempt = has_short_attempt
+        self.fills_one_worker_at_a_time = False  # Applies to prefetching, once no slot is free.
         slots_of = capacity.slots_of
-        # Ordered by excess load: attempts minus slots, which is negative if a slot is free.
+        # Ordered by excess load: load minus slots, which is negative if a slot is free.
         self._heap = [(used - slots_of[id], id) for id, used in capacity.free.items()]
         if depth:
             self._heap += [
                 (used - slots, id)
                 for id, used in capacity.full.items()
-                if used <= refill_at(slots := slots_of[id], depth)
+                if used <= refill_threshold(slots := slots_of[id], depth)
             ]
         if capacity.reserved:
             self._heap = [entry for entry in self._heap if entry[1] not in capacity.reserved]
@@ -150,7 +150,7 @@ class LeastLoadedWorkers:
                 heappop(heap)
                 continue
             slots = capacity.slots_of[id]
-            used = capacity.attempts(id)
+            used = capacity.load_of(id)
             queued_max = prefetch_limit(slots, self._depth)
             if used - slots != excess:  # Another selector placed an attempt on this worker.
                 if used - slots < queued_max:
@@ -166,7 +166,7 @@ class LeastLoadedWorkers:
                 capacity.update(id, slots, used + 1)
                 if excess + 1 >= queued_max:
                     heappop(heap)
-                elif self.fills_one_by_one and excess >= 0:
+                elif self.fills_one_worker_at_a_time and excess >= 0:
                     heap[0] = excess + 1, id  # Keep this worker on top of the heap until its queue is full.
                 else:
                     heapreplace(heap, (excess + 1, id))
@@ -219,8 +219,8 @@ class FittingWorkers:
         self._is_overdue = is_overdue
         self._heaps: dict[tuple[WorkerShape, bool], list[tuple[int, SessionId]]] = {}
         self._milli_gpus: dict[SessionId, int] = {}  # Allocated in this tick.
-        self.served: set[JobId] = set()  # Jobs that got a wide task placed in this tick.
-        self.wanted: dict[JobId, int] = {}  # Per job, the most slots that its waiting task takes on any worker.
+        self.placed_jobs: set[JobId] = set()  # Jobs for which a wide task was placed in this tick.
+        self.slots_needed: dict[JobId, int] = {}  # The most slots that each job's waiting task takes on any worker.
 
     def take(
         self, resources: ResourceRequest, slots_max: float, excludes: Excludes, *, preferred: SessionId | None = None
@@ -230,9 +230,9 @@ class FittingWorkers:
         The task may take at most `slots_max` slots. Workers for which `excludes` is true are skipped, and
         `preferred` is tried before the others.
         """
-        if preferred and not excludes(preferred) and (slots := self.take_at(preferred, resources, slots_max)):
+        if preferred and not excludes(preferred) and (slots := self.take_on_worker(preferred, resources, slots_max)):
             return preferred, slots
-        for shape in sorted(self._state.assigned.shapes, key=_size_of):  # Save large workers for large tasks.
+        for shape in sorted(self._state.assigned.shapes, key=_shape_sort_key):  # Save large workers for large tasks.
             slots = slots_for(resources, shape)
             id = None
             if 0 < slots <= slots_max:
@@ -242,7 +242,7 @@ class FittingWorkers:
                 return id, slots
         return None
 
-    def take_at(self, id: SessionId, resources: ResourceRequest, slots_max: float) -> int:
+    def take_on_worker(self, id: SessionId, resources: ResourceRequest, slots_max: float) -> int:
         """Place the task on this worker and return the slots it takes, or return 0 if it does not fit now."""
         capacity = self._capacity
         if id not in capacity.free or id in capacity.reserved:
@@ -262,7 +262,7 @@ class FittingWorkers:
         chosen = None
         while heap and chosen is None:
             excess, id = heap[0]
-            current_excess = self._capacity.attempts(id) - all_slots
+            current_excess = self._capacity.load_of(id) - all_slots
             if id in self._capacity.reserved or current_excess >= 0 or (milli_gpus and not self._free_milli_gpus(id)):
                 heappop(heap)
             elif current_excess != excess:
@@ -293,7 +293,7 @@ class FittingWorkers:
         return 1000 * session.capacity.gpus - taken
 
     def _allocate(self, id: SessionId, slots: int, milli_gpus: int) -> None:
-        self._capacity.update(id, self._capacity.slots_of[id], self._capacity.attempts(id) + slots)
+        self._capacity.update(id, self._capacity.slots_of[id], self._capacity.load_of(id) + slots)
         if milli_gpus:
             self._milli_gpus[id] = self._milli_gpus.get(id, 0) + milli_gpus
 
@@ -306,7 +306,7 @@ class FittingWorkers:
         reserved = self._capacity.reserved
         assigned = self._state.assigned
         slots_by_shape = {shape: slots_for(resources, shape) for shape in assigned.shapes}
-        self.wanted[task.job] = max(slots_by_shape.values(), default=0)
+        self.slots_needed[task.job] = max(slots_by_shape.values(), default=0)
         if self._is_overdue(task.job):
             reserved = {id: other for id, other in reserved.items() if self._is_overdue(other.job)}
         reserved_max = max(1, len(self._capacity.slots_of) // _WORKERS_PER_RESERVATION)
@@ -324,11 +324,11 @@ class FittingWorkers:
             ]
         candidates = (id for id in usable_workers if id not in reserved and assigned.shape_of(id) in fitting_shapes)
 
-        def readiness(id: SessionId) -> tuple[int, int, SessionId]:
+        def shortfall(id: SessionId) -> tuple[int, int, SessionId]:
             missing_gpus = max(0, resources.milli_gpus - self._free_milli_gpus(id))
-            return missing_gpus, self._capacity.attempts(id) - self._capacity.slots_of[id], id
+            return missing_gpus, self._capacity.load_of(id) - self._capacity.slots_of[id], id
 
-        chosen = min(candidates, key=readiness, default=None)
+        chosen = min(candidates, key=shortfall, default=None)
         if chosen is not None:
             self._capacity.reserved[chosen] = task
 
@@ -336,7 +336,7 @@ class FittingWorkers:
         """Return whether a job is using a worker's GPUs, or may have been allocated some in this tick."""
         # An overdue job that got no task placed in this tick may still reserve the worker. Otherwise the job that has
         # just been given the GPU could be given it again.
-        if id in self._milli_gpus and (job in self.served or not self._is_overdue(job)):
+        if id in self._milli_gpus and (job in self.placed_jobs or not self._is_overdue(job)):
             return True
         assigned = self._state.assigned
         if id not in assigned.milli_gpus:
@@ -344,7 +344,7 @@ class FittingWorkers:
         attempts = assigned.by_session[id].values()
         return any(running.size.milli_gpus and running.attempt.job == job for running in attempts)
 
-    def serve_reserved(self, limits: SlotLimits) -> list[tuple[WideTask, SessionId]]:
+    def place_reserved(self, limits: SlotLimits) -> list[tuple[WideTask, SessionId]]:
         """Return the tasks that now fit on their reserved workers. Cancel reservations whose task cannot run."""
         placed = []
         for id, task in list(self._capacity.reserved.items()):
@@ -355,18 +355,18 @@ class FittingWorkers:
             if resources is None or not slots or not limits.allows(self._state.jobs[task.job], slots):
                 del self._capacity.reserved[id]
                 continue
-            free_slots = self._capacity.slots_of[id] - self._capacity.attempts(id)
+            free_slots = self._capacity.slots_of[id] - self._capacity.load_of(id)
             if slots <= free_slots and resources.milli_gpus <= self._free_milli_gpus(id):
                 del self._capacity.reserved[id]
                 self._allocate(id, slots, resources.milli_gpus)
-                limits.given.add(self._state.jobs[task.job].submit, slots)
+                limits.just_allocated.add(self._state.jobs[task.job].submit, slots)
                 placed.append((task, id))
-                self.served.add(task.job)
+                self.placed_jobs.add(task.job)
         return placed
 
     def _assignable_request(self, task: WideTask, id: SessionId) -> ResourceRequest | None:
         """Return a task's resource request, or None if the task cannot be assigned to this worker now."""
-        job = self._state.begun.get(task.job)
+        job = self._state.started.get(task.job)
         if job is None:
             return None
         stage = next((stage for stage in job.open_stages() if stage.spec.name == task.stage), None)
@@ -377,6 +377,6 @@ class FittingWorkers:
         return task_resource_request(job, stage, task.partition, self._state.assigned.shapes)
 
 
-def _size_of(shape: WorkerShape) -> tuple[int, int, int, int]:
+def _shape_sort_key(shape: WorkerShape) -> tuple[int, int, int, int]:
     slots, capacity = shape
     return capacity.gpus, capacity.memory_bytes, capacity.milli_cpus, slots

@@ -40,40 +40,40 @@ class OpenJob(msgspec.Struct, eq=False):
     stages: list[StageRecord]
 
 
-class JobWatch:
+class PendingWork:
     """An index of started jobs by the kind of work they have pending."""
 
     def __init__(self) -> None:
         self._versions: dict[JobId, int] = {}
         self._numbers: dict[JobId, int] = {}
-        self._newest = 0  # The highest job number so far.
+        self._last_number = 0  # The highest job number so far.
         self.open: dict[JobId, OpenJob] = {}
-        self.fresh: dict[JobId, None] = {}  # Jobs that have never had a task assigned.
-        self.sealed: dict[JobId, None] = {}  # Jobs that are ready to commit.
+        self.awaiting_first_task: dict[JobId, None] = {}
+        self.ready_to_commit: dict[JobId, None] = {}
         self.commit_tasks: dict[JobId, tuple[JobRecord, StageRecord]] = {}  # Jobs with a commit task due.
 
     def update(self, state: MasterState) -> None:
         versions = self._versions
-        for id, job in state.begun.items():
+        for id, job in state.started.items():
             if versions.get(id) != job.version:
                 versions[id] = job.version
                 self._forget(id)
                 self._index(id, job)
-        if len(versions) > len(state.begun):
-            for id in [id for id in versions if id not in state.begun]:
+        if len(versions) > len(state.started):
+            for id in [id for id in versions if id not in state.started]:
                 self._forget(id)
                 del versions[id], self._numbers[id]
 
     def _forget(self, id: JobId) -> None:
         self.open.pop(id, None)
-        self.fresh.pop(id, None)
-        self.sealed.pop(id, None)
+        self.awaiting_first_task.pop(id, None)
+        self.ready_to_commit.pop(id, None)
         self.commit_tasks.pop(id, None)
 
     def _index(self, id: JobId, job: JobRecord) -> None:
         if id not in self._numbers:
-            self._newest += 1
-            self._numbers[id] = self._newest
+            self._last_number += 1
+            self._numbers[id] = self._last_number
         stages = job.open_stages()
         if job.phase != JobPhase.RUNNING:
             if stages:
@@ -82,13 +82,14 @@ class JobWatch:
         if stages:
             self.open[id] = OpenJob(self._numbers[id], job, stages)
         if job.may_commit:
-            self.sealed[id] = None
+            self.ready_to_commit[id] = None
         if job.awaits_first_task:
-            self.fresh[id] = None
+            self.awaiting_first_task[id] = None
 
 
 # --- fair share ------------------------------------------------------------------------------------------------------
 
+# The weights start at 1/16 for the lowest priority, and grow fourfold with each level.
 PRIORITY_WEIGHTS = {priority: 4.0**level for level, priority in enumerate(reversed(Priority), -2)}
 _HALF_LIFE_S = 300.0  # Half-life of recorded usage.
 _HALF_LIVES_MAX = 300  # Usage is rescaled after this many, long before its weight would overflow a float.
@@ -139,25 +140,25 @@ class UsageHistory:
 
     def __init__(self, rules: SharingRules, now: float) -> None:
         self.rules = rules
-        self._began = now
-        self.used: dict[Hashable, float] = {}  # Seconds, with forward decay: later usage is weighted up.
+        self._decay_origin = now
+        self.used: dict[Hashable, float] = {}  # Weighted seconds. Newer usage weighs more, so older usage decays.
         self.waits_since: dict[Hashable, float] = {}
-        self.aged_at: dict[Hashable, float] = {}  # When aging last promoted a member of each queue or user.
+        self.promoted_at: dict[Hashable, float] = {}  # When aging last promoted a member of each queue or user.
 
-    def factor(self, now: float) -> float:
+    def decay_factor(self, now: float) -> float:
         """Return the weight in `used` of one second of usage at time `now`. This may rescale `used`."""
-        half_lives = (now - self._began) / _HALF_LIFE_S
+        half_lives = (now - self._decay_origin) / _HALF_LIFE_S
         if half_lives <= _HALF_LIVES_MAX:
             return float(2.0**half_lives)
         self.used = {key: used * 0.5**half_lives for key, used in self.used.items()}
-        self._began = now
+        self._decay_origin = now
         return 1.0
 
     def add_run(self, submit: SubmitJob, seconds: float, now: float) -> None:
         """Add run time to the usage of a job, its user and its queue."""
-        factor = self.factor(now)
+        decay_factor = self.decay_factor(now)
         for key in (submit.job, (submit.queue, submit.user), submit.queue):
-            self.used[key] = self.used.get(key, 0.0) + seconds * factor
+            self.used[key] = self.used.get(key, 0.0) + seconds * decay_factor
 
     def is_overdue(self, job: JobId, now: float) -> bool:
         """Return whether a job has waited for `aging_s` without any slot."""
@@ -169,11 +170,11 @@ class UsageHistory:
         live_keys = {key for submit in submits for key in (submit.job, (submit.queue, submit.user), submit.queue)}
         live_keys.add(_ROOT)
         self.used = {key: used for key, used in self.used.items() if key in live_keys}
-        self.aged_at = {key: at for key, at in self.aged_at.items() if key in live_keys}
+        self.promoted_at = {key: at for key, at in self.promoted_at.items() if key in live_keys}
 
 
 _ROOT = ""  # The whole cluster, whose claimants are the queues.
-Turn = tuple[float, float, int]
+Turn = tuple[float, float, int]  # A sort key. See `Claimant.turn`.
 
 
 class Claimant(msgspec.Struct, eq=False):
@@ -224,17 +225,17 @@ class SlotLimits:
         self._counts = counts
         self._rules = rules
         self._cluster_slots = slots
-        self.given = SlotCounts()  # Slots that were just allocated and are not in the replicated state yet.
+        self.just_allocated = SlotCounts()  # Slots that are not in the replicated state yet.
 
     def allows(self, job: JobRecord, slots: int) -> bool:
         """Return whether the job may start an attempt that takes `slots` slots."""
         submit = job.submit
-        queue_slots = self._counts.queues.get(submit.queue, 0) + self.given.queues.get(submit.queue, 0)
+        queue_slots = self._counts.queues.get(submit.queue, 0) + self.just_allocated.queues.get(submit.queue, 0)
         if slots > slots_left(used=queue_slots, limit=self._rules.slots_max(submit.queue, self._cluster_slots)):
             return False
         if not submit.slots_max:
             return True
-        job_slots = _assigned_slots(job) + self.given.jobs.get(submit.job, 0)
+        job_slots = _assigned_slots(job) + self.just_allocated.jobs.get(submit.job, 0)
         return slots <= slots_left(used=job_slots, limit=submit.slots_max)
 
 
@@ -260,7 +261,7 @@ class FairOrder:
         self._cluster_slots = slots
         self._now = now
         self._once = once
-        self._usage_factor = usage.factor(now)
+        self._usage_factor = usage.decay_factor(now)
         self._waits_since: dict[Hashable, float] = {}
         queues: dict[str, Claimant] = {}
         users: dict[tuple[str, str], Claimant] = {}
@@ -276,12 +277,12 @@ class FairOrder:
             queue = queues.get(name)
             if queue is None:
                 queue = queues[name] = self._queue_claimant(name, user.number)
-            self._order(user.key, user.heap)
+            self._heapify_with_aging(user.key, user.heap)
             queue.heap.append((user.turn, user))
         for queue in queues.values():
-            self._order(queue.key, queue.heap)
+            self._heapify_with_aging(queue.key, queue.heap)
         self._heap = [(queue.turn, queue) for queue in queues.values() if queue.slots < queue.slots_max]
-        self._order(_ROOT, self._heap)
+        self._heapify_with_aging(_ROOT, self._heap)
         if not once:
             usage.waits_since = self._waits_since
 
@@ -294,7 +295,7 @@ class FairOrder:
             slots=self._counts.queues.get(name, 0),
             slots_max=slots_max,
             weight=rule.weight,
-            used=self._used(name, rule.weight),
+            used=self._usage_per_weight(name, rule.weight),
         )
 
     def _user_claimant(self, submit: SubmitJob, number: int) -> Claimant:
@@ -305,7 +306,7 @@ class FairOrder:
             slots=self._counts.users.get(key, 0),
             slots_max=inf,
             weight=1.0,
-            used=self._used(key, 1.0),
+            used=self._usage_per_weight(key, 1.0),
         )
 
     def _job_claimant(self, open_job: OpenJob) -> Claimant:
@@ -325,14 +326,14 @@ class FairOrder:
             slots=slots,
             slots_max=slots_max,
             weight=weight,
-            used=(used.bit_length() + 3) // 4,
+            used=(used.bit_length() + 3) // 4,  # The number of hexadecimal digits.
             job=open_job,
         )
 
-    def _used(self, key: Hashable, weight: float) -> float:
+    def _usage_per_weight(self, key: Hashable, weight: float) -> float:
         return self._usage.used.get(key, 0.0) / weight
 
-    def _order(self, parent: Hashable, heap: list[tuple[Turn, Claimant]]) -> None:
+    def _heapify_with_aging(self, parent: Hashable, heap: list[tuple[Turn, Claimant]]) -> None:
         """Heapify the claimants, promoting the longest waiter if an aging promotion is due."""
         if self._once:
             heapify(heap)
@@ -346,13 +347,12 @@ class FairOrder:
                 if waiting_since <= oldest_since and (waiting_since < oldest_since or oldest_position < 0):
                     oldest_position = position
                     oldest_since = waiting_since
-        if oldest_position >= 0 and self._usage.aged_at.get(parent, -inf) <= aging_cutoff:
+        if oldest_position >= 0 and self._usage.promoted_at.get(parent, -inf) <= aging_cutoff:
             _, claimant = heap[oldest_position]
             heap[oldest_position] = ((0.0, 0.0, claimant.number), claimant)  # A turn of 0 comes before all others.
         heapify(heap)
 
     def first(self) -> Claimant | None:
-        """Return the job that gets the next slot."""
         if not self._heap:
             return None
         _, queue = self._heap[0]
@@ -360,7 +360,6 @@ class FairOrder:
 
     @property
     def has_one_job(self) -> bool:
-        """Whether only one job is left."""
         _, queue = self._heap[0]
         return len(self._heap) == len(queue.heap) == len(queue.first.heap) == 1
 
@@ -376,15 +375,14 @@ class FairOrder:
         _, queue = self._heap[0]
         return slots_left(used=queue.slots + queue.reserved, limit=queue.slots_max)
 
-    def give(self, slots: float = 1) -> None:
-        """Allocate slots to the first job."""
+    def allocate_to_first(self, slots: float = 1) -> None:
         _, queue = self._heap[0]
         _, user = queue.heap[0]
         parents = ((user.heap, user.key), (queue.heap, queue.key), (self._heap, _ROOT))
         for heap, parent in parents:
             (turn, _, _), claimant = heap[0]
             if not turn:  # Aging promoted this claimant.
-                self._usage.aged_at[parent] = self._now
+                self._usage.promoted_at[parent] = self._now
             if not claimant.slots:
                 self._waits_since.pop(claimant.key, None)
             claimant.slots += slots
@@ -393,7 +391,7 @@ class FairOrder:
             else:
                 heapreplace(heap, (claimant.turn, claimant))
 
-    def dismiss(self, reserved: int = 0) -> None:
+    def remove_first(self, reserved: int = 0) -> None:
         """Remove the first job from the order, because it needs no more slots or cannot use any.
 
         The other jobs in its queue must stay `reserved` slots below the queue's limit.

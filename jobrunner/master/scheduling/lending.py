@@ -51,13 +51,13 @@ class SlotLending:
         lender = _Lender(Counter(), Counter())
         for running in state.assigned.by_session[session].values():
             task = running.attempt
-            held = waiting.get(running.token)
-            if held is not None:
+            waiting_attempt = waiting.get(running.token)
+            if waiting_attempt is not None:
                 lender.by_stage[task.job, task.stage] += running.size.slots
             # An attempt that is queued behind waiting attempts holds no slot, so it earns no credit.
-            if held is not None and held.running:
+            if waiting_attempt is not None and waiting_attempt.running:
                 lender.credit[task.job] += running.size.slots
-            elif held is None and running.is_borrowing:
+            elif waiting_attempt is None and running.is_borrowing:
                 lender.credit[task.job] -= running.size.slots
         if lender.by_stage or lender.credit:
             self._lenders[session] = lender
@@ -65,7 +65,6 @@ class SlotLending:
             self._lenders.pop(session, None)
 
     def retain_workers(self, sessions: Container[SessionId]) -> None:
-        """Drop the records of workers that are not in `sessions`."""
         self._lenders = {id: lender for id, lender in self._lenders.items() if id in sessions}
 
     def place(
@@ -113,7 +112,7 @@ class SlotLending:
             remaining_slots = available.pop(id) - slots
             if remaining_slots:
                 available[id] = remaining_slots  # Reinsert the worker last, to spread the new output over the workers.
-            capacity.update(id, capacity.slots_of[id], capacity.attempts(id) + slots)
+            capacity.update(id, capacity.slots_of[id], capacity.load_of(id) + slots)
             self._lenders.setdefault(id, _Lender(Counter(), Counter()))  # So that `update` counts the borrower.
             slots_max -= slots
             yield Placement(job.submit.job, stage.spec.name, partition, id, is_borrowing=True), slots
@@ -125,7 +124,7 @@ class SlotLending:
         for id in (*self._lenders, *capacity.free):
             if id not in capacity.slots_of:
                 continue
-            slots = capacity.slots_of[id] - capacity.attempts(id)
+            slots = capacity.slots_of[id] - capacity.load_of(id)
             if (lender := self._lenders.get(id)) is not None:
                 # A stage never borrows from itself. If the borrower had to wait too, it would lend the same slot to the
                 # next task, and the processes on this worker would pile up without limit.

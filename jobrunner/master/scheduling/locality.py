@@ -8,8 +8,8 @@
 from collections.abc import Container, Iterator
 from heapq import heapify, heappop, heapreplace
 
-from jobrunner.master.apply.access import allows, others_may_differ, same_requirement_until
-from jobrunner.master.apply.map_locality import worker_keys
+from jobrunner.master.apply.access import allows, later_requirements_may_differ, same_requirement_until
+from jobrunner.master.apply.map_locality import host_keys_of
 from jobrunner.master.scheduling.capacity import (
     FittingWorkers,
     LeastLoadedWorkers,
@@ -35,7 +35,7 @@ class InputLocator:
     """A leader-local cache of where task inputs are stored."""
 
     def __init__(self) -> None:
-        self._holders: dict[_Sources, tuple[int, SessionId]] = {}  # Tagged with the stage's version.
+        self._holders: dict[_Sources, tuple[int, SessionId]] = {}  # (sum of the sources' versions, nearest worker)
         self._hosts = HostDirectory()
 
     def hosts(self, state: MasterState) -> "HostDirectory":
@@ -58,17 +58,16 @@ class InputLocator:
         cached_version, holder = self._holders.get(key, (-1, SessionId(0)))
         current_version = sum(source.version for source in sources)
         if cached_version != current_version:
-            holder = _main_holder(sources)
+            holder = _worker_with_most_output(sources)
             self._holders[key] = current_version, holder
         return holder
 
     def keep_only(self, jobs: Container[JobId]) -> None:
-        """Drop the entries of jobs that are not in `jobs`."""
         self._holders = {key: holder for key, holder in self._holders.items() if key[0] in jobs}
         self._hosts.keep_only(jobs)
 
 
-def _main_holder(sources: list[StageRecord]) -> SessionId:
+def _worker_with_most_output(sources: list[StageRecord]) -> SessionId:
     """Return the worker that stores more than half of the bytes of these stages' output, or 0."""
     bytes_by_owner: dict[int, int] = {}
     if sum(len(source.owner) for source in sources) <= _OUTPUTS_MAX:
@@ -89,13 +88,13 @@ def _main_holder(sources: list[StageRecord]) -> SessionId:
 #
 # A map is never assigned to a worker that cannot access its input (see apply/access.py).
 #
-# Only the next WINDOW open maps are considered, so neither the cost of a tick nor a stage's rows grow with job size.
+# Only the next WINDOW open maps are considered, which bounds the cost of a tick and the growth of the task table.
 # Source: Dean and Ghemawat, MapReduce, OSDI 2004, section 3.4.
 
 WINDOW = 4_096
 _REBUILD_DIVISOR = 64  # The window is rebuilt once the reopened maps amount to 1/64 of its size.
 _SKIPPED_MAX = 256  # Maps skipped per job and tick because they cannot run on any worker with capacity.
-Taken = tuple[int, SessionId, int]  # The partition, its worker, and the slots that it takes there.
+PlacedMap = tuple[int, SessionId, int]  # The partition, its worker, and the slots that it takes there.
 Failures = dict[int, set[SessionId]]  # The workers on which each map has failed.
 
 
@@ -134,7 +133,7 @@ class HostDirectory:
             return
         self._version = state.assigned.sessions_version
         self._workers = {}
-        self._keys = {id: self._keys.get(id) or worker_keys(session) for id, session in state.sessions.live.items()}
+        self._keys = {id: self._keys.get(id) or host_keys_of(session) for id, session in state.sessions.live.items()}
         for id, keys in self._keys.items():
             for key in keys:
                 self._workers.setdefault(key, []).append(id)
@@ -159,7 +158,6 @@ class HostDirectory:
         return window.by_worker
 
     def keep_only(self, jobs: Container[JobId]) -> None:
-        """Drop the windows of jobs that are not in `jobs`."""
         self._windows = {key: window for key, window in self._windows.items() if key[0] in jobs}
 
 
@@ -201,19 +199,19 @@ class DataLocalMaps:
     def is_exhausted(self) -> bool:
         return len(self._placed) >= self._stage.open_count
 
-    def take(self, candidates: LeastLoadedWorkers | None, slots_max: float) -> Taken | None:
+    def take(self, candidates: LeastLoadedWorkers | None, slots_max: float) -> PlacedMap | None:
         """Place one more map, using at most `slots_max` slots. Return None if there is no capacity.
 
         `candidates` is None if the job may have wide tasks.
         """
-        taken = None
-        while self._retries and taken is None:
-            taken = self._take_task(self._retries.pop(), candidates, slots_max)
-        taken = taken or self._take_local(slots_max) or self._take_next(candidates, slots_max)
-        if taken is not None:
-            partition, _, _ = taken
+        placement = None
+        while self._retries and placement is None:
+            placement = self._take_task(self._retries.pop(), candidates, slots_max)
+        placement = placement or self._take_local(slots_max) or self._take_next(candidates, slots_max)
+        if placement is not None:
+            partition, _, _ = placement
             self._placed.add(partition)
-        return taken
+        return placement
 
     def _is_open(self, partition: int) -> bool:
         return partition not in self._placed and self._stage.state_of(partition) == TaskState.OPEN
@@ -228,54 +226,54 @@ class DataLocalMaps:
         """Return the next map whose input is stored on a worker's host."""
         for partitions in self._maps_by_worker.get(id, ()):
             while partitions:
-                if self._is_open(partitions[-1]) and self._is_ordinary(partitions[-1]):
+                if self._is_open(partitions[-1]) and self._is_unrestricted(partitions[-1]):
                     if allows(self._job, self._stage, partitions[-1], id):
                         return partitions[-1]
                     break  # Another worker on the same host may have access.
                 partitions.pop()  # If its placement is never applied, `_take_next` still finds the map.
         return None
 
-    def _take_local(self, slots_max: float) -> Taken | None:
+    def _take_local(self, slots_max: float) -> PlacedMap | None:
         """Place a data-local map on the least loaded worker that has one."""
         while self._free_workers:
             excess, id = self._free_workers[0]
             partition = self._local_map(id)
             if partition is not None:
                 resources = task_resource_request(self._job, self._stage, partition, self._state.assigned.shapes)
-                if slots := self._fitting.take_at(id, resources, slots_max):
+                if slots := self._fitting.take_on_worker(id, resources, slots_max):
                     heapreplace(self._free_workers, (excess + slots, id))
                     return partition, id, slots
             heappop(self._free_workers)
         return None
 
-    def _take_next(self, candidates: LeastLoadedWorkers | None, slots_max: float) -> Taken | None:
+    def _take_next(self, candidates: LeastLoadedWorkers | None, slots_max: float) -> PlacedMap | None:
         """Place the first open map that fits."""
         while (partition := self._next_map) is not None and self._skipped < _SKIPPED_MAX:
             if partition in self._blocked:
                 self._skipped += 1
             elif partition not in self._placed:
-                taken = self._take_task(partition, candidates, slots_max)
-                is_ordinary = self._is_ordinary(partition) and partition not in self._stage.memory
-                if taken and candidates is not None and is_ordinary:
-                    _, worker, _ = taken
+                placement = self._take_task(partition, candidates, slots_max)
+                is_unrestricted = self._is_unrestricted(partition) and partition not in self._stage.memory
+                if placement and candidates is not None and is_unrestricted:
+                    _, worker, _ = placement
                     local_map = self._local_map(worker)
                     if local_map is not None:
                         return local_map, worker, 1  # Queue a data-local map at that worker instead.
-                if taken or (candidates is not None and not candidates):
-                    return taken
-                if is_ordinary:
-                    if not others_may_differ(self._job, self._stage, partition):
+                if placement or (candidates is not None and not candidates):
+                    return placement
+                if is_unrestricted:
+                    if not later_requirements_may_differ(self._job, self._stage, partition):
                         return None
                     self._blocked = range(partition, same_requirement_until(self._job, self._stage, partition))
                 self._skipped += 1
             self._next_map = next(self._later_maps, None)
         return None
 
-    def _is_ordinary(self, partition: int) -> bool:
-        """Return whether a map has neither failed nor needs a worker to itself."""
+    def _is_unrestricted(self, partition: int) -> bool:
+        """Return whether a map has never failed and does not need a worker to itself."""
         return partition not in self._failures and not self._job.runs_alone(self._stage, partition)
 
-    def _take_task(self, partition: int, candidates: LeastLoadedWorkers | None, slots_max: float) -> Taken | None:
+    def _take_task(self, partition: int, candidates: LeastLoadedWorkers | None, slots_max: float) -> PlacedMap | None:
         """Find a worker for this map, preferring its hosts and avoiding workers where it has failed."""
         capacity = self._capacity
         fitting = self._fitting
@@ -285,15 +283,15 @@ class DataLocalMaps:
         barred = unfit_workers(self._state, self._job, self._stage, partition, capacity)
         avoided = workers_to_avoid(self._failures.get(partition, set()), among=large_enough, barred=barred)
         for id in local_workers:
-            if id not in avoided and (slots := fitting.take_at(id, resources, slots_max)):
+            if id not in avoided and (slots := fitting.take_on_worker(id, resources, slots_max)):
                 return partition, id, slots
         if candidates is not None:
             chosen = candidates.take(avoided.__contains__)
             if chosen is None:
                 return None
             return partition, chosen, 1
-        if taken := fitting.take(resources, slots_max, avoided.__contains__):
-            return partition, *taken
+        if placement := fitting.take(resources, slots_max, avoided.__contains__):
+            return partition, *placement
         if not self._has_reserved:
             task = WideTask(self._job.submit.job, self._stage.spec.name, partition)
             fitting.reserve(task, resources, slots_max, barred)

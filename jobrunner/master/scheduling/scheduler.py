@@ -21,7 +21,7 @@ from math import inf
 
 import msgspec
 
-from jobrunner.master.apply.access import barred_workers, others_may_differ, same_requirement_until
+from jobrunner.master.apply.access import barred_workers, later_requirements_may_differ, same_requirement_until
 from jobrunner.master.scheduling.capacity import (
     Excludes,
     FittingWorkers,
@@ -31,7 +31,14 @@ from jobrunner.master.scheduling.capacity import (
     unfit_workers,
     workers_to_avoid,
 )
-from jobrunner.master.scheduling.fair_share import FairOrder, JobWatch, OpenJob, SlotLimits, UsageHistory, slots_left
+from jobrunner.master.scheduling.fair_share import (
+    FairOrder,
+    OpenJob,
+    PendingWork,
+    SlotLimits,
+    UsageHistory,
+    slots_left,
+)
 from jobrunner.master.scheduling.locality import DataLocalMaps, InputLocator
 from jobrunner.master.state.commands import Placement
 from jobrunner.master.state.jobs import JobRecord
@@ -88,14 +95,13 @@ class FailureTracker:
         return {partition: failures.sessions for (name, partition), failures in tasks.items() if name == stage}
 
     def keep_only(self, jobs: Container[JobId]) -> None:
-        """Drop the records of jobs that are not in `jobs`."""
         for job in [job for job in self._jobs if job not in jobs]:
             del self._jobs[job]
 
 
 _SKIPPED_MAX = 1_000  # Tasks skipped per job and tick because they cannot run on any worker with capacity.
-JOBS_AHEAD = 4  # Per-worker limit on jobs that are being set up or awaiting their first task.
-JOBS_BEGUN = 32  # Per-worker limit on started jobs. Each has a process on every worker that runs its tasks.
+STARTING_JOBS_MAX = 4  # Per-worker limit on jobs that are being set up or awaiting their first task.
+STARTED_JOBS_MAX = 32  # Per-worker limit on started jobs. Each has a process on every worker that runs its tasks.
 _SETUP = StageName(TaskKind.SETUP.value)
 PrefetchDepth = Callable[[JobRecord, StageRecord], int]
 
@@ -112,15 +118,15 @@ class OpenTasks:
         self.skipped = 0  # Tasks skipped because they cannot run on any worker with capacity.
         self.blocked = range(0)  # Tasks of `stage` that are excluded from all workers with capacity.
 
-    def next(self, wanted: int = 1) -> int | None:
-        """Return the next task, or None once all stages are exhausted. `wanted` is a hint for the batch size."""
+    def next(self, batch_size: int = 1) -> int | None:
+        """Return the next task, or None once all stages are exhausted. `batch_size` is only a hint."""
         while self._position == len(self._tasks):
             if self.stage is None:
                 return None
             if len(self._tasks) < self._requested:  # The stage is exhausted.
                 self.leave_stage()
                 continue
-            self._requested = max(2 * self._requested, self._requested + wanted)
+            self._requested = max(2 * self._requested, self._requested + batch_size)
             self._tasks = self._job.next_tasks(self.stage, self._requested)
         self._position += 1
         return self._tasks[self._position - 1]
@@ -132,21 +138,17 @@ class OpenTasks:
         self._position = self._requested = 0
 
     def put_back(self) -> None:
-        """Rewind the cursor by one task."""
         self._position -= 1
 
 
 class Placer:
-    """Task placement for one tick.
-
-    `prefetch_depth` returns a stage's prefetch depth per slot.
-    """
+    """Task placement for one tick. `prefetch_depth` returns how many attempts of a stage may be queued per slot."""
 
     def __init__(
         self,
         state: MasterState,
         capacity: WorkerCapacity,
-        watch: JobWatch,
+        pending_work: PendingWork,
         usage: UsageHistory,
         failures: FailureTracker,
         locator: InputLocator,
@@ -157,7 +159,7 @@ class Placer:
     ) -> None:
         self._state = state
         self._capacity = capacity
-        self._watch = watch
+        self._pending_work = pending_work
         self._usage = usage
         self._failures = failures
         self._locator = locator
@@ -173,27 +175,27 @@ class Placer:
         self._with_short_attempt: set[SessionId] = set()  # Workers for which `_has_short_attempt` is known to be true.
         self._placements_seen = 0  # Placements already scanned by `_has_short_attempt`.
         self.placements: list[Placement] = []
-        self.waiting: JobRecord | None = None  # The job that is next in order but found no free slot.
+        self.waiting_job: JobRecord | None = None  # The job that is next in order but found no free slot.
 
     def place_all(self) -> list[Placement]:
         """Return the placements of this tick. There must be a schedulable worker."""
-        for id, (job, stage) in self._watch.commit_tasks.items():
+        for id, (job, stage) in self._pending_work.commit_tasks.items():
             is_paused = self._failures.is_paused(id, stage.spec.name, self._now)
             if len(self.placements) < self._placements_max and not is_paused:
                 self._place_commit_task(job, stage)
-        if self._watch.open:
+        if self._pending_work.open:
             self._place_tasks()
-        self._begin_jobs()
+        self._place_setups()
         return self.placements
 
     # --- tasks that need a slot --------------------------------------------------------------------------------------
 
     def _place_tasks(self) -> None:
         """Allocate free slots in fair-share order, then prefetch short attempts in the same order."""
-        if self._capacity.reserved and self._serve_reserved():
+        if self._capacity.reserved and self._place_reserved():
             return  # Continue in the next tick, when these slots count toward shares and limits.
-        jobs = list(self._watch.open.values())
-        is_full = not (self._capacity.free or self._state.assigned.waiting)
+        jobs = list(self._pending_work.open.values())
+        is_full = not (self._capacity.free or self._state.assigned.queued)
         if is_full and not any(self._prefetch_depth(entry.job, entry.stages[0]) for entry in jobs):
             return  # All slots are running long attempts.
         # A job that fits no worker would always be the longest waiter and block aging for all other jobs.
@@ -207,53 +209,53 @@ class Placer:
             tasks = self._tasks.get(job.submit.job) or OpenTasks(job, first.job.stages)
             self._tasks[job.submit.job] = tasks
             if tasks.stage is None:
-                order.dismiss()
+                order.remove_first()
                 continue
             if self._needs_extra_resources(job):
-                self._serve_wide(order, job, tasks, slots_left(used=first.slots, limit=first.slots_max))
+                self._schedule_wide_job(order, job, tasks, slots_left(used=first.slots, limit=first.slots_max))
                 continue
             depth = 0 if order.is_capped else self._prefetch_depth(job, tasks.stage)
             if order.has_one_job and may_prefetch and not order.is_capped:
-                self._place_rest(job, tasks, depth)
+                self._fill_remaining_capacity(job, tasks, depth)
                 return
-            if self._place(job, tasks, 0):
-                order.give()
+            if self._place(job, tasks, depth=0):
+                order.allocate_to_first()
             elif tasks.stage is None:
-                order.dismiss()
-            elif self._candidates_for(0):
+                order.remove_first()
+            elif self._candidates_for(depth=0):
                 may_prefetch = False  # The job cannot use the free slots, so it waits for another worker.
-                order.dismiss()
+                order.remove_first()
             elif not (depth and may_prefetch):
-                self.waiting = job  # Stop here. If later jobs prefetched, no slot would become free for this job.
+                self.waiting_job = job  # Stop here. If later jobs prefetched, no slot would become free for this job.
                 return
-            elif self._place_many(job, tasks, depth, depth):
-                order.give()
+            elif self._place_many(job, tasks, depth, count_max=depth):
+                order.allocate_to_first()
             else:
-                order.dismiss()
+                order.remove_first()
 
-    def _serve_reserved(self) -> bool:
+    def _place_reserved(self) -> bool:
         """Place the tasks that now fit on their reserved workers. Return whether there were any."""
         limits = SlotLimits(self._state.assigned.slots, self._usage.rules, self._capacity.slots)
-        served = self._fitting.serve_reserved(limits)
-        self.placements += [Placement(task.job, task.stage, task.partition, session) for task, session in served]
-        return bool(served)
+        placed = self._fitting.place_reserved(limits)
+        self.placements += [Placement(task.job, task.stage, task.partition, session) for task, session in placed]
+        return bool(placed)
 
-    def _serve_wide(self, order: FairOrder, job: JobRecord, tasks: OpenTasks, job_slots_left: float) -> None:
-        """Schedule the next task of a job with wide tasks.
+    def _schedule_wide_job(self, order: FairOrder, job: JobRecord, tasks: OpenTasks, job_slots_left: float) -> None:
+        """Schedule the next task of a job with wide tasks, which need several slots or a GPU.
 
         If the task is blocked by its queue's slot limit, or waits for a reserved worker, then the slots that it needs
         are set aside within that limit. Otherwise narrower tasks would take every slot that the limit allows.
         """
         if slots := self._place_wide(job, tasks, min(job_slots_left, order.queue_slots_left)):
-            self._fitting.served.add(job.submit.job)
-            order.give(slots)
+            self._fitting.placed_jobs.add(job.submit.job)
+            order.allocate_to_first(slots)
         elif order.is_capped:
-            width = self._fitting.wanted.get(job.submit.job, 0)
+            width = self._fitting.slots_needed.get(job.submit.job, 0)
             is_blocked_by_queue = order.queue_slots_left < width <= job_slots_left
             is_waiting = is_blocked_by_queue or self._capacity.is_reserved_for(job.submit.job)
-            order.dismiss(reserved=width if is_waiting else 0)
+            order.remove_first(reserved=width if is_waiting else 0)
         else:
-            order.dismiss()
+            order.remove_first()
 
     def _needs_extra_resources(self, job: JobRecord) -> bool:
         is_wide = self._has_wide_tasks.get(job.submit.job)
@@ -276,27 +278,27 @@ class Placer:
                 return self._place_map(job, tasks, None, slots_max)
             name = tasks.stage.spec.name
             resources = task_resource_request(job, tasks.stage, partition, self._state.assigned.shapes)
-            failed = self._failures.of(id, name, partition)
+            failed_workers = self._failures.of(id, name, partition)
             barred = unfit_workers(self._state, job, tasks.stage, partition, self._capacity)
-            excludes = self._exclusion_test(failed, barred)
+            excludes = self._exclusion_test(failed_workers, barred)
             nearest = self._locator.nearest(job, tasks.stage, partition) if tasks.stage.spec.edges else None
-            taken = self._fitting.take(resources, slots_max, excludes, preferred=nearest)
-            if taken is None and failed:  # The other workers may all be too small.
-                taken = self._fitting.take(resources, slots_max, barred.__contains__)
-            if taken is not None:
-                session, slots = taken
+            choice = self._fitting.take(resources, slots_max, excludes, preferred=nearest)
+            if choice is None and failed_workers:  # The other workers may all be too small.
+                choice = self._fitting.take(resources, slots_max, barred.__contains__)
+            if choice is not None:
+                session, slots = choice
                 self.placements.append(Placement(id, name, partition, session))
                 return slots
             if not has_reserved:
                 self._fitting.reserve(WideTask(id, name, partition), resources, slots_max, barred)
                 has_reserved = True
-            is_typical = resources == tasks.stage.spec.resources and not (tasks.stage.memory or tasks.stage.moving)
-            if is_typical and not others_may_differ(job, tasks.stage, partition):
+            is_uniform = resources == tasks.stage.spec.resources and not (tasks.stage.memory or tasks.stage.moving)
+            if is_uniform and not later_requirements_may_differ(job, tasks.stage, partition):
                 tasks.leave_stage()  # No task of this stage fits, but another stage may need fewer resources.
             tasks.skipped += 1
         return 0
 
-    def _place_rest(self, job: JobRecord, tasks: OpenTasks, depth: int) -> None:
+    def _fill_remaining_capacity(self, job: JobRecord, tasks: OpenTasks, depth: int) -> None:
         """Allocate all remaining capacity to one job.
 
         If that takes several log entries, each entry fills a few workers, which reduces the number of workers to
@@ -305,7 +307,7 @@ class Placer:
         assert tasks.stage is not None
         candidates = self._candidates_for(depth)
         count = candidates.count()
-        candidates.fills_one_by_one = self._placements_max < count <= tasks.stage.open_count
+        candidates.fills_one_worker_at_a_time = self._placements_max < count <= tasks.stage.open_count
         self._place_many(job, tasks, depth, count)
 
     def _place_many(self, job: JobRecord, tasks: OpenTasks, depth: int, count_max: int) -> int:
@@ -332,9 +334,9 @@ class Placer:
         workers.update(
             placed.session for placed in new_placements if placed.session not in workers and self._is_short(placed)
         )
-        waiting = self._state.assigned.waiting.get(id, ())
+        queued_tokens = self._state.assigned.queued.get(id, ())
         assigned = self._state.assigned.by_session[id]
-        if any(token not in waiting and self._is_short(running.attempt) for token, running in assigned.items()):
+        if any(token not in queued_tokens and self._is_short(running.attempt) for token, running in assigned.items()):
             self._with_short_attempt.add(id)
         return id in self._with_short_attempt
 
@@ -343,23 +345,23 @@ class Placer:
         stage = job.stage(task.stage)
         return stage is not None and self._prefetch_depth(job, stage) > 0
 
-    def _place(self, job: JobRecord, tasks: OpenTasks, depth: int, wanted: int = 1) -> bool:
+    def _place(self, job: JobRecord, tasks: OpenTasks, depth: int, batch_size: int = 1) -> bool:
         """Place a job's next task. Return False if there is no task or no capacity."""
         candidates = self._candidates_for(depth)
         id = job.submit.job
         if tasks.stage is not None and tasks.stage.spec.locations:
             return bool(candidates and self._place_map(job, tasks, candidates, inf))
-        while candidates and (partition := tasks.next(wanted)) is not None:
+        while candidates and (partition := tasks.next(batch_size)) is not None:
             assert tasks.stage is not None
             if tasks.stage.spec.locations:  # `next` has advanced to this stage.
                 return bool(self._place_map(job, tasks, candidates, inf))
             if partition in tasks.blocked and tasks.skipped < _SKIPPED_MAX:
                 tasks.skipped += 1
                 continue
-            failed = self._failures.of(id, tasks.stage.spec.name, partition)
+            failed_workers = self._failures.of(id, tasks.stage.spec.name, partition)
             excludes = None
-            if failed or job.exclusions.has_any:
-                excludes = self._exclusion_test(failed, barred_workers(job, tasks.stage, partition))
+            if failed_workers or job.exclusions.has_any:
+                excludes = self._exclusion_test(failed_workers, barred_workers(job, tasks.stage, partition))
             nearest = None
             if tasks.stage.spec.edges:
                 nearest = self._locator.nearest(job, tasks.stage, partition)
@@ -367,11 +369,11 @@ class Placer:
             if session is not None:
                 self.placements.append(Placement(id, tasks.stage.spec.name, partition, session))
                 return True
-            may_skip = bool(failed) or others_may_differ(job, tasks.stage, partition)
+            may_skip = bool(failed_workers) or later_requirements_may_differ(job, tasks.stage, partition)
             if not may_skip or not candidates or tasks.skipped >= _SKIPPED_MAX:
                 tasks.put_back()
                 return False
-            if not failed:
+            if not failed_workers:
                 tasks.blocked = range(partition, same_requirement_until(job, tasks.stage, partition))
             tasks.skipped += 1
         return False
@@ -392,69 +394,70 @@ class Placer:
                 self._state, job, stage, hosts=hosts, capacity=self._capacity, fitting=self._fitting, failures=failures
             )
             self._data_local[id, name] = maps
-        taken = maps.take(candidates, slots_max)
+        choice = maps.take(candidates, slots_max)
         if maps.is_exhausted:
             tasks.leave_stage()
-        if taken is None:
+        if choice is None:
             return 0
-        partition, session, slots = taken
+        partition, session, slots = choice
         self.placements.append(Placement(id, name, partition, session))
         return slots
 
-    def _exclusion_test(self, failed: set[SessionId], barred: set[SessionId]) -> Excludes:
-        return workers_to_avoid(failed, among=self._capacity.slots_of, barred=barred).__contains__
+    def _exclusion_test(self, failed_workers: set[SessionId], barred: set[SessionId]) -> Excludes:
+        return workers_to_avoid(failed_workers, among=self._capacity.slots_of, barred=barred).__contains__
 
     # --- commit tasks, which need no slot ----------------------------------------------------------------------------
 
-    def _begin_jobs(self) -> None:
-        """Set up the next jobs in fair-share order."""
+    def _place_setups(self) -> None:
         state = self._state
-        set_ups = self._state.assigned.set_ups
-        if len(state.queued) == len(set_ups):
+        setup_attempts = self._state.assigned.setup_attempts
+        if len(state.queued) == len(setup_attempts):
             return
-        allowance = self._capacity_for_jobs()
+        setups_left = self._startable_job_count()
         queues = list(state.setup_queues.items())
-        if allowance <= 0:  # A queue with no started job may still start its first job, up to a limit.
-            begun_queues = {setup_queue_of(state.jobs[id]) for id in (*state.begun, *set_ups)}
-            queues = [(name, queue) for name, queue in queues if name not in begun_queues]
-            starting_count = len(self._watch.fresh) + len(set_ups)
-            allowance = min(len(queues), 2 * JOBS_AHEAD * len(self._capacity.slots_of) - starting_count)
-        allowance = min(allowance, self._placements_max - len(self.placements))
+        if setups_left <= 0:  # A queue with no started job may still start its first job, up to a limit.
+            started_queues = {setup_queue_of(state.jobs[id]) for id in (*state.started, *setup_attempts)}
+            queues = [(name, queue) for name, queue in queues if name not in started_queues]
+            starting_count = len(self._pending_work.awaiting_first_task) + len(setup_attempts)
+            setups_left = min(len(queues), 2 * STARTING_JOBS_MAX * len(self._capacity.slots_of) - starting_count)
+        setups_left = min(setups_left, self._placements_max - len(self.placements))
+        # Number the jobs round-robin across the queues, because the lowest number wins a tie.
         waiting = [
             OpenJob(position * len(queues) + number, job, [job.commit_stages[_SETUP]])
             for number, (_, queue) in enumerate(queues)
-            for position, job in enumerate(islice(filter(self._may_set_up, queue.values()), max(0, allowance)))
+            for position, job in enumerate(islice(filter(self._may_set_up, queue.values()), max(0, setups_left)))
         ]
         counts = state.assigned.slots
         slots = self._capacity.slots
         order = FairOrder(waiting, counts, self._usage, slots=slots, now=self._now, once=True)
-        while allowance > 0 and (first := order.first()) is not None:
+        while setups_left > 0 and (first := order.first()) is not None:
             assert first.job is not None
             self._place_commit_task(first.job.job, first.job.stages[0])
-            allowance -= 1
-            order.give()
+            setups_left -= 1
+            order.allocate_to_first()
 
     def _may_set_up(self, job: JobRecord) -> bool:
-        is_begun = job.submit.job in self._state.assigned.set_ups
-        if is_begun or job.lacks_lock or self._failures.is_paused(job.submit.job, _SETUP, self._now):
+        is_being_set_up = job.submit.job in self._state.assigned.setup_attempts
+        if is_being_set_up or job.lacks_lock or self._failures.is_paused(job.submit.job, _SETUP, self._now):
             return False
         return not self._capacity.slots_of.keys() <= barred_workers(job, job.commit_stages[_SETUP], 0)
 
-    def _capacity_for_jobs(self) -> int:
+    def _startable_job_count(self) -> int:
         workers = len(self._capacity.slots_of)
-        set_ups = len(self._state.assigned.set_ups)
-        starting_count = len(self._watch.fresh) + set_ups
-        return min(JOBS_AHEAD * workers - starting_count, JOBS_BEGUN * workers - len(self._state.begun) - set_ups)
+        setup_attempts = len(self._state.assigned.setup_attempts)
+        starting_count = len(self._pending_work.awaiting_first_task) + setup_attempts
+        started_count = len(self._state.started) + setup_attempts
+        return min(STARTING_JOBS_MAX * workers - starting_count, STARTED_JOBS_MAX * workers - started_count)
 
     def _place_commit_task(self, job: JobRecord, stage: StageRecord) -> None:
         """Place a commit task on the least loaded eligible worker, if there is one."""
-        failed = self._failures.of(job.submit.job, stage.spec.name, 0)
+        failed_workers = self._failures.of(job.submit.job, stage.spec.name, 0)
         by_session = self._state.assigned.by_session
         if not self._commit_workers:
             self._commit_workers = [(len(by_session[id]), id) for id in self._capacity.slots_of]
             heapify(self._commit_workers)
         load, chosen = self._commit_workers[0]
-        excludes = self._exclusion_test(failed, unfit_workers(self._state, job, stage, 0, self._capacity))
+        excludes = self._exclusion_test(failed_workers, unfit_workers(self._state, job, stage, 0, self._capacity))
         if job.exclusions.denied or excludes(chosen):
             near_input = self._workers_near_input(job)
             candidates = [(id not in near_input, load, id) for load, id in self._commit_workers if not excludes(id)]

@@ -1,8 +1,8 @@
 """Speculative execution: detects stragglers and starts a duplicate attempt on another worker.
 
 An attempt is a straggler once it has run SLOW_FACTOR times its stage's typical run time, or sooner on a worker that is
-known to be slow. The typical run time is the median of recent run times, and is used once DONE_MIN tasks (or half of a
-smaller stage) have finished. The first attempt to finish wins (see state/tasks.py). Commit tasks, such as the
+known to be slow. The typical run time is the median of recent run times, and is used once FINISHED_TASKS_MIN tasks (or
+half of a smaller stage) have finished. The first attempt to finish wins (see state/tasks.py). Commit tasks, such as the
 publication of many files, are eligible too, since any number of workers can run them concurrently.
 
 Speculative attempts use only idle slots, and a job can start at most `speculative_max` of them.
@@ -30,7 +30,7 @@ from jobrunner.support.ids import AttemptId, JobId, SessionId, StageName, Token
 SLOW_FACTOR = 2.0
 SLOW_MS_MIN = 1_000.0  # Minimum run time of a straggler. Below it, speculation would save little.
 COMMIT_FACTOR = 2.5  # The typical run time of a commit task is assumed to be this multiple of SLOW_MS_MIN.
-DONE_MIN = 10
+FINISHED_TASKS_MIN = 10
 _RUN_TIMES_MAX = 31  # Number of recent run times kept per stage.
 
 
@@ -47,11 +47,9 @@ class StragglerFinder:
         self._racing: dict[SessionId, dict[Token, AssignedAttempt]] = {}
 
     def __bool__(self) -> bool:
-        """Return whether there are any stragglers."""
         return bool(self._stragglers)
 
-    def record(self, job: JobId, stage: StageName, run_ms: float) -> None:
-        """Record the run time of a finished attempt."""
+    def record_run_time(self, job: JobId, stage: StageName, run_ms: float) -> None:
         run_times = self._run_ms.get((job, stage))
         if run_times is None:
             run_times = self._run_ms[job, stage] = deque(maxlen=_RUN_TIMES_MAX)
@@ -88,7 +86,7 @@ class StragglerFinder:
             return run_ms / (COMMIT_FACTOR * self._slow_ms_min)
         key = (job.submit.job, stage.spec.name)
         half_of_tasks = (stage.spec.tasks + 1) // 2
-        if key not in self._run_ms or stage.done < min(DONE_MIN, half_of_tasks):
+        if key not in self._run_ms or stage.done < min(FINISHED_TASKS_MIN, half_of_tasks):
             return 0.0
         if key not in self._medians:
             self._medians[key] = median(self._run_ms[key])
@@ -142,7 +140,7 @@ class StragglerFinder:
                 slots = slots_for(resources, state.assigned.shape_of(chosen))
                 if not slots or not limits.allows(job, slots):
                     continue
-                limits.given.add(job.submit, slots)
+                limits.just_allocated.add(job.submit, slots)
             budgets[task.job] -= 1
             free[chosen] -= running.size.slots
             if not free[chosen]:
@@ -172,12 +170,10 @@ class StragglerFinder:
             self._racing.pop(session, None)
 
     def keep_only(self, jobs: Container[JobId]) -> None:
-        """Drop the run times of jobs that are not in `jobs`."""
         self._run_ms = {key: times for key, times in self._run_ms.items() if key[0] in jobs}
         self._medians.clear()
 
     def retain_workers(self, sessions: Container[SessionId]) -> None:
-        """Drop the records of workers that are not in `sessions`."""
         for id in [id for id in self._long_running if id not in sessions]:
             self.on_heartbeat(id, ())
         self._racing = {id: raced for id, raced in self._racing.items() if id in sessions}

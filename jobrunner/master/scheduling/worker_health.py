@@ -23,15 +23,15 @@ from jobrunner.support.system.clock import update_median
 SLOWDOWN_MAX = 3.0
 FAILURES_MAX = 3.0
 _FAILURE_DECAY = 0.2  # The fraction by which each finished task reduces the fault score.
-_AVOID_FACTOR_MAX = 16
+_AVOID_FACTOR_MAX = 16  # The longest exclusion, as a multiple of the first.
 
 
 class WorkerRecord(msgspec.Struct):
     slowdown: float = 1.0  # Typical run time of its attempts, relative to all attempts of the same stage.
     faults: float = 0.0  # Decaying count of tasks that failed here and succeeded elsewhere.
-    doubled: int = 0  # How often the duration of consecutive exclusions has doubled.
+    doublings: int = 0  # How often the duration of consecutive exclusions has doubled.
     avoided_s: float = 0.0  # Duration of the last exclusion.
-    until: float = -math.inf
+    avoided_until: float = -math.inf
 
 
 class WorkerHealth:
@@ -65,16 +65,16 @@ class WorkerHealth:
     def reasons(self, now: float) -> dict[SessionId, str]:
         """Describe why each avoided worker is excluded, and for how long."""
         return {
-            id: f"{reason}; gets no new tasks for {max(0, round(self._records[id].until - now))} s"
+            id: f"{reason}; gets no new tasks for {max(0, round(self._records[id].avoided_until - now))} s"
             for id, reason in self._reasons.items()
         }
 
     def changes(self, now: float) -> dict[SessionId, None]:
         """Return the workers whose exclusion has started or ended since the last call."""
         if now >= self._earliest_expiry:
-            for id in [id for id in self._reasons if self._records[id].until <= now]:
+            for id in [id for id in self._reasons if self._records[id].avoided_until <= now]:
                 self._stop_avoiding(id)
-            self._earliest_expiry = min((self._records[id].until for id in self._reasons), default=math.inf)
+            self._earliest_expiry = min((self._records[id].avoided_until for id in self._reasons), default=math.inf)
         changed = self._changed
         self._changed = {}
         return changed
@@ -87,7 +87,7 @@ class WorkerHealth:
         for id in list(self._reasons)[self._worker_count // 3 :]:
             self._stop_avoiding(id)
 
-    def finished(self, session: SessionId, slowdown: float, now: float) -> None:
+    def record_success(self, session: SessionId, slowdown: float, now: float) -> None:
         """Record a finished attempt. `slowdown` is its run time divided by the stage's typical run time."""
         record = self._records.setdefault(session, WorkerRecord())
         record.slowdown = min(SLOWDOWN_MAX, update_median(record.slowdown, slowdown))
@@ -95,37 +95,37 @@ class WorkerHealth:
         if record.slowdown >= SLOWDOWN_MAX:
             self._avoid(session, record, "tasks run several times slower than on other workers", now)
 
-    def overtaken(self, session: SessionId, task: str, now: float) -> None:
+    def record_overtaken(self, session: SessionId, task: str, now: float) -> None:
         """Record that a speculative attempt beat this worker's attempt."""
         record = self._records.setdefault(session, WorkerRecord())
         record.slowdown = SLOWDOWN_MAX
         self._avoid(session, record, f"a speculative attempt on another worker beat it at {task}", now)
 
-    def failed(self, session: SessionId, task: str, now: float) -> None:
+    def record_failure(self, session: SessionId, task: str, now: float) -> None:
         """Record that a task succeeded on another worker after failing on this one."""
         record = self._records.setdefault(session, WorkerRecord())
         record.faults += 1
         if record.faults >= FAILURES_MAX:
             self._avoid(session, record, f"tasks fail on it but succeed elsewhere, such as {task}", now)
 
-    def unreachable(self, session: SessionId, reason: str, now: float) -> None:
+    def record_unreachable(self, session: SessionId, reason: str, now: float) -> None:
         """Record that other workers cannot fetch map output from this one."""
         self._avoid(session, self._records.setdefault(session, WorkerRecord()), f"it {reason}", now)
 
     def _avoid(self, session: SessionId, record: WorkerRecord, reason: str, now: float) -> None:
         if session in self._reasons or not self._avoid_s or len(self._reasons) >= self._worker_count // 3:
             return
-        had_recovered = now - record.until > record.avoided_s
+        had_recovered = now - record.avoided_until > record.avoided_s
         if had_recovered:
-            record.doubled = 0
+            record.doublings = 0
         else:
-            record.doubled += 1
+            record.doublings += 1
         backoff = Backoff(first_s=self._avoid_s, max_s=_AVOID_FACTOR_MAX * self._avoid_s)
-        record.avoided_s = backoff.pause_s(record.doubled)
-        record.until = now + record.avoided_s
+        record.avoided_s = backoff.pause_s(record.doublings)
+        record.avoided_until = now + record.avoided_s
         record.faults = 0.0
         self._reasons[session] = reason
-        self._earliest_expiry = min(self._earliest_expiry, record.until)
+        self._earliest_expiry = min(self._earliest_expiry, record.avoided_until)
         self._changed[session] = None
 
     def _stop_avoiding(self, session: SessionId) -> None:

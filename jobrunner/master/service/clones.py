@@ -16,10 +16,10 @@ from jobrunner.protocol.rpc.connection import Connection
 from jobrunner.support.errors import DirectoryCopied
 from jobrunner.support.ids import SessionId
 
-_SETTLE_S = 0.1  # A dead process's last request may be read just before its connection closes.
+_CLOSE_GRACE_S = 0.1  # A dead process's last request may be read just before its connection closes.
 
 
-class CloneWatch:
+class CloneDetector:
     """Watches for activity on sessions that another process is trying to replace."""
 
     def __init__(self) -> None:
@@ -27,7 +27,6 @@ class CloneWatch:
         self._last_number = 0  # Last worker id offered to a clone. Several clones may start concurrently.
 
     def on_request(self, session: SessionId, connection: Connection) -> None:
-        """Record a request from a session."""
         for future in self._waiting.get(session, ()):
             if not future.done():
                 future.set_result(connection)
@@ -41,7 +40,7 @@ class CloneWatch:
             with contextlib.suppress(TimeoutError):
                 async with asyncio.timeout(wait_s):
                     connection = await future
-                await asyncio.sleep(_SETTLE_S)
+                await asyncio.sleep(_CLOSE_GRACE_S)
                 if not connection.closed.is_set():
                     where = f"{session.host.hostname} ({session.address})"
                     numbers = [worker.name for worker in sessions.live.values()]

@@ -80,8 +80,6 @@ class _Waiter(msgspec.Struct, eq=False):
 
 
 class RequestDispatcher:
-    """Dispatches each request to its handler."""
-
     def __init__(self, master: Master) -> None:
         self._master = master
         self._waiters: set[_Waiter] = set()
@@ -94,7 +92,7 @@ class RequestDispatcher:
             worker_protocol.GetWinners: lambda state, message: views.winners(state, message.job, message.offset),
             client_protocol.GetJob: lambda state, message: self._status(message.job),
             client_protocol.ListJobs: self._list_jobs,
-            client_protocol.FindJobs: lambda state, message: views.jobs_found(state, message.prefix),
+            client_protocol.FindJobs: lambda state, message: views.find_jobs(state, message.prefix),
             client_protocol.GetAttempts: partial(tasks.attempt_list, bytes_max=PAGE_BYTES),
             client_protocol.GetHistory: views.job_history,
             client_protocol.GetColumns: tasks.task_columns,
@@ -142,7 +140,7 @@ class RequestDispatcher:
     # --- workers -----------------------------------------------------------------------------------------------------
 
     async def _register(self, message: worker_protocol.RegisterWorker) -> worker_protocol.Registration:
-        controller = self._master.leading()
+        controller = self._master.require_leader()
         existing = self._master.state.sessions.find_process(message.directory, message.process)
         if existing is not None:  # A retry: the lease must not expire before the response is sent.
             controller.leases.renew(existing.id, self._master.now())
@@ -165,16 +163,16 @@ class RequestDispatcher:
         return worker_protocol.Registration(session, controller.epoch, heartbeat_ms)
 
     async def _heartbeat(self, message: worker_protocol.WorkerHeartbeat) -> worker_protocol.WorkerHeartbeatAck:
-        controller = self._master.leading()
+        controller = self._master.require_leader()
         await self._check_session(message.session)
         now = self._master.now()
         controller.on_heartbeat(message, now)
         session_settings = self._master.settings.session
         heartbeat_ms = heartbeat_ms_of(session_settings, len(self._master.state.sessions.live))
-        if heartbeat_ms > session_settings.heartbeat_ms:  # In a large cluster, heartbeats share a tick and a barrier.
+        if heartbeat_ms > session_settings.heartbeat_ms:  # A large cluster: batch heartbeats to share a read barrier.
             batch_s = heartbeat_ms / 1000 / _HEARTBEAT_BATCHES
             await asyncio.sleep(batch_s - now % batch_s)
-            if self._master.leading() is not controller:
+            if self._master.require_leader() is not controller:
                 raise NotLeader("this master was elected again after the heartbeat had arrived", leader="")
         self._master.wake()
         # A deposed leader must not acknowledge, so that the worker looks for the new leader.
@@ -205,11 +203,11 @@ class RequestDispatcher:
             raise SessionEnded(f"session {session} has ended")
 
     async def _report(self, message: worker_protocol.Report) -> worker_protocol.ReportResponse:
-        controller = self._master.leading()
+        controller = self._master.require_leader()
         jobs = self._master.state.jobs
         items = [validate_result(jobs.get(result.attempt.job), result) for result in message.items]
         verdicts = await self._master.propose(commands.EndAttempts(message.session, items))
-        controller.reported(message.session, message.items, message.run_us, self._master.now())
+        controller.on_report(message.session, message.items, message.run_us, self._master.now())
         return worker_protocol.ReportResponse(verdicts)
 
     async def _offer(self, message: worker_protocol.OfferBlocks) -> worker_protocol.OfferResponse:
@@ -218,10 +216,10 @@ class RequestDispatcher:
         return worker_protocol.OfferResponse(await self._master.propose(commands.Offer(message.session, blocks)))
 
     async def _lost_output(self, message: worker_protocol.ReportLostOutput) -> Ack:
-        self._master.leading()
+        self._master.require_leader()
         await self._check_session(message.session)
         if message.kind is worker_protocol.LossKind.UNREACHABLE:
-            controller = self._master.leading()
+            controller = self._master.require_leader()
             if not controller.is_link_broken(self._master.state, message.reader, message.lost):
                 return Ack()  # The reader keeps trying, and reports again.
         await self._master.propose(commands.LoseOutput(message.reader, message.lost, message.kind))
@@ -231,17 +229,18 @@ class RequestDispatcher:
         await self._master.barrier()  # Otherwise a deposed leader and its successor could both grant calls.
         if message.job not in self._master.state.active:
             raise JobEnded(f"job {message.job} has ended")
-        reservation = self._master.leading().rate_limits.reserve(message, self._master.now(), self._master.wall_ms())
+        controller = self._master.require_leader()
+        reservation = controller.rate_limits.reserve(message, self._master.now(), self._master.wall_ms())
         return worker_protocol.CallsReserved(reservation.delay_s, reservation.count)
 
     async def _get_slots(self, message: GetSlots) -> SlotCount:
-        if planned_slots := self._master.leading().scaling.planned_slots:
+        if planned_slots := self._master.require_leader().scaling.planned_slots:
             return SlotCount(planned_slots)
         sessions = self._master.state.sessions
         return SlotCount(sum(worker.slots for worker in sessions.live.values() if not sessions.is_draining(worker)))
 
     async def _scale_workers(self, message: ScaleWorkers) -> SlotDemand:
-        self._master.leading().scaling = message
+        self._master.require_leader().scaling = message
         if message.slots:
             await self._master.propose(commands.ResizeWorkers(message.slots))
             self._master.wake()
@@ -278,12 +277,12 @@ class RequestDispatcher:
     # --- clients -----------------------------------------------------------------------------------------------------
 
     async def _have_blobs(self, message: client_protocol.HaveBlobs) -> client_protocol.MissingBlobs:
-        self._master.leading().touch_blobs(message.hashes, self._master.now())
-        stored = self._master.state.blobs.whole
+        self._master.require_leader().touch_blobs(message.hashes, self._master.now())
+        stored = self._master.state.blobs.complete
         return client_protocol.MissingBlobs([hash for hash in message.hashes if hash not in stored])
 
     async def _put_blob(self, message: client_protocol.PutBlob) -> Ack:
-        self._master.leading()
+        self._master.require_leader()
         self._check_blob(message.total)
         await self._master.propose(commands.PutChunk(message.hash, message.offset, message.total, message.data))
         return Ack()
@@ -296,7 +295,7 @@ class RequestDispatcher:
     async def _submit(
         self, message: client_protocol.SubmitJob, blobs: dict[Hash, bytes]
     ) -> client_protocol.SubmitResponse:
-        self._master.leading()
+        self._master.require_leader()
         limits = self._master.settings.limits
         for data in blobs.values():
             self._check_blob(len(data))
@@ -313,7 +312,8 @@ class RequestDispatcher:
         for spec in message.stages:
             if not spec.locations:
                 continue
-            for data in filter(None, (blobs.get(spec.locations), self._master.state.blobs.whole.get(spec.locations))):
+            stored_blob = self._master.state.blobs.complete.get(spec.locations)
+            for data in filter(None, (blobs.get(spec.locations), stored_blob)):
                 check_locations(data, splits=spec.tasks)
         if lock_service := message.lock_service or self._master.settings.output.external_lock:
             from jobrunner.master.external_locks.address import check_external_lock  # Lazy: rarely needed.
@@ -345,7 +345,7 @@ class RequestDispatcher:
 
     def _status(self, job: JobId) -> JobStatus:
         try:
-            workers: Mapping[SessionId, WorkerReconciler] | None = self._master.leading().workers
+            workers: Mapping[SessionId, WorkerReconciler] | None = self._master.require_leader().workers
         except NotLeader:
             workers = None
         state = self._master.state
@@ -356,7 +356,7 @@ class RequestDispatcher:
         """Trim a status to fit in a frame, and add the wait reasons that are not in the replicated state."""
         status = views.fit_status(status, FRAME_BYTES_MAX - _ENVELOPE_BYTES)
         try:
-            controller = self._master.leading()
+            controller = self._master.require_leader()
         except NotLeader as error:
             if error.fields["leader"]:
                 return status
@@ -365,22 +365,22 @@ class RequestDispatcher:
         return with_throttling(status, controller.rate_limits.throttling(status.id, self._master.now()))
 
     async def _wait_job(self, message: client_protocol.WaitJob) -> JobStatus:
-        self._master.leading()
+        self._master.require_leader()
         if message.job not in self._master.state.jobs:
             await self._master.barrier()  # A deposed leader may have missed the submission.
         waiter = _Waiter(message.job, message.version, message.cleaned_up, asyncio.get_running_loop().create_future())
-        if not self._is_due(waiter):
+        if not self._should_wake(waiter):
             self._waiters.add(waiter)
             try:
                 async with asyncio.timeout(message.timeout_ms / 1000):
                     await waiter.future
             except TimeoutError:
-                self._master.leading()
+                self._master.require_leader()
             finally:
                 self._waiters.discard(waiter)
         return self._status(message.job)
 
-    def _is_due(self, waiter: _Waiter) -> bool:
+    def _should_wake(self, waiter: _Waiter) -> bool:
         job = self._master.state.jobs.get(waiter.job)
         if job is None:
             return True
@@ -398,12 +398,12 @@ class RequestDispatcher:
         """Wake requests whose awaited job has changed."""
         self._map_outputs_cache.keep_active(self._master.state)
         for waiter in list(self._waiters):
-            if not waiter.future.done() and self._is_due(waiter):
+            if not waiter.future.done() and self._should_wake(waiter):
                 waiter.future.set_result(None)
 
-    def not_leading(self) -> None:
+    def on_leadership_lost(self) -> None:
         """Fail all waiting requests with NotLeader, so that clients retry on the new leader."""
-        self._locks.not_leading()
+        self._locks.on_leadership_lost()
         for waiter in list(self._waiters):
             if not waiter.future.done():
                 waiter.future.set_exception(NotLeader("this master is no longer the leader", leader=""))

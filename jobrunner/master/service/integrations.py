@@ -20,9 +20,9 @@ async def send_notifications(master: Master, requests: RequestDispatcher, contro
     """Send notifications until `controller` loses leadership."""
     from jobrunner.master.notifications.sender import NotificationSender  # Lazy: most clusters have no sinks.
 
-    def leads() -> bool:
+    def is_leader() -> bool:
         try:
-            return master.leading() is controller
+            return master.require_leader() is controller
         except NotLeader:
             return False
 
@@ -32,7 +32,7 @@ async def send_notifications(master: Master, requests: RequestDispatcher, contro
     sender = NotificationSender(
         master.settings.notify,
         outbox=lambda: master.state.outbox,
-        leads=leads,
+        is_leader=is_leader,
         execute=requests.handle,
         record=record,
         now=master.now,
@@ -70,7 +70,7 @@ class LockHolders:
 
                 forward = partial(self._forward_report, lock_service)
                 holder = self._lock_holders[lock_service] = LockHolder(lock_service, forward)
-            holder.want(table.sessions.get(lock_service, ""), table.of(lock_service))
+            holder.set_desired(table.sessions.get(lock_service, ""), table.of(lock_service))
 
     def stop(self) -> None:
         """Detach from all sessions, so that the next leader can resume them."""

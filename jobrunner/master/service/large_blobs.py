@@ -2,8 +2,8 @@
 
     master-N/blobs/JOB/HASH
 
-    put          respond with status 100, then store the bytes that the client sends
-    replicate    have a commit quorum store this master's copy; the status is 202 until they have
+    put          respond with HTTP status 100 (Continue), then store the bytes that the client sends
+    replicate    have a commit quorum store this master's copy; the status is 202 (Accepted) until that is done
     copy         fetch a copy from another master; the status is 202 until it is stored
     get          return the blob, in compressed chunks for another master
 
@@ -67,7 +67,7 @@ _COPIES_MAX = 4  # Concurrent downloads from other masters.
 _RESERVE_BYTES_MIN = 64 << 20
 _RESERVE_BYTES_MAX = 1 << 30
 _REQUEST_BYTES_MAX = 1_024
-_SKIP_BYTES = 1 << 19
+_DISCARD_CHUNK_BYTES = 1 << 19
 _NOT_FOUND = 404
 _TOO_LARGE = 413
 _NO_SPACE = 507
@@ -77,7 +77,7 @@ class _CopyFailures(msgspec.Struct, frozen=True):
     """The failed attempts to copy one blob."""
 
     count: int
-    at: float  # The time of the last failure, which raised `error`.
+    at: float  # The time of the last failure.
     error: BaseException
 
 
@@ -110,10 +110,10 @@ class LargeBlobs:
         self._voters = voters
         self._root = os.path.join(config.directory, DIRECTORY)
         self._used_at: dict[JobId, float] = {}  # The time of last use of each job's directory.
-        self._held: set[BlobId] = set()
+        self._stored: set[BlobId] = set()
         self._copies: dict[BlobId, asyncio.Task[None]] = {}
         self._failures: dict[BlobId, _CopyFailures] = {}
-        self._lost: set[BlobId] = set()  # Blobs that no other voter has intact. `awaited` excludes them.
+        self._lost: set[BlobId] = set()  # Blobs of which no other voter has an intact copy.
         self._backlog: set[BlobId] | None = None  # None until the log has caught up.
         self._copy_semaphore = asyncio.Semaphore(_COPIES_MAX)
         self._transfers = 0
@@ -146,7 +146,7 @@ class LargeBlobs:
             if job not in state.active and (job in state.jobs or now - self._used_at[job] > ORPHAN_S):
                 await self._delete(job)
 
-    def awaited(self) -> set[BlobId]:
+    def blobs_to_copy(self) -> set[BlobId]:
         """Return the blobs of active jobs that this master has yet to copy."""
         state = self._state()
         if state is None:
@@ -160,9 +160,9 @@ class LargeBlobs:
         """
         if self._state() is not None:
             if self._backlog is not None:
-                self._backlog &= self.awaited()
+                self._backlog &= self.blobs_to_copy()
             elif is_log_current:
-                self._backlog = self.awaited()
+                self._backlog = self.blobs_to_copy()
         return self._backlog is None or bool(self._backlog)
 
     def _missing(self, state: MasterState) -> dict[BlobId, int]:
@@ -171,7 +171,7 @@ class LargeBlobs:
         for job, record in state.active.items():
             for large_blob in record.submit.large_blobs:
                 blob = BlobId(job, large_blob.hash)
-                if blob not in self._held:
+                if blob not in self._stored:
                     sizes[blob] = large_blob.bytes
         return sizes
 
@@ -193,7 +193,7 @@ class LargeBlobs:
     async def record(self, request: GetBlobRecord) -> BlobRecord:
         """Return part of a record, at a cost that does not depend on the size of its blob. Raises Refused."""
         blob = BlobId(request.job, request.blob)
-        if blob not in self._held:
+        if blob not in self._stored:
             raise Refused("this master has no such blob", status=_NOT_FOUND)
         try:
             data, more = await asyncio.to_thread(
@@ -215,7 +215,7 @@ class LargeBlobs:
         elif request.action == "copy":
             wire.answer(await self._copy(blob, request.size))
         else:
-            with self._transfer():
+            with self._transfer_slot():
                 await send_file(wire, self._path(blob), compresses=request.action == "get compressed")
 
     async def _upload(self, wire: Wire, blob: BlobId, size: int) -> None:
@@ -232,16 +232,16 @@ class LargeBlobs:
             unread = size
             await receive(read, size, blob.hash, path, is_durable=True)
 
-        with self._transfer():
+        with self._transfer_slot():
             try:
                 await self._store(blob, size, write)
             except Refused:  # The disk is full. Drain the upload, since the client reads the error only afterwards.
                 while unread:
-                    await asyncio.wait_for(read(min(unread, _SKIP_BYTES)), STALL_S)
+                    await asyncio.wait_for(read(min(unread, _DISCARD_CHUNK_BYTES)), STALL_S)
                 raise
 
     async def _copy(self, blob: BlobId, size: int) -> int:
-        if blob not in self._held:
+        if blob not in self._stored:
             if self._is_backing_off(blob, time.monotonic()):
                 raise self._failures[blob].error.with_traceback(None)
             done, _ = await asyncio.wait([self._start_copy(blob, size)], timeout=_POLL_S)
@@ -249,7 +249,7 @@ class LargeBlobs:
                 if task.cancelled():
                     raise Unavailable("the copy was cancelled")
                 task.result()
-        return 200 if blob in self._held else 202
+        return 200 if blob in self._stored else 202
 
     async def _replicate(self, blob: BlobId) -> int:
         try:
@@ -260,7 +260,7 @@ class LargeBlobs:
         quorum = quorums_of(len(voters), self._config.settings.cluster.commit_quorum).commit
         errors: list[JobrunnerError] = []
         calls = [asyncio.create_task(post(self._http, voter.address, request)) for voter in self._other_voters()]
-        statuses = [200] * (len(voters) - len(calls))
+        statuses = [200] * (len(voters) - len(calls))  # Count this master's own copy, if it is a voter.
         try:
             for call in asyncio.as_completed(calls):
                 try:
@@ -272,7 +272,7 @@ class LargeBlobs:
         finally:
             for task in calls:
                 task.cancel()
-                task.add_done_callback(lambda done: done.cancelled() or done.exception())
+                task.add_done_callback(lambda done: done.cancelled() or done.exception())  # Mark errors as retrieved.
         if len(statuses) >= quorum:
             return 200 if statuses.count(200) >= quorum else 202
         text = f"no quorum of the masters can store the job's data: {'; '.join(map(str, errors))}"
@@ -282,7 +282,7 @@ class LargeBlobs:
         raise Unavailable(text)
 
     @contextlib.contextmanager
-    def _transfer(self) -> Iterator[None]:
+    def _transfer_slot(self) -> Iterator[None]:
         if self._transfers >= _TRANSFERS_MAX:
             raise Unavailable(f"{_TRANSFERS_MAX} blobs are already being transferred")
         self._transfers += 1
@@ -323,7 +323,7 @@ class LargeBlobs:
                 raise Unavailable("no master on this file system has the blob")
 
         try:
-            await self._store(blob, 0, link)
+            await self._store(blob, 0, link)  # A hard link needs no disk space.
         except Unavailable:
             async with self._copy_semaphore:
                 await self._store(blob, size, lambda path: self._download(blob, size, path))
@@ -362,7 +362,7 @@ class LargeBlobs:
                 if name.endswith(TEMPORARY):
                     remove_tree(os.path.join(self._root, job, name))
                 else:
-                    self._held.add(BlobId(job, Hash(name)))
+                    self._stored.add(BlobId(job, Hash(name)))
 
     async def _store(self, blob: BlobId, size: int, write: Callable[[str], Awaitable[None]]) -> None:
         """Store a blob durably with `write(path)`. Raises Refused if it does not fit, and propagates other errors."""
@@ -383,7 +383,7 @@ class LargeBlobs:
         finally:
             self._receiving.remove((blob.job, size))
         self._used_at[blob.job] = time.monotonic()
-        self._held.add(blob)
+        self._stored.add(blob)
 
     def _prepare_directory(self, directory: str, size: int, pending_bytes: int) -> None:
         """Create a job's directory. Raises Refused if the pending blobs could make the log run out of space."""
@@ -397,7 +397,7 @@ class LargeBlobs:
         for blob, task in self._copies.items():
             if blob.job == job:
                 task.cancel()
-        self._held = {blob for blob in self._held if blob.job != job}
+        self._stored = {blob for blob in self._stored if blob.job != job}
         self._lost = {blob for blob in self._lost if blob.job != job}
         self._failures = {blob: failed for blob, failed in self._failures.items() if blob.job != job}
         if await asyncio.to_thread(remove_tree, os.path.join(self._root, job)):

@@ -43,7 +43,7 @@ class StateAccess(Protocol):
         """Return Unix time in milliseconds, for display only."""
         ...
 
-    def leading(self) -> Controller:
+    def require_leader(self) -> Controller:
         """Return the controller if this master is the leader. Raises NotLeader, with the leader's address if known."""
         ...
 
@@ -57,11 +57,9 @@ class StateAccess(Protocol):
 
 
 class LockRequests:
-    """Handles requests for client sessions, locks and keys."""
-
     def __init__(self, master: StateAccess) -> None:
         self._master = master
-        self._grants: dict[Ticket, set[asyncio.Future[None]]] = {}  # Requests waiting for a lock.
+        self._lock_waiters: dict[Ticket, set[asyncio.Future[None]]] = {}
         self._watchers: set[asyncio.Future[None]] = set()  # Requests waiting for key changes.
         # The store's revision and the client table's version when waiters were last woken.
         self._revision_seen = 0
@@ -85,7 +83,7 @@ class LockRequests:
     # --- sessions ----------------------------------------------------------------------------------------------------
 
     async def _open(self, message: lock_protocol.OpenClient) -> lock_protocol.OpenClientResponse:
-        controller = self._master.leading()
+        controller = self._master.require_leader()
         existing = self._service.clients.by_key.get(message.key)
         if existing is not None:  # A retry: the lease must not expire before the response is sent.
             controller.lock_timers.renew(self._service, existing, self._master.now())
@@ -94,12 +92,12 @@ class LockRequests:
         return lock_protocol.OpenClientResponse(client)
 
     async def _keep_alive(self, message: lock_protocol.KeepAlive) -> lock_protocol.KeepAliveResponse:
-        controller = self._master.leading()
+        controller = self._master.require_leader()
         controller.lock_timers.renew(self._service, message.client, self._master.now())
         await self._master.barrier()
-        if self._master.leading() is not controller:
+        if self._master.require_leader() is not controller:
             raise NotLeader("the lease was renewed by an earlier leader", leader="")
-        self._service.clients.session(message.client)
+        self._service.clients.session(message.client)  # Raises SessionEnded.
         if controller.lock_timers.is_ending(message.client):
             raise Unavailable(f"the session of client {message.client} is expiring")
         held = self._service.names.tokens(message.client)
@@ -110,7 +108,7 @@ class LockRequests:
         return Ack()
 
     async def _run_operation(self, message: lock_protocol.OperationRequest) -> lock_protocol.OperationResponse:
-        self._master.leading()
+        self._master.require_leader()
         if isinstance(message.operation, lock_protocol.Transact):
             self._check_response_size(message, message.operation)
         return _to_response(await self._master.propose(_to_command(message)))
@@ -129,20 +127,20 @@ class LockRequests:
     # --- locks -------------------------------------------------------------------------------------------------------
 
     async def _await_grant(self, message: lock_protocol.AwaitGrant) -> lock_protocol.OperationResponse:
-        self._master.leading()
+        self._master.require_leader()
         ticket = (message.client, message.ticket)
         if isinstance(self._outcome(message), lock_protocol.QueuePosition):
             try:
-                await self._wait(self._grants.setdefault(ticket, set()), message.timeout_ms)
+                await self._wait(self._lock_waiters.setdefault(ticket, set()), message.timeout_ms)
             finally:
-                if not self._grants[ticket]:
-                    del self._grants[ticket]
+                if not self._lock_waiters[ticket]:
+                    del self._lock_waiters[ticket]
         outcome = self._outcome(message)
         if outcome is None:  # This master's state may be stale.
             await self._master.barrier()
-            self._service.clients.session(message.client)
+            self._service.clients.session(message.client)  # Raises SessionEnded.
             outcome = self._outcome(message)
-        self._master.leading()
+        self._master.require_leader()
         return lock_protocol.OperationResponse(outcome or lock_protocol.ReleaseResult(False))
 
     def _outcome(
@@ -163,7 +161,7 @@ class LockRequests:
         return lock_protocol.LockList(locks, list(names.forced))
 
     async def _force(self, message: lock_protocol.ForceRelease) -> Ack:
-        self._master.leading()
+        self._master.require_leader()
         if not message.reason.strip() or len(message.reason.encode()) > self._service.limits.name_bytes_max:
             raise Refused(f"the reason must have 1 to {self._service.limits.name_bytes_max} bytes")
         try:
@@ -182,7 +180,7 @@ class LockRequests:
         return keys.read(message.prefix, exact=message.exact, after=message.after, bytes_max=_PAGE_BYTES_MAX)
 
     async def _watch(self, message: lock_protocol.WatchKeys) -> lock_protocol.KeyChanges:
-        self._master.leading()
+        self._master.require_leader()
         deadline = self._master.now() + message.timeout_ms / 1000
         while True:
             changes, cursor = self._service.keys.changes(message.prefix, message.revision, bytes_max=_PAGE_BYTES_MAX)
@@ -209,25 +207,25 @@ class LockRequests:
         """Wake the requests affected by the entry that was just applied."""
         service = self._service
         for ticket in service.names.granted:
-            _wake(self._grants.get(ticket, ()))
+            _wake(self._lock_waiters.get(ticket, ()))
         if service.keys.revision != self._revision_seen:
             self._revision_seen = service.keys.revision
             _wake(self._watchers)
         if service.clients.version != self._clients_seen:
             self._clients_seen = service.clients.version
-            for (client, _), futures in self._grants.items():
+            for (client, _), futures in self._lock_waiters.items():
                 if client not in service.clients.live:
                     _wake(futures)
 
-    def not_leading(self) -> None:
+    def on_leadership_lost(self) -> None:
         """Fail all waiting requests with NotLeader, so that clients retry on the new leader."""
-        for futures in [*self._grants.values(), self._watchers]:
+        for futures in [*self._lock_waiters.values(), self._watchers]:
             for future in list(futures):
                 if not future.done():
                     future.set_exception(NotLeader("this master is no longer the leader", leader=""))
 
 
-def begin(message: msgspec.Struct, submit: Submit, respond: Respond) -> bool:
+def try_fast_path(message: msgspec.Struct, submit: Submit, respond: Respond) -> bool:
     """Handle a client operation on the fast path, which avoids the cost of an asyncio task.
 
     Return False, and do nothing, for other requests and for multi-step transactions. `submit(command, done)` proposes a

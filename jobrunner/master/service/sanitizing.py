@@ -48,7 +48,7 @@ def sanitized(command: AnyCommand) -> AnyCommand:
 
 
 def _sanitize_job(job: SubmitJob) -> SubmitJob:
-    """The submitter has already masked the job's command and parameters, preserving their quoting."""
+    """Sanitize a job. Its command and parameters are only escaped, because the submitter has already masked them."""
     if job.operations:
         job = replace(job, operations={stage: sanitize(name) for stage, name in job.operations.items()})
     if job.labels:

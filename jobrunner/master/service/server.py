@@ -35,11 +35,11 @@ from jobrunner.master.leader.leases import beacon_ms_of, heartbeat_ms_of
 from jobrunner.master.locks.limits import limits_of
 from jobrunner.master.locks.sessions import WorkerSession
 from jobrunner.master.scheduling.fair_share import sharing_rules
-from jobrunner.master.service.clones import CloneWatch
+from jobrunner.master.service.clones import CloneDetector
 from jobrunner.master.service.handlers import RequestDispatcher
 from jobrunner.master.service.integrations import LockHolders, send_notifications
 from jobrunner.master.service.large_blobs import LargeBlobs
-from jobrunner.master.service.lock_handlers import begin
+from jobrunner.master.service.lock_handlers import try_fast_path
 from jobrunner.master.service.permissions import check_permitted
 from jobrunner.master.service.sanitizing import sanitized
 from jobrunner.master.state.commands import (
@@ -84,7 +84,7 @@ from jobrunner.support.system.portability import process_alive
 # --- failpoints: where a test can kill or pause the leader after a job's key commands --------------------------------
 
 
-def pass_failpoints(command: AnyCommand, result: object, state: MasterState) -> None:
+def trigger_failpoints(command: AnyCommand, result: object, state: MasterState) -> None:
     """Trigger the failpoints of a successfully applied command."""
     if isinstance(command, Submit):
         failpoint("master.submit.applied")
@@ -114,16 +114,16 @@ logger = logging.getLogger(__name__)
 
 TICK_S = 0.05
 # Delays between checks of a worker's process, which may remain visible briefly after its sockets close.
-_PROBES_S = (0.0, 0.02, 0.1, 0.5)
-_LEVEL_S = 1.0  # Time between checks of the other masters' log levels.
+_PROBE_DELAYS_S = (0.0, 0.02, 0.1, 0.5)
+_LEVEL_POLL_S = 1.0  # Time between checks of the other masters' log levels.
 _OVERDUE_MS = 1_000  # The minimum delay at which a heartbeat is overdue. Shorter delays are normal on a busy host.
-_FAILURE_REPORT_S = 10.0  # Interval between log messages about failing ticks. The second in a row ends leadership.
-_STALE_S_MAX = 10.0
+_FAILURE_REPORT_S = 10.0  # Failing ticks are logged this often. If they keep failing, leadership is transferred.
+_STALE_S_MAX = 10.0  # A master whose state may be this far out of date accepts no personal tokens.
 _WORKERS_PER_TICK = 64
 _READS_PER_TURN = 32  # Reads served per event loop iteration. One read barrier can release a read from every worker.
 
 
-def _engine_of(rules: GroupRules) -> type[Engine]:
+def _engine_class(rules: GroupRules) -> type[Engine]:
     """Choose the consensus protocol. Nothing else in a master depends on the choice."""
     if rules.protocol == "raft":
         return RaftEngine
@@ -165,7 +165,7 @@ class MasterServer:
         self._loop = asyncio.get_running_loop()
         self._decoder = message_decoder(strict=True)
         self._requests = RequestDispatcher(self)
-        self._is_new_group = store.log.last_index == 1
+        self._is_new_group = store.log.last_index == 1  # The log has only the initial configuration.
         self._must_join = store.log.last_index == 0  # An empty directory: this master must join the group.
         self._controller: Controller | None = None
         self._leader_address = ""
@@ -178,7 +178,7 @@ class MasterServer:
         self._failure_logged_at = -math.inf  # When a failed tick was last logged.
         self._tasks: set[asyncio.Task[None]] = set()
         self._workers: dict[str, Connection] = {}  # Connections for instructions, by the worker's directory.
-        self._clones = CloneWatch()
+        self._clones = CloneDetector()
         self._read_quota = TurnQuota(_READS_PER_TURN)
         self._links = self._make_links()
         self._server = self._make_server()
@@ -200,7 +200,7 @@ class MasterServer:
         self.membership = GroupMembership(
             config,
             self._driver,
-            leading=self.leading,
+            require_leader=self.require_leader,
             on_fatal=self.request_stop,
             addresses=self._roster.other_addresses,
             info_of=lambda member: self._roster.info_of(member, self.own_info()),
@@ -237,7 +237,7 @@ class MasterServer:
 
     def _make_driver(self, store: LogStore) -> Driver:
         return Driver(
-            protocol=_engine_of(store.identity.rules),
+            protocol=_engine_class(store.identity.rules),
             store=store,
             machine=self,
             transport=self._links,
@@ -349,7 +349,7 @@ class MasterServer:
         self._requests.applied()
         if self._controller is not None:
             if not isinstance(result, JobrunnerError):
-                pass_failpoints(entry.command, result, self.state)
+                trigger_failpoints(entry.command, result, self.state)
             if not isinstance(entry.command, RunOperation):  # Client operations affect neither jobs nor workers.
                 self.wake()
         return result
@@ -397,7 +397,7 @@ class MasterServer:
             infos = await self._roster.infos(self.own_info())
             if all(info.role != "down" and info.level >= LEVEL for info in infos):
                 break
-            await asyncio.sleep(_LEVEL_S)
+            await asyncio.sleep(_LEVEL_POLL_S)
         controller.level = LEVEL
         self.wake()
 
@@ -413,7 +413,7 @@ class MasterServer:
                 self._lock_holders.stop()
                 self._lock_holders = None
             self.membership.on_leadership_lost()
-            self._requests.not_leading()
+            self._requests.on_leadership_lost()
 
     def _announce(self, epoch: int, address: str) -> None:
         self._epoch = epoch
@@ -428,6 +428,7 @@ class MasterServer:
         return LeaderChanged(Epoch(self._epoch), self._leader_address, beacon_ms)
 
     def _send_beacons(self, now: float) -> None:
+        """Repeat the leader's announcement on each connection that is due for it, as a sign of life."""
         for role, beacons in self._beacons.items():
             announcement = self._announcement(role)
             interval_ms = announcement.beacon_ms or self.settings.session.beacon_ms
@@ -442,7 +443,7 @@ class MasterServer:
     def wall_ms(self) -> int:
         return wall_ms()
 
-    def leading(self) -> Controller:
+    def require_leader(self) -> Controller:
         if self._controller is None:
             raise NotLeader("this master is not the leader", leader=self._leader_address)
         return self._controller
@@ -476,10 +477,10 @@ class MasterServer:
                 self._lock_holders.update(self.state.external_locks)
             for event in self.membership.tick(self.now()):
                 self._propose_for(controller, Proposal(event.who, event))
-            proposals, instructs = controller.tick(self.state, self.now())
+            proposals, instructions = controller.tick(self.state, self.now())
             for proposal in proposals:
                 self._propose_for(controller, proposal)
-            for instruct in instructs:
+            for instruct in instructions:
                 self._instruct(controller, instruct)
             if controller.has_backlog:
                 self.wake()
@@ -531,21 +532,23 @@ class MasterServer:
         return await self._driver.propose(self._encode_entry(command))
 
     def _encode_entry(self, command: AnyCommand) -> bytes:
-        controller = self.leading()
+        controller = self.require_leader()
         level = min(LEVEL, self.state.level)
         return encode_entry(CommandEntry(level, self.wall_ms(), controller.epoch, sanitized(command)))
 
     def _try_fast_path(self, peer: Connection, message: msgspec.Struct, respond: Respond) -> bool:
-        return begin(message, lambda command, done: self._driver.submit(self._encode_entry(command), done), respond)
+        return try_fast_path(
+            message, lambda command, done: self._driver.submit(self._encode_entry(command), done), respond
+        )
 
     async def barrier(self) -> None:
-        self.leading()
+        self.require_leader()
         await self._driver.read_barrier()
         await self._read_quota.wait()
-        self.leading()
+        self.require_leader()
 
     async def transfer(self, master_id: int) -> int:
-        self.leading()
+        self.require_leader()
         target = self._roster.voter_of(master_id)
         if target != self._config.member:
             await self.membership.check_election_quorum()
@@ -559,7 +562,7 @@ class MasterServer:
     # --- connections -------------------------------------------------------------------------------------------------
 
     async def token_generation(self, user: str) -> int:
-        """Return the generation of a user's tokens from this master's local state. Raises Unavailable."""
+        """Return a user's token generation, which revocation increases, from the local state. Raises Unavailable."""
         is_personal = bool(user)  # A login cookie issued for the cluster token has no user and cannot be revoked.
         if is_personal and self.is_stale():
             raise Unavailable(
@@ -597,7 +600,7 @@ class MasterServer:
 
     async def _refuse_clone(self, message: worker_protocol.RegisterWorker, peer: Connection) -> None:
         """Raise DirectoryCopied if another live process uses the directory of a registering worker."""
-        self.leading()
+        self.require_leader()
         sessions = self.state.sessions
         session = sessions.live.get(sessions.by_directory.get(message.directory, SessionId(-1)))
         if session is None or session.process == message.process:
@@ -634,7 +637,7 @@ class MasterServer:
         """Expire a worker's lease immediately if it ran on this host and its process is gone."""
         if not same_pid_space(session.host):
             return
-        for pause_s in _PROBES_S:
+        for pause_s in _PROBE_DELAYS_S:
             await asyncio.sleep(pause_s)
             if not process_alive(session.pid) and self._controller is not None:
                 self._controller.leases.track_only(self.state.sessions.live, self.now())
@@ -645,7 +648,7 @@ class MasterServer:
     # --- values and status -------------------------------------------------------------------------------------------
 
     async def _get_blob(self, name: str) -> bytes | None:
-        return self.state.blobs.whole.get(Hash(name))
+        return self.state.blobs.complete.get(Hash(name))
 
     async def _get_member(self, name: str) -> bytes:
         return msgspec.json.encode(self.own_info())
@@ -683,7 +686,7 @@ class MasterServer:
             applied_index=status.applied_index,
             level=LEVEL,
             sync_ms=self._driver.usage().sync_times.quantile_ms(0.99),
-            missing_blobs=len(self._large_blobs.awaited()),
+            missing_blobs=len(self._large_blobs.blobs_to_copy()),
             has_backlog=self.has_backlog(),
         )
 

@@ -190,7 +190,7 @@ def validate_result(job: JobRecord | None, item: worker_protocol.Ended) -> worke
         return replace(item, detail=item.detail[:MESSAGE_CHARS_MAX])
     if isinstance(item, worker_protocol.AttemptFailure):
         position = item.position and replace(item.position, url=item.position.url[:URL_CHARS_MAX])
-        reported = item.denials[: INPUT_PATHS_MAX + 1]
+        reported = item.denials[: INPUT_PATHS_MAX + 1]  # One for each input path, and one for the output.
         denials = tuple(replace(denial, reason=denial.reason[:NAME_CHARS_MAX]) for denial in reported)
         return replace(
             item,
@@ -220,7 +220,7 @@ def _check_files(item: worker_protocol.OutputResult) -> None:
 
 
 def without_invalid_weights(job: JobRecord | None, item: _Output) -> _Output:
-    """Drop the weights of a map output if they are invalid. They are only a hint for balancing reduces."""
+    """Drop a map output's weights (its largest partitions and keys) if they are invalid. They are only a hint."""
     if item.weights is None:
         return item
     stages = job.submit.stages if job is not None else []

@@ -29,9 +29,9 @@ class Command(msgspec.Struct, frozen=True, forbid_unknown_fields=True, array_lik
 class RegisterSession(Command, frozen=True):
     """Start a session for a worker process, ending that of any other process with the same directory."""
 
-    directory: str
-    process: str
-    name: int
+    directory: str  # The UUID of the worker's directory.
+    process: str  # A UUID that the process generated when it started.
+    name: int  # The requested worker id.
     address: str
     pid: int
     host: HostInfo
@@ -47,13 +47,13 @@ class EndSession(Command, frozen=True):
 
 
 class LeaveSession(EndSession, frozen=True):
-    """End the session of a worker that announced its shutdown. The loss counts against no task."""
+    """End the session of a worker that announced its shutdown. Its tasks are not blamed for the loss."""
 
 
 class PutChunk(Command, frozen=True):
     hash: Hash
     offset: int
-    total: int
+    total: int  # Size of the whole blob, in bytes.
     data: bytes
 
 
@@ -133,13 +133,13 @@ class LoseOutput(Command, frozen=True):
 
 
 class CommitJob(Command, frozen=True):
-    """Commit the job if all partitions are sealed. After that, the job cannot be killed."""
+    """Commit the job if every output partition has a winning attempt. After that, the job cannot be killed."""
 
     job: JobId
 
 
 class Recheck(Command, frozen=True):
-    """Allow the workers that are excluded from a job to retry."""
+    """Let the workers that are excluded from a job check again whether they can access its paths and peers."""
 
     job: JobId
 
@@ -200,7 +200,7 @@ class RunOperation(Command, frozen=True):
 
     client: ClientId
     sequence: int
-    lowest: int
+    lowest: int  # The client no longer needs the responses to lower sequence numbers.
     operation: AnyOperation
 
 
@@ -235,7 +235,7 @@ class SetLockLimits(Command, frozen=True):
 class SetSinks(Command, frozen=True):
     """Replace the notification sinks and their event subscriptions with those in the leader's settings."""
 
-    wanted: dict[str, tuple[NotificationEvent, ...]]
+    wanted: dict[str, tuple[NotificationEvent, ...]]  # The subscribed events of each sink.
 
 
 class RecordNotification(Command, frozen=True):
@@ -261,9 +261,9 @@ class RecordExternalLock(Command, frozen=True):
 class HashState(Command, frozen=True):
     """Make every master hash part of its state (see group/corruption_check.py). The state is not modified."""
 
-    source: str
-    row: int
-    rows: int
+    source: str  # A job id, or "" for the state outside jobs.
+    row: int  # The first row of `source` to hash.
+    rows: int  # The approximate number of rows to hash.
 
 
 class StopMaster(Command, frozen=True):
@@ -342,7 +342,7 @@ class _EntryHeader(msgspec.Struct, array_like=True):
 
 _encoder = msgspec.msgpack.Encoder()
 _decoder = msgspec.msgpack.Decoder(CommandEntry)
-_head_decoder = msgspec.msgpack.Decoder(_EntryHeader)
+_header_decoder = msgspec.msgpack.Decoder(_EntryHeader)
 
 
 def encode_entry(entry: CommandEntry) -> bytes:
@@ -351,7 +351,7 @@ def encode_entry(entry: CommandEntry) -> bytes:
 
 def decode_entry(data: bytes) -> CommandEntry:
     """Decode a log entry. Raise LogTooNew if this version does not support its level."""
-    level = _head_decoder.decode(data).level
+    level = _header_decoder.decode(data).level
     if level > LEVEL:
         raise LogTooNew(f"the log holds an entry of level {level}; this version understands up to {LEVEL}: upgrade it")
     return _decoder.decode(data)

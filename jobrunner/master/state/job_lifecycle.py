@@ -10,9 +10,9 @@
        SET_UP_REFUSED, FAIL, KILL
 
 COMMIT is the point of no return: nothing is published before it, and FAIL and KILL are rejected after it, so log order
-decides any race. The exception is a publication that is waiting for a lock. A kill treats it as refused, and the
-retraction decides between KILLED and COMMITTED. GIVE_UP fails an unfinished job in any phase when no worker can access
-its paths; see apply/access.py for what the error then reports about the output.
+decides any race. The exception is a publication that is waiting for a lock. Killing that job starts a retraction,
+in which a worker checks whether the output was published (COMMITTED) or not (KILLED). GIVE_UP fails an unfinished job
+in any phase when no worker can access its paths; see apply/access.py.
 
 In COMMITTED, FAILED and KILLED, the job has ended and waiting clients are notified. The job holds its output path until
 it is cleaned up, so that the next job with that path finds no leftovers.
@@ -33,7 +33,7 @@ class JobPhase(StrEnum):
 
     QUEUED = "queued"  # The staging directory does not exist yet.
     RUNNING = "running"
-    COMMITTING = "committing"  # The winners are final, and publication is pending.
+    COMMITTING = "committing"  # The winning attempts are final, and publication is pending.
     RETRACTING = "retracting"  # Publication was refused. A worker must verify that nothing was published.
     COMMITTED = "committed"
     FAILED = "failed"
@@ -48,7 +48,7 @@ class JobEvent(StrEnum):
 
     SET_UP = "set_up"  # A worker created the staging directory.
     SET_UP_REFUSED = "set_up_refused"  # The staging directory could not be created.
-    COMMIT = "commit"  # CommitJob was applied: every final partition is sealed.
+    COMMIT = "commit"  # CommitJob was applied: every output partition has a winning attempt.
     PUBLISHED = "published"  # The output has its final name, and is synced.
     PUBLISH_REFUSED = "publish_refused"  # Foreign files at the output path, no permission, or a persistently full disk.
     WITHDRAWN = "withdrawn"  # The retraction found nothing published and prevented any later publication.

@@ -27,7 +27,7 @@ from jobrunner.protocol.client import (
     OutputTotals,
     StageSpec,
     SubmitJob,
-    with_followers,
+    one_to_one_group,
 )
 from jobrunner.protocol.run_report import RunReport
 from jobrunner.protocol.tally import JobTally
@@ -47,9 +47,9 @@ from jobrunner.support.spec.column_types import is_row_schema
 #     task that stores map output                                 is reachable
 #     final task, commit task         the output
 #
-# Every task also requires the paths that no worker has confirmed yet, so no work starts on a job that cannot finish.
+# Every task also requires the paths that no worker has accessed yet, so no work starts on a job that cannot finish.
 
-LISTED_MAX = 100  # Limit on workers shown in a status, and on those remembered after they are lost or the job ends.
+LISTED_MAX = 100  # Limit on workers shown in a status, or remembered after they are lost or the job ends.
 SOURCES_MAX = 16  # A worker that fails to reach more than this many sources is considered cut off from all.
 
 
@@ -57,8 +57,8 @@ class Requirement(msgspec.Struct, frozen=True):
     """The access that a task requires of its worker. `paths` is a bit mask (see OUTPUT_PATH)."""
 
     paths: int
-    fetches: bool = False
-    serves: bool = False
+    fetches: bool = False  # The task fetches map output from other workers.
+    serves: bool = False  # Other workers will fetch the task's output.
 
 
 class DeniedWorker(msgspec.Struct, array_like=True):
@@ -66,7 +66,7 @@ class DeniedWorker(msgspec.Struct, array_like=True):
 
     session: WorkerSession
     attempt: AttemptId
-    denials: dict[int, Denial] = {}
+    denials: dict[int, Denial] = {}  # By path index.
     paths: int = 0  # The keys of `denials` as a bit mask.
     may_retry: bool = False  # The worker is eligible again, but must recheck the paths first.
 
@@ -82,11 +82,11 @@ class Exclusions(msgspec.Struct, array_like=True):
     """A job's excluded workers. While it is active, `denied`, `cut_off` and `unreachable` hold only live sessions."""
 
     denied: dict[SessionId, DeniedWorker] = {}
-    confirmed: int = 0  # Paths that a worker in `denied` could access.
+    confirmed: int = 0  # Bit mask of the paths that a worker in `denied` could access.
     # Directories of lost workers that may return, each with the paths that it could not access.
     absent: dict[str, int] = {}
     cut_off: dict[SessionId, CutOffWorker] = {}
-    unreachable: list[SessionId] = []  # Sources barred from storing map output, so their readers can continue.
+    unreachable: list[SessionId] = []  # Workers that must not store map output, because readers cannot reach them.
     network_retries: int = 0
 
     @property
@@ -120,18 +120,18 @@ class Exclusions(msgspec.Struct, array_like=True):
 # --- jobs ------------------------------------------------------------------------------------------------------------
 
 CAUSE_CHARS_MAX = 500
-ALONE_AFTER_LOSSES = 2
+LOSSES_BEFORE_ISOLATION = 2
 KILL_ERROR = "killed"  # The JobError kind that carries the reason for a kill.
 
 
 class JobEventLog(msgspec.Struct, array_like=True):
-    ordinary: list[HistoryEvent] = msgspec.field(default_factory=list)
-    notable: list[HistoryEvent] = msgspec.field(default_factory=list)
+    ordinary: list[HistoryEvent] = msgspec.field(default_factory=list)  # Task events without a cause.
+    notable: list[HistoryEvent] = msgspec.field(default_factory=list)  # Job events, and events with a cause.
     count: int = 0  # Total number of events added.
     erased: int = 0  # Number of events that `erase` has deleted.
 
     def add(self, event: HistoryEvent, *, kept_max: int) -> None:
-        """Add an event, whose number must be `count + 1`. Job-level events and events with a cause are notable."""
+        """Add an event, whose number must be `count + 1`. A full list evicts its middle event."""
         self.count += 1
         events = self.ordinary
         if event.cause or not event.stage:
@@ -154,7 +154,6 @@ class JobEventLog(msgspec.Struct, array_like=True):
                     return
 
     def events(self) -> list[HistoryEvent]:
-        """Return the retained events in order."""
         return sorted((*self.ordinary, *self.notable), key=lambda event: event.number)
 
     @property
@@ -188,8 +187,8 @@ class WorkerLoss(msgspec.Struct, frozen=True, array_like=True):
     directory: str
     worker: str  # Display name.
     at_ms: int
-    is_independent: bool  # The worker was running no suspect task. See apply/lost_output.py.
-    is_excused: bool = False  # It was part of a mass loss, and does not count against the task.
+    is_independent: bool  # None of its tasks was suspected of crashing workers. See apply/lost_output.py.
+    is_excused: bool = False  # Several workers were lost together, so this loss does not count against the task.
 
 
 TaskLosses = dict[StageName, dict[int, list[WorkerLoss]]]
@@ -228,13 +227,13 @@ class JobRecord(msgspec.Struct):
     phase: JobPhase = JobPhase.QUEUED
     stages: dict[StageName, StageRecord] = msgspec.field(default_factory=dict)  # In topological order.
     commit_stages: dict[StageName, StageRecord] = msgspec.field(default_factory=_commit_stages)
-    tally: JobTally = msgspec.field(default_factory=JobTally)
+    tally: JobTally = msgspec.field(default_factory=JobTally)  # Counters and notes, summed over the tasks.
     error: JobError | None = None
     finished_ms: int | None = None
     cleanup_error: str = ""  # Why cleanup was abandoned.
     unsuccessful: list[AttemptInfo] = msgspec.field(default_factory=list)  # Attempts that ended without a result.
     workers_used: dict[SessionId, None] = msgspec.field(default_factory=dict)  # Workers that may hold data of the job.
-    version: int = 0
+    version: int = 0  # Incremented when the job changes.
     history: JobEventLog = msgspec.field(default_factory=JobEventLog)
     # For each output with tables, the narrowest schema that holds the values of all its sealed tables.
     schemas: dict[str, str] = msgspec.field(default_factory=dict)
@@ -255,12 +254,11 @@ class JobRecord(msgspec.Struct):
 
     @property
     def state(self) -> JobState:
-        """The state that `status` shows."""
         return PUBLIC_STATES[self.phase]
 
     @property
     def ended(self) -> bool:
-        """Whether the job's outcome is final. The job may still hold its output path."""
+        """Whether the job's outcome is final. Its output path may still be reserved."""
         return self.phase in ENDED_PHASES
 
     @property
@@ -293,7 +291,7 @@ class JobRecord(msgspec.Struct):
         if not self.losses:
             return False
         losses = len(self.losses_of(stage, partition))
-        return losses > 0 and losses >= min(ALONE_AFTER_LOSSES, self.submit.rules.losses_max - 1)
+        return losses > 0 and losses >= min(LOSSES_BEFORE_ISOLATION, self.submit.rules.losses_max - 1)
 
     def move(self, event: JobEvent) -> bool:
         """Apply an event and return whether the phase changed. May raise Refused or ImpossibleEvent."""
@@ -327,6 +325,7 @@ class JobRecord(msgspec.Struct):
         return {name: schema for name, schema in schemas if name != stage.spec.output and is_row_schema(schema)}
 
     def all_sealed(self) -> bool:
+        """Return whether every output partition is sealed, which means that it has a winning attempt."""
         return all(stage.complete for stage in self.final_stages())
 
     @property
@@ -334,11 +333,9 @@ class JobRecord(msgspec.Struct):
         return self.all_sealed() and not self.lacks_lock
 
     def parents(self, stage: StageRecord) -> list[StageRecord]:
-        """Return the source of each of a stage's edges."""
         return [self.stages[edge.source] for edge in stage.spec.edges]
 
     def edges_from(self, name: StageName) -> list[tuple[StageRecord, EdgeKind]]:
-        """Return the consumer and kind of each edge from a stage."""
         stages = self.stages.values()
         return [(stage, edge.kind) for stage in stages for edge in stage.spec.edges if edge.source == name]
 
@@ -419,7 +416,7 @@ class JobRecord(msgspec.Struct):
                     parent.sizes.keep_largest(max(reader.partitions for reader in readers))
 
     def _choose_slices(self, reduces: StageRecord, rule: BalancingRule) -> None:
-        names = with_followers(self.submit.stages, reduces.spec.name)
+        names = one_to_one_group(self.submit.stages, reduces.spec.name)
         parents = self.parents(reduces)
         sizes = []
         for edge, parent in zip(reduces.spec.edges, parents, strict=True):
@@ -436,7 +433,6 @@ class JobRecord(msgspec.Struct):
     # --- tasks to assign ---------------------------------------------------------------------------------------------
 
     def inputs_complete(self, stage: StageRecord) -> bool:
-        """Return whether all of a stage's input is available."""
         return all(self.stages[edge.source].complete for edge in stage.spec.edges)
 
     def may_start(self, stage: StageRecord) -> bool:
@@ -461,11 +457,11 @@ class JobRecord(msgspec.Struct):
 
     def open_stages(self) -> list[StageRecord]:
         """Return the stages with assignable tasks, maps before reduces. If a commit task is due, return only that."""
-        due = commit_task_due(self.phase)
-        if due is not None:
-            if self.lacks_lock and due in NEEDS_LOCK:
+        due_kind = commit_task_due(self.phase)
+        if due_kind is not None:
+            if self.lacks_lock and due_kind in NEEDS_LOCK:
                 return []
-            stage = self.commit_stages[StageName(due.value)]
+            stage = self.commit_stages[StageName(due_kind.value)]
             if not stage.open_count:
                 return []
             return [stage]
@@ -507,7 +503,6 @@ class JobRecord(msgspec.Struct):
         self.unsuccessful.append(info)
 
     def add_event(self, at_ms: int, description: str, *, cause: str = "", worker: str = "") -> None:
-        """Add a job event to the event history."""
         event = HistoryEvent(self.history.count + 1, at_ms, description, worker=worker, cause=cause[:CAUSE_CHARS_MAX])
         self.history.add(event, kept_max=self.submit.attempts_kept_max)
 

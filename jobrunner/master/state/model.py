@@ -41,7 +41,7 @@ class EventLog(msgspec.Struct):
 
     events: list[ClusterEvent] = msgspec.field(default_factory=list)
     count: int = 0  # Total number of events added.
-    independent_losses_ms: list[int] = msgspec.field(default_factory=list)  # See apply/lost_output.py.
+    independent_losses_ms: list[int] = msgspec.field(default_factory=list)  # Worker losses: see apply/lost_output.py.
 
     def add(self, at_ms: int, who: str, what: str, cause: str = "") -> None:
         self.count += 1
@@ -65,7 +65,7 @@ class EventLog(msgspec.Struct):
 # Counters must never decrease, even when job records are dropped or the leader changes. A job's attempts are therefore
 # added to these replicated totals when it is cleaned up; until then they are counted in the job.
 
-NAMES_MAX = 1_000  # Job names tracked. The name that ended least recently is evicted.
+NAMES_MAX = 1_000  # Job names tracked. The name whose latest job ended longest ago is evicted.
 
 
 class AttemptTotals(msgspec.Struct, array_like=True):
@@ -122,7 +122,7 @@ class EndedTotals(msgspec.Struct, array_like=True):
 # --- state -----------------------------------------------------------------------------------------------------------
 
 _Key = TypeVar("_Key", bound=Hashable)
-LARGEST_MAX = 3
+LARGEST_JOBS_MAX = 3
 SetupQueue = tuple[str, str, Priority]  # The queue, user and priority shared by jobs awaiting setup.
 
 
@@ -136,10 +136,10 @@ class SlotCounts:
         self._largest: dict[str, list[JobId]] = {}
 
     def largest(self, records: Mapping[JobId, JobRecord], queue: str = "") -> list[JobId]:
-        """Return the LARGEST_MAX jobs with the most slots, in one queue or in all, largest first."""
+        """Return the LARGEST_JOBS_MAX jobs with the most slots, in one queue or in all, largest first."""
         if queue not in self._largest:  # Cached, because the status of every waiting job lists them.
             jobs = (id for id in self.jobs if not queue or records[id].submit.queue == queue)
-            self._largest[queue] = nlargest(LARGEST_MAX, jobs, key=lambda id: (self.jobs[id], id))
+            self._largest[queue] = nlargest(LARGEST_JOBS_MAX, jobs, key=lambda id: (self.jobs[id], id))
         return self._largest[queue]
 
     def add(self, submit: SubmitJob, slots: int) -> None:
@@ -170,22 +170,22 @@ class AssignmentIndex:
     A worker starts attempts in assignment order. The earliest hold its slots and the rest are queued, even if they
     would fit, so that a multi-slot attempt is not starved. Commit tasks need no slot.
 
-    A snapshot stores only `by_session`, so everything else that a command reads must be derivable from it, regardless
-    of earlier attempts. Only `by_session` and each queue in `waiting` are rebuilt in their original order.
+    A snapshot stores only `by_session`, so everything else that a command reads must be derivable from it. A
+    restore preserves only the order of `by_session` and of each queue in `queued`, so commands may rely on no other.
     """
 
     def __init__(self) -> None:
         self.slots = SlotCounts()
         self._shape_of: dict[SessionId, WorkerShape] = {}
-        self._free_slots: dict[SessionId, int] = {}  # Unoccupied slots.
+        self._free_slots: dict[SessionId, int] = {}
         self.slots_total = 0  # Across all live workers.
         self.shapes: dict[WorkerShape, int] = {}  # Number of live workers of each shape that has slots.
         self.milli_gpus: dict[SessionId, int] = {}  # Thousandths of GPUs assigned to each worker's attempts.
-        self.waiting: dict[SessionId, OrderedDict[int, SubmitJob]] = {}  # Queued attempts, by token.
-        self.set_ups: dict[JobId, int] = {}  # Assigned setup attempts of each job, including speculative ones.
+        self.queued: dict[SessionId, OrderedDict[int, SubmitJob]] = {}  # Queued attempts, by token.
+        self.setup_attempts: dict[JobId, int] = {}  # Assigned to each job, including speculative attempts.
         self.by_session: dict[SessionId, dict[int, AssignedAttempt]] = {}  # By token, in assignment order.
         self.by_token: dict[int, AssignedAttempt] = {}
-        self.tasks: dict[SessionId, int] = {}  # Slots needed by running and queued attempts.
+        self.load: dict[SessionId, int] = {}  # Slots needed by running and queued attempts.
         # Cleaned-up jobs whose data the worker may still have.
         self.forgettable: dict[SessionId, dict[JobId, None]] = {}
         # Sessions to reconcile in the controller's next tick, which clears this set.
@@ -197,7 +197,7 @@ class AssignmentIndex:
         self.by_session[session] = {}
         self._shape_of[session] = 0, capacity
         self._free_slots[session] = 0
-        self.tasks[session] = 0
+        self.load[session] = 0
         self.resize(session, slots)
         self.sessions_version += 1
 
@@ -220,23 +220,22 @@ class AssignmentIndex:
             self.resize(session, 0)
             del self._shape_of[session]
         self.by_session.pop(session, None)
-        self.tasks.pop(session, None)
+        self.load.pop(session, None)
         self._free_slots.pop(session, None)
         self.milli_gpus.pop(session, None)
-        self.waiting.pop(session, None)
+        self.queued.pop(session, None)
         self.forgettable.pop(session, None)
         self.changed.pop(session, None)
         self.sessions_version += 1
 
     def add(self, running: AssignedAttempt, submit: SubmitJob) -> None:
-        """Add an attempt of the job described by `submit`."""
         self.is_updating = True
         session = running.session
         self.by_session[session][running.token] = running
         self.by_token[running.token] = running
         self.changed[session] = None
         if running.kind == TaskKind.SETUP:
-            self.set_ups[submit.job] = self.set_ups.get(submit.job, 0) + 1
+            self.setup_attempts[submit.job] = self.setup_attempts.get(submit.job, 0) + 1
         elif running.kind not in COMMIT_KINDS:
             self._take_slots(running, submit)
         self.is_updating = False
@@ -244,24 +243,23 @@ class AssignmentIndex:
     def _take_slots(self, running: AssignedAttempt, submit: SubmitJob) -> None:
         session = running.session
         slots = running.size.slots
-        self.tasks[session] += slots
+        self.load[session] += slots
         if running.size.milli_gpus:
             self.milli_gpus[session] = self.milli_gpus.get(session, 0) + running.size.milli_gpus
-        if slots > self._free_slots[session] or self.waiting.get(session):
-            waiting = self.waiting.get(session) or self.waiting.setdefault(session, OrderedDict())
-            waiting[running.token] = submit
+        if slots > self._free_slots[session] or self.queued.get(session):
+            queued = self.queued.get(session) or self.queued.setdefault(session, OrderedDict())
+            queued[running.token] = submit
         else:
             self._free_slots[session] -= slots
             self.slots.add(submit, slots)
 
     def remove(self, running: AssignedAttempt, submit: SubmitJob) -> None:
-        """Remove an ended attempt."""
         self.is_updating = True
         del self.by_session[running.session][running.token]
         del self.by_token[running.token]
         self.changed[running.session] = None
         if running.kind == TaskKind.SETUP:
-            _decrease(self.set_ups, submit.job, 1)
+            _decrease(self.setup_attempts, submit.job, 1)
         elif running.kind not in COMMIT_KINDS:
             self._release_slots(running, submit)
         self.is_updating = False
@@ -269,32 +267,32 @@ class AssignmentIndex:
     def _release_slots(self, running: AssignedAttempt, submit: SubmitJob) -> None:
         session = running.session
         slots = running.size.slots
-        self.tasks[session] -= slots
+        self.load[session] -= slots
         if running.size.milli_gpus:
             _decrease(self.milli_gpus, session, running.size.milli_gpus)
-        waiting = self.waiting.get(session)
-        had_slots = not waiting or waiting.pop(running.token, None) is None
-        if had_slots and not (waiting and self._hand_over_slots(waiting, submit, slots)):
+        queued = self.queued.get(session)
+        had_slots = not queued or queued.pop(running.token, None) is None
+        if had_slots and not (queued and self._hand_over_slots(queued, submit, slots)):
             self._free_slots[session] += slots
             self.slots.remove(submit, slots)
         self._start_queued(session)
 
     def _start_queued(self, session: SessionId) -> None:
-        waiting = self.waiting.get(session)
-        while waiting and (free := self._free_slots[session]):
-            slots = self.by_token[next(iter(waiting))].size.slots
+        queued = self.queued.get(session)
+        while queued and (free := self._free_slots[session]):
+            slots = self.by_token[next(iter(queued))].size.slots
             if slots > free:
                 break
-            _, next_submit = waiting.popitem(last=False)
+            _, next_submit = queued.popitem(last=False)
             self._free_slots[session] -= slots
             self.slots.add(next_submit, slots)
 
-    def _hand_over_slots(self, waiting: OrderedDict[int, SubmitJob], submit: SubmitJob, slots: int) -> bool:
+    def _hand_over_slots(self, queued: OrderedDict[int, SubmitJob], submit: SubmitJob, slots: int) -> bool:
         """Pass the slots directly to the next queued attempt if its job and size match. Return True if so."""
-        token = next(iter(waiting))
-        if waiting[token].job != submit.job or self.by_token[token].size.slots != slots:
+        token = next(iter(queued))
+        if queued[token].job != submit.job or self.by_token[token].size.slots != slots:
             return False
-        del waiting[token]
+        del queued[token]
         return True
 
     def shape_of(self, session: SessionId) -> WorkerShape:
@@ -320,20 +318,20 @@ class BlobTable:
     """Blobs by SHA-256 hash. A blob becomes available once all its chunks have arrived and the hash is verified."""
 
     def __init__(self) -> None:
-        self.whole: dict[Hash, bytes] = {}
+        self.complete: dict[Hash, bytes] = {}
         self.partial: dict[Hash, bytearray] = {}
         self._locations: dict[Hash, SplitLocations] = {}  # Cache of decoded blobs. Not replicated.
 
     def names(self) -> list[Hash]:
         """Return the hashes of complete and partial blobs, oldest first."""
-        return [*self.whole, *self.partial]
+        return [*self.complete, *self.partial]
 
     def put(self, hash: Hash, offset: int, total: int, data: bytes) -> bool:
         """Add a chunk and return whether the blob is complete. Chunks must arrive in order but may be repeated.
 
         Raise Refused if there is a gap between chunks or the complete blob does not match its hash.
         """
-        if hash in self.whole:
+        if hash in self.complete:
             return True
         partial = self.partial.setdefault(hash, bytearray())
         if offset > len(partial):
@@ -345,17 +343,17 @@ class BlobTable:
         del self.partial[hash]
         if len(partial) != total or hashlib.sha256(partial).hexdigest() != hash:
             raise Refused(f"blob {hash[:12]}: content does not match its hash")
-        self.whole[hash] = bytes(partial)
+        self.complete[hash] = bytes(partial)
         return True
 
     def locations(self, hash: Hash) -> SplitLocations:
         """Decode a complete blob of split locations. Raise Refused if it holds something else."""
         if hash not in self._locations:
-            self._locations[hash] = decode_locations(self.whole[hash])
+            self._locations[hash] = decode_locations(self.complete[hash])
         return self._locations[hash]
 
     def drop(self, hash: Hash) -> None:
-        self.whole.pop(hash, None)
+        self.complete.pop(hash, None)
         self.partial.pop(hash, None)
         self._locations.pop(hash, None)
 
@@ -376,10 +374,10 @@ class MasterState:
         self.active: dict[JobId, JobRecord] = {}  # Jobs not yet cleaned up, in submission order.
         self.queued: dict[JobId, JobRecord] = {}  # Active jobs that are not set up yet.
         self.setup_queues: dict[SetupQueue, dict[JobId, JobRecord]] = {}  # The same jobs by queue, user and priority.
-        self.begun: dict[JobId, JobRecord] = {}  # The rest of `active`.
+        self.started: dict[JobId, JobRecord] = {}  # The rest of `active`.
         self.sessions = SessionTable()
-        self.locks = LockTable()
-        self.service = LockService(self.locks.next_token)
+        self.locks = LockTable()  # Fencing tokens, output paths and the winner of each partition.
+        self.service = LockService(self.locks.next_token)  # Client sessions, named locks and the key-value store.
         self.blobs = BlobTable()
         self.assigned = AssignmentIndex()
         self.outbox = NotificationOutbox()
@@ -389,7 +387,6 @@ class MasterState:
         self.event_log = EventLog()
 
     def job(self, id: JobId) -> JobRecord:
-        """Return a job's record, or raise UnknownJob."""
         if id not in self.jobs:
             raise UnknownJob(f"no job {id}", job=id)
         return self.jobs[id]
@@ -450,7 +447,7 @@ class MasterState:
             cause = EndCause.PREEMPTED
         self.end_running(job, stage, running, cause)
         if cause is EndCause.UNSTARTED:
-            stage.free_number(attempt.partition)
+            stage.undo_last_attempt(attempt.partition)
             job.history.erase(attempt, running.at_ms)
             return
         job.add_attempt_event(attempt, self.at_ms, cause, worker=self.describe_worker(running.session), cause=reason)
@@ -484,7 +481,6 @@ class MasterState:
     # --- jobs --------------------------------------------------------------------------------------------------------
 
     def fail_job(self, job: JobRecord, error: JobError) -> None:
-        """Fail a job, unless it has ended."""
         if not job.ended:
             job.error = error
             self.move_job(job, JobEvent.FAIL)
@@ -536,18 +532,18 @@ class MasterState:
         self.totals.add_end(job, self.at_ms)
 
     def index_job(self, job: JobRecord) -> None:
-        """Update `active`, `queued`, `setup_queues` and `begun` to match a job's phase."""
+        """Update `active`, `queued`, `setup_queues` and `started` to match a job's phase."""
         id = job.submit.job
         if self.queued.pop(id, None) is not None:
             self._leave_queue(job)
         if job.cleaned_up:
             self.active.pop(id, None)
-            self.begun.pop(id, None)
+            self.started.pop(id, None)
         elif job.phase == JobPhase.QUEUED:
             self.queued[id] = job
             self.setup_queues.setdefault(setup_queue_of(job), {})[id] = job
         else:
-            self.begun[id] = job
+            self.started[id] = job
 
     def _leave_queue(self, job: JobRecord) -> None:
         queue = self.setup_queues[setup_queue_of(job)]
@@ -576,7 +572,7 @@ class MasterState:
         for stage in job.stages.values():
             for maps in job.shuffle_parents(stage):
                 if maps.sizes is not None:
-                    maps.sizes.keep_shown(stage.partitions)
+                    maps.sizes.trim_for_status(stage.partitions)
         self.external_locks.finish(job.submit.job)
         job.losses = {}
         job.tally = job.tally.without_ledger()

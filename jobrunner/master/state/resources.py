@@ -53,7 +53,7 @@ def _slots_needed(needed: int, available: int, slots: int) -> int:
     """Return how many of `slots` equal shares of `available` it takes to cover `needed`."""
     if not available:
         return 0
-    return -(-needed * slots // available)
+    return -(-needed * slots // available)  # Division that rounds up.
 
 
 def fits_any(resources: ResourceRequest, shapes: Iterable[WorkerShape]) -> bool:
@@ -81,9 +81,9 @@ def task_resource_request(
     resources = stage.spec.resources
     if partition in stage.moving:  # Copying output does not run the stage's functions.
         resources = job.submit.resources
-    grown_bytes = stage.memory.get(partition, 0)
-    if grown_bytes:
-        possible_bytes = min(grown_bytes, largest_memory(shapes, resources) or grown_bytes)
+    increased_bytes = stage.memory.get(partition, 0)
+    if increased_bytes:
+        possible_bytes = min(increased_bytes, largest_memory(shapes, resources) or increased_bytes)
         resources = replace(resources, memory_bytes=max(resources.memory_bytes, possible_bytes))
     if job.losses and job.runs_alone(stage, partition):
         return WholeWorker(*astuple(resources))
@@ -122,7 +122,7 @@ def largest_memory(shapes: Iterable[WorkerShape], resources: ResourceRequest) ->
     return max((capacity.memory_bytes for _, capacity in fitting), default=0)
 
 
-def size_at(resources: ResourceRequest, session: WorkerSession) -> AttemptSize | None:
+def attempt_size_on(resources: ResourceRequest, session: WorkerSession) -> AttemptSize | None:
     """Return the resources that an attempt takes on this worker, or None if it does not fit."""
     if resources == DEFAULT_REQUEST and session.capacity.reserved is None:
         return ONE_SLOT
@@ -147,14 +147,14 @@ def grow_memory(
 ) -> bool:
     """Double the memory for a task's next attempt. Return False if no worker has more."""
     previous_bytes = running.size.memory_bytes or _memory_of(running.size.slots, session)
-    grown_bytes = 2 * previous_bytes
+    increased_bytes = 2 * previous_bytes
     bytes_max = largest_memory(shapes, stage.spec.resources)
     if session.capacity.reserved is not None:
         bytes_max = session.capacity.reserved.retry_bytes_max
-        grown_bytes = min(grown_bytes, bytes_max)
+        increased_bytes = min(increased_bytes, bytes_max)
     if running.kind in COMMIT_KINDS or not previous_bytes or bytes_max <= previous_bytes:
         return False
-    stage.memory[running.attempt.partition] = grown_bytes
+    stage.memory[running.attempt.partition] = increased_bytes
     return True
 
 

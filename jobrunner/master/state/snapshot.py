@@ -41,7 +41,7 @@ from jobrunner.support.ids import ClientId, Epoch, Hash, JobId, SessionId, Stage
 
 VERSION = 1
 _MAGIC = b"JRSTATE\0"
-_HEAD = struct.Struct("<8sHH")
+_HEADER = struct.Struct("<8sHH")
 _COLUMNS = ("last_attempt", "last_token", "done_attempt", "done_token", "owner", "digest", "bytes", "runs")
 _STAGE_FIELDS = ("earlier", "reopened", "faults", "corruptions", "ends", "started", "speculative_started", "done",
                  "digest_sum", "recorded", "version", "sizes", "memory", "outputs", "run_times",
@@ -49,7 +49,7 @@ _STAGE_FIELDS = ("earlier", "reopened", "faults", "corruptions", "ends", "starte
 
 
 class _Image(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True):
-    """The encoded form of a part of the state. Fields are described where they come from, as in `StageRecord`."""
+    """The encoded form of a part of the state. For its fields, see the original class, such as `StageRecord`."""
 
 
 class _StageImage(_Image, frozen=True):
@@ -145,7 +145,7 @@ class _StateImage(_Image, frozen=True):
     service: _LockServiceImage
     blobs: dict[Hash, bytes]
     partial: dict[Hash, bytes]
-    attempts: list[tuple[SessionId, list[int]]]  # Only tokens. The attempts themselves are in `jobs`.
+    attempts: list[tuple[SessionId, list[int]]]  # Each session's attempt tokens. The attempts themselves are in `jobs`.
     ended_counts: dict[str, int]
     draining: dict[str, str]
     event_log: EventLog
@@ -175,8 +175,8 @@ class SnapshotEncoder:
         self._encoded_jobs = {id: entry for id, entry in self._encoded_jobs.items() if state.jobs.get(id) is entry[0]}
         if buffer is None:
             buffer = bytearray()
-        buffer[: _HEAD.size] = _HEAD.pack(_MAGIC, VERSION, state.level)
-        _encoder.encode_into(self._state_image(state), buffer, _HEAD.size)
+        buffer[: _HEADER.size] = _HEADER.pack(_MAGIC, VERSION, state.level)
+        _encoder.encode_into(self._state_image(state), buffer, _HEADER.size)
         return buffer
 
     def _state_image(self, state: MasterState) -> _StateImage:
@@ -194,7 +194,7 @@ class SnapshotEncoder:
             winners=[(job, stage, winners.pack()) for (job, stage), winners in locks.winners.items()],
             paths=locks.paths,
             service=_service_image(state.service),
-            blobs=dict(state.blobs.whole),
+            blobs=dict(state.blobs.complete),
             partial={hash: bytes(data) for hash, data in state.blobs.partial.items()},
             attempts=[(session, list(tokens)) for session, tokens in state.assigned.by_session.items()],
             ended_counts=state.ended_counts,
@@ -219,13 +219,13 @@ def encode_state(state: MasterState) -> bytes:
 
 def decode_state(data: bytes | bytearray, source: str = "the snapshot") -> MasterState:
     """Restore a state, or raise LogTooNew or CorruptData. `source` identifies the snapshot in error messages."""
-    if len(data) < _HEAD.size or not data.startswith(_MAGIC):
+    if len(data) < _HEADER.size or not data.startswith(_MAGIC):
         raise CorruptData(f"{source} is not a snapshot of the masters' state")
-    _, version, level = _HEAD.unpack_from(data)
+    _, version, level = _HEADER.unpack_from(data)
     if version > VERSION or level > LEVEL:
         raise LogTooNew(f"{source} has version {version}, level {level}; this release supports {VERSION} and {LEVEL}")
     try:
-        return _restore(_state_decoder.decode(memoryview(data)[_HEAD.size :]))
+        return _restore(_state_decoder.decode(memoryview(data)[_HEADER.size :]))
     except (msgspec.MsgspecError, KeyError, ValueError) as error:
         raise CorruptData(f"{source} cannot be read: {error}") from error
 
@@ -308,7 +308,7 @@ def _restore(image: _StateImage) -> MasterState:
     state.locks.winners = {(job, stage): PackedWinners.unpack(winners) for job, stage, winners in image.winners}
     state.locks.paths = image.paths
     _restore_service(state.service, image.service)
-    state.blobs.whole = dict(image.blobs)
+    state.blobs.complete = dict(image.blobs)
     state.blobs.partial = {hash: bytearray(data) for hash, data in image.partial.items()}
     index_attempts(state, image.attempts)
     state.ended_counts = image.ended_counts
@@ -343,10 +343,10 @@ def _restore_job(saved: _JobImage) -> JobRecord:
 
 
 def _restore_stage(saved: _StageImage) -> StageRecord:
-    rest: dict[str, Any] = {name: getattr(saved, name) for name in _STAGE_FIELDS}
+    copied: dict[str, Any] = {name: getattr(saved, name) for name in _STAGE_FIELDS}
     running = {assigned.attempt.partition: assigned for assigned in saved.running}
     speculative = {assigned.attempt.partition: assigned for assigned in saved.speculative}
-    stage = StageRecord(saved.spec, state=bytearray(saved.state), running=running, speculative=speculative, **rest)
+    stage = StageRecord(saved.spec, state=bytearray(saved.state), running=running, speculative=speculative, **copied)
     for name, data in zip(_COLUMNS, saved.columns, strict=True):
         column = from_little_endian(getattr(stage, name).typecode, data)
         setattr(stage, name, column)
@@ -362,7 +362,7 @@ def _restore_service(service: LockService, saved: _LockServiceImage) -> None:
     service.clients.live = {client.id: client for client in saved.clients}
     service.clients.by_key = saved.by_key
     service.clients.version = saved.clients_version
-    _restore_names(service.names, saved)
+    _restore_named_locks(service.names, saved)
     keys = service.keys
     keys.items = {item.key: item for item in saved.items}
     keys.revision = saved.revision
@@ -373,7 +373,7 @@ def _restore_service(service: LockService, saved: _LockServiceImage) -> None:
     keys.history_bytes = saved.history_bytes
 
 
-def _restore_names(names: NamedLocks, saved: _LockServiceImage) -> None:
+def _restore_named_locks(names: NamedLocks, saved: _LockServiceImage) -> None:
     for image in saved.locks:
         lock = names.locks[image.name] = NamedLock()
         lock.holders = dict(image.holders)

@@ -37,7 +37,7 @@ COMMIT_KINDS = frozenset({TaskKind.SETUP, TaskKind.PUBLISH, TaskKind.RETRACT, Ta
 class TaskState(IntEnum):
     OPEN = 0  # Waiting for a worker.
     RUNNING = 1  # One or two attempts are assigned.
-    DONE = 2  # A live worker has the map output, or the partition is sealed, or the commit task is done.
+    DONE = 2  # A live worker has the map output, or the partition has a winner, or the commit task is done.
 
 
 _STATES = tuple(TaskState)
@@ -81,12 +81,12 @@ def estimate_start_ms(running: AssignedAttempt | None, *, ended_ms: int, ran_ms:
     return running.at_ms
 
 
-RUN_TIMES = 24  # Buckets in the run time histogram. The last one is unbounded.
+RUN_TIME_BUCKETS = 24  # Buckets in the run time histogram. The last one is unbounded.
 RUN_FIELDS = 5  # Fields per task in StageRecord.runs.
 _WORKER = struct.Struct("=I")
 _STATISTICS = struct.Struct("=4I")
 _RUN_BYTES = _WORKER.size + _STATISTICS.size
-_NO_RUN = array("I", [0]) * RUN_FIELDS
+_EMPTY_STATISTICS = array("I", [0]) * RUN_FIELDS
 _U32_MAX = (1 << 32) - 1
 
 
@@ -113,7 +113,7 @@ class StageRecord(msgspec.Struct):
     """
 
     spec: StageSpec
-    state: bytearray = msgspec.field(default_factory=bytearray)
+    state: bytearray = msgspec.field(default_factory=bytearray)  # Each task's TaskState.
     last_attempt: array[int] = msgspec.field(default_factory=lambda: array("I"))
     last_token: array[int] = msgspec.field(default_factory=lambda: array("Q"))
     # The attempt whose output was accepted most recently, even if that output has since been lost.
@@ -125,20 +125,20 @@ class StageRecord(msgspec.Struct):
     # Display-only statistics of the accepted attempt, or else of the latest one. Each task has RUN_FIELDS values:
     # worker number, began_ms (since job submission), ran_ms, read_kib, written_kib.
     runs: array[int] = msgspec.field(default_factory=lambda: array("I"))
-    # Tokens of the attempts before the last one.
+    # For each task, the tokens of the attempts before its last one, by attempt number.
     earlier: dict[int, dict[int, Token]] = msgspec.field(default_factory=dict)
     running: dict[int, AssignedAttempt] = msgspec.field(default_factory=dict)
     speculative: dict[int, AssignedAttempt] = msgspec.field(default_factory=dict)
-    reopened: list[int] = msgspec.field(default_factory=list)  # A heap. These tasks run before those without a row.
+    reopened: list[int] = msgspec.field(default_factory=list)  # A heap of open tasks with a row. They run first.
     faults: dict[int, int] = msgspec.field(default_factory=dict)  # Failures that count toward `failures_max`.
     corruptions: dict[int, int] = msgspec.field(default_factory=dict)  # Times its output was corrupt or missing.
     ends: dict[str, int] = msgspec.field(default_factory=dict)  # Number of attempts by EndCause.
-    started: int = 0
+    started: int = 0  # Number of attempts assigned.
     speculative_started: int = 0  # Speculative attempts, also included in `started`.
-    done: int = 0
+    done: int = 0  # Number of finished tasks.
     digest_sum: int = 0  # Sum of the recorded digests, modulo 2^64.
     recorded: int = 0  # Tasks with a recorded digest. Their output may be lost.
-    version: int = 0  # Incremented whenever a task's output or its location changes. See `note_change`.
+    version: int = 0  # Incremented whenever a task's output or its location changes. See `record_change`.
     sizes: PartitionSizes | None = None  # Only in a map stage with reducers, once a map has reported sizes.
     is_balanced: bool = False  # Only in a reduce stage: `slices` and `spec.tasks` are final.
     slices: list[Slice] = msgspec.field(default_factory=list)  # Each task's input, if partitions were rebalanced.
@@ -179,11 +179,9 @@ class StageRecord(msgspec.Struct):
         return TaskState.OPEN
 
     def attempts(self) -> list[AssignedAttempt]:
-        """Return all running attempts."""
         return [*self.running.values(), *self.speculative.values()]
 
     def attempts_of(self, partition: int) -> list[AssignedAttempt]:
-        """Return the running attempts of a task: none, one or two."""
         if partition in self.speculative:
             return [self.running[partition], self.speculative[partition]]
         if partition in self.running:
@@ -203,7 +201,6 @@ class StageRecord(msgspec.Struct):
         return [*reopened, *islice(unassigned, count - len(reopened))]
 
     def move(self, partition: int, event: TaskEvent) -> None:
-        """Apply an event to a task according to TRANSITIONS."""
         old_state = self.state_of(partition)
         new_state = TRANSITIONS.get((old_state, event))
         assert new_state is not None, f"{self.spec.name}/{partition}: {event.name} while {old_state.name}"
@@ -234,7 +231,7 @@ class StageRecord(msgspec.Struct):
             self.state.append(TaskState.OPEN)
             for column in columns:
                 column.append(0)
-            self.runs.extend(_NO_RUN)
+            self.runs.extend(_EMPTY_STATISTICS)
             if row < partition:
                 heappush(self.reopened, row)
 
@@ -272,7 +269,7 @@ class StageRecord(msgspec.Struct):
             return 0
         return self.last_attempt[partition] + 1
 
-    def free_number(self, partition: int) -> None:
+    def undo_last_attempt(self, partition: int) -> None:
         """Remove a task's last attempt, which never started, so that the next attempt reuses its number."""
         number = self.last_attempt[partition]
         if number == 0:
@@ -291,12 +288,12 @@ class StageRecord(msgspec.Struct):
             return True
         return self.earlier.get(partition, {}).get(attempt) == token
 
-    def revoke(self, partition: int, attempt: int, unused: Token) -> None:
-        """Invalidate any result of this attempt by replacing its token with `unused`, which was never issued."""
+    def revoke(self, partition: int, attempt: int, unused_token: Token) -> None:
+        """Invalidate any result of this attempt by replacing its token with one that no attempt has."""
         if self.last_attempt[partition] == attempt:
-            self.last_token[partition] = unused
+            self.last_token[partition] = unused_token
         else:
-            self.earlier[partition][attempt] = unused
+            self.earlier[partition][attempt] = unused_token
 
     def end_running(self, ended: AssignedAttempt, cause: EndCause) -> None:
         """Remove a running attempt and count its end cause. The task's other attempt, if any, keeps running."""
@@ -311,7 +308,6 @@ class StageRecord(msgspec.Struct):
     def record_output(
         self, partition: int, *, attempt: int, token: Token, owner: SessionId, digest: int, bytes: int
     ) -> None:
-        """Record this attempt's output as the task's output."""
         if self.done_token[partition]:
             self.digest_sum -= self.digest[partition]
         else:
@@ -324,7 +320,7 @@ class StageRecord(msgspec.Struct):
         self.digest[partition] = digest
         self.bytes[partition] = bytes
         self.index.add(owner, partition)
-        self.note_change(partition)
+        self.record_change(partition)
 
     def index_outputs(self) -> None:
         """Build the index of a stage that was restored from a snapshot."""
@@ -332,7 +328,7 @@ class StageRecord(msgspec.Struct):
             if owner:
                 self.index.add(SessionId(owner), partition)
 
-    def note_change(self, partition: int) -> None:
+    def record_change(self, partition: int) -> None:
         """Record that a task's output or its location has changed, which starts a new version."""
         self.version += 1
         self.index.changes.append(partition)
@@ -344,12 +340,12 @@ class StageRecord(msgspec.Struct):
         """The number of changes to retain. Beyond that, sending the whole table costs little more than the changes."""
         return self.spec.tasks // 2 + 1
 
-    def changed_between(self, known: int, version: int) -> list[int] | None:
-        """Return the tasks that changed after version `known` and up to `version`, or None if that is not known."""
+    def changed_between(self, known_version: int, version: int) -> list[int] | None:
+        """Return the tasks that changed after `known_version` and up to `version`, or None if that is not known."""
         oldest_version = self.version - len(self.index.changes)
-        if not oldest_version <= known <= version:
+        if not oldest_version <= known_version <= version:
             return None
-        return sorted(set(self.index.changes[known - oldest_version : version - oldest_version]))
+        return sorted(set(self.index.changes[known_version - oldest_version : version - oldest_version]))
 
     def _count_output(self, owner: SessionId, change: int) -> None:
         count = self.outputs.get(owner, 0) + change
@@ -360,24 +356,24 @@ class StageRecord(msgspec.Struct):
 
     # --- attempt statistics, for display only -------------------------------------------------------------------------
 
-    def note_begun(self, partition: int, began_ms: int, worker: int) -> None:
+    def record_start(self, partition: int, began_ms: int, worker: int) -> None:
         """Record a task's worker and start time, in milliseconds since job submission."""
         _WORKER.pack_into(self.runs, _RUN_BYTES * partition, worker & _U32_MAX)
         self._store_statistics(partition, began_ms, 0, 0, 0)
 
-    def note_run(self, partition: int, began_ms: int, ran_ms: int, read: int, written: int) -> None:
+    def record_run(self, partition: int, began_ms: int, ran_ms: int, read: int, written: int) -> None:
         """Record the timing of the accepted attempt and the bytes that it read and wrote."""
         self._store_statistics(partition, began_ms, ran_ms, (read + 1023) // 1024, (written + 1023) // 1024)
         self.run_ms += ran_ms
-        self.run_times = self.run_times or [0] * RUN_TIMES
+        self.run_times = self.run_times or [0] * RUN_TIME_BUCKETS
         bucket = ran_ms.bit_length()
-        self.run_times[min(bucket, RUN_TIMES - 1)] += 1
+        self.run_times[min(bucket, RUN_TIME_BUCKETS - 1)] += 1
 
     def _store_statistics(self, partition: int, began_ms: int, ran_ms: int, read_kib: int, written_kib: int) -> None:
         offset = _RUN_BYTES * partition + _WORKER.size
         try:  # Hot path: clamp only on failure.
             _STATISTICS.pack_into(self.runs, offset, began_ms, ran_ms, read_kib, written_kib)
-        except struct.error:  # Clocks can jump, and a duration can exceed 49 days.
+        except struct.error:  # Clocks can jump, and 32 bits of milliseconds hold only 49 days.
             clamped = (min(max(0, number), _U32_MAX) for number in (began_ms, ran_ms, read_kib, written_kib))
             _STATISTICS.pack_into(self.runs, offset, *clamped)
 
@@ -394,13 +390,13 @@ class StageRecord(msgspec.Struct):
         self.recorded -= 1
         self.done_token[partition] = 0
         self.digest[partition] = 0
-        self.note_change(partition)
+        self.record_change(partition)
 
     def cancel_move(self, partition: int) -> None:
         """Cancel a task's handover and mark it finished again at its old owner. It must have no running attempt."""
         self.move(partition, TaskEvent.FINISHED)
         self._count_output(SessionId(self.owner[partition]), 1)
-        self.note_change(partition)
+        self.record_change(partition)
 
     def needs_input(self, partition: int) -> bool:
         return self.state_of(partition) != TaskState.DONE and partition not in self.moving

@@ -64,7 +64,7 @@ def _demand_of(state: MasterState, job: JobRecord) -> Counter[ResourceRequest]:
     if not demand and job.open_stages():
         demand[DEFAULT_REQUEST] = 1
     elif demand and any(sessions.by_directory.get(directory) in job.workers_used for directory in sessions.draining):
-        demand |= Counter([job.submit.resources])
+        demand |= Counter([job.submit.resources])  # At least one slot, in which to copy the output.
     return demand
 
 
@@ -75,7 +75,7 @@ def _usage(state: MasterState, session: WorkerSession, *, has_failure: bool) -> 
         session=session.id,
         name=session.name,
         slots=session.slots,
-        used=min(session.slots, state.assigned.tasks[session.id]),
+        used=min(session.slots, state.assigned.load[session.id]),
         is_needed=has_work or (has_failure and not is_draining),
         is_draining=is_draining,
     )

@@ -78,6 +78,7 @@ def time_left(job: JobRecord, slots: int) -> tuple[int, int] | None:
         if finished_count < min(FINISHED_MIN, math.ceil(stage.spec.tasks / 2)):
             return None
         mean_ms = stage.run_ms / finished_count
+        # Assume that the running tasks are half done.
         work_ms = mean_ms * (stage.open_count + len(stage.running) / 2) / slots
         low_ms += work_ms
         high_ms += _SLOWDOWN_MAX * work_ms + _quantile_ms(stage.run_times, 0.75)  # The last task may run alone.
@@ -97,8 +98,8 @@ WORKERS_MAX = 500  # Workers per response.
 _JOBS_MAX = 50  # Statuses per response. The leader builds them on its event loop.
 _EVENTS_MAX = 500  # Events of a job per response, unless the request sets a limit.
 _MATCHES_MAX = 10  # Ids per response to FindJobs.
-_HEAVY_ROWS_MIN = 100
-_HEAVY_SHARE = 100  # A heavy key must also account for at least 1/100 of all rows.
+_HEAVY_ROWS_MIN = 100  # A key with fewer rows is never reported as heavy.
+_HEAVY_KEY_DIVISOR = 100  # A heavy key must also account for at least 1/100 of all rows.
 _TEXT_MAX = 1_000  # Length to which the strings of an oversized status are truncated.
 OMITTED = "jobrunner.omitted"
 _Row = TypeVar("_Row")
@@ -130,7 +131,7 @@ def job_status(
     workers: Mapping[SessionId, WorkerReconciler] | None = None,
     now_ms: int = 0,
 ) -> JobStatus:
-    """Return a job's status. `workers` (leader only) distinguishes running attempts from those still importing.
+    """Return a job's status. `workers` (leader only) distinguishes running attempts from those importing modules.
 
     `now_ms` is the current Unix time, which is needed for advice about attempts that are still running.
     """
@@ -231,9 +232,9 @@ def _skew(job: JobRecord) -> JobSkew | None:
         if (sizes := job.partition_sizes(stage)) is not None:
             rows = sum(job.tally.of_stage(parent.spec.name).rows for parent in job.shuffle_parents(stage))
             largest = [_shown_partition(stage, sizes, partition) for partition in sizes.largest(SHOWN_MAX)]
-            rows_min = max(_HEAVY_ROWS_MIN, rows // _HEAVY_SHARE)
+            rows_min = max(_HEAVY_ROWS_MIN, rows // _HEAVY_KEY_DIVISOR)
             keys = [HeavyKey(key, count) for key, count in sizes.largest_keys(SHOWN_MAX) if count >= rows_min]
-            return JobSkew(sizes.usual_bytes(stage.partitions), largest, keys, stage.spec.name)
+            return JobSkew(sizes.median_partition_bytes(stage.partitions), largest, keys, stage.spec.name)
     return None
 
 
@@ -285,8 +286,7 @@ def _job_filter(request: client_protocol.ListJobs) -> Callable[[JobRecord], bool
     return matches
 
 
-def jobs_found(state: MasterState, prefix: str) -> client_protocol.JobMatches:
-    """Find jobs by id prefix."""
+def find_jobs(state: MasterState, prefix: str) -> client_protocol.JobMatches:
     matches = [id for id in state.jobs if id.startswith(prefix)]
     matches.reverse()
     return client_protocol.JobMatches(matches[:_MATCHES_MAX], len(matches))
@@ -327,7 +327,6 @@ def _history_entry(event: client_protocol.HistoryEvent) -> JobHistoryEntry:
 def cluster_events(
     state: MasterState, request: client_protocol.GetClusterEvents, *, bytes_max: int = PAGE_BYTES
 ) -> ClusterHistory:
-    """Return a page of the cluster event log."""
     log = state.event_log
     entries = (
         ClusterHistoryEntry(
@@ -452,7 +451,7 @@ def stopping(state: MasterState, session: SessionId) -> DrainStatus:
     If all workers are draining and idle, none will read or copy its output, so it counts as drained.
     """
     status = draining(state, [session])
-    if state.sessions.all_drain() and not state.assigned.by_token:
+    if state.sessions.are_all_draining() and not state.assigned.by_token:
         return replace(status, drained=True)
     return status
 
@@ -501,27 +500,27 @@ def _live_worker(
     reason = state.sessions.draining.get(session.directory, "") or avoided
     needed = 0
     if state.sessions.is_draining(session):
-        condition = WorkerState.DRAINING
+        worker_state = WorkerState.DRAINING
         needed = outputs_needed(state, session.id)
     elif reason:
-        condition = WorkerState.AVOIDED
+        worker_state = WorkerState.AVOIDED
     else:
-        condition = WorkerState.LIVE
+        worker_state = WorkerState.LIVE
     if is_suspect:
-        condition = WorkerState.SUSPECT
-    info = _worker_info(session, condition, reason)
-    running = len(state.assigned.by_session[session.id]) - len(state.assigned.waiting.get(session.id, ()))
+        worker_state = WorkerState.SUSPECT
+    info = _worker_info(session, worker_state, reason)
+    running = len(state.assigned.by_session[session.id]) - len(state.assigned.queued.get(session.id, ()))
     return replace(info, running=running, needed=needed, load=load)
 
 
-def _worker_info(session: WorkerSession, condition: WorkerState, reason: str) -> WorkerInfo:
+def _worker_info(session: WorkerSession, worker_state: WorkerState, reason: str) -> WorkerInfo:
     return WorkerInfo(
         id=session.name,
         address=session.address,
         pid=session.pid,
         host=session.host.hostname,
         slots=session.slots,
-        state=condition,
+        state=worker_state,
         running=0,
         reason=reason,
     )

@@ -1,7 +1,7 @@
 """The locations of map outputs, as the leader serves them (see protocol/map_outputs.py).
 
 The cost of a request is proportional to the size of its response. A stage's whole table is encoded once, and reused
-until many of its rows have changed, because a worker that receives an outdated table requests the later changes next.
+until many of its rows have changed. That is safe: a worker that receives an outdated table requests the changes next.
 """
 
 import zlib
@@ -14,7 +14,7 @@ from jobrunner.master.state.jobs import JobRecord
 from jobrunner.master.state.model import MasterState
 from jobrunner.master.state.tasks import StageRecord, TaskState
 from jobrunner.protocol.client import WorkRetention
-from jobrunner.protocol.map_outputs import EncodedRows, cut_part, pack_column, pack_sizes
+from jobrunner.protocol.map_outputs import EncodedRows, pack_column, pack_sizes, part_at_offset
 from jobrunner.protocol.worker import GetMapOutputs, MapOutputsPart, OutputPlace
 from jobrunner.support.encoding.integers import little_endian
 from jobrunner.support.errors import Refused, Unavailable
@@ -24,7 +24,7 @@ PART_BYTES = 131_072  # Larger parts cost more per byte, and one iteration of th
 _ROW_BYTES = 80  # The typical size of a row, including the address of its worker.
 _CHANGES_KEPT = 64  # Cached change sets per stage. After a worker loss, most workers request the same sets.
 _STAGES_KEPT = 64
-_IS_DONE = bytes(value == TaskState.DONE for value in range(256))  # For bytes.translate.
+_IS_DONE = bytes(value == TaskState.DONE for value in range(256))  # Translates a TaskState to 0 or 1.
 
 
 class _EncodedLocationTable(msgspec.Struct, frozen=True):
@@ -35,7 +35,7 @@ class _EncodedLocationTable(msgspec.Struct, frozen=True):
 
 class _StageCache(msgspec.Struct):
     stage: StageRecord  # Compared by identity, because restoring a snapshot or resubmitting a job replaces it.
-    whole: _EncodedLocationTable | None = None
+    full_table: _EncodedLocationTable | None = None
     changes: dict[int, _EncodedLocationTable] = {}  # By the version that they start from.
 
 
@@ -61,9 +61,11 @@ class MapOutputsCache:
         if request.known is not None:
             encoded = self._changes(state, job, cache, request.known)
         if encoded is None:
-            encoded = self._whole(state, job, cache)
+            encoded = self._full_table(state, job, cache)
         is_newest = encoded.version == stage.version
-        return cut_part(encoded.data, encoded.checksum, request.offset, bytes_max=self._bytes_max, is_newest=is_newest)
+        return part_at_offset(
+            encoded.data, encoded.checksum, request.offset, bytes_max=self._bytes_max, is_newest=is_newest
+        )
 
     def keep_active(self, state: MasterState) -> None:
         """Drop the encodings of jobs that were cleaned up."""
@@ -80,15 +82,15 @@ class MapOutputsCache:
         self._stages[key] = cache
         return cache
 
-    def _whole(self, state: MasterState, job: JobRecord, cache: _StageCache) -> _EncodedLocationTable:
+    def _full_table(self, state: MasterState, job: JobRecord, cache: _StageCache) -> _EncodedLocationTable:
         stage = cache.stage
-        if cache.whole is None or self._is_outdated(cache.whole, stage):
-            cache.whole = _encode(state, job, stage, None, stage.version)
-        return cache.whole
+        if cache.full_table is None or self._is_outdated(cache.full_table, stage):
+            cache.full_table = _encode(state, job, stage, None, stage.version)
+        return cache.full_table
 
-    def _is_outdated(self, whole: _EncodedLocationTable, stage: StageRecord) -> bool:
-        changes = stage.version - whole.version
-        if len(whole.data) <= self._bytes_max:  # Re-encoding a small table is cheaper than extra requests for changes.
+    def _is_outdated(self, full_table: _EncodedLocationTable, stage: StageRecord) -> bool:
+        changes = stage.version - full_table.version
+        if len(full_table.data) <= self._bytes_max:  # Re-encoding a small table is cheaper than more requests.
             return changes > 0
         return changes > stage.changes_kept // 2
 

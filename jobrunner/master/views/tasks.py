@@ -24,7 +24,7 @@ from jobrunner.support.system.clock import rfc3339
 
 SCANNED_MAX = 2_000  # Tasks scanned per GetAttempts request.
 _ATTEMPTS_MAX = 250
-# Attempts that must stay on one page, preceded by the cursor from which the next page would start.
+# (cursor after the group, attempts). A group is never split across pages.
 _AttemptGroup = tuple[str, list[AttemptInfo]]
 
 
@@ -68,7 +68,7 @@ def attempt_list(state: MasterState, request: GetAttempts, *, bytes_max: int) ->
     size = 0
     cursor = request.after
     limit = min(request.limit or _ATTEMPTS_MAX, _ATTEMPTS_MAX)
-    for scanned, (next_cursor, infos) in enumerate(_AttemptWalk(state, job, request)):
+    for scanned, (next_cursor, infos) in enumerate(_AttemptIterator(state, job, request)):
         if infos:
             size += len(big_integers.encode(infos))
         if scanned == SCANNED_MAX or len(page) >= limit or (page and size > bytes_max):
@@ -78,7 +78,7 @@ def attempt_list(state: MasterState, request: GetAttempts, *, bytes_max: int) ->
     return AttemptList(page, "", dropped)
 
 
-class _AttemptWalk:
+class _AttemptIterator:
     """Iterates over the attempts that match a request, starting at its cursor.
 
     A cursor is either the token of an unsuccessful attempt, or STAGE/N for a stage's tasks from partition N.
@@ -88,7 +88,7 @@ class _AttemptWalk:
         self._state = state
         self._job = job
         self._request = request
-        self._lost = {session.id: session for session in state.sessions.lost.values()}
+        self._lost_sessions = {session.id: session for session in state.sessions.lost.values()}
 
     def __iter__(self) -> Iterator[_AttemptGroup]:
         stage, _, number = self._request.after.rpartition("/")
@@ -99,15 +99,15 @@ class _AttemptWalk:
         if self._request.failed_only:
             return
         if self._request.task is not None:
-            yield from self._of_one_task()
+            yield from self._attempts_of_requested_task()
             return
-        is_later = not stage
+        is_past_cursor = not stage
         for record in self._job.all_stages():
             if record.spec.name == stage:
-                yield from self._of_stage(record, int(number))
-            elif is_later:
-                yield from self._of_stage(record, 0)
-            is_later |= record.spec.name == stage
+                yield from self._attempts_of_stage(record, int(number))
+            elif is_past_cursor:
+                yield from self._attempts_of_stage(record, 0)
+            is_past_cursor |= record.spec.name == stage
 
     def _unsuccessful(self, after: int) -> Iterator[_AttemptGroup]:
         task = self._request.task
@@ -115,25 +115,25 @@ class _AttemptWalk:
         for info in sorted(matching, key=lambda info: info.token):
             yield str(info.token), [info]
 
-    def _of_one_task(self) -> Iterator[_AttemptGroup]:
+    def _attempts_of_requested_task(self) -> Iterator[_AttemptGroup]:
         assert self._request.task is not None
         stage = self._job.stage(self._request.task.stage)
         if stage is not None and self._request.task.partition < len(stage.state):
-            yield "", list(self._of_task(stage, self._request.task.partition))
+            yield "", list(self._attempts_of_task(stage, self._request.task.partition))
 
-    def _of_stage(self, stage: StageRecord, first: int) -> Iterator[_AttemptGroup]:
+    def _attempts_of_stage(self, stage: StageRecord, first: int) -> Iterator[_AttemptGroup]:
         for partition in range(first, len(stage.state)):
-            yield f"{stage.spec.name}/{partition + 1}", list(self._of_task(stage, partition))
+            yield f"{stage.spec.name}/{partition + 1}", list(self._attempts_of_task(stage, partition))
 
-    def _of_task(self, stage: StageRecord, partition: int) -> Iterator[AttemptInfo]:
+    def _attempts_of_task(self, stage: StageRecord, partition: int) -> Iterator[AttemptInfo]:
         """Yield a task's running attempts and its winning attempt."""
         for running in stage.attempts_of(partition):
-            is_queued = running.token in self._state.assigned.waiting.get(running.session, ())
+            is_queued = running.token in self._state.assigned.queued.get(running.session, ())
             began_ms = None if is_queued else running.at_ms
             yield _attempt_info(running, "running", self._state.sessions.live[running.session], began_ms=began_ms)
         winner = self._winning_attempt(stage, partition)
         if winner is not None:
-            session = self._state.sessions.live.get(winner.session) or self._lost.get(winner.session)
+            session = self._state.sessions.live.get(winner.session) or self._lost_sessions.get(winner.session)
             worker, offset_ms, ran_ms, _, _ = stage.runs[RUN_FIELDS * partition : RUN_FIELDS * (partition + 1)]
             began_ms = self._job.submitted_ms + offset_ms
             ended_ms = began_ms + ran_ms

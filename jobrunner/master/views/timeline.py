@@ -7,7 +7,7 @@ from jobrunner.master.state.model import MasterState
 from jobrunner.master.state.tasks import RUN_FIELDS, StageRecord, TaskState
 from jobrunner.protocol.advice import LONG_MS, Timeline, TimelineAttempt, TimelineLoss
 
-_TASKS_MAX = 2_000
+_SAMPLED_TASKS_MAX = 2_000
 
 
 def timeline_of(state: MasterState, job: JobRecord, now_ms: int) -> Timeline | None:
@@ -16,8 +16,8 @@ def timeline_of(state: MasterState, job: JobRecord, now_ms: int) -> Timeline | N
     elapsed_ms = end_ms - job.submitted_ms
     if elapsed_ms < LONG_MS:
         return None
-    stride = 1 + sum(len(stage.state) for stage in job.stages.values()) // _TASKS_MAX
-    runs = [run for stage in job.stages.values() for run in _runs(stage, stride, elapsed_ms)]
+    stride = 1 + sum(len(stage.state) for stage in job.stages.values()) // _SAMPLED_TASKS_MAX
+    runs = [run for stage in job.stages.values() for run in _sampled_attempts(stage, stride, elapsed_ms)]
     busy_ms = {str(name): stage.run_ms for name, stage in job.stages.items()}
     for name, stage in job.stages.items():
         busy_ms[name] += sum(max(0, end_ms - attempt.at_ms) for attempt in stage.running.values())
@@ -41,7 +41,7 @@ def timeline_of(state: MasterState, job: JobRecord, now_ms: int) -> Timeline | N
     )
 
 
-def _runs(stage: StageRecord, stride: int, elapsed_ms: int) -> Iterator[TimelineAttempt]:
+def _sampled_attempts(stage: StageRecord, stride: int, elapsed_ms: int) -> Iterator[TimelineAttempt]:
     for partition in range(0, len(stage.state), stride):
         state = stage.state_of(partition)
         worker, began_ms, ran_ms, read_kib, _ = stage.runs[RUN_FIELDS * partition : RUN_FIELDS * (partition + 1)]

@@ -36,7 +36,7 @@ IMPORTS = "its workers: they import its modules or fetch its files"
 NO_QUORUM = "a quorum of the masters: there is no leader"
 _SCANNED_MAX = 100  # Attempts scanned per job to determine whether any is running.
 _MESSAGE_CHARS_MAX = 200
-_COMMIT_TASKS = {
+_COMMIT_TASK_DESCRIPTIONS = {
     TaskKind.SETUP: "setup of the output's staging directory",
     TaskKind.PUBLISH: "publication of the sealed output",
     TaskKind.RETRACT: "a worker to determine whether the output was published",
@@ -64,17 +64,17 @@ def wait_reason(
     since_ms = job.history.latest_ms
     if not state.sessions.live:
         return WaitReason("a worker: none is live", since_ms)
-    if state.sessions.all_drain() and not any(stage.running for stage in job.all_stages()):
+    if state.sessions.are_all_draining() and not any(stage.running for stage in job.all_stages()):
         return WaitReason("a worker: all are draining", since_ms)
     if (needed := access.unmet_requirement(state, job)) is not None:
         return _access_reason(state, job, needed, since_ms)
     if workers and (delay := _reported_delay(job, workers)):
         return WaitReason(delay)
-    due = commit_task_due(job.phase)
-    if job.lacks_lock and (due in NEEDS_LOCK or (due is None and job.all_sealed())):
+    due_kind = commit_task_due(job.phase)
+    if job.lacks_lock and (due_kind in NEEDS_LOCK or (due_kind is None and job.all_sealed())):
         return _lock_reason(state, job)
-    if due is not None:
-        return _commit_task_reason(state, job, due, since_ms)
+    if due_kind is not None:
+        return _commit_task_reason(state, job, due_kind, since_ms)
     if workers and _is_importing(state, job, workers):
         return WaitReason(IMPORTS, since_ms)
     shapes = state.assigned.shapes
@@ -153,14 +153,14 @@ def _lock_reason(state: MasterState, job: JobRecord) -> WaitReason:
     return WaitReason(text, lock.since_ms)
 
 
-def _commit_task_reason(state: MasterState, job: JobRecord, due: TaskKind, since_ms: int) -> WaitReason:
-    stage = job.commit_stages[StageName(due.value)]
-    if due == TaskKind.SETUP and not stage.started and len(state.queued) > 1:
+def _commit_task_reason(state: MasterState, job: JobRecord, due_kind: TaskKind, since_ms: int) -> WaitReason:
+    stage = job.commit_stages[StageName(due_kind.value)]
+    if due_kind == TaskKind.SETUP and not stage.started and len(state.queued) > 1:
         return _blocked_by_jobs(state, "its turn: earlier jobs are still starting", since_ms)
     where = ""
     if job.exclusions.denied and not stage.running:
         where = " on a worker that is not excluded"
-    return WaitReason(_COMMIT_TASKS[due] + where + _describe_failures(job, stage), since_ms)
+    return WaitReason(_COMMIT_TASK_DESCRIPTIONS[due_kind] + where + _describe_failures(job, stage), since_ms)
 
 
 def _describe_failures(job: JobRecord, stage: StageRecord) -> str:
@@ -177,8 +177,8 @@ def _is_importing(state: MasterState, job: JobRecord, workers: Mapping[SessionId
     if job.phase != JobPhase.RUNNING or any(stage.done for stage in job.stages.values()):
         return False
     running = (attempt for stage in job.stages.values() for attempt in stage.running.values())
-    waiting = state.assigned.waiting
-    in_slots = [task for task in islice(running, _SCANNED_MAX) if task.token not in waiting.get(task.session, ())]
+    queued = state.assigned.queued
+    in_slots = [task for task in islice(running, _SCANNED_MAX) if task.token not in queued.get(task.session, ())]
     held = [workers[task.session].held.get(task.token) for task in in_slots if task.session in workers]
     return bool(held) and all(attempt is not None and not attempt.running for attempt in held)
 
@@ -218,7 +218,7 @@ def _describe_isolated_task(job: JobRecord) -> str:
 
 
 def _full_queue(state: MasterState, job: JobRecord) -> str:
-    """Return the queue of a waiting job if slots are free, which implies that the queue is at its limit, or ""."""
+    """Return the job's queue if that is at its limit, or "". A job that waits while slots are free implies this."""
     queues = state.assigned.slots.queues
     if job.submit.queue in queues and sum(queues.values()) < state.assigned.slots_total:
         return job.submit.queue

@@ -11,7 +11,6 @@ _WITH_PORT = re.compile(r"(?:\[(?P<ipv6>[^\]]+)\]|(?P<host>[^:]+))(?::(?P<port>[
 
 
 def join_address(host: str, port: int) -> str:
-    """Return "host:port", with brackets around an IPv6 host."""
     if ":" in host:
         return f"[{host}]:{port}"
     return f"{host}:{port}"

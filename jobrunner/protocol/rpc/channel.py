@@ -18,9 +18,9 @@ from jobrunner.support.errors import JobrunnerError, SpecError, Unavailable, err
 # --- envelopes -------------------------------------------------------------------------------------------------------
 # Envelope bodies are opaque here; other packages define them.
 #
-# The caller sends `OpeningFrame`, with the cluster token, and the server responds with `OpeningResponse`. Unless that
-# fails or has a path, the caller then sends `Hello`. The server responds with `Welcome`, or with `Rejection` and closes
-# the connection. Both sides then exchange msgpack arrays of envelopes.
+# The caller sends `OpeningFrame`, with the cluster token, and the server responds with `OpeningResponse`. If the token
+# is accepted and no path was requested, the caller sends `Hello`. The server responds with `Welcome`, or with
+# `Rejection` and closes the connection. Both sides then exchange msgpack arrays of envelopes.
 
 PROTOCOL = 1  # Increment on changes that older peers cannot understand.
 
@@ -66,8 +66,6 @@ class Hello(msgspec.Struct, frozen=True, tag="hello", tag_field="type"):
 
 
 class Welcome(msgspec.Struct, frozen=True, tag="welcome", tag_field="type"):
-    """Handshake response that accepts the caller and identifies the server."""
-
     protocol: int
     cluster_id: str
     role: str

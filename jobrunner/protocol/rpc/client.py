@@ -13,8 +13,8 @@ A call is retried until it gets a response or its deadline passes:
 
 Every attempt sends the same message with the same ids, so the masters can detect duplicates.
 
-A master is unresponsive if no frame has arrived for several beacon intervals. The client counts ticks of
-`session.beacon_ms` rather than seconds, so suspending its process counts as only one missed tick.
+The leader sends a beacon (a heartbeat) every `session.beacon_ms`. A master is unresponsive if no frame has arrived for
+several such intervals. The client counts timer ticks, not seconds, so suspending its process counts as only one tick.
 """
 
 import asyncio
@@ -23,6 +23,7 @@ import random
 import time
 from collections.abc import Callable, Sequence
 from functools import partial
+from http import HTTPStatus
 from typing import BinaryIO, NamedTuple
 
 import msgspec
@@ -36,8 +37,8 @@ from jobrunner.support.backoff import Backoff
 from jobrunner.support.errors import Denied, NotLeader, Refused, Unavailable, Unknown
 from jobrunner.support.settings.structs import Settings
 
-_BEACONS_MISSED = 3  # Intervals without a frame after which a master is unresponsive.
-_LAST_ATTEMPT_S = 0.25
+_MISSED_BEACONS_MAX = 3  # Intervals without a frame after which a master is unresponsive.
+_RETRY_TIME_MIN_S = 0.25  # No retry starts with less than this time left.
 _QUICK_ATTEMPTS = 3  # Attempts without backoff: enough to follow a hint, a newer hint and a wrong hint.
 _RETRY = Backoff(first_s=0.005, max_s=0.2)
 _REDIAL = Backoff(first_s=0.02, max_s=1.0)
@@ -111,7 +112,7 @@ class MasterClient:
         self._tick = 0
         self._frames: dict[str, int] = {}  # Frames received as of the last tick, by address.
         self._silent_ticks: dict[str, int] = {}  # Ticks since the last frame, by address.
-        self._silent_ticks_max = _BEACONS_MISSED
+        self._silent_ticks_max = _MISSED_BEACONS_MAX
         self._dialers: dict[str, Dialer] = {}
         self._dropping: set[asyncio.Task[None]] = set()
         self._masters_index = 0
@@ -142,10 +143,9 @@ class MasterClient:
                 search.failure = Unavailable("the client was closed")
                 break
             # A retry too close to the deadline would turn a definite failure into an unknown outcome.
-            is_too_late = search.attempts > 0 and left_s < min(_LAST_ATTEMPT_S, deadline_s / 4)
-            if is_too_late:
-                connection = None
-            else:
+            is_too_late = search.attempts > 0 and left_s < min(_RETRY_TIME_MIN_S, deadline_s / 4)
+            connection = None
+            if not is_too_late:
                 connection = self._choose_master(search)
             if connection is None:
                 self._raise_if_denied()
@@ -236,7 +236,7 @@ class MasterClient:
         """
         if epoch < self.leader_epoch:
             return
-        self._silent_ticks_max = _BEACONS_MISSED * max(1, math.ceil(beacon_ms / self._settings.session.beacon_ms))
+        self._silent_ticks_max = _MISSED_BEACONS_MAX * max(1, math.ceil(beacon_ms / self._settings.session.beacon_ms))
         if not address and epoch == self.leader_epoch and source.address != self.leader_address:
             return
         self.leader_epoch = epoch
@@ -307,7 +307,9 @@ class MasterClient:
                 self._frames[address] = frames
             if len(self.connected) > 1:
                 self._abandon_attempts(
-                    lambda attempt: self._is_silent(attempt.connection) and self._tick - attempt.tick >= _BEACONS_MISSED
+                    lambda attempt: (
+                        self._is_silent(attempt.connection) and self._tick - attempt.tick >= _MISSED_BEACONS_MAX
+                    )
                 )
 
     def _abandon_attempts(self, condition: "Callable[[_CallAttempt], bool]") -> None:
@@ -411,12 +413,12 @@ class MasterClient:
         try:
             status = await post(self.session, address, BlobRequest("replicate", blob))
         except Refused as error:
-            if error.fields.get("status") != 404:
+            if error.fields.get("status") != HTTPStatus.NOT_FOUND:
                 raise
             file.seek(0)
             await post(self.session, address, BlobRequest("put", blob, size), file)
-            status = 202
-        while status == 202:  # No deadline is needed, because a stalled transfer raises an error.
+            status = HTTPStatus.ACCEPTED
+        while status == HTTPStatus.ACCEPTED:  # No deadline is needed, because a stalled transfer raises an error.
             status = await post(self.session, address, BlobRequest("replicate", blob))
 
     def _by_preference(self, *, leader_first: bool) -> list[str]:

@@ -41,7 +41,7 @@ from jobrunner.support.system.clock import Clock, SystemClock
 
 logger = logging.getLogger(__name__)
 
-_DIRECT_WRITE_BYTES = 16_384  # Limit for writes that bypass the writer task. Below any high-water mark.
+_DIRECT_WRITE_BYTES = 16_384  # Limit for writes that bypass the writer task. Too small to fill a transport.
 _FLUSH_S = 0.2  # How long `close` waits for the queue to drain. A healthy peer needs a millisecond.
 # The kernel drops the connection after this many session.ttl_ms periods without a TCP acknowledgement.
 _UNACKNOWLEDGED_TTLS = 3
@@ -66,8 +66,6 @@ class Handler(Protocol):
 
 
 class RejectingHandler:
-    """An RPC handler that rejects every request."""
-
     def decode(self, role: str, body: bytes) -> msgspec.Struct:
         raise Refused("this peer does not accept requests")
 
@@ -95,7 +93,7 @@ class Peer(msgspec.Struct, frozen=True):
     identity: str
     name: str
     address: str
-    reached_at: str = ""  # A master's advertised listen address.
+    listen_address: str = ""  # A master's advertised listen address.
     grant: Grant | None = None  # Set for a client with a personal token.
 
     def __str__(self) -> str:
@@ -153,7 +151,7 @@ class Connection:
         self.frames_received = 0
         self._wire = wire
         self._transport = wire.transport
-        self._wrote_this_turn = False
+        self._has_written_in_iteration = False
         self._handler = handler
         self._fast_path = fast_path
         self._outbox = outbox or Outbox()
@@ -219,7 +217,6 @@ class Connection:
             self.forget(call)
 
     def flush(self) -> None:
-        """Write the queued messages."""
         if self._open and self._channel.queue_bytes:
             self._flush()
 
@@ -246,7 +243,7 @@ class Connection:
             return
         self._writer = self._loop.create_task(self._write())
         self._reader = self._loop.create_task(self._read())
-        self._call_owner("on_open", self._handler.on_open, self)
+        self._run_callback("on_open", self._handler.on_open, self)
         try:
             await self.closed.wait()
         except asyncio.CancelledError:
@@ -303,13 +300,14 @@ class Connection:
                     raise
                 self._respond(envelope.id, envelope, Refused(f"{error}: is the client running another version?"))
                 return
-            respond = partial(self._respond, envelope.id, message)
-            if self._fast_path is not None and self._fast_path(self, message, respond):
-                return
+            if self._fast_path is not None:
+                respond = partial(self._respond, envelope.id, message)
+                if self._fast_path(self, message, respond):
+                    return
             self._tasks[envelope.id] = self._loop.create_task(self._serve(envelope.id, message))
         else:
             assert isinstance(envelope, Push)
-            self._call_owner("on_push", self._receive_push, self._decoded(envelope.body))
+            self._run_callback("on_push", self._receive_push, self._decoded(envelope.body))
 
     def _receive_push(self, message: msgspec.Struct) -> None:
         try:
@@ -346,18 +344,18 @@ class Connection:
         """
         if self._writer_wakeup is None or self._writer_wakeup.done():
             return  # The writer is busy and will pick up the rest.
-        if self._wrote_this_turn or self._channel.queue_bytes > _DIRECT_WRITE_BYTES or not self._is_idle():
+        if self._has_written_in_iteration or self._channel.queue_bytes > _DIRECT_WRITE_BYTES or not self._is_idle():
             self._writer_wakeup.set_result(None)
         elif frame := self._channel.next_frame():
-            self._wrote_this_turn = True
-            self._loop.call_soon(self._next_turn)
+            self._has_written_in_iteration = True
+            self._loop.call_soon(self._start_iteration)
             self._wire.send(frame)
 
     def _is_idle(self) -> bool:
         return not self._transport.is_closing() and self._transport.get_write_buffer_size() == 0
 
-    def _next_turn(self) -> None:
-        self._wrote_this_turn = False
+    def _start_iteration(self) -> None:
+        self._has_written_in_iteration = False
 
     # --- incoming requests ---
 
@@ -403,7 +401,6 @@ class Connection:
             future.set_result(outcome)
 
     def _arm_timer(self) -> None:
-        """Schedule `_on_timer` for just after the earliest deadline."""
         if self._channel.earliest >= self._timer_at:
             return
         if self._timer is not None:
@@ -451,9 +448,9 @@ class Connection:
         self._tasks.clear()
         self._wire.close(linger=linger)
         if self._writer is not None:  # `run` was called, and so was `on_open`.
-            self._loop.call_soon(self._call_owner, "on_close", self._handler.on_close, self)
+            self._loop.call_soon(self._run_callback, "on_close", self._handler.on_close, self)
 
-    def _call_owner(self, name: str, callback: Callable[..., object], *arguments: object) -> None:
+    def _run_callback(self, name: str, callback: Callable[..., object], *arguments: object) -> None:
         try:
             callback(*arguments)
         except BadFrame:

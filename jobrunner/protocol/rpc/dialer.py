@@ -40,7 +40,7 @@ if TYPE_CHECKING:
 
 logger = logging.getLogger(__name__)
 
-_TLS_FIX = "put the cluster's ca.pem beside the file of your personal token, or set cluster.tls_ca"
+_TLS_ADVICE = "put the cluster's ca.pem beside the file of your personal token, or set cluster.tls_ca"
 
 Decode = Callable[[bytes], msgspec.Struct]
 OnPush = Callable[[Connection, msgspec.Struct], None]
@@ -59,7 +59,6 @@ class ClusterSession:
 
     @property
     def client(self) -> "aiohttp.ClientSession":
-        """The HTTP client, which is created on first use."""
         if self._client is None:
             import aiohttp
 
@@ -105,7 +104,7 @@ async def connect(
     identity: str = "",
     name: str = "",
     expects: str = "",
-    reached_at: str = "",
+    listen_address: str = "",
     decode: Decode,
     on_push: OnPush | None = None,
     settings: Settings,
@@ -113,7 +112,7 @@ async def connect(
 ) -> Connection:
     """Connect to the server at `address`. A background task serves the connection until it closes.
 
-    `expects` is the required server identity, or "" for any. `reached_at` is this process's listen address.
+    `expects` is the required server identity, or "" for any. `listen_address` is this process's listen address.
     Nothing is received before the caller's next await.
 
     Raises Denied (wrong token, cluster, protocol or identity) or Unavailable (unreachable or timed out).
@@ -127,7 +126,7 @@ async def connect(
         identity=identity,
         name=name,
         expects=expects,
-        address=reached_at,
+        address=listen_address,
         consensus=consensus,
     )
     try:
@@ -156,10 +155,10 @@ async def open_wire(session: ClusterSession, address: str, path: str = "") -> tu
     wire = Wire(reader, writer)
     hint = ""
     if session.context is None and claims_of(session.cluster_token):
-        hint = f"; if it uses TLS, {_TLS_FIX}"
+        hint = f"; if it uses TLS, {_TLS_ADVICE}"
     with _closed_on_error(wire, address, hint=hint):
         if session.context is None and _is_remote(writer):  # The token would cross the network in plain text.
-            raise Denied(f"{address} is not loopback, which needs TLS: {_TLS_FIX}", address=address)
+            raise Denied(f"{address} is not loopback, which needs TLS: {_TLS_ADVICE}", address=address)
         wire.send(msgspec.msgpack.encode(OpeningFrame(session.cluster_token, address, path)))
         answer = msgspec.msgpack.decode(await wire.receive(OPENING_BYTES_MAX), type=OpeningResponse)
         if answer.status == HTTPStatus.UNAUTHORIZED:
@@ -295,7 +294,7 @@ class Dialer:
                         level = logging.DEBUG
                     logger.log(level, "%s", error)
                 self.failure = error
-                self._call_owner(self._on_failure)
+                self._run_callback(self._on_failure)
             else:
                 await self._serve_until_lost(connection)
             await asyncio.sleep(jittered(self._backoff.pause_s(self._redials)))
@@ -305,15 +304,15 @@ class Dialer:
         connected_at = self._loop.time()
         self.connection = connection
         self.failure = None
-        self._call_owner(self._on_up, connection)
+        self._run_callback(self._on_up, connection)
         await connection.closed.wait()
         self.connection = None
         self.failure = Unavailable(f"the connection to {connection.peer} was lost")
-        self._call_owner(self._on_down, connection)
+        self._run_callback(self._on_down, connection)
         if self._loop.time() - connected_at >= self._backoff.max_s:
             self._redials = 0
 
-    def _call_owner(self, callback: Callable[..., object], *arguments: Connection) -> None:
+    def _run_callback(self, callback: Callable[..., object], *arguments: Connection) -> None:
         try:
             callback(*arguments)
         except Exception:

@@ -1,6 +1,6 @@
 """The HTTP side of a process's port. `server.py` imports it for the first request, because aiohttp is slow to import.
 
-The internal routes require the cluster token, unless they are `open_to` a role. Requests that a web page may have
+The internal routes require the cluster token, unless `open_to` allows a role. Requests that a web page may have
 triggered (an `Origin` header or a foreign `Host`) are rejected even with the token.
 
 All other paths go to the HTTP front end, which does its own authorization (see `cluster/web/access/`). Without
@@ -48,7 +48,6 @@ def open_to(role: AccessRole, handler: HttpHandler) -> HttpHandler:
 
 
 def make_runner(server: HttpHost, routes: Iterable[web.RouteDef], value_paths: Iterable[str]) -> web.AppRunner:
-    """Return the runner for the routes, the values and the front end of `server`."""
 
     @web.middleware
     async def authorize(request: web.Request, handler: HttpHandler) -> web.StreamResponse:

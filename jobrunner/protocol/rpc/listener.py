@@ -23,10 +23,10 @@ logger = logging.getLogger(__name__)
 _BACKLOG = 1024  # Hundreds of workers may connect at once to a restarted master.
 _ACCEPTS_MAX = 64  # Per event loop iteration, so that open connections are not starved.
 _PAUSE_S = 0.1  # Delay before accepting again when file descriptors are exhausted.
-_WARN_S = 60.0
-_PENDING_SHARE = 8  # One eighth of all file descriptors.
+_WARNING_INTERVAL_S = 60.0
+_PENDING_DIVISOR = 8  # Pending connections may use one eighth of all file descriptors.
 _PENDING_MAX = 4_096
-_CLIENTS_SHARE = 2  # Half of all file descriptors.
+_CLIENTS_DIVISOR = 2  # Clients may use half of all file descriptors.
 _FALLBACK_LIMIT = 65_536  # Used if the system has no limit.
 _NO_DESCRIPTOR = (errno.EMFILE, errno.ENFILE, errno.ENOBUFS, errno.ENOMEM)
 
@@ -53,7 +53,7 @@ def descriptor_limit() -> int:
 
 def clients_max() -> int:
     """Return the client connection limit. The other descriptors are reserved for masters, workers and files."""
-    return descriptor_limit() // _CLIENTS_SHARE
+    return descriptor_limit() // _CLIENTS_DIVISOR
 
 
 class _PendingConnection(msgspec.Struct, frozen=True):
@@ -70,7 +70,7 @@ class ProtocolSniffer(asyncio.Protocol):
     def __init__(self) -> None:
         self.data = b""
         self.owner: asyncio.Protocol = self  # The connection's current protocol.
-        self.is_settled = asyncio.Event()  # Set once data has arrived or the connection has closed.
+        self.data_or_close = asyncio.Event()  # Set once data has arrived or the connection has closed.
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         self.transport = cast(asyncio.Transport, transport)
@@ -78,10 +78,10 @@ class ProtocolSniffer(asyncio.Protocol):
     def data_received(self, data: bytes) -> None:
         self.data += data
         self.transport.pause_reading()
-        self.is_settled.set()
+        self.data_or_close.set()
 
     def connection_lost(self, exc: Exception | None) -> None:
-        self.is_settled.set()
+        self.data_or_close.set()
 
     def hand_over(self, protocol: asyncio.Protocol) -> None:
         """Pass the connection and its data to `protocol`. Raises OSError if the connection is closed."""
@@ -117,7 +117,7 @@ class Listener:
         self._pending: dict[ProtocolSniffer, _PendingConnection] = {}  # Oldest first.
         self._tasks: set[asyncio.Task[None]] = set()
         self._resume: asyncio.TimerHandle | None = None
-        self._warned_at = -_WARN_S
+        self._warned_at = -_WARNING_INTERVAL_S
 
     def start(self) -> None:
         self._socket.setblocking(False)
@@ -141,7 +141,6 @@ class Listener:
         await asyncio.gather(*self._tasks, return_exceptions=True)
 
     def authenticated(self, protocol: asyncio.BaseProtocol) -> None:
-        """Mark the connection of `protocol` as authenticated."""
         for sniffer in reversed(self._pending):
             if sniffer.owner is protocol:
                 self._pending.pop(sniffer).timer.cancel()
@@ -149,7 +148,7 @@ class Listener:
 
     def warn(self, text: str) -> None:
         """Log a warning, at most once per minute."""
-        if self._loop.time() - self._warned_at >= _WARN_S:
+        if self._loop.time() - self._warned_at >= _WARNING_INTERVAL_S:
             self._warned_at = self._loop.time()
             logger.warning("%s", text)
 
@@ -187,10 +186,9 @@ class Listener:
         task.add_done_callback(self._tasks.discard)
 
     async def _connect(self, sock: sockets.socket, sniffer: ProtocolSniffer) -> None:
+        limits = {}
         if self._context:
             limits = {"ssl_handshake_timeout": self._authenticate_s}
-        else:
-            limits = {}
         try:
             await self._loop.connect_accepted_socket(lambda: sniffer, sock, ssl=self._context, **limits)
         except OSError as error:  # This includes TLS errors. A port scan must not fill the log.
@@ -199,7 +197,7 @@ class Listener:
             sock.close()
             return
         try:
-            await sniffer.is_settled.wait()
+            await sniffer.data_or_close.wait()
             if sniffer.data:
                 await self._serve(sniffer)
         except asyncio.CancelledError:
@@ -212,7 +210,7 @@ class Listener:
 
     def _evict_pending(self, host: str) -> None:
         """Evict pending connections until one more from `host` fits within the limits."""
-        limit = max(16, min(_PENDING_MAX, descriptor_limit() // _PENDING_SHARE))
+        limit = max(16, min(_PENDING_MAX, descriptor_limit() // _PENDING_DIVISOR))
         if len(self._pending) < limit // 2:
             return
         for sniffer in [sniffer for sniffer, pending in self._pending.items() if pending.socket.fileno() < 0]:

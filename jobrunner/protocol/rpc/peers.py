@@ -32,8 +32,6 @@ def _refuse(body: bytes) -> msgspec.Struct:
 
 
 class _PeerLink(NamedTuple):
-    """The two connections to one master."""
-
     address: str
     control: Dialer
     bulk: Dialer
@@ -70,7 +68,7 @@ class PeerLinks:
             cluster_token=cluster_token,
             identity=member,
             name=name,
-            reached_at=address,
+            listen_address=address,
             decode=_refuse,
             settings=settings,
             timeout_s=settings.probe_timeout_s,  # A suspended peer accepts connections but never responds.

@@ -92,7 +92,7 @@ class RpcServer:
         self.values: dict[str, ReadValue] = {}  # By path, for `fetch` and HTTP. A path that ends in "/" is a prefix.
         self.streams: dict[str, Callable[[Wire], Awaitable[None]]] = {}  # By path. Each takes over a connection.
         self.submit_streams: dict[str, Callable[[Wire], Awaitable[None]]] = {}  # Streams open to the role `submit`.
-        self.generation: Callable[[str], Awaitable[int]] | None = None  # See `tokens.py`. It may raise Unavailable.
+        self.generation: Callable[[str], Awaitable[int]] | None = None  # Of a user's tokens. May raise Unavailable.
         self.load_routes: RouteLoader = list  # Called in a thread, so it may import slow modules.
         self.frontend: HttpHandler | None = None  # The HTTP front end. Handles all unregistered paths.
         self._welcome = Welcome(protocol=PROTOCOL, cluster_id=cluster_id, role=role, identity=identity, name=name)
@@ -163,7 +163,6 @@ class RpcServer:
         grant.check_generation(await self.generation(grant.user))
 
     def is_own_address(self, address: str) -> bool:
-        """Return whether the host of `address` is one of this server's names."""
         host, _ = split_address(address)
         return host in self._host_names
 
@@ -189,7 +188,7 @@ class RpcServer:
         return HTTPStatus.OK, value
 
     async def _serve(self, sniffer: ProtocolSniffer) -> None:
-        if sniffer.data[0] == 0:
+        if sniffer.data[0] == 0:  # The high byte of a frame's length. HTTP starts with a letter.
             await self._serve_frames(sniffer)
             return
         if self._http is None:
@@ -317,7 +316,7 @@ class RpcServer:
         reason = ""
         if self._admit is not None:
             reason = self._admit(hello)
-        if hello.role == "client" and self._is_full():
+        if hello.role == "client" and self._has_too_many_clients():
             reason = "too many clients are connected"
         if reason:
             wire.send(msgspec.msgpack.encode(Rejection(reason, for_now=True)))
@@ -328,12 +327,11 @@ class RpcServer:
             identity=hello.identity,
             name=hello.name,
             address=address,
-            reached_at=hello.address,
+            listen_address=hello.address,
             grant=grant,
         )
 
-    def _is_full(self) -> bool:
-        """Return whether clients use half of the file descriptors. The rest are for masters, workers and files."""
+    def _has_too_many_clients(self) -> bool:
         limit = clients_max()
         if len(self.connections) < limit or sum(peer.role == "client" for peer in self.connections) < limit:
             return False

@@ -76,8 +76,6 @@ def claims_of(text: str) -> Grant | None:
 
 
 class Signer:
-    """Signing and verification of grants."""
-
     def __init__(self, cluster_token: str) -> None:
         self._key = hmac.digest(cluster_token.encode(), b"jobrunner access", "sha256")
 

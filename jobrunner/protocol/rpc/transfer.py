@@ -40,8 +40,6 @@ ReadChunk = Callable[[int], Awaitable[bytes]]  # Returns the next chunk of a bod
 
 
 class BlobId(msgspec.Struct, frozen=True):
-    """A large blob of one job."""
-
     job: JobId
     hash: Hash
 

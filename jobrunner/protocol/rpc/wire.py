@@ -10,8 +10,6 @@ LENGTH_BYTES = 4
 
 
 class Wire:
-    """A stream that carries frames."""
-
     def __init__(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         self.transport = writer.transport
         self._reader = reader

@@ -15,7 +15,8 @@ Arrow type.
 
 Each task records the types of its own part of the output. `merge_types` computes the common type of all parts.
 
-This module is part of the masters' replicated state machine. Changing its behaviour requires a new log level.
+This module is part of the masters' replicated state machine. Changing its behaviour requires a new log format
+version (log level).
 """
 
 import json
@@ -29,7 +30,7 @@ ColumnType = Any  # A JSON value, as above.
 
 SCALE = 18  # Default decimal scale, as in Spark. It leaves 20 digits before the point.
 
-NO_PAIRS = '["null","null"]'  # The schema of an empty part, written before the job's results are known to be rows.
+NO_PAIRS = '["null","null"]'  # The schema of an empty part, whose task cannot tell if the job yields pairs or rows.
 
 WHOLE_ROW = "\n"  # In the schema of JSON lines, the column that stands for all fields except partition columns.
 

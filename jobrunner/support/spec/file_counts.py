@@ -4,7 +4,7 @@ from collections.abc import Iterator, Mapping
 
 from jobrunner.support.spec.notes import CallCounts
 
-TASK_FILES_MAX = 3
+TASK_FILES_MAX = 3  # The number of files that get their own count, in a task and in a whole job.
 JOB_FILES_MAX = 20
 _FILES_SHOWN_MAX = 3
 
@@ -14,7 +14,7 @@ BAD_RECORDS = "input.bad_records"
 UNREADABLE = "input.unreadable_records"  # The bad records that cannot be parsed, and so are not in "input.records".
 BAD_RECORDS_KEPT = "input.bad_records_kept"
 FILTERED = "join.filtered_rows"
-TO_WRITE = "output.rows_to_write"  # Set only for `min_rows`.
+ROWS_TO_WRITE = "output.rows_to_write"  # Set only for `min_rows`.
 # Only a merge sets the following counters, which the run report reads.
 INSERTED = "output.inserted"
 UPDATED = "output.updated"
@@ -58,17 +58,17 @@ def too_many_failures(function: str, counts: CallCounts, max_error_rate: float |
     return f"more than max_error_rate = {max_error_rate:g}: {describe_calls(function, counts)}"
 
 
-def closing_lines(
+def bad_input_warnings(
     counters: Mapping[str, int],
     *,
     bad_records: Mapping[str, int],
     undecodable_lines: Mapping[str, int],
     failed_calls: Mapping[str, CallCounts],
-    output_stays: bool = True,
+    keeps_output: bool = True,
 ) -> Iterator[str]:
     """Yield warnings about bad input for a successful job, given its counters and its counts by file.
 
-    `output_stays` is False if the output is about to be deleted.
+    `keeps_output` is False if the output is about to be deleted.
     """
     if lines := counters.get(UNDECODABLE, 0):
         summary = f"{lines} line{'s' * (lines != 1)} of the input held undecodable bytes"
@@ -78,7 +78,7 @@ def closing_lines(
         summary = f"{records} bad record{'s' * (records != 1)} skipped"
         kept_count = counters.get(BAD_RECORDS_KEPT, 0)
         advice = "to keep them, pass on_error='keep' to the source or function, or set input.bad_records = keep"
-        if kept_count and not output_stays:
+        if kept_count and not keeps_output:
             advice = "they are kept only with an output (--output, or output= in Python)"
         elif kept_count:
             advice = f"{'all' if kept_count == records else kept_count} kept: see open_output(url, name='bad_records')"

@@ -10,8 +10,8 @@ class JobKey(msgspec.Struct, frozen=True):
 
     text: str
     inputs: str  # A digest of the input paths as written, not of the files' contents.
-    params: str
-    code: str
+    params: str  # A digest of the parameters.
+    code: str  # A digest of the code.
 
     def is_repeat_of(self, other: "JobKey | None") -> bool:
         """Return whether both keys have the same text, inputs and parameters. The code may differ."""

@@ -33,7 +33,7 @@ class FunctionTime(msgspec.Struct, frozen=True, array_like=True):
     """The time spent in one user function. See engine/functions/timing.py."""
 
     label: FunctionLabel
-    us: int
+    us: int  # Microseconds.
     setup_us: int
 
 
@@ -80,7 +80,7 @@ def add_traffic(first: StoreTraffic | None, second: StoreTraffic | None) -> Stor
 class AttemptNotes(msgspec.Struct, frozen=True, omit_defaults=True, forbid_unknown_fields=True):
     """The notes of a finished attempt."""
 
-    phase_us: dict[str, int] = {}  # See engine/shuffle/timing.py.
+    phase_us: dict[str, int] = {}  # The microseconds spent in each phase. See engine/shuffle/timing.py.
     phase_bytes: dict[str, int] = {}
     install_us: int = 0  # How long its worker took to install the job's requirements.
     functions: tuple[FunctionTime, ...] = ()
@@ -93,8 +93,8 @@ class AttemptNotes(msgspec.Struct, frozen=True, omit_defaults=True, forbid_unkno
     bad_records: dict[str, int] = {}  # By file, for the first few files. The totals are counters.
     undecodable_lines: dict[str, int] = {}
     calls: dict[str, CallCounts] = {}  # By function: a Job's map, and dataset functions with an ErrorPolicy.
-    is_reused: bool = False  # The output is a copy of finished work.
-    rerun_reason: str = ""  # Why the attempt could not use the finished work that it was meant to copy.
+    is_reused: bool = False  # The attempt copied the saved output of an earlier attempt instead of computing it.
+    rerun_reason: str = ""  # Why the attempt could not use the saved output that it was meant to copy.
 
 
 # Returns an attempt's counters and notes. It is called once all user code has run, which may be during the last write.

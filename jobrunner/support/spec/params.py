@@ -28,12 +28,12 @@ _NAME = re.compile(r"[\w-]{1,100}")  # Longer names are not reported.
 _LITERAL = re.compile(r"([\[{]|\w*\().*[\]})]", re.DOTALL)  # JSON, or the str() of a collection.
 _BOOLS = dict.fromkeys(("1", "true", "yes", "on"), True) | dict.fromkeys(("0", "false", "no", "off"), False)
 
-# The parameters that tasks in this process have asked for, whether they were set or not. Finished work depends on all
-# of them, because a process that is reused can remember a value from an earlier task.
+# The parameters that tasks in this process have asked for, whether they were set or not. The saved output of a task
+# depends on all of them, because a process that is reused can remember a value from an earlier task.
 names_read: set[str] = set()
-ALL = "*"  # ALL, TASK_NUMBER and TASK_COUNT are special entries of `names_read`, not parameter names.
-TASK_NUMBER = "#"
-TASK_COUNT = "##"
+ALL = "*"  # A special entry of `names_read`, like the next two: a task may have read any parameter.
+TASK_NUMBER = "#"  # A task has read its own number.
+TASK_COUNT = "##"  # A task has read the number of tasks.
 _NAMES_READ_MAX = 2_000
 
 # The parameters whose default this process has read outside a task, each with the file and line of the call.
@@ -138,21 +138,21 @@ def _has_same_types(first: Iterable[Any], second: Iterable[Any]) -> bool:
     return first is second or list(map(type, first)) == list(map(type, second))
 
 
-def _invalid(name: str, text: str, expected: str) -> SpecError:
+def _invalid_value_error(name: str, text: str, expected: str) -> SpecError:
     return SpecError(f"param {name!r} is {text!r:.200}, not {expected}", key=f"params.{name}")
 
 
 def _parse_scalar(name: str, text: str, value_type: Any) -> Any:
     if value_type.__name__ in ("bool", "bool_"):  # Python's and numpy's bool() treat any non-empty string as true.
         if text.lower() not in _BOOLS:
-            raise _invalid(name, text, "true or false")
+            raise _invalid_value_error(name, text, "true or false")
         return _BOOLS[text.lower()]
     try:
         if issubclass(value_type, (date, time)):
             return value_type.fromisoformat(text)
         return value_type(text)
     except (TypeError, ValueError, ArithmeticError) as error:
-        raise _invalid(name, text, f"a {value_type.__name__}") from error
+        raise _invalid_value_error(name, text, f"a {value_type.__name__}") from error
 
 
 def _parse_collection(name: str, text: str, default: Any) -> Any:
@@ -160,7 +160,7 @@ def _parse_collection(name: str, text: str, default: Any) -> Any:
     if isinstance(default, Mapping):
         return _parse_literal(name, text, (dict,), 'a dict in JSON, such as {"a": 1}')
     if value_type not in (list, tuple, set, frozenset):
-        raise _invalid(name, text, f"a {value_type.__name__}: make the default a list, tuple, set or dict")
+        raise _invalid_value_error(name, text, f"a {value_type.__name__}: make the default a list, tuple, set or dict")
     expected = 'a list in JSON, such as ["a", "b"]'
     if _LITERAL.fullmatch(text.strip()):
         items = _parse_literal(name, text, (list, tuple, set), expected)
@@ -171,12 +171,12 @@ def _parse_collection(name: str, text: str, default: Any) -> Any:
             strings = []
         types = _item_types(default, len(strings))
         if types is None:
-            raise _invalid(name, text, f"{expected}, which a default with nested or mixed items needs")
+            raise _invalid_value_error(name, text, f"{expected}, which a default with nested or mixed items needs")
         items = [_parse_scalar(name, *item) for item in zip(strings, types, strict=True)]
     try:
         return value_type(items)
     except TypeError as error:  # A set cannot hold lists.
-        raise _invalid(name, text, f"a {value_type.__name__}: {error}") from error
+        raise _invalid_value_error(name, text, f"a {value_type.__name__}: {error}") from error
 
 
 def _item_types(default: Any, count: int) -> list[type] | None:
@@ -202,4 +202,4 @@ def _parse_literal(name: str, text: str, types: tuple[type, ...], expected: str)
             continue
         if isinstance(value, types):
             return value
-    raise _invalid(name, text, expected)
+    raise _invalid_value_error(name, text, expected)

@@ -59,7 +59,7 @@ class InputFile(PlanValue, frozen=True, omit_defaults=True, gc=False, tag=0):
     partition_types: tuple[tuple[str, str], ...] = ()
     # If a dataset's filter skips some row groups: the sorted byte ranges [start, end) in which the kept groups start.
     spans: tuple[tuple[int, int], ...] = ()
-    cut: TextRanges | RecordShares | SplitStarts | None = None  # None: the file is divided by bytes.
+    cut: TextRanges | RecordShares | SplitStarts | None = None  # How the file is split. None: by byte ranges.
 
     @property
     def wanted_bytes(self) -> int:
@@ -96,7 +96,7 @@ def files_among(inputs: Iterable[PlannedInput]) -> list[InputFile]:
 
 def is_external(planned: PlannedInput) -> TypeGuard[InputFile]:
     """Return whether workers must access this input as a file. False for opaque splits and shipped files."""
-    return isinstance(planned, InputFile) and not planned.url.startswith("<")
+    return isinstance(planned, InputFile) and not planned.url.startswith("<")  # Such as <stdin>.
 
 
 def file_bytes(planned: PlannedInput) -> int:
@@ -170,9 +170,9 @@ class OutputTarget(PlanValue, frozen=True):
 
     url: str  # Canonical.
     commit: str = "directory"  # The name of the committer (see commit/registry.py).
-    can_create: bool = True  # This field and the next two mirror `data.storage.capabilities.StoreCapabilities`.
-    can_swap: bool = True
-    can_withdraw: bool = True
+    can_create: bool = True  # The store can atomically create a file if it is absent.
+    can_swap: bool = True  # It can replace or delete a file on the condition that its version is unchanged.
+    can_withdraw: bool = True  # It can cancel a staged file, so that the file can never be published.
     not_promised: list[str] = []  # User-facing descriptions of the guarantees that the store lacks.
     format: PlannedFormat = None  # If set, it replaces the job's output format, adding details of the existing output.
     merge_files: bytes = b""  # For a merge, the table's encoded `TableFiles`, even if the table does not exist yet.
@@ -183,7 +183,7 @@ class TablePosition(PlanValue, frozen=True):
     """The version up to which an incremental source has read a table."""
 
     version: int
-    digest: str  # See `TableSnapshot.digest`.
+    digest: str  # Distinguishes this version from the same version number in a diverged copy of the table.
     names: tuple[str, ...]  # A different table with one of these names counts as a replacement of this table.
 
 
@@ -213,7 +213,7 @@ class OutputPlan(PlanValue, frozen=True):
     is_on_overlay: bool = False  # The submitter sees the output on an overlay file system (data/storage/mounts.py).
     formats: tuple[FormatEntry, ...] = ()  # The formats of all the job's outputs, for the manifest.
     is_printed: bool = False  # The output is only printed, so rows become JSON lines if the format cannot hold rows.
-    limit: int = 0  # The job is a trial, which reads only this many records of each input.
+    limit: int = 0  # If not 0, the job reads only this many records of each input.
     earlier_code: tuple[EarlierCode, ...] = ()  # For the manifest of a run with `ignore_code_changes`.
     schema: str = ""  # The serialized Arrow schema of the rows, including partition columns, if the plan knows it.
     key: JobKey | None = None  # At most one job with this key commits to this output.
@@ -229,7 +229,7 @@ class ShufflePlan(ShuffleSection, frozen=True, kw_only=True):
     reducers: int  # Number of partitions that maps write; 0 if maps write the job's output.
     compression: Literal["lz4", "zstd", "none"]  # The planner has resolved "auto".
     sort_values: bool = False
-    cuts: list[bytes] | None = None  # Encoded first keys of reducers 1, 2 ... None: hash partitioning.
+    cuts: list[bytes] | None = None  # Range bounds: the encoded first keys of reducers 1, 2 ... None: hashing.
     merge_runs_max: int = 64  # Sorted runs merged at once.
     record_bytes_max: int = 256 << 20  # The largest encoded pair.
     fetch_bytes_max: int = FETCH_BYTES_MAX
@@ -253,7 +253,7 @@ class ShufflePlan(ShuffleSection, frozen=True, kw_only=True):
         It is twice the typical total, so that only large rows reach it, and below 2 GiB, so that the keys fit in one
         column.
         """
-        return min(2 * self.buffer_bytes, 3 << 29)
+        return min(2 * self.buffer_bytes, 3 << 29)  # 1.5 GiB.
 
 
 class CommitPlan(PlanValue, frozen=True):

@@ -36,12 +36,12 @@ class DurationCounts:
         self.counts[bisect_left(self.BOUNDS_S, seconds)] += 1
         self.total_s += seconds
 
-    def quantile_ms(self, part: float) -> float | None:
+    def quantile_ms(self, quantile: float) -> float | None:
         """Return the given quantile in milliseconds, rounded up to a bucket bound.
 
         Return None if the histogram is empty or the quantile is in the overflow bucket.
         """
-        remaining = part * sum(self.counts)
+        remaining = quantile * sum(self.counts)
         for bound_s, count in zip(self.BOUNDS_S, self.counts, strict=False):
             remaining -= count
             if remaining <= 0 and self.total_s:

@@ -8,7 +8,7 @@ from typing import Any
 
 from jobrunner.support.errors import CorruptData
 
-_CHECK_S = 1.0
+_CHECK_INTERVAL_S = 1.0
 
 
 def check_own_directory(file: str, uuid: str) -> None:
@@ -31,9 +31,9 @@ def check_own_directory(file: str, uuid: str) -> None:
 
 async def run_in_own_directory(daemon: Coroutine[Any, Any, int], file: Path, uuid: str) -> int:
     """Run a daemon to completion and return its result. Raises CorruptData soon after its directory disappears."""
-    running = asyncio.create_task(daemon)
+    daemon_task = asyncio.create_task(daemon)
     while True:
-        done, _ = await asyncio.wait({running}, timeout=_CHECK_S)
+        done, _ = await asyncio.wait({daemon_task}, timeout=_CHECK_INTERVAL_S)
         if done:
-            return running.result()
+            return daemon_task.result()
         await asyncio.to_thread(check_own_directory, str(file), uuid)  # In a thread, because the disk may be slow.

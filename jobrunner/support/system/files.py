@@ -49,7 +49,7 @@ def make_directories(path: str | os.PathLike[str], *, levels: int) -> None:
             os.mkdir(path, 0o700)
 
 
-def start_of(offset: int, size: int) -> int:
+def clamp_offset(offset: int, size: int) -> int:
     """Clamp a read offset to `size` bytes. A negative offset is relative to the end."""
     if offset < 0:
         return max(0, size + offset)
@@ -62,7 +62,7 @@ class _NamedFile(io.FileIO):
             return super().write(data) or 0
 
 
-def open_named(path: str | os.PathLike[str], mode: str = "w") -> io.BufferedWriter:
+def open_with_named_errors(path: str | os.PathLike[str], mode: str = "w") -> io.BufferedWriter:
     """Open a buffered binary file whose write errors include its path. `mode` is w, x or a."""
     return io.BufferedWriter(_NamedFile(os.fspath(path), mode), _BUFFER_BYTES)
 
@@ -157,8 +157,7 @@ class RealFile:
         self._fd = -1  # A second close could hit a reused descriptor.
 
 
-def _with_descriptor(path: str, action: Callable[[], T]) -> T:
-    """Run `action`, retrying while file descriptors are exhausted."""
+def _retry_until_descriptor_free(path: str, action: Callable[[], T]) -> T:
     tries = 0
     while True:
         try:
@@ -195,7 +194,7 @@ class RealFileSystem:
         return RealFile(fd)
 
     def list(self, directory: str) -> list[str]:
-        return _with_descriptor(directory, lambda: sorted(os.listdir(directory)))
+        return _retry_until_descriptor_free(directory, lambda: sorted(os.listdir(directory)))
 
     def create(self, path: str) -> RealFile:
         return RealFile(self._open(path, os.O_RDWR | os.O_CREAT | os.O_TRUNC))
@@ -221,7 +220,7 @@ class RealFileSystem:
             return os.open(path, flags | os.O_CLOEXEC, 0o600)
 
         if self._waits:
-            return _with_descriptor(path, open_file)
+            return _retry_until_descriptor_free(path, open_file)
         return open_file()
 
 

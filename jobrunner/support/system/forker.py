@@ -21,14 +21,14 @@ class Forker:
 
     def __init__(self, main: Callable[[Connection], None], private: Iterable[socket.socket]) -> None:
         self._control, child_end = Pipe()
-        _fork(lambda: _serve(child_end, main), closed=[self._control, *private])
+        _fork(lambda: _serve(child_end, main), to_close=[self._control, *private])
         child_end.close()
 
     def start(self) -> tuple[int, Connection]:
         """Fork a child. Return its pid and a connection to it."""
         parent_end, child_end = Pipe()
         with child_end:
-            self._control.send(None)
+            self._control.send(None)  # None requests a fork. Any other request holds the arguments of `os.waitpid`.
             send_handle(self._control, child_end.fileno(), 0)
             return self._control.recv(), parent_end
 
@@ -41,7 +41,7 @@ class Forker:
     def kill(self, pid: int) -> None:
         """Kill a running child and its descendants."""
         pids = [pid]
-        for parent in pids:
+        for parent in pids:  # Also visits the children that this loop appends.
             pids += portability.recent_children(parent)
             portability.send_signal([parent], signal.SIGKILL)
         self._control.send((pid, 0))
@@ -53,19 +53,19 @@ def _serve(control: Connection, main: Callable[[Connection], None]) -> None:
         request = control.recv()
         if request is None:
             with Connection(recv_handle(control)) as connection:
-                control.send(_fork(lambda: main(connection), closed=[control]))
+                control.send(_fork(lambda: main(connection), to_close=[control]))
         else:
             pid, status = os.waitpid(*request)
             control.send(os.waitstatus_to_exitcode(status) if pid else None)
 
 
-def _fork(main: Callable[[], None], closed: Iterable[Connection | socket.socket]) -> int:
+def _fork(main: Callable[[], None], to_close: Iterable[Connection | socket.socket]) -> int:
     die_with_parent = portability.parent_death_hook()
     if pid := os.fork():
         return pid
     try:
         die_with_parent()
-        for connection in closed:
+        for connection in to_close:
             connection.close()
         with contextlib.suppress(EOFError, ConnectionError):  # The other end has exited.
             main()

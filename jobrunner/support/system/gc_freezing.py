@@ -9,7 +9,7 @@ from typing import TypeVar
 
 T = TypeVar("T")
 
-_CHECK_S = 0.25
+_CHECK_INTERVAL_S = 0.25
 _OLDEST = 2  # The generation of a full collection.
 
 
@@ -26,7 +26,7 @@ class SurvivorFreezer:
         self._interval_s = interval_s
         self._due_s = time.process_time() + interval_s
         self._began_s = 0.0
-        self._blocks: int | None = None  # Allocated blocks at the first freeze, or None if nothing is frozen.
+        self._base_blocks: int | None = None  # Allocated blocks at the first freeze. None if nothing is frozen.
 
     def collect_if_due(self) -> None:
         """Run a full collection if the process has used `interval_s` of CPU time since this method last ran one.
@@ -43,14 +43,14 @@ class SurvivorFreezer:
         if info["generation"] != _OLDEST:
             return
         if phase == "start":
-            if self._blocks is not None and sys.getallocatedblocks() > self._blocks + self._growth_max:
+            if self._base_blocks is not None and sys.getallocatedblocks() > self._base_blocks + self._growth_max:
                 gc.unfreeze()
-                self._blocks = None
+                self._base_blocks = None
             self._began_s = time.thread_time()
         elif time.thread_time() - self._began_s >= self._slow_s:
             gc.freeze()
-            if self._blocks is None:
-                self._blocks = sys.getallocatedblocks()
+            if self._base_blocks is None:
+                self._base_blocks = sys.getallocatedblocks()
 
 
 async def with_short_collections(work: Awaitable[T]) -> T:
@@ -67,5 +67,5 @@ async def with_short_collections(work: Awaitable[T]) -> T:
 
 async def _collect_regularly(freezer: SurvivorFreezer) -> None:
     while True:
-        await asyncio.sleep(_CHECK_S)
+        await asyncio.sleep(_CHECK_INTERVAL_S)
         freezer.collect_if_due()

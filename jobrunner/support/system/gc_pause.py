@@ -29,7 +29,7 @@ def gc_paused(*, freezes: bool = True) -> Iterator[None]:
 def skip_last_collection() -> None:
     """Skip the slow garbage collection at exit, unless it may have to flush a file that was left open."""
     files = (value for value in gc.get_objects() if type(value) is io.FileIO and not value.closed)
-    if not any(file.writable() and file.fileno() > 2 for file in files):
+    if not any(file.writable() and file.fileno() > 2 for file in files):  # 0 to 2 are the standard streams.
         _freeze()
 
 

@@ -120,7 +120,7 @@ def can_fork() -> bool:
     for thread in os.listdir("/proc/self/task"):
         with contextlib.suppress(OSError):  # The thread has just exited.
             names.add(Path(f"/proc/self/task/{thread}/comm").read_bytes())
-    return len(names - {b"jemalloc_bg_thd\n"}) == 1
+    return len(names - {b"jemalloc_bg_thd\n"}) == 1  # Unnamed threads inherit the main thread's name.
 
 
 def _python_command(main: Callable[[], None]) -> list[str]:
@@ -153,7 +153,7 @@ def parent_death_hook() -> Callable[[], None]:
     if LINUX:
         arm = partial(_libc().prctl, _PR_SET_PDEATHSIG, signal.SIGKILL, 0, 0, 0)
     else:
-        arm = partial(_register, _watchdog())
+        arm = partial(_register_with_watchdog, _watchdog())
 
     def hook() -> None:
         arm()
@@ -189,7 +189,7 @@ def _watchdog() -> int:
     return pipe
 
 
-def _register(pipe: int) -> None:
+def _register_with_watchdog(pipe: int) -> None:
     os.write(pipe, b"%d\n" % os.getpid())
     os.close(pipe)
 
@@ -276,7 +276,7 @@ def enlarge_pipe(fd: int) -> int:
     if LINUX:
         with contextlib.suppress(OSError):  # The user's pipes have reached their memory limit.
             return fcntl.fcntl(fd, fcntl.F_SETPIPE_SZ, _PIPE_BYTES)
-    return 1 << 12
+    return 1 << 12  # One page, the smallest capacity.
 
 
 def open_pid(pid: int) -> int | None:
@@ -312,7 +312,7 @@ def process_alive(pid: int) -> bool:
     """Return whether `pid` is running or stopped. A zombie, which is dead but not yet reaped, is not alive."""
     if LINUX:
         try:
-            return _stat(pid)[0] not in ("Z", "X")
+            return _stat(pid)[0] not in ("Z", "X")  # The states "zombie" and "dead".
         except OSError as error:
             if isinstance(error, FileNotFoundError) and os.path.exists("/proc/self/stat"):
                 return False
@@ -326,11 +326,11 @@ def process_alive(pid: int) -> bool:
     return True
 
 
-def process_started(pid: int) -> int:
+def process_start_time(pid: int) -> int:
     """Return the start time of `pid` in system-specific units, or 0. With the pid, it identifies a process."""
     if LINUX:
         with contextlib.suppress(OSError, IndexError, ValueError):
-            return int(_stat(pid)[19])
+            return int(_stat(pid)[19])  # The field `starttime`.
     else:
         with contextlib.suppress(psutil.Error):
             return int(psutil.Process(pid).create_time() * 1000)
@@ -388,12 +388,12 @@ def _children_by_parent() -> dict[int, list[int]]:
 
 
 @lru_cache(maxsize=1)
-def _children_by_parent_at(second: int) -> dict[int, list[int]]:
+def _children_by_parent_at(second: int) -> dict[int, list[int]]:  # `second` is only a cache key.
     return _children_by_parent()
 
 
 def recent_children(pid: int) -> list[int]:
-    """Return the children of a process, cheaply enough for every tick. The fallback's result may be a second old."""
+    """Return the children of a process, cheaply enough for polling. The fallback's result may be a second old."""
     if not LINUX:
         return _children_by_parent_at(int(time.monotonic())).get(pid, [])
     pids: list[int] = []
@@ -412,7 +412,7 @@ def thread_count() -> int:
     return int(psutil.Process().num_threads())
 
 
-def descriptor_end() -> int:
+def descriptor_upper_bound() -> int:
     """Return a number above every open descriptor of this process."""
     try:
         return max(int(name) for name in os.listdir("/proc/self/fd" if LINUX else "/dev/fd")) + 1
@@ -423,7 +423,7 @@ def descriptor_end() -> int:
 def open_files() -> set[tuple[int, int]]:
     """Return the descriptor and inode of each file, pipe and socket that this process has open."""
     files = set()
-    for fd in range(3, descriptor_end()):
+    for fd in range(3, descriptor_upper_bound()):
         with contextlib.suppress(OSError):
             status = os.fstat(fd)
             if stat.S_IFMT(status.st_mode) in (stat.S_IFREG, stat.S_IFIFO, stat.S_IFSOCK):
@@ -459,7 +459,7 @@ def private_bytes(pid: int) -> int:
     return max(0, int(resident) - int(shared)) * _PAGE_BYTES
 
 
-def keep_heap(free_bytes: int) -> None:
+def retain_freed_memory(free_bytes: int) -> None:
     """Make glibc's malloc retain up to `free_bytes` of freed memory. Forked children inherit the setting."""
     if LINUX and hasattr(_libc(), "mallopt"):
         _libc().mallopt(_M_TRIM_THRESHOLD, free_bytes)

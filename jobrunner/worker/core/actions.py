@@ -7,14 +7,12 @@ from jobrunner.support.ids import JobId, Token
 
 
 class PrepareAttempt(msgspec.Struct, frozen=True):
-    """Fetch the attempt's artifacts and import its job's modules. Then call `prepared`, or `ended` on failure."""
+    """Fetch the attempt's artifacts and import its job's modules. Then call `AttemptTable.prepared` or `ended`."""
 
     start: Start
 
 
 class CancelPreparation(msgspec.Struct, frozen=True):
-    """Cancel an attempt's preparation."""
-
     token: Token
 
 
@@ -46,7 +44,7 @@ class KillSlot(msgspec.Struct, frozen=True):
 
 
 class KeepResult(msgspec.Struct, frozen=True):
-    """The result was accepted. Its files are kept until the job is forgotten."""
+    """The result was accepted. Its files are kept until ForgetJob."""
 
     report: Ended
     verdict: Verdict

@@ -6,8 +6,9 @@
     if the attempt has not started.
 
 An instruction is rejected if its epoch is stale, its session differs, or its sequence number is not new. An individual
-Start is rejected unless its token exceeds the highest accepted token.
-A result that may be the winner is kept, with its files, until a master returns a verdict, even across sessions.
+Start is rejected unless its fencing token exceeds the highest accepted token.
+A result may be the winner, which is the attempt whose output is published. It is therefore kept with its files, even
+across sessions, until a master returns a verdict that accepts or discards it.
 A slot runs the code of one job, its owner. Commit tasks have dedicated slots, so a fully loaded worker can commit.
 """
 
@@ -41,7 +42,7 @@ from jobrunner.worker.core.slots import (
 )
 
 BATCH_DELAY_S = 0.025  # Batching delay for reports while the slots are busy.
-GAP_S = 1.0  # A longer gap between ticks means that this process was suspended. It does not count toward timeouts.
+_TICK_GAP_S_MAX = 1.0  # A longer gap means that this process was suspended, and does not count toward timeouts.
 _COMMIT_SLOTS_MAX = 2
 USER_KINDS = frozenset({TaskKind.MAP, TaskKind.REDUCE})
 
@@ -64,7 +65,7 @@ class AttemptTable:
         self.session = SessionId(0)  # 0 if there is no session.
         self.sequence = 0  # Every Instruct of `epoch` up to this number was accepted, or cancelled by the leader.
         self._last_sequence = 0  # The last accepted Instruct. Exceeds `sequence` if there is a gap.
-        self.token_peak = Token(0)
+        self.highest_token = Token(0)
         self._attempts: dict[Token, LocalAttempt] = {}
         # Heaps of (position, token), keyed by whether the attempts run user code. The position is normally the token.
         self._ready: dict[bool, list[tuple[Token, Token]]] = {True: [], False: []}
@@ -168,7 +169,7 @@ class AttemptTable:
             self._make_ready(attempt)
         return self._fill_slots()
 
-    def expect(self, owner: JobId, count: int) -> list[Action]:
+    def prestart_slots(self, owner: JobId, count: int) -> list[Action]:
         """Start up to `count` slots ahead of a job's map attempts, unless the job already has a slot."""
         if not self.session:
             # A new slot would block registration, which waits until all slots have exited.
@@ -179,14 +180,12 @@ class AttemptTable:
         free = self.slots_max - sum(slot.width for slot in slots)
         return [self._open_slot(owner, AttemptSize()) for _ in range(min(count, free))]
 
-    def end_idle(self, owner: JobId) -> list[Action]:
-        """Kill the owner's idle slots."""
+    def kill_idle_slots(self, owner: JobId) -> list[Action]:
         slots = self._slots.items()
         idle = [number for number, slot in slots if slot.owner == owner and not (slot.token or slot.is_dying)]
         return [self._kill(number, "unused") for number in idle]
 
     def progress(self, token: Token) -> None:
-        """Record that the attempt has made progress."""
         attempt = self._attempts.get(token)
         if attempt is not None:
             attempt.progress_at = self._now or 0.0
@@ -197,7 +196,7 @@ class AttemptTable:
         if attempt is None or attempt.phase is not AttemptPhase.RUNNING:
             return []
         slot = self._slots[attempt.slot]
-        slot.waits_in = attempt.stage
+        slot.waiting_stage = attempt.stage
         attempt.waiting_since = self._now or 0.0
         return self._fill_slots()
 
@@ -207,7 +206,7 @@ class AttemptTable:
         if attempt is None or not attempt.is_waiting or attempt.is_woken:
             return []
         attempt.is_woken = True
-        heappush(self._ready[True], (Token(self.token_peak + 1), token))
+        heappush(self._ready[True], (Token(self.highest_token + 1), token))
         return self._fill_slots()
 
     def ended(self, report: worker_protocol.Ended, run_us: int = 0, *, needs_new_process: bool = False) -> list[Action]:
@@ -222,7 +221,7 @@ class AttemptTable:
             has_failed = isinstance(report, worker_protocol.AttemptFailure)
             if slot.is_dying:
                 slot.end = None  # The attempt finished just before its slot was killed.
-            elif needs_new_process or has_failed or slot.sent >= self.slot_attempts_max:
+            elif needs_new_process or has_failed or slot.attempt_count >= self.slot_attempts_max:
                 actions.append(self._kill(attempt.slot, "the next attempt needs a fresh process"))
         attempt.run_us = run_us
         self._end(attempt, report)
@@ -259,8 +258,8 @@ class AttemptTable:
                 self._end(attempt, failure)
             else:
                 self._make_ready(attempt)
-        if slot.forget_again is not None and slot.forget_again not in self.jobs():
-            actions.append(ForgetJob(slot.forget_again))
+        if slot.job_to_forget is not None and slot.job_to_forget not in self.jobs():
+            actions.append(ForgetJob(slot.job_to_forget))
         return actions + self._fill_slots()
 
     def tick(self, now: float) -> list[Action]:
@@ -274,7 +273,7 @@ class AttemptTable:
             attempt = self._attempts[slot.token]
             if attempt.is_waiting:
                 attempt.progress_at = now
-            elif gap > GAP_S:
+            elif gap > _TICK_GAP_S_MAX:
                 attempt.progress_at += gap
             if now - attempt.progress_at > attempt.timeout_s and not slot.is_dying:
                 text = f"no record read or written and no progress() for {attempt.timeout_s:g} s"
@@ -282,7 +281,7 @@ class AttemptTable:
                 actions.append(self._kill(number, text))
         return actions + self._fill_slots()
 
-    def exceeded(self, number: int, token: Token, message: str) -> list[Action]:
+    def memory_exceeded(self, number: int, token: Token, message: str) -> list[Action]:
         """Kill an attempt that is still over its memory limit after a warning."""
         slot = self._slots.get(number)
         if slot is None or slot.is_dying or slot.token != token:
@@ -332,7 +331,6 @@ class AttemptTable:
         return 0.0
 
     def running_on(self, number: int) -> worker_protocol.Start | None:
-        """Return the attempt that a slot is running, if any."""
         slot = self._slots.get(number)
         if slot is None or slot.token is None:
             return None
@@ -348,7 +346,9 @@ class AttemptTable:
         return attempt is not None and attempt.is_waiting
 
     def _waiting_stages(self) -> set[JobStage]:
-        return {slot.waits_in for slot in self._slots.values() if slot.waits_in is not None and not slot.is_dying}
+        return {
+            slot.waiting_stage for slot in self._slots.values() if slot.waiting_stage is not None and not slot.is_dying
+        }
 
     def jobs(self) -> set[JobId]:
         """Return the jobs that have an attempt on this worker."""
@@ -370,9 +370,9 @@ class AttemptTable:
     # --- attempts ----------------------------------------------------------------------------------------------------
 
     def _start(self, start: worker_protocol.Start) -> list[Action]:
-        if start.token <= self.token_peak:
-            return [RefuseAttempt(f"{start.attempt}: token {start.token} is not above {self.token_peak}")]
-        self.token_peak = start.token
+        if start.token <= self.highest_token:
+            return [RefuseAttempt(f"{start.attempt}: token {start.token} is not above {self.highest_token}")]
+        self.highest_token = start.token
         self._attempts[start.token] = LocalAttempt(start)
         return [PrepareAttempt(start)]
 
@@ -418,7 +418,7 @@ class AttemptTable:
         actions: list[Action] = []
         for number, slot in self._slots.items():
             if slot.job == item.job and (slot.token or slot.is_dying):
-                slot.forget_again = item.job
+                slot.job_to_forget = item.job
             if slot.owner == item.job and not slot.is_dying:
                 actions.append(self._kill(number, "the job has ended"))
         for token, attempt in list(self._attempts.items()):
@@ -494,7 +494,7 @@ class AttemptTable:
         attempt.progress_at = now
         attempt.waiting_since = None
         attempt.is_woken = False
-        slot.waits_in = None
+        slot.waiting_stage = None
         return [*actions, ResumeAttempt(attempt.slot, attempt.start.token)]
 
     def _place(self, attempt: LocalAttempt, *, runs_user_code: bool) -> list[Action]:
@@ -505,7 +505,8 @@ class AttemptTable:
         size = attempt.start.size
         owner = attempt.start.attempt.job if runs_user_code else None
         slots_max = self.slots_max if runs_user_code else _COMMIT_SLOTS_MAX
-        # Give an isolated attempt a new slot, because only a fresh process can fork safely. No slot has the owner "".
+        # An isolated attempt runs user code in child processes, which only a fresh slot can fork safely. No slot has
+        # the owner "", so asking for that owner always yields a new slot.
         reusable_owner = JobId("") if attempt.start.is_isolated else owner
         choice = choose_slot(self._slots, reusable_owner, size, slots_max=slots_max, gpus=self.gpus)
         actions = [self._kill(idle, "evicted for another job") for idle in choice.to_evict]
@@ -519,7 +520,7 @@ class AttemptTable:
         slot = self._slots[number]
         slot.token = attempt.start.token
         slot.job = attempt.start.attempt.job
-        slot.sent += 1
+        slot.attempt_count += 1
         attempt.phase = AttemptPhase.RUNNING
         attempt.slot = number
         attempt.started_at = attempt.progress_at = self._now or 0.0

@@ -20,9 +20,7 @@ class AttemptPhase(StrEnum):
 
 
 class LocalAttempt(msgspec.Struct):
-    """An attempt held by this worker."""
-
-    start: Start
+    start: Start  # The leader's instruction to run the attempt.
     phase: AttemptPhase = AttemptPhase.PREPARING
     slot: int = 0
     timeout_s: float = 0.0
@@ -65,18 +63,17 @@ class Slot(msgspec.Struct):
     job: JobId | None = None  # Job of the current or most recent attempt.
     token: Token | None = None  # The running attempt.
     is_dying: bool = False  # It is being killed, and accepts no attempts.
-    sent: int = 0  # Total attempts dispatched to this slot.
+    attempt_count: int = 0  # Total attempts dispatched to this slot.
     end: tuple[EndCause, str] | None = None  # Why the attempt is being killed. Reported instead of the signal.
-    forget_again: JobId | None = None  # A job that was forgotten while this slot could still write its files.
+    job_to_forget: JobId | None = None  # An ended job whose files must be deleted again once this slot has exited.
     width: int = 1  # How many of the worker's `slots_max` slots this process counts as.
     gpus: tuple[str, ...] = ()
     milli_gpus: int = 0  # The slot's total share of `gpus`, in thousandths of a GPU.
-    waits_in: JobStage | None = None  # The stage of its attempt while the attempt waits for input, else None.
+    waiting_stage: JobStage | None = None  # The stage of its attempt while the attempt waits for input, else None.
 
     def vacate(self) -> None:
-        """Remove the finished or dropped attempt."""
         self.token = None
-        self.waits_in = None
+        self.waiting_stage = None
 
 
 # --- slot selection --------------------------------------------------------------------------------------------------
@@ -102,21 +99,21 @@ def choose_slot(
 
     `gpus` lists all of the worker's GPUs.
     """
-    used = 0
+    used_slots = 0
     idle = []
     for number, slot in slots.items():
-        if slot.is_dying or slot.waits_in is not None or (slot.owner is None) != (owner is None):
+        if slot.is_dying or slot.waiting_stage is not None or (slot.owner is None) != (owner is None):
             continue
         if slot.token is None:
             if slot.owner == owner and (slot.width, slot.milli_gpus) == (size.slots, size.milli_gpus):
                 return SlotChoice(number)
             idle.append(number)
-        used += slot.width
+        used_slots += slot.width
     to_evict = []
-    while used + size.slots > slots_max and idle:
+    while used_slots + size.slots > slots_max and idle:
         to_evict.append(idle.pop(0))
-        used -= slots[to_evict[-1]].width
-    if used + size.slots > slots_max:
+        used_slots -= slots[to_evict[-1]].width
+    if used_slots + size.slots > slots_max:
         return SlotChoice(has_capacity=False)
     if not size.milli_gpus:
         return SlotChoice(to_evict=tuple(to_evict))
@@ -125,16 +122,16 @@ def choose_slot(
         for gpu in slot.gpus:
             milli_gpus_used[gpu] += slot.milli_gpus // len(slot.gpus)
     gpu_count = max(1, size.milli_gpus // 1000)
-    free = tuple(gpu for gpu in gpus if milli_gpus_used[gpu] + size.milli_gpus // gpu_count <= 1000)[:gpu_count]
-    if len(free) < gpu_count:  # Evict idle slots that hold GPUs. The attempt waits until they have exited.
+    free_gpus = tuple(gpu for gpu in gpus if milli_gpus_used[gpu] + size.milli_gpus // gpu_count <= 1000)[:gpu_count]
+    if len(free_gpus) < gpu_count:  # Evict idle slots that hold GPUs. The attempt waits until they have exited.
         holders = tuple(number for number in idle + to_evict if slots[number].gpus)
         return SlotChoice(to_evict=holders, has_capacity=False)
-    return SlotChoice(to_evict=tuple(to_evict), gpus=free)
+    return SlotChoice(to_evict=tuple(to_evict), gpus=free_gpus)
 
 
 def room_to_resume(slots: Mapping[int, Slot], width: int, *, slots_max: int) -> SlotChoice:
     """Choose the idle slots to evict so that a waiting attempt can resume in its existing process."""
-    no_job = JobId("")
+    no_job = JobId("")  # Matches no slot's owner, so no idle slot is reused.
     return choose_slot(slots, no_job, AttemptSize(width), slots_max=slots_max, gpus=())
 
 
@@ -145,5 +142,5 @@ def is_held_back(slots: Mapping[int, Slot], attempt: LocalAttempt, *, slots_max:
     processes would grow without limit.
     """
     busy = [slot for slot in slots.values() if slot.token and slot.owner is not None and not slot.is_dying]
-    used = sum(slot.width for slot in busy if slot.waits_in in (None, attempt.stage))
-    return used + attempt.start.size.slots > slots_max
+    used_slots = sum(slot.width for slot in busy if slot.waiting_stage in (None, attempt.stage))
+    return used_slots + attempt.start.size.slots > slots_max

@@ -78,7 +78,7 @@ from jobrunner.worker.directory import (
     delete_attempt,
     delete_leftovers,
     drop_job,
-    jobs_left,
+    jobs_with_files,
     open_directory,
     split_file,
     write_new_identity,
@@ -116,7 +116,7 @@ class Agent:
         )
         self._directory = open_directory(config.directory, config.cluster_id)
         self._blocks = Path(self._directory.below("blocks"))
-        self._finished_roots = config.finished or (self._directory.below(FINISHED),)
+        self._finished_work_roots = config.finished or (self._directory.below(FINISHED),)
         self._pool = Pool(fork_server, self)
         self._decoder = message_decoder()
         self._early_instructions: deque[Instruct] = deque(maxlen=_EARLY_INSTRUCTIONS_MAX)
@@ -139,7 +139,7 @@ class Agent:
             self._log_store,
             identity=self._directory.uuid,
             blocks=self._blocks,
-            finished=self._finished_roots[0],
+            finished=self._finished_work_roots[0],
             masters=lambda: self._masters,
         )
 
@@ -176,7 +176,7 @@ class Agent:
             config.cluster_dir,
             jobs_max=jobs_max,
             running=self._artifacts.jobs,
-            finished=self._finished_roots,
+            finished=self._finished_work_roots,
             limits=self._settings.resume,
         )
         number = config.name if self._directory.number is None else self._directory.number
@@ -235,7 +235,7 @@ class Agent:
         if not self._core.session:
             return False
         try:
-            return bool(self._core.jobs() or jobs_left(self._directory))
+            return bool(self._core.jobs() or jobs_with_files(self._directory))
         except OSError:  # The directory is gone, so there is no output to hand over.
             return False
 
@@ -304,7 +304,7 @@ class Agent:
                 self._pool.warn_slot(watched.slot)
             else:
                 text = memory_message(size, watched.limit)
-                self.perform(self._core.exceeded(watched.slot, watched.token, text))
+                self.perform(self._core.memory_exceeded(watched.slot, watched.token, text))
 
     def _memory_limit(self, start: Start) -> int:
         plan = self._artifacts.cached_plan(start.plan)
@@ -410,7 +410,7 @@ class Agent:
         task.add_done_callback(lambda done: self._preparing.pop(start.token, None))
 
     def _is_prepared(self, start: Start, plan: JobPlan) -> bool:
-        if plan.listing is not None:
+        if plan.listing is not None:  # The splits are stored outside the plan, so the attempt may have to fetch one.
             return False
         if start.kind in USER_KINDS and not self._pool.has_imported(plan.job):
             return False
@@ -467,7 +467,7 @@ class Agent:
                 await self._import_modules(start, plan)
                 if self._pool.can_fork(plan.job):
                     first_tasks = sum(stage.tasks for stage in plan.stages if not stage.edges)
-                    self.perform(self._core.expect(plan.job, first_tasks))
+                    self.perform(self._core.prestart_slots(plan.job, first_tasks))
 
     async def _import_modules(self, start: Start, plan: JobPlan) -> None:
         job = start.attempt.job
@@ -476,7 +476,7 @@ class Agent:
             await self._artifacts.large_blob(job, blob)
         if not self._pool.has_imported(job):
             for idle_job in self._idle_jobs()[:-_IDLE_JOBS_MAX]:
-                self.perform(self._core.end_idle(idle_job))
+                self.perform(self._core.kill_idle_slots(idle_job))
                 self._pool.forget(idle_job)
         log = AttemptLog(
             self.config.cluster_dir,
@@ -524,7 +524,7 @@ class Agent:
             outputs=outputs,
             gpus=gpus,
             thread_variables=self._thread_variables,
-            finished=self._finished_roots,
+            finished=self._finished_work_roots,
             split=split,
         )
         self._pool.run(slot, run, lambda: self._log(start, limits))
@@ -548,32 +548,32 @@ class Agent:
         if isinstance(message, ipc.CallsWanted):
             self._spawn(self._reserve_calls(slot, message.request))
             return
-        ended = message.report
-        if isinstance(ended, AttemptFailure):
+        report = message.report
+        if isinstance(report, AttemptFailure):
             start = self._core.running_on(slot)
-            ended = msgspec.structs.replace(ended, tail=self._pool.tail(slot))
-            self._log_traceback(slot, ended)
+            report = msgspec.structs.replace(report, tail=self._pool.tail(slot))
+            self._log_traceback(slot, report)
             self._keep_for_replay(start)
-        elif isinstance(ended, MapResult | OutputResult) and (install_us := self._pool.install_us(ended.attempt.job)):
-            notes = msgspec.structs.replace(ended.notes, install_us=install_us)
-            ended = msgspec.structs.replace(ended, notes=notes)
-        self.perform(self._core.ended(ended, message.run_us, needs_new_process=message.needs_new_process))
+        elif isinstance(report, MapResult | OutputResult) and (install_us := self._pool.install_us(report.attempt.job)):
+            notes = msgspec.structs.replace(report.notes, install_us=install_us)
+            report = msgspec.structs.replace(report, notes=notes)
+        self.perform(self._core.ended(report, message.run_us, needs_new_process=message.needs_new_process))
 
-    def _on_input_missing(self, slot: int, wanted: ipc.InputStalled | ipc.InputWanted) -> None:
+    def _on_input_missing(self, slot: int, request: ipc.InputStalled | ipc.InputWanted) -> None:
         start = self._core.running_on(slot)
-        if start is None or start.token != wanted.token:
+        if start is None or start.token != request.token:
             return  # The attempt has been stopped.
-        if isinstance(wanted, ipc.InputStalled):
-            self._pool.respond(slot, self._input_waits.moved(start.attempt.job, wanted))
+        if isinstance(request, ipc.InputStalled):
+            self._pool.respond(slot, self._input_waits.moved(start.attempt.job, request))
             return
-        if wanted.lost:
-            self._session.report_lost(start.attempt, wanted.lost, wanted.kind)
-        self._input_waits.add(start.attempt, wanted)
-        if not wanted.lost or wanted.kind is not LossKind.UNREACHABLE:
+        if request.lost:
+            self._session.report_lost(start.attempt, request.lost, request.kind)
+        self._input_waits.add(start.attempt, request)
+        if not request.lost or request.kind is not LossKind.UNREACHABLE:
             self._session.send_heartbeat()  # Maps are being rerun, and the leader may need this slot for them.
 
     async def _reserve_calls(self, slot: int, request: ReserveCalls) -> None:
-        """Pass a slot's request for permits to the leader. Without a leader, tell the slot to ask again."""
+        """Pass a slot's request for rate limit permits to the leader. Without a leader, tell the slot to ask again."""
         try:
             response = await self._masters.call(request, deadline_s=RESERVE_TIMEOUT_S, timeout_s=RESERVE_TIMEOUT_S)
         except (Unavailable, JobEnded):
@@ -599,27 +599,27 @@ class Agent:
         logger.error("the fork server exited; the worker cannot continue")
         self.stop(1)
 
-    def without_secrets(self, failed: AttemptFailure) -> AttemptFailure:
+    def without_secrets(self, failure_report: AttemptFailure) -> AttemptFailure:
         """Mask the job's secret parameters, this worker's secret variables and the cluster token in a failure.
 
         The leader sanitizes the failure too, but does not know these values. Control characters are also escaped here,
         because escaping adds bytes and must precede the check that the report fits in a frame.
         """
-        plan = self._artifacts.plan_of(failed.attempt.job)
+        plan = self._artifacts.plan_of(failure_report.attempt.job)
         values = secret_values(plan.params if plan else {}, os.environ, {"token": self.config.cluster_token})
         return msgspec.structs.replace(
-            failed,
-            message=sanitize(mask_values(failed.message, values)),
-            traceback=sanitize(mask_values(failed.traceback, values)),
-            tail=sanitize(mask_values(failed.tail, values)),
-            record=mask_values(failed.record, values),
+            failure_report,
+            message=sanitize(mask_values(failure_report.message, values)),
+            traceback=sanitize(mask_values(failure_report.traceback, values)),
+            tail=sanitize(mask_values(failure_report.tail, values)),
+            record=mask_values(failure_report.record, values),
         )
 
-    def _log_traceback(self, slot: int, failed: AttemptFailure) -> None:
+    def _log_traceback(self, slot: int, failure_report: AttemptFailure) -> None:
         log = self._pool.log(slot)
-        if log is not None and failed.traceback:
+        if log is not None and failure_report.traceback:
             with contextlib.suppress(OSError):
-                log.traceback(self.without_secrets(failed).traceback)
+                log.traceback(self.without_secrets(failure_report).traceback)
 
     def _keep_for_replay(self, start: Start | None) -> None:
         if start is None or start.kind not in USER_KINDS:
@@ -663,14 +663,14 @@ class Agent:
         # A discarded setup or remote publish may write to the staging directory after the job's cleanup. A local
         # publish cannot, because it fails once the directory is deleted.
         if start.kind is TaskKind.SETUP or (start.kind is TaskKind.PUBLISH and not is_local(plan.output.url)):
-            self._spawn(self._clean_up_late(plan))
+            self._spawn(self._repeat_clean_up(plan))
 
-    async def _clean_up_late(self, plan: JobPlan) -> None:
+    async def _repeat_clean_up(self, plan: JobPlan) -> None:
         """Repeat a job's cleanup after its killed slots have exited, since they can write files until then."""
         deadline = time.monotonic() + _EXIT_WAIT_S
         while self._core.is_killing(plan.job) and time.monotonic() < deadline:
             await asyncio.sleep(0.01)
-        await self._session.clean_up_late(plan)
+        await self._session.repeat_clean_up(plan)
 
     def _forget(self, job: JobId, *, is_resumable: bool = True) -> None:
         self._pool.forget(job)
@@ -684,11 +684,11 @@ class Agent:
             self._spawn(self._prune_replay_blobs(job))
 
     def forget_all_but(self, jobs: set[JobId]) -> None:
-        known = jobs | self._core.jobs()
+        kept_jobs = jobs | self._core.jobs()
         for job in self._pool.jobs():
-            if job not in known:
+            if job not in kept_jobs:
                 self._pool.forget(job)
-        for job in (jobs_left(self._directory) | self._artifacts.jobs()) - known:
+        for job in (jobs_with_files(self._directory) | self._artifacts.jobs()) - kept_jobs:
             self._forget(job)
 
     async def wait_for_slots(self) -> None:

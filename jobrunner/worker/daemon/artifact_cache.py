@@ -37,7 +37,7 @@ from jobrunner.support.ids import Hash, JobId, StageName
 from jobrunner.support.settings.structs import Settings
 from jobrunner.support.system.files import make_directories, write_atomically
 from jobrunner.worker.core.attempts import requests_of
-from jobrunner.worker.directory import Directory, blob_file, keep_blob, keep_outputs, split_file
+from jobrunner.worker.directory import Directory, blob_file, encode_outputs, split_file, store_blob
 
 T = TypeVar("T")
 Key = TypeVar("Key")
@@ -47,8 +47,6 @@ _DOWNLOADS_MAX = 4  # Maximum concurrent downloads of large blobs. A separate li
 
 
 class _OutputLocations(msgspec.Struct, frozen=True):
-    """The locations of one stage's outputs."""
-
     reader: MapOutputsReader
     lock: asyncio.Lock  # Held during an update.
 
@@ -119,8 +117,8 @@ class ArtifactCache:
             await self.large_blob(plan.job, listing.whole)
         if not plan.reads_split(start.attempt):
             return
-        number = plan.split_of(start.attempt)
-        # Resuming needs only one surviving copy of the journal, so fetch it only for splits 0, 1, 2, 4, 8 and so on.
+        number = plan.split_index(start.attempt)
+        # The journal describes the run for `resume`. One surviving copy is enough, so only splits 0, 1, 2, 4... get it.
         if listing.journal is not None and number.bit_count() <= 1:
             await self.large_blob(plan.job, listing.journal)
         record = await self._fetch_record(GetBlobRecord(job=plan.job, blob=listing.splits, number=number))
@@ -143,7 +141,6 @@ class ArtifactCache:
         return await self._get_or_fetch(self._files, ("blob", blob), lambda: self._fetch_blob(blob))
 
     def cached_outputs(self, start: Start) -> tuple[EncodedOutputs, ...] | None:
-        """Return the result of `outputs` if it is cached, else None."""
         try:
             return tuple(self._outputs[request] for request in requests_of(start))
         except KeyError:
@@ -171,25 +168,24 @@ class ArtifactCache:
 
     def keep_latest(self, job: JobId, stage: StageName, outputs: MapOutputs) -> EncodedOutputs:
         """Encode a result of `map_outputs` for slots. Each call reuses one path, so earlier references stay valid."""
-        return keep_outputs(self._directory, job, f"outputs-{stage}-latest", outputs)
+        return encode_outputs(self._directory, job, f"outputs-{stage}-latest", outputs)
 
     def plan_of(self, job: JobId) -> JobPlan | None:
         return next((plan for plan in self._plans.values() if plan.job == job), None)
 
     def jobs(self) -> set[JobId]:
-        """Return the jobs whose plans are cached."""
         return {plan.job for plan in self._plans.values()}
 
     def forget(self, job: JobId, running: set[JobId]) -> list[Hash]:
         """Evict a job's artifacts and return the blobs that are now unused. `running` jobs have attempts here."""
-        dropped = self._large_blobs.pop(job, set())
+        candidates = self._large_blobs.pop(job, set())
         for plan in [plan for plan, cached in self._plans.items() if cached.job == job]:
-            dropped |= {plan, self._plans.pop(plan).code}
+            candidates |= {plan, self._plans.pop(plan).code}
         if running <= self.jobs():  # Every running job's plan is cached, so any blob that no plan uses can be dropped.
-            dropped |= {name for _, name in self._files}
-        used = set(self._plans) | {cached.code for cached in self._plans.values()}
-        used.update(*self._large_blobs.values())
-        for blob in dropped - used:
+            candidates |= {name for _, name in self._files}
+        used_blobs = set(self._plans) | {cached.code for cached in self._plans.values()}
+        used_blobs.update(*self._large_blobs.values())
+        for blob in candidates - used_blobs:
             self._files.pop(("blob", blob), None)
             self._files.pop(("large", blob), None)
             if fetching := self._fetching.pop(("large", blob), None):
@@ -197,12 +193,12 @@ class ArtifactCache:
         for key in [key for key in self._outputs if key.job == job]:
             del self._outputs[key]
         self._locations = {key: locations for key, locations in self._locations.items() if key[0] != job}
-        return sorted(dropped - used)
+        return sorted(candidates - used_blobs)
 
     async def _fetch_blob(self, blob: Hash) -> str:
         async with self._fetch_semaphore:
             data = await self._masters.fetch(f"/blobs/{blob}", bytes_max=self._bytes_max)
-        return keep_blob(self._directory, blob, data)
+        return store_blob(self._directory, blob, data)
 
     async def _fetch_large(self, blob: BlobId) -> str:
         path = blob_file(self._directory, blob.hash)
@@ -217,14 +213,14 @@ class ArtifactCache:
 
     async def _fetch_outputs(self, request: GetMapOutputs | GetWinners) -> EncodedOutputs:
         if isinstance(request, GetWinners):
-            return keep_outputs(self._directory, request.job, "winners", await self._fetch_winners(request))
+            return encode_outputs(self._directory, request.job, "winners", await self._fetch_winners(request))
         locations = self._locations_of(request.job, request.stage)
         async with locations.lock:
             outputs = locations.reader.outputs
             if outputs is None or outputs.version < request.version:
                 outputs = await self._update(locations.reader, request.version)
         self._evict_older(request)
-        return keep_outputs(self._directory, request.job, f"outputs-{request.stage}-{request.version}", outputs)
+        return encode_outputs(self._directory, request.job, f"outputs-{request.stage}-{request.version}", outputs)
 
     def _locations_of(self, job: JobId, stage: StageName) -> _OutputLocations:
         if (job, stage) not in self._locations:
@@ -285,12 +281,12 @@ async def update_locations(masters: MasterClient, reader: MapOutputsReader, vers
     within `timeout_s`, the remaining parts come from the leader.
     """
     follower = None
-    has_chosen = False
+    has_chosen_follower = False
     while True:
         request = reader.request(version)
-        if request.offset and not has_chosen:
+        if request.offset and not has_chosen_follower:
             follower = masters.any_follower()
-            has_chosen = True
+            has_chosen_follower = True
         if follower is None:
             part = await masters.call(request)
         else:

@@ -5,6 +5,7 @@
     GET /finished/LINEAGE/NAME[?start=0&length=N]
     POST /finished/LINEAGE/delete
 
+A lineage is a run together with the runs that resume it. They share one directory.
 The agent's server has already authenticated the requests. A personal token gives access only to its user's work.
 """
 
@@ -25,7 +26,7 @@ from jobrunner.support.settings.structs import ResumeSection
 _NUMBER = re.compile(r"[0-9]{1,18}")
 
 
-def finished_routes(root: str, limits: ResumeSection) -> list[web.RouteDef]:
+def finished_work_routes(root: str, limits: ResumeSection) -> list[web.RouteDef]:
     """Return the routes for the store in the directory `root`."""
     store = DirectoryStore(root)
 

@@ -21,8 +21,8 @@ from jobrunner.engine.shuffle.map_side.block_server import blocks_handler
 from jobrunner.protocol.rpc.http import GRANT, open_to
 from jobrunner.protocol.rpc.tokens import AccessRole
 from jobrunner.protocol.values import LogChunk
-from jobrunner.support.ids import STAGE_PATTERN, AttemptId, JobId, parse_job_id, parse_path
-from jobrunner.worker.daemon.finished_work_server import finished_routes
+from jobrunner.support.ids import STAGE_PATTERN, AttemptId, JobId, parse_id_path, parse_job_id
+from jobrunner.worker.daemon.finished_work_server import finished_work_routes
 from jobrunner.worker.directory import AgentConfig
 from jobrunner.worker.logs import STREAMS, LogArchive, is_replay_file, read_log, replay_file
 
@@ -52,7 +52,7 @@ def worker_routes(
         web.post(PATH, blocks_handler(blocks, on_sent)),
         web.get("/logs/{job}/{stage}/{partition}/{attempt}", open_to(AccessRole.VIEW, logs)),
         web.get("/jobs/{job}/{name}", open_to(AccessRole.SUBMIT, replay_files)),
-        *finished_routes(finished, config.settings.resume),
+        *finished_work_routes(finished, config.settings.resume),
     ]
 
 
@@ -61,7 +61,7 @@ async def _serve_log(request: web.Request, cluster_dir: str, store: LogArchive) 
     stream = request.query.get("stream", "stdout")
     offset = request.query.get("offset", "0")
     try:
-        attempt = parse_path("/".join(path[name] for name in ("job", "stage", "partition", "attempt")))
+        attempt = parse_id_path("/".join(path[name] for name in ("job", "stage", "partition", "attempt")))
     except ValueError as error:
         return web.Response(status=400, text=f"{error}\n")
     if stream not in STREAMS or not _OFFSET.fullmatch(offset) or not _STAGE.fullmatch(path["stage"]):

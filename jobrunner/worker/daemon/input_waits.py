@@ -33,7 +33,7 @@ _BACKOFF = Backoff(first_s=0.05, max_s=1.0)
 
 class _InputWait(msgspec.Struct):
     attempt: AttemptId
-    wanted: ipc.InputWanted
+    request: ipc.InputWanted
     polled_at: float  # When the leader last responded, or else when the wait began.
     outputs: ipc.EncodedOutputs | None = None  # Set when the attempt is woken.
 
@@ -56,13 +56,13 @@ class InputWaits:
         self._waits: dict[Token, _InputWait] = {}
         self._stalled: set[tuple[JobId, StageName]] = set()  # The stages to poll once more for stalled attempts.
         self._has_waits = asyncio.Event()
-        self._polls = 0
+        self._poll_count = 0
 
-    def add(self, attempt: AttemptId, wanted: ipc.InputWanted) -> None:
+    def add(self, attempt: AttemptId, request: ipc.InputWanted) -> None:
         """Record that an attempt waits for input, and make its slot available to other attempts."""
-        self._waits[wanted.token] = _InputWait(attempt, wanted, polled_at=time.monotonic())
+        self._waits[request.token] = _InputWait(attempt, request, polled_at=time.monotonic())
         self._has_waits.set()
-        self._perform(self._core.wait(wanted.token))
+        self._perform(self._core.wait(request.token))
 
     def moved(self, job: JobId, stalled: ipc.InputStalled) -> ipc.InputMoved:
         """Return the inputs of a stalled attempt that are known to have moved, and schedule another poll."""
@@ -86,10 +86,10 @@ class InputWaits:
             idle_since = loop.time()
             await self._has_waits.wait()
             if loop.time() - idle_since > _BACKOFF.max_s:
-                self._polls = 0
-            await asyncio.sleep(_BACKOFF.pause_s(self._polls))
-            self._polls += 1
-            stages = {(wait.attempt.job, wait.wanted.stage) for wait in self._pending_waits()}
+                self._poll_count = 0
+            await asyncio.sleep(_BACKOFF.pause_s(self._poll_count))
+            self._poll_count += 1
+            stages = {(wait.attempt.job, wait.request.stage) for wait in self._pending_waits()}
             stages |= {(job, stage) for job, stage in self._stalled if job in self._core.jobs()}
             # Clear before the first await, so that an attempt that stalls during a poll is served in the next round.
             self._stalled.clear()
@@ -106,7 +106,7 @@ class InputWaits:
         return [wait for token, wait in self._waits.items() if wait.outputs is None and self._core.is_waiting(token)]
 
     def _pending_waits_for(self, job: JobId, stage: StageName) -> list[_InputWait]:
-        return [wait for wait in self._pending_waits() if (wait.attempt.job, wait.wanted.stage) == (job, stage)]
+        return [wait for wait in self._pending_waits() if (wait.attempt.job, wait.request.stage) == (job, stage)]
 
     def _poll_failed(self, job: JobId, stage: StageName, error: Exception) -> None:
         """Fail the waiting attempts unless the error is transient, because nothing else would end them."""
@@ -114,7 +114,7 @@ class InputWaits:
         logger.info("%s: %s", job, message)
         for wait in self._pending_waits_for(job, stage):
             if not isinstance(error, Unavailable) or not self._may_retry(wait.polled_at):
-                failed = AttemptFailure(wait.attempt, wait.wanted.token, EndCause.STORAGE, message)
+                failed = AttemptFailure(wait.attempt, wait.request.token, EndCause.STORAGE, message)
                 self._perform(self._core.ended(failed))
 
     async def _poll(self, job: JobId, stage: StageName) -> None:
@@ -123,11 +123,11 @@ class InputWaits:
         waits = self._pending_waits_for(job, stage)
         for wait in waits:
             wait.polled_at = time.monotonic()
-        woken = [wait for wait in waits if is_worth_fetching(outputs, wait.wanted.missing)]
+        woken = [wait for wait in waits if is_worth_fetching(outputs, wait.request.missing)]
         if not woken:
             return
         encoded = self._artifacts.keep_latest(job, stage, outputs)
         for wait in woken:
             # Set the locations first: if a slot is free, `wake` resumes the attempt at once, which calls `take`.
             wait.outputs = encoded
-            self._perform(self._core.wake(wait.wanted.token))
+            self._perform(self._core.wake(wait.request.token))

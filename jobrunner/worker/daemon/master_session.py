@@ -43,7 +43,7 @@ from jobrunner.support.ids import AttemptId, JobId
 from jobrunner.support.settings.structs import Settings
 from jobrunner.worker.core.actions import Action
 from jobrunner.worker.core.attempts import AttemptTable
-from jobrunner.worker.resources import tree_bytes
+from jobrunner.worker.resources import process_tree_bytes
 
 logger = logging.getLogger(__name__)
 
@@ -66,25 +66,20 @@ class SessionOwner(Protocol):
 
     def on_session_begun(self) -> None:
         """Apply the instructions that arrived before the registration response."""
-        ...
 
-    def without_secrets(self, failed: worker_protocol.AttemptFailure) -> worker_protocol.AttemptFailure:
+    def without_secrets(self, failure_report: worker_protocol.AttemptFailure) -> worker_protocol.AttemptFailure:
         """Mask the secrets that only a worker knows."""
-        ...
 
     async def wait_for_slots(self) -> None:
         """Wait until all slots have exited."""
-        ...
 
     async def find_blocks(self) -> list[worker_protocol.BlockOffer]:
         """List the block files on disk. Called only while no attempt is running."""
-        ...
 
     async def delete_blocks(self, blocks: Sequence[worker_protocol.BlockOffer]) -> None: ...
 
     def forget_all_but(self, jobs: set[JobId]) -> None:
         """Delete the local state of all other jobs. No master knows about that state, so none will ask to delete it."""
-        ...
 
 
 class MasterSession:
@@ -107,7 +102,7 @@ class MasterSession:
         self._check_directory = check_directory
         self._core = core
         self._masters = masters
-        self._hello = hello
+        self._register_request = hello
         self._leave_timeout_s = settings.probe_timeout_s / 3  # Short, since the connection is already open.
         self._ttl_s = settings.session.ttl_ms / 1000
         self._is_drained = False
@@ -158,14 +153,14 @@ class MasterSession:
         """Run forever. Raises Denied or DirectoryCopied if rejected, or CorruptData if the directory is missing."""
         while True:
             blocks = await self._owner.find_blocks()
-            registered = await self._call(self._hello, worker_protocol.Registration)
-            self._core.registered(registered.session, registered.epoch)
-            self._heartbeat_s = registered.heartbeat_ms / 1000
-            logger.info("session %d of epoch %d", registered.session, registered.epoch)
+            registration = await self._call(self._register_request, worker_protocol.Registration)
+            self._core.registered(registration.session, registration.epoch)
+            self._heartbeat_s = registration.heartbeat_ms / 1000
+            logger.info("session %d of epoch %d", registration.session, registration.epoch)
             failpoint("worker.registered")
             self._owner.on_session_begun()
             await self._run_session(blocks)
-            logger.warning("session %d expired: stopping its attempts", registered.session)
+            logger.warning("session %d expired: stopping its attempts", registration.session)
             self._pending_loss_reports.clear()
             self._owner.perform(self._core.session_ended())
             await self._owner.wait_for_slots()
@@ -227,8 +222,8 @@ class MasterSession:
         while blocks:
             batch = self._prefix_that_fits(blocks[:_OFFER_COUNT_MAX])
             blocks = blocks[len(batch) :]
-            offered = await self._call(worker_protocol.OfferBlocks(session, batch), worker_protocol.OfferResponse)
-            verdicts = list(zip(batch, offered.keep, strict=True))
+            response = await self._call(worker_protocol.OfferBlocks(session, batch), worker_protocol.OfferResponse)
+            verdicts = list(zip(batch, response.keep, strict=True))
             await self._owner.delete_blocks([block for block, keep in verdicts if not keep])
             jobs_with_blocks |= {block.attempt.job for block, keep in verdicts if keep}
         while self._core.has_reports:
@@ -288,7 +283,7 @@ class MasterSession:
                 request = worker_protocol.LeaveCluster(self._core.session)
                 await self._masters.call(request, deadline_s=self._leave_timeout_s)
 
-    async def clean_up_late(self, plan: JobPlan) -> None:
+    async def repeat_clean_up(self, plan: JobPlan) -> None:
         """Repeat the cleanup of a finished job, because an attempt may have written files since the first cleanup."""
         while True:
             try:
@@ -372,7 +367,7 @@ def measure_load(directory: str, memory_max_bytes: int) -> WorkerLoad:
         free_bytes = total_bytes = 0
     load = round(os.getloadavg()[0], 2)
     return WorkerLoad(
-        memory_bytes=tree_bytes(os.getpid()),
+        memory_bytes=process_tree_bytes(os.getpid()),
         memory_max_bytes=memory_max_bytes,
         disk_free_bytes=free_bytes,
         disk_total_bytes=total_bytes,

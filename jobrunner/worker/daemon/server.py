@@ -40,11 +40,10 @@ class WorkerTotals:
         self.phase_bytes: dict[TaskKind, dict[str, int]] = {}
         self.lost_inputs: dict[str, int] = {}  # Times that an attempt could not read map output, by LossKind.
 
-    def serve(self, count: int) -> None:
+    def add_served_bytes(self, count: int) -> None:
         self.served_bytes += count
 
     def add(self, message: ipc.AttemptEvent) -> None:
-        """Update the totals from an attempt event."""
         if isinstance(message, ipc.InputWanted) and message.lost:
             self.lost_inputs[message.kind] = self.lost_inputs.get(message.kind, 0) + 1
         elif isinstance(message, ipc.AttemptFinished) and isinstance(message.report, MapResult | OutputResult):
@@ -63,7 +62,7 @@ class WorkerParts(msgspec.Struct, frozen=True):
     totals: WorkerTotals
 
     async def token_generation(self, user: str) -> int:
-        """Ask the masters for the generation of a user's tokens. Raises Unavailable."""
+        """Ask the masters for the generation of a user's tokens, which a revocation increases. Raises Unavailable."""
         request = ReadKeys(generation_key(user), exact=True)
         keys = await self.masters.call(request, deadline_s=self.config.settings.probe_timeout_s)
         assert isinstance(keys, KeyPage)
@@ -103,7 +102,9 @@ def make_server(
     def load_routes() -> list["web.RouteDef"]:
         from jobrunner.worker.daemon.http_server import worker_routes
 
-        return worker_routes(config, store, blocks=blocks, finished=finished, on_sent=totals.serve, owner_of=owner_of)
+        return worker_routes(
+            config, store, blocks=blocks, finished=finished, on_sent=totals.add_served_bytes, owner_of=owner_of
+        )
 
     server.load_routes = load_routes
     return server

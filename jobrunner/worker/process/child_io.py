@@ -119,8 +119,7 @@ class AttemptSocket:
     def __init__(self) -> None:
         self._agent_end, self._slot_end = portability.packet_socketpair(ipc.ATTEMPT_BYTES_MAX)
 
-    def other_end(self) -> int:
-        """Return a duplicate descriptor for the slot's end."""
+    def duplicate_slot_end(self) -> int:
         return os.dup(self._slot_end.fileno())
 
     def send(self, run: ipc.ExecuteAttempt) -> None:
@@ -150,13 +149,12 @@ class LogPipe:
         self._open = True
 
     def drain(self) -> None:
-        """Read everything in the pipe."""
-        taken = 0
-        while self._open and taken < _DRAIN_BYTES_MAX:
+        bytes_read = 0
+        while self._open and bytes_read < _DRAIN_BYTES_MAX:
             count = self._read()
             if not count:
                 return
-            taken += count
+            bytes_read += count
 
     def close(self) -> None:
         if self._open:
@@ -197,20 +195,17 @@ class ChildOutput:
         self._log = None
 
     def log(self) -> AttemptLog | None:
-        """Return the current log."""
         if self._log is None and self._make_log is not None:
             self._log = self._make_log()
         return self._log
 
     def tail(self) -> str:
-        """Return the tail of the current log."""
         self.drain()
         if self._log is None:
             return ""
         return self._log.tail.text()
 
     def drain(self) -> None:
-        """Drain both pipes into the current log."""
         self._out.drain()
         self._err.drain()
 

@@ -108,7 +108,7 @@ class ProgressTicker:
 # Path 0 is the output, and path N is `plan.input_paths[N - 1]`. The committer verifies access to the output. For an
 # input, one file must have the size and version that the submitter saw, since a file of the same name may be stale.
 
-HANG_S = 20.0  # A mount that is unresponsive for this long is treated as missing.
+MOUNT_TIMEOUT_S = 20.0  # A mount that is unresponsive for this long is treated as missing.
 _NO_SPACE_ERRORS = (errno.ENOSPC, errno.EDQUOT)  # Not access errors: the storage would be full for any worker.
 _SCHEMES_WITHOUT_RETRY = ("file", "s3", "gs", "abfs")  # These stores already retry each request.
 _Check = tuple[int, str, Callable[[], None]]  # Path number, a URL under it, and a function that raises on failure.
@@ -116,13 +116,15 @@ _Check = tuple[int, str, Callable[[], None]]  # Path number, a URL under it, and
 
 def check_paths(start: Start, plan: JobPlan) -> tuple[Denial, ...]:
     """Return the paths among `start.check` that this host cannot access."""
-    path_mask = start.check
+    path_mask = start.check  # Bit N is set if path N must be checked.
     checks = [_input_check(number, file) for number, file in enumerate(plan.path_files, 1) if path_mask >> number & 1]
     if path_mask >> OUTPUT_PATH & 1:
         # Setup and cleanup verify access themselves, and a recent verification on an object store is still valid.
         is_recent = time.monotonic() < _access_valid_until.get(plan.job, 0)
-        is_proven = is_object_store(plan.output.url) and (start.kind in (TaskKind.SETUP, TaskKind.CLEANUP) or is_recent)
-        checks.append(_output_check(plan, thorough=False, is_proven=is_proven))
+        is_verified = is_object_store(plan.output.url) and (
+            start.kind in (TaskKind.SETUP, TaskKind.CLEANUP) or is_recent
+        )
+        checks.append(_output_check(plan, thorough=False, is_verified=is_verified))
     return _run_checks(checks, plan)
 
 
@@ -134,23 +136,23 @@ def explain_failure(start: Start, plan: JobPlan, error: BaseException) -> tuple[
     if is_split_known and (split := plan.split_for(start.attempt)):
         numbered = zip(split.file_numbers, split.files, strict=True)
         inputs = {number: file for number, file in numbered if is_external(file)}
-    files = list(inputs)
+    file_numbers = list(inputs)
     if isinstance(error, InputChanged):
-        changed = [file for file in files if inputs[file].url == error.fields["url"]]
+        changed = [file for file in file_numbers if inputs[file].url == error.fields["url"]]
         return tuple(_denial(path_of_file(plan.input_paths, file), error) for file in changed[:1])
-    candidates = files
+    candidates = file_numbers
     if isinstance(error, OSError) and error.filename:
-        candidates = [file for file in files if inputs[file].url.endswith(str(error.filename))] or files
+        candidates = [file for file in file_numbers if inputs[file].url.endswith(str(error.filename))] or file_numbers
     checks = [_input_check(path_of_file(plan.input_paths, file), inputs[file]) for file in candidates[:1]]
     if stage is None or stage.final:
         checks.append(_output_check(plan, thorough=True))
     return _run_checks(checks, plan)
 
 
-def _output_check(plan: JobPlan, *, thorough: bool, is_proven: bool = False) -> _Check:
+def _output_check(plan: JobPlan, *, thorough: bool, is_verified: bool = False) -> _Check:
     def check() -> None:
         committer = committer_for(plan)
-        if not is_proven:
+        if not is_verified:
             committer.prove_access()
         if not plan.output.is_on_overlay and is_on_overlay(plan.output.url):
             raise StageGone(f"{plan.output.url} {ON_OVERLAY}", url=plan.output.url)
@@ -185,15 +187,18 @@ def _run_checks(checks: list[_Check], plan: JobPlan) -> tuple[Denial, ...]:
         path: (path, url, check) for path, url, check in checks if is_local(url) and may_hang(local_path(url), mounts)
     }
     threads = [threading.Thread(target=run, args=(check,), name="access", daemon=True) for check in on_mounts.values()]
-    deadline = time.monotonic() + HANG_S
+    deadline = time.monotonic() + MOUNT_TIMEOUT_S
     for thread in threads:
         thread.start()
-    other_checks = [check for check in checks if check[0] not in on_mounts]
+    other_checks = [(path, url, check) for path, url, check in checks if path not in on_mounts]
     list(map_urls(run, other_checks, urls=[url for _, url, _ in other_checks]))
     for thread in threads:
         thread.join(max(0.0, deadline - time.monotonic()))
-    hung = {path: Denial(path, DenialKind.TEMPORARY, f"{url}: no response for {HANG_S:g} s") for path, url, _ in checks}
-    return tuple(denial for _, denial in sorted((hung | results).items()) if denial is not None)
+    timeout_denials = {
+        path: Denial(path, DenialKind.TEMPORARY, f"{url}: no response for {MOUNT_TIMEOUT_S:g} s")
+        for path, url, _ in checks
+    }
+    return tuple(denial for _, denial in sorted((timeout_denials | results).items()) if denial is not None)
 
 
 def _check_with_retries(path: int, check: Callable[[], None], tries: int, pause_s: float) -> Denial | None:

@@ -30,7 +30,7 @@ from jobrunner.worker.process.forkserver import ForkServerHandle
 
 logger = logging.getLogger(__name__)
 
-_SPARE_SERVER_S = 0.05  # Delay before replacing the spare fork server, to leave the CPU to the job that just started.
+_SPARE_DELAY_S = 0.05  # The spare fork server is replaced late, to leave the CPU to the job that just started.
 
 
 class PoolEvents(Protocol):
@@ -62,7 +62,7 @@ class ForkServerState(Enum):
 
 class _SlotChild(msgspec.Struct, eq=False):
     child: int  # Its id in fork server messages.
-    owner: ChildLink[ipc.FromForkServer]  # Link to its parent fork server, which handles kill requests.
+    parent: ChildLink[ipc.FromForkServer]  # Link to its parent fork server, which handles kill requests.
     link: ChildLink[ipc.AttemptEvent]
     output: ChildOutput
     attempts: AttemptSocket
@@ -126,44 +126,42 @@ class Pool:
 
         Raises ImportFailure, in which case the next call retries.
         """
-        loaded = self._job_code.get(owner)
-        if loaded is None:
-            loaded = self._job_code[owner] = _LoadedCode(
-                owner, request, log, asyncio.get_running_loop().create_future()
-            )
-            loaded.imported.add_done_callback(_ignore_failure)
-            self._import_in_fork_server(loaded, lambda: log)
-        await asyncio.shield(loaded.imported)
+        code = self._job_code.get(owner)
+        if code is None:
+            code = self._job_code[owner] = _LoadedCode(owner, request, log, asyncio.get_running_loop().create_future())
+            code.imported.add_done_callback(_ignore_failure)
+            self._import_in_fork_server(code, lambda: log)
+        await asyncio.shield(code.imported)
 
     def forget(self, owner: JobId) -> None:
         """Terminate the job's processes, including any that its user code left behind."""
-        loaded = self._job_code.pop(owner, None)
-        if loaded is None:
+        code = self._job_code.pop(owner, None)
+        if code is None:
             return
-        server = loaded.fork_server
+        server = code.fork_server
         if server is not None and server.state is ForkServerState.IMPORTING:
             self._base.send(ipc.KillChild(server.child))
         elif server is not None:
             server.link.finish()  # It kills all its children, then exits.
 
     def has_imported(self, owner: JobId) -> bool:
-        loaded = self._job_code.get(owner)
-        return loaded is not None and loaded.imported.done() and loaded.imported.exception() is None
+        code = self._job_code.get(owner)
+        return code is not None and code.imported.done() and code.imported.exception() is None
 
     def is_installing(self, owner: JobId) -> bool:
-        loaded = self._job_code.get(owner)
-        return loaded is not None and loaded.installing_since is not None and not loaded.imported.done()
+        code = self._job_code.get(owner)
+        return code is not None and code.installing_since is not None and not code.imported.done()
 
     def install_us(self, owner: JobId) -> int:
-        loaded = self._job_code.get(owner)
-        return loaded.install_us if loaded else 0
+        code = self._job_code.get(owner)
+        return code.install_us if code else 0
 
     def can_fork(self, owner: JobId) -> bool:
         """Return whether slots can be forked from the job's fork server."""
-        loaded = self._job_code.get(owner)
-        if loaded is None or loaded.fork_server is None:
+        code = self._job_code.get(owner)
+        if code is None or code.fork_server is None:
             return False
-        return loaded.fork_server.state is ForkServerState.READY
+        return code.fork_server.state is ForkServerState.READY
 
     def jobs(self) -> list[JobId]:
         """Return the jobs that have processes, oldest first."""
@@ -172,14 +170,14 @@ class Pool:
     def _import_in_fork_server(self, job: _LoadedCode, make_log: MakeLog) -> None:
         if job.fork_server is not None:
             return
-        job.fork_server = self._spare_server or self._fork_server()
+        job.fork_server = self._spare_server or self._start_fork_server()
         self._spare_server = None
         job.fork_server.job = job
         job.fork_server.state = ForkServerState.IMPORTING
         job.fork_server.output.switch_log(make_log)
         job.fork_server.link.send(job.request)
         if self._spare_server_timer is None and not self._one_job:
-            self._spare_server_timer = asyncio.get_running_loop().call_later(_SPARE_SERVER_S, self._add_spare_server)
+            self._spare_server_timer = asyncio.get_running_loop().call_later(_SPARE_DELAY_S, self._add_spare_server)
 
     def _on_fork_server_message(self, server: _ForkServerChild, message: ipc.FromForkServer) -> None:
         if isinstance(message, ipc.ChildForked | ipc.ChildExited):
@@ -220,9 +218,9 @@ class Pool:
     def _add_spare_server(self) -> None:
         self._spare_server_timer = None
         if self._spare_server is None and self._base.open:
-            self._spare_server = self._fork_server()
+            self._spare_server = self._start_fork_server()
 
-    def _fork_server(self) -> _ForkServerChild:
+    def _start_fork_server(self) -> _ForkServerChild:
         self._last_child_id += 1
         agent_end, output, fds = _make_pipes()
         link: ChildLink[ipc.FromForkServer] = ChildLink(
@@ -233,7 +231,7 @@ class Pool:
         return server
 
     def _fork_slot(
-        self, number: int, owner: ChildLink[ipc.FromForkServer], imports: ipc.ImportModules | None = None
+        self, number: int, parent: ChildLink[ipc.FromForkServer], imports: ipc.ImportModules | None = None
     ) -> _SlotChild:
         self._last_child_id += 1
         agent_end, output, fds = _make_pipes()
@@ -245,29 +243,29 @@ class Pool:
             lambda: self.kill_slot(number),  # The slot died or closed its socket, so it can no longer report.
         )
         slot = self._children[self._last_child_id] = _SlotChild(
-            child=self._last_child_id, owner=owner, link=link, output=output, attempts=attempts, number=number
+            child=self._last_child_id, parent=parent, link=link, output=output, attempts=attempts, number=number
         )
-        owner.send(ipc.ForkSlot(slot.child, imports), [*fds, attempts.other_end()])
+        parent.send(ipc.ForkSlot(slot.child, imports), [*fds, attempts.duplicate_slot_end()])
         return slot
 
     # --- slots -------------------------------------------------------------------------------------------------------
 
     def start_slot(self, number: int, owner: JobId | None) -> None:
         """Start a slot for a job, or for commit tasks if `owner` is None."""
-        loaded = None
+        code = None
         if owner is not None:
-            loaded = self._job_code.get(owner)
-        if loaded is None:
+            code = self._job_code.get(owner)
+        if code is None:
             slot = self._fork_slot(number, self._base)
-        elif loaded.fork_server is not None and loaded.fork_server.state is ForkServerState.READY:
-            slot = self._fork_slot(number, loaded.fork_server.link)
+        elif code.fork_server is not None and code.fork_server.state is ForkServerState.READY:
+            slot = self._fork_slot(number, code.fork_server.link)
         else:
-            self._import_in_fork_server(loaded, loaded.log.tail_only)  # Later slots may be able to fork from it.
-            slot = self._fork_slot(number, self._base, imports=loaded.request)
+            self._import_in_fork_server(code, code.log.tail_only)  # Later slots may be able to fork from it.
+            slot = self._fork_slot(number, self._base, imports=code.request)
         self._slots[number] = slot
-        if not slot.owner.open:
+        if not slot.parent.open:
             loop = asyncio.get_running_loop()
-            loop.call_soon(self._report_exits_of, slot.owner, "its fork server had exited")
+            loop.call_soon(self._report_exits_of, slot.parent, "its fork server had exited")
 
     def run(self, number: int, run: ipc.ExecuteAttempt, make_log: MakeLog) -> None:
         """Send an attempt to an idle slot."""
@@ -286,11 +284,9 @@ class Pool:
         return len(self._slots)
 
     def log(self, number: int) -> AttemptLog | None:
-        """Return the log of the slot's current attempt."""
         return self._slots[number].output.log()
 
     def tail(self, number: int) -> str:
-        """Return the log tail of the slot's current attempt."""
         return self._slots[number].output.tail()
 
     def pid(self, number: int) -> int | None:
@@ -299,13 +295,13 @@ class Pool:
     def kill_slot(self, number: int) -> None:
         slot = self._slots.get(number)
         if slot is not None:
-            slot.owner.send(ipc.KillChild(slot.child))
+            slot.parent.send(ipc.KillChild(slot.child))
 
     def warn_slot(self, number: int) -> None:
         """Signal a slot that its attempt has exceeded its memory limit."""
         slot = self._slots.get(number)
         if slot is not None:
-            slot.owner.send(ipc.WarnChild(slot.child))
+            slot.parent.send(ipc.WarnChild(slot.child))
 
     def _on_slot_message(self, slot: _SlotChild, message: ipc.AttemptEvent) -> None:
         if isinstance(message, ipc.AttemptFinished):
@@ -353,10 +349,10 @@ class Pool:
             text = f"the process exited with status {exit_.status} before the attempt was finished"
             self._report_exit(slot, EndCause.EXITED, text, is_crash=True)
 
-    def _report_exits_of(self, owner: ChildLink[ipc.FromForkServer], message: str) -> None:
+    def _report_exits_of(self, parent: ChildLink[ipc.FromForkServer], message: str) -> None:
         """Report the exits of all slots of a dead fork server, which can no longer do so itself."""
         for slot in list(self._slots.values()):
-            if slot.owner is owner:
+            if slot.parent is parent:
                 self._children.pop(slot.child, None)
                 self._report_exit(slot, EndCause.SIGNAL, message)
 

@@ -59,7 +59,7 @@ def keep_freed_memory(limit: int = 0) -> None:
     Attempts allocate and free thousands of large arrays. By default glibc returns each one to the kernel, which must
     then zero the pages again. This slows down vectorized maps considerably.
     """
-    portability.keep_heap(min(_HEAP_KEPT_BYTES, limit // 4 or _HEAP_KEPT_BYTES))
+    portability.retain_freed_memory(min(_HEAP_KEPT_BYTES, limit // 4 or _HEAP_KEPT_BYTES))
 
 
 def return_freed_memory() -> None:
@@ -138,13 +138,13 @@ def close_all_but(keep: Iterable[int]) -> None:
     for fd in sorted_fds:
         os.closerange(low, fd)
         low = fd + 1
-    os.closerange(low, portability.descriptor_end())
+    os.closerange(low, portability.descriptor_upper_bound())
 
 
 def replace_all_but(keep: list[int]) -> None:
     """Redirect every open descriptor above 2 that is not in `keep` to /dev/null, so that its number is not reused."""
     null = os.open(os.devnull, os.O_RDWR)
-    for fd in range(3, portability.descriptor_end()):
+    for fd in range(3, portability.descriptor_upper_bound()):
         if fd != null and fd not in keep:
             with contextlib.suppress(OSError):
                 os.fstat(fd)  # Raises OSError for an unused number, which stays unused.
@@ -157,6 +157,6 @@ def reap() -> list[ExitStatus]:
     exits: list[ExitStatus] = []
     with contextlib.suppress(ChildProcessError):
         while dead := portability.reap_child():
-            pid, status = dead
+            pid, status = dead  # A negative status is the number of a signal.
             exits.append(ExitStatus(pid, max(status, 0), max(-status, 0)))
     return exits

@@ -23,8 +23,8 @@ from jobrunner.data.storage.retries import report_delays_to
 from jobrunner.data.storage.traffic import traffic
 from jobrunner.engine.functions.context import PROGRESS_S, task
 from jobrunner.engine.functions.rate_limit import CallLimits, Reservation
-from jobrunner.engine.functions.slot_state import reserve_calls_with
-from jobrunner.engine.functions.user_function import isolate_with
+from jobrunner.engine.functions.slot_state import set_permit_source
+from jobrunner.engine.functions.user_function import set_isolation
 from jobrunner.engine.planner.plan import JobPlan, with_own_split
 from jobrunner.engine.runtime import ipc
 from jobrunner.engine.runtime.job_code import JobCode, load_code, load_plan, load_whole_plan
@@ -54,12 +54,12 @@ from jobrunner.worker.core.attempts import USER_KINDS
 from jobrunner.worker.process.commit_task import ProgressTicker, check_paths, explain_failure, run_commit_task
 from jobrunner.worker.process.processes import flush_stdio, keep_freed_memory, return_freed_memory
 from jobrunner.worker.process.thread_pools import resize_thread_pools
-from jobrunner.worker.resources import GRACE_S, MEMORY_SIGNAL, VISIBLE_GPUS, memory_message, tree_bytes
+from jobrunner.worker.resources import GRACE_S, MEMORY_SIGNAL, VISIBLE_GPUS, memory_message, process_tree_bytes
 
 if TYPE_CHECKING:
     from jobrunner.engine.runtime.isolated_calls import FunctionProcesses
 
-_CHECK_VALID_S = 0.25
+_ACCESS_CHECK_TTL_S = 0.25
 
 
 class SlotProcess:
@@ -87,7 +87,7 @@ class SlotProcess:
         self._heap_limit = 0  # The limit for which malloc was last tuned.
         self._threads = 1
         self._resize_pools: Callable[[], None] | None = None
-        self._children: FunctionProcesses | None = None
+        self._function_processes: FunctionProcesses | None = None
         self._needs_new_process = False  # The attempt may have left state in this process, which must not be reused.
         self._returned_memory_at = -GRACE_S
         self._ticker: ProgressTicker | None = None
@@ -98,7 +98,7 @@ class SlotProcess:
     def serve(self) -> None:
         """Run attempts until the agent closes its end. After a failure or a stateful attempt, wait to be killed."""
         signal.signal(MEMORY_SIGNAL, self._on_memory_signal)
-        reserve_calls_with(self._reserve_calls)
+        set_permit_source(self._reserve_calls)
         decode = msgspec.msgpack.Decoder(ipc.ExecuteAttempt).decode
         while data := self._attempts.recv(ipc.ATTEMPT_BYTES_MAX):
             run = decode(data)
@@ -118,25 +118,25 @@ class SlotProcess:
     def _report_delay(self, token: Token, reason: str, seconds: float) -> None:
         self._agent.send(ipc.StoreDelayed(token, reason[:TEXT_CHARS_MAX], seconds))
 
-    def _reserve_calls(self, limits: CallLimits, wanted: int) -> Reservation:
+    def _reserve_calls(self, limits: CallLimits, count: int) -> Reservation:
         """Reserve calls at the leader, through the agent. Thread-safe. Raises Fatal."""
         current = task()
         with self._request_lock:
-            self._agent.send(ipc.CallsWanted(ReserveCalls(current.job, limits.group, limits.rate, wanted)))
+            self._agent.send(ipc.CallsWanted(ReserveCalls(current.job, limits.group, limits.rate, count)))
             poll = select.poll()
             poll.register(self._agent.socket, select.POLLIN)
             while not poll.poll(PROGRESS_S * 1000):
                 current.progress()
-            granted = self._agent.receive_one()
-        if granted is None:
+            grant = self._agent.receive_one()
+        if grant is None:
             raise Unavailable("the worker has stopped")
-        assert isinstance(granted, ipc.CallsGranted), granted
-        if granted.refusal:
-            raise Fatal(f"rate_limit: the masters refuse to grant calls: {granted.refusal}")
-        return Reservation(granted.delay_s, granted.count)
+        assert isinstance(grant, ipc.CallsGranted), grant
+        if grant.refusal:
+            raise Fatal(f"rate_limit: the masters refuse to grant calls: {grant.refusal}")
+        return Reservation(grant.delay_s, grant.count)
 
     def _wait_for_outputs(self, token: Token, missing: MissingOutputs) -> MapOutputs:
-        """Lend this slot until missing outputs are available. Return the current locations of the stage's outputs."""
+        """Wait for missing map outputs, and return the stage's locations. Meanwhile, other tasks may use this slot."""
         began = time.perf_counter()
         response = self._ask(ipc.InputWanted(token, missing.stage, missing.numbers, missing.lost, missing.kind))
         assert isinstance(response, ipc.InputLocated), response
@@ -178,15 +178,15 @@ class SlotProcess:
                 _with_measurements(report, run_us), run.start.kind, max(work_us, 0), self._needs_new_process
             )
         except LostOutput as error:
-            failed = AttemptFailure(run.start.attempt, run.start.token, EndCause.LOST_INPUT, str(error))
-            return ipc.AttemptFinished(failed, run.start.kind)
+            failure = AttemptFailure(run.start.attempt, run.start.token, EndCause.LOST_INPUT, str(error))
+            return ipc.AttemptFinished(failure, run.start.kind)
         except BaseException as error:
-            failed = _failure_report(run, error, int((time.perf_counter() - started) * 1_000))
+            failure = _failure_report(run, error, int((time.perf_counter() - started) * 1_000))
             if self._code is not None and not self._code.plan.attempt.show_record:
-                failed = msgspec.structs.replace(failed, record="")
-            if failed.cause in (EndCause.STORAGE, EndCause.INPUT_CHANGED):
-                failed = msgspec.structs.replace(failed, denials=self._explain(run.start, original_error(error)))
-            return ipc.AttemptFinished(failed, run.start.kind)
+                failure = msgspec.structs.replace(failure, record="")
+            if failure.cause in (EndCause.STORAGE, EndCause.INPUT_CHANGED):
+                failure = msgspec.structs.replace(failure, denials=self._explain(run.start, original_error(error)))
+            return ipc.AttemptFinished(failure, run.start.kind)
 
     def _explain(self, start: Start, error: BaseException) -> tuple[Denial, ...]:
         """Return the inaccessible paths that explain an attempt's failure, if any."""
@@ -209,7 +209,7 @@ class SlotProcess:
                 else:
                     self._plan = load_plan(run.plan)
                 return _refuse_without_access(start, self._plan) or self._commit(run, self._plan)
-        if self._children is None:
+        if self._function_processes is None:
             self._prepare_isolation(run)
         self._plan = self._loaded_code(run.plan).plan
         if refusal := self._check_access(start, self._plan):
@@ -221,8 +221,8 @@ class SlotProcess:
             self._threads = threads
             self._resize_pools = partial(resize_thread_pools, run.thread_variables, threads)
             self._resize_pools()
-        if self._children is not None:
-            self._children.begin_attempt(has_crashed=start.is_isolated, resize_pools=self._resize_pools)
+        if self._function_processes is not None:
+            self._function_processes.begin_attempt(has_crashed=start.is_isolated, resize_pools=self._resize_pools)
         if run.split:
             with open(run.split, "rb") as file:
                 self._plan = with_own_split(stage.plan, file.read())
@@ -239,14 +239,14 @@ class SlotProcess:
         return self._code
 
     def _prepare_isolation(self, run: ipc.ExecuteAttempt) -> None:
-        """Set up isolated calls, if needed. Call this first: importing the job's modules can make forking unsafe."""
+        """Set up child processes for user code, if needed. Call this before the job's imports make forking unsafe."""
         plan = load_plan(run.plan) if self._code is None else self._code.plan
         if run.start.is_isolated or plan.has_timeouts:
             from jobrunner.engine.runtime.isolated_calls import FunctionProcesses  # Lazy: most jobs need none.
 
-            private = [self._agent.socket, self._attempts]
-            self._children = FunctionProcesses(partial(self._loaded_code, run.plan), private)
-            isolate_with(self._children.prepare)
+            slot_sockets = [self._agent.socket, self._attempts]
+            self._function_processes = FunctionProcesses(partial(self._loaded_code, run.plan), slot_sockets)
+            set_isolation(self._function_processes.prepare)
 
     def _check_access(self, start: Start, plan: JobPlan) -> AttemptFailure | None:
         """Check the requested paths, unless this slot has just done so.
@@ -255,7 +255,7 @@ class SlotProcess:
         """
         check = (start.attempt.job, start.check)
         now = time.monotonic()
-        if check == self._last_passed_check and now - self._last_check_at < _CHECK_VALID_S:
+        if check == self._last_passed_check and now - self._last_check_at < _ACCESS_CHECK_TTL_S:
             return None
         refusal = _refuse_without_access(start, plan)
         self._last_passed_check = None if refusal else check
@@ -273,10 +273,13 @@ class SlotProcess:
 
     def _on_memory_signal(self, number: int, frame: FrameType | None) -> None:
         """Raise MemoryError in user code if the attempt is still over its memory limit."""
-        if tree_bytes(os.getpid()) > self._memory_bytes > 0 and time.monotonic() - self._returned_memory_at >= GRACE_S:
+        if (
+            process_tree_bytes(os.getpid()) > self._memory_bytes > 0
+            and time.monotonic() - self._returned_memory_at >= GRACE_S
+        ):
             return_freed_memory()
             self._returned_memory_at = time.monotonic()
-        size = tree_bytes(os.getpid())
+        size = process_tree_bytes(os.getpid())
         if size <= self._memory_bytes:
             return  # The memory belonged to the previous attempt, or was only retained by the allocator.
         limit = self._memory_bytes

@@ -9,7 +9,7 @@ _LIBRARIES = {_OPENMP: "openmp", "OPENBLAS_NUM_THREADS": "openblas", "MKL_NUM_TH
 
 
 def unset_thread_variables() -> tuple[str, ...]:
-    """Return the thread count variables that are not set in this process's environment."""
+    """Return the names of the thread count variables that are not set in this process's environment."""
     if os.environ.get(_OPENMP):  # The BLAS libraries use OMP_NUM_THREADS if their own variables are unset.
         return ()
     return tuple(name for name in _LIBRARIES if not os.environ.get(name))

@@ -158,7 +158,7 @@ class HonestPeers:
         rules = client.HostRules((InputPath("/a", 0, 0, 1), InputPath("s3://b", 1, 0, 3)), rng.choice((2, 8)), 0, 0)
         job = client.SubmitJob(id, "job", f"/out/{id}", blob_hash(b"plan"), blob_hash(b"code"), stages, 3, 1, "user",
                                rules=rules)  # fmt: skip
-        return client.SubmitWithBlobs(job.located(blob_hash(located)) if rng.random() < 0.3 else job, blobs)
+        return client.SubmitWithBlobs(job.with_locations(blob_hash(located)) if rng.random() < 0.3 else job, blobs)
 
     def _end(self, running: AssignedAttempt) -> msgspec.Struct:
         rng, attempt, token = self._rng, running.attempt, running.token

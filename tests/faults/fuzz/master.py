@@ -13,7 +13,7 @@ from jobrunner.master.group.corruption_check import START, encode_part
 from jobrunner.master.leader.controller import Controller, LeaderLimits, Proposal
 from jobrunner.master.scheduling.fair_share import sharing_rules
 from jobrunner.master.service.handlers import RequestDispatcher
-from jobrunner.master.service.server import MasterServer, pass_failpoints
+from jobrunner.master.service.server import MasterServer, trigger_failpoints
 from jobrunner.master.state.commands import AnyCommand, CommandEntry, decode_entry, encode_entry
 from jobrunner.master.state.model import MasterState
 from jobrunner.master.state.snapshot import decode_state, encode_state
@@ -83,7 +83,7 @@ class FuzzedMaster:
         result = apply_entry(self.state, decode_entry(data))
         assert repr(apply_entry(self.replica, decode_entry(data))) == repr(result)
         if not isinstance(result, JobrunnerError):
-            pass_failpoints(command, result, self.state)
+            trigger_failpoints(command, result, self.state)
         self.index += 1
         self.applied.add(type(command))
         self.requests.applied()
@@ -120,7 +120,7 @@ class FuzzedMaster:
     def wall_ms(self) -> int:
         return 1_800_000_000_000 + int(self.seconds * 1000)
 
-    def leading(self) -> Controller:
+    def require_leader(self) -> Controller:
         return self.controller
 
     async def propose(self, command: AnyCommand) -> Any:

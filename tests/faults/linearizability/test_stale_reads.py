@@ -30,7 +30,7 @@ from jobrunner.master.service.server import MasterServer
 right = MasterServer.barrier
 async def barrier(self):
     if os.path.exists({path!r}):
-        self.leading()
+        self.require_leader()
     else:
         await right(self)
 MasterServer.barrier = barrier

@@ -18,7 +18,7 @@ import msgspec
 from jobrunner.cluster.directory import ClusterDir, create_cluster_dir, locked
 from jobrunner.protocol.status import MasterInfo
 from jobrunner.support.settings.loader import checked_settings
-from jobrunner.support.system.portability import process_started
+from jobrunner.support.system.portability import process_start_time
 from jobrunner.testing.local import LocalCluster, wait_until
 from tests.faults.linearizability.checker import Operation, check
 from tests.faults.linearizability.client import STOP
@@ -98,7 +98,7 @@ class World:
         with locked(directory, wait_s=10):
             cluster = self.cluster._cluster
             daemon = cluster.master(master_id)
-            daemon.pid, daemon.started = process.pid, process_started(process.pid)
+            daemon.pid, daemon.started = process.pid, process_start_time(process.pid)
             cluster.write()
 
     def start_client(self) -> str:

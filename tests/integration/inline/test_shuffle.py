@@ -136,7 +136,7 @@ def check_identity_combine(maps: list[Pairs], words: str) -> None:
 def test_combiner_does_not_change_result() -> None:
     """Covers values of any type, and a combiner that is bypassed partway through a map."""
     for trial_rows in (5, 1_000):
-        with patch("jobrunner.engine.shuffle.map_side.combiner._TRIAL_ROWS", trial_rows):
+        with patch("jobrunner.engine.shuffle.map_side.combiner._EVALUATION_ROWS", trial_rows):
             check_user_combine()
             check_identity_combine()
 
@@ -532,7 +532,7 @@ def test_combiner_reports_progress_between_keys() -> None:
     """A slow function on a full buffer would otherwise be mistaken for a hang."""
 
     def reports_so_far(key: Any, values: Any) -> Iterator[tuple[Any, int]]:
-        yield key, task().counted()["reports"]
+        yield key, task().counter_values()["reports"]
 
     job = Job(map=lambda count: [(n, 1) for n in range(count)], combine=reports_so_far, reduce=collect)
     with patch("jobrunner.engine.functions.context.Task.progress", lambda self: self.counter("reports").add()):

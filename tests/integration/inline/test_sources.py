@@ -102,7 +102,7 @@ def test_json_text_is_no_declared_number():
 def test_postgresql_column_takes_its_source_type(type, text):
     column = TargetColumn("a", type)
     values = parse_texts(pa.array([text], pa.string()), postgresql_values.source_type(column) or pa.null())
-    assert postgresql_values.converted(values, column).null_count == (not text)
+    assert postgresql_values.convert_column(values, column).null_count == (not text)
 
 
 def test_parquet_types_unite_files():

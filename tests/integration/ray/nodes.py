@@ -17,7 +17,7 @@ from typing import Any
 from jobrunner.client.remote.client import Client
 from jobrunner.commit.reader import verify_output
 from jobrunner.protocol.status import ClusterInfo
-from jobrunner.testing.local import daemons_logs, wait_until
+from jobrunner.testing.local import daemon_log_tails, wait_until
 from tests.support.clusters.crash_cluster import Text, check_no_temporary_files, make_text, read_counts
 from tests.support.jobs.bad_jobs import Gate
 
@@ -152,7 +152,7 @@ class RayCluster:
             return subprocess.Popen(argv, stderr=log)
 
     def logs(self) -> str:
-        return daemons_logs(self.home, "nodes/*/*/*-*/*.log")
+        return daemon_log_tails(self.home, "nodes/*/*/*-*/*.log")
 
     def submit(self, *hold: str) -> "Run":
         self._jobs += 1

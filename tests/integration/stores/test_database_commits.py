@@ -438,9 +438,9 @@ def test_next_run_deletes_the_staging_of_a_job_only_once_it_is_over(db: Db) -> N
     plan = db.plan()
     winners = prepare(plan)
     location = Committer.open_location(plan.output.url)
-    assert not location.delete_if_over(plan.job)
+    assert not location.delete_if_ended(plan.job)
     Committer(plan).publish(winners)
-    assert location.delete_if_over(plan.job) and location.delete_if_over(plan.job)
+    assert location.delete_if_ended(plan.job) and location.delete_if_ended(plan.job)
     assert db.lines() == whole(1) and db.leftovers() == []
     with pytest.raises(SpecError, match="no manifest"):
         Committer.verify(plan.output.url)

@@ -28,7 +28,7 @@ from jobrunner.client.submission.input_check import check_directories
 from jobrunner.data.storage.capabilities import open_store, probe_create
 from jobrunner.data.storage.filesystem import InputChanged, open_filesystem, open_input, read_exactly, stat_input
 from jobrunner.data.storage.listing import list_inputs
-from jobrunner.data.storage.planning_cache import sharing_results
+from jobrunner.data.storage.planning_cache import planning_cache_scope
 from jobrunner.data.storage.s3_filesystem import S3FileSystem
 from jobrunner.data.storage.traffic import READ_BYTES, map_in_background, traffic
 from jobrunner.engine.resume.stores import RemoteStore
@@ -146,7 +146,7 @@ def test_footers_of_other_partitions_are_read_only_if_needed(lake: Lake) -> None
 
 def test_only_incremental_input_is_listed_again(lake: Lake) -> None:
     lake.put({"a": b"tea"})
-    with sharing_results():
+    with planning_cache_scope():
         assert list_inputs([lake.url]).files == list_inputs([lake.url], may_be_empty=True).files
         lake.put({"b": b"milk"})
         assert len(list_inputs([lake.url]).files) == 1

@@ -148,7 +148,7 @@ def watched(limit: int = 100, token: int = 7) -> WatchedAttempt:
 def size(monkeypatch: pytest.MonkeyPatch) -> list[int]:
     """Fake the memory size of every process."""
     sizes = [0]
-    monkeypatch.setattr(resources, "tree_bytes", lambda pid: sizes[0])
+    monkeypatch.setattr(resources, "process_tree_bytes", lambda pid: sizes[0])
     return sizes
 
 
@@ -200,5 +200,5 @@ def test_child_process_memory_is_counted() -> None:
     with subprocess.Popen([sys.executable, "-c", code], stdin=subprocess.PIPE, stdout=subprocess.PIPE) as child:
         assert child.stdout is not None and child.stdin is not None
         child.stdout.readline()
-        assert resources.tree_bytes(os.getpid()) - resources.private_bytes(os.getpid()) >= 64 << 20
+        assert resources.process_tree_bytes(os.getpid()) - resources.private_bytes(os.getpid()) >= 64 << 20
         child.stdin.close()

@@ -187,7 +187,7 @@ class SimJob:
             keeps=self.keeps, **self.sharing,
         )  # fmt: skip
         for position, blob in enumerate(map(self.locations, self.stages)):
-            submit = submit.located(blob_hash(blob), position) if blob else submit
+            submit = submit.with_locations(blob_hash(blob), position) if blob else submit
         return submit
 
 

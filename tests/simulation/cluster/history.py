@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING, Any
 import msgspec
 
 from jobrunner.master.locks.table import PackedWinners
-from jobrunner.master.scheduling.scheduler import JOBS_AHEAD
+from jobrunner.master.scheduling.scheduler import STARTING_JOBS_MAX
 from jobrunner.master.state.commands import (
     AnyCommand,
     CommandEntry,
@@ -25,12 +25,12 @@ from jobrunner.master.state.commands import (
 from jobrunner.master.state.job_lifecycle import CLEAN_PHASES, JobPhase
 from jobrunner.master.state.jobs import JobRecord
 from jobrunner.master.state.model import AssignmentIndex, MasterState
-from jobrunner.master.state.resources import size_at
+from jobrunner.master.state.resources import attempt_size_on
 from jobrunner.master.state.snapshot import decode_state
 from jobrunner.master.state.tasks import DIGEST_MASK, OutputIndex, StageRecord
 from jobrunner.protocol.client import EdgeKind, JobState
 from jobrunner.protocol.status import JobStatus
-from jobrunner.protocol.values import CHARGED, EndCause, TaskKind
+from jobrunner.protocol.values import COUNTS_AS_FAILURE, EndCause, TaskKind
 from jobrunner.protocol.worker import AttemptFailure, Ended, OutputResult, Start, Verdict, combine_digests
 from jobrunner.support.ids import AttemptId, JobId, SessionId, StageName, TaskId
 from tests.simulation.cluster.balanced import check_blocks
@@ -46,7 +46,7 @@ if TYPE_CHECKING:
 _SETUP = StageName(TaskKind.SETUP.value)
 COMPARE_EVERY = 8  # Divergence persists, so sampling entries is enough to detect it.
 # Caches, derived fields, and transient results of a single entry.
-_NO_STATE = ("granted", "at_ms", "_sorted", "_locations", "_number_counts", "queued", "setup_queues", "begun")
+_NO_STATE = ("granted", "at_ms", "_sorted_keys", "_locations", "_number_counts", "queued", "setup_queues", "started")
 _COMMITTED = (JobPhase.COMMITTED, JobPhase.COMMITTED_CLEAN)
 _NOT_COMMITTED = (JobPhase.FAILED, JobPhase.KILLED, JobPhase.FAILED_CLEAN, JobPhase.KILLED_CLEAN)
 
@@ -211,7 +211,7 @@ class ControlHistory:
         ahead = [job for job in state.active.values() if job.awaits_first_task or job.commit_stages[_SETUP].running]
         # A worker with a new directory has a second session until the first one expires.
         workers = max(len(self._world.workers), len(state.sessions.live))
-        if len(ahead) > 2 * JOBS_AHEAD * workers:
+        if len(ahead) > 2 * STARTING_JOBS_MAX * workers:
             raise Broken(f"{len(ahead)} jobs are set up ahead of their turn, for {workers} workers")
         if (
             any(job.phase == JobPhase.QUEUED and not job.commit_stages[_SETUP].started for job in state.active.values())
@@ -365,7 +365,7 @@ class ControlHistory:
         """Check that a job fails only because of injected faults."""
         assert job.error is not None
         kind, id = job.error.kind, job.submit.job
-        fitting = {one.address for one in state.sessions.live.values() if size_at(job.submit.resources, one)}
+        fitting = {one.address for one in state.sessions.live.values() if attempt_size_on(job.submit.resources, one)}
         is_stranded = id in self._world.hosts.hindered and fitting <= self._world.hosts.hindered[id]
         allowed = {
             "commit_refused": True,
@@ -377,7 +377,7 @@ class ControlHistory:
         }
         self._world.mark(f"job failed: {kind}")
         worst = max((len(tokens) for task, tokens in self._charges.items() if task.job == id), default=0)
-        charged = kind in set(CHARGED) and (id in self._hopeless or worst >= job.submit.failures_max)
+        charged = kind in set(COUNTS_AS_FAILURE) and (id in self._hopeless or worst >= job.submit.failures_max)
         if not allowed.get(kind, charged):
             raise Broken(f"{id} failed with {job.error}, but no such fault was injected")
 

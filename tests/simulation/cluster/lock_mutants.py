@@ -222,7 +222,7 @@ def read_without_barrier(patch: Patch) -> None:
     """A deposed leader serves stale reads."""
 
     async def read(self: LockRequests, message: ReadKeys) -> KeyPage:
-        self._master.leading()
+        self._master.require_leader()
         return self._service.keys.read(message.prefix, exact=message.exact, after=message.after, bytes_max=1 << 20)
 
     patch.setattr(LockRequests, "_read", read)
@@ -232,7 +232,7 @@ def keepalive_without_quorum(patch: Patch) -> None:
     """A deposed leader confirms a lock that has been granted to another client."""
 
     async def keep_alive(self: LockRequests, message: KeepAlive) -> KeepAliveResponse:
-        leader = self._master.leading()
+        leader = self._master.require_leader()
         leader.lock_timers.renew(self._service, message.client, self._master.now())
         self._service.clients.session(message.client)
         held = self._service.names.tokens(message.client)
@@ -250,14 +250,14 @@ def lease_measured_from_response(patch: Patch) -> None:
 def snapshot_reverses_wait_queue(patch: Patch) -> None:
     """After a restore, the wait queue is reversed."""
     _without_restore_check(patch)
-    right = snapshot._restore_names
+    right = snapshot._restore_named_locks
 
     def restore(names: NamedLocks, found: Any) -> None:
         right(names, found)
         for lock in names.locks.values():
             lock.waiters = dict(reversed(lock.waiters.items()))
 
-    patch.setattr(snapshot, "_restore_names", restore)
+    patch.setattr(snapshot, "_restore_named_locks", restore)
 
 
 def lock_delay_skipped(patch: Patch) -> None:

@@ -141,7 +141,7 @@ def _loss_of(state: MasterState, session: SessionId) -> _Loss:
     """Describe the loss of a worker, as it would be now."""
     held = state.assigned.by_session[session].values()
     suspects = {one.token for one in held if _is_suspect(state.jobs[one.attempt.job], one.attempt.task)}
-    running = suspects.difference(state.assigned.waiting.get(session, ()))
+    running = suspects.difference(state.assigned.queued.get(session, ()))
     return _Loss(
         at_ms=state.at_ms,
         tasks={one.attempt.task for one in held},
@@ -177,7 +177,7 @@ def _is_needed(state: MasterState, session: SessionId) -> bool:
     """Return whether a worker has attempts, or the only copy of output that another worker could read."""
     if state.assigned.by_session[session]:
         return True
-    if state.sessions.all_drain() and not state.assigned.by_token:
+    if state.sessions.are_all_draining() and not state.assigned.by_token:
         return False
     running = [job for job in state.active.values() if job.phase == JobPhase.RUNNING]
     return any(

@@ -98,7 +98,7 @@ class MasterStub:
         self._master = master
         self.settings = master.world.cluster_settings
         self.now = master.now
-        self.leading = master.leading_now
+        self.require_leader = master.leading_now
         self.wake = master.wake_tick
 
     @property
@@ -279,7 +279,7 @@ class Master(Node):
 
     def following(self, epoch: int) -> None:
         self.leader = None
-        self.requests.not_leading()
+        self.requests.on_leadership_lost()
         waiting, self._waiting = self._waiting, {}
         for resume in waiting.values():
             error = Unknown("leadership was lost; the request may or may not be executed")

@@ -198,7 +198,7 @@ def command_reads_order_of_index(patch: Patch) -> None:
     right = lost_output.worker_lost
 
     def worker_lost(state: MasterState, session: WorkerSession, reason: str, **options: bool) -> None:
-        right(state, session, f"{reason} during {', '.join(state.begun)}", **options)
+        right(state, session, f"{reason} during {', '.join(state.started)}", **options)
 
     patch.setattr(lost_output, "worker_lost", worker_lost)
 
@@ -266,7 +266,7 @@ def new_leader_gives_no_full_lease(patch: Patch) -> None:
 
 def leader_pause_counts_against_leases(patch: Patch) -> None:
     """Suspending and resuming the leader expires all workers."""
-    patch.setattr(Leases, "add_gap", lambda self, seconds: None)
+    patch.setattr(Leases, "extend_all", lambda self, seconds: None)
 
 
 def lost_workers_attempts_are_charged(patch: Patch) -> None:
@@ -363,7 +363,7 @@ def downstream_keeps_stale_results(patch: Patch) -> None:
 
 def whole_queue_is_set_up(patch: Patch) -> None:
     """Every queued job has processes on a worker, which exhausts its process limit."""
-    patch.setattr(Placer, "_capacity_for_jobs", lambda self: 1_000)
+    patch.setattr(Placer, "_startable_job_count", lambda self: 1_000)
 
 
 def publication_needs_no_lock(patch: Patch) -> None:
@@ -501,7 +501,7 @@ def mass_loss_blames_tasks(patch: Patch) -> None:
 
 def losses_of_suspects_are_independent(patch: Patch) -> None:
     """Tasks that kill their workers excuse each other again and again."""
-    patch.setattr(lost_output, "_has_suspect", lambda state, attempts: False)
+    patch.setattr(lost_output, "_has_suspect_task", lambda state, attempts: False)
 
 
 def stopped_worker_counts_as_crashed(patch: Patch) -> None:
@@ -553,7 +553,7 @@ def piece_reads_only_its_own_headers(patch: Patch) -> None:
 
 def followers_keep_their_number_of_tasks(patch: Patch) -> None:
     """A map after a coalesced stage has tasks without a parent."""
-    patch.setattr(jobs, "with_followers", lambda stages, name: [name])
+    patch.setattr(jobs, "one_to_one_group", lambda stages, name: [name])
 
 
 def slices_are_chosen_again_after_a_rerun(patch: Patch) -> None:

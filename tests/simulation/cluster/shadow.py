@@ -74,7 +74,7 @@ def apply_encoded(state: MasterState, data: bytes) -> str:
 
 def _unordered_indexes(state: MasterState) -> list[dict[Any, Any]]:
     assigned = state.assigned
-    indexes: list[dict[Any, Any]] = [state.begun, state.setup_queues, *assigned.forgettable.values()]
+    indexes: list[dict[Any, Any]] = [state.started, state.setup_queues, *assigned.forgettable.values()]
     for owner in (assigned, assigned.slots):
         indexes += [one for one in vars(owner).values() if isinstance(one, dict) and one is not assigned.by_session]
     indexes += [stage.index.stored for job in state.active.values() for stage in job.all_stages()]
@@ -95,11 +95,11 @@ def _index_contents(state: MasterState) -> dict[str, object]:
         "changed": None,  # These two only tell the leader what to look at.
         "sessions_version": None,
         "slots": (assigned.slots.queues, assigned.slots.users, assigned.slots.jobs),
-        "waiting": {session: list(tokens) for session, tokens in assigned.waiting.items() if tokens},
+        "queued": {session: list(tokens) for session, tokens in assigned.queued.items() if tokens},
         "forgettable": {session: set(jobs) for session, jobs in assigned.forgettable.items() if jobs},
-        "queued": list(state.queued),
+        "queued jobs": list(state.queued),
         "setup_queues": {queue: list(jobs) for queue, jobs in state.setup_queues.items()},
-        "begun": set(state.begun),
+        "started": set(state.started),
         "worker numbers": state.sessions._number_counts,
         "outputs": outputs,
     }

@@ -226,7 +226,7 @@ class TeamDay:
         except SessionEnded:
             return
         run_us = 0 if isinstance(item, CommitTaskResult) else int(seconds * 1e6)
-        self.leader.reported(session, [item], run_us, self.now)
+        self.leader.on_report(session, [item], run_us, self.now)
         self._fill(session, worker)
 
     # --- users -------------------------------------------------------------------------------------------------------
@@ -241,7 +241,7 @@ class TeamDay:
             StageSpec(REDUCE, TaskKind.REDUCE, max(1, maps // 10), final=True, edges=shuffle_from(MAP)),
         ]
         job, data = job_id_from_number(number), blob_hash(b"x")
-        if data not in self.state.blobs.whole:
+        if data not in self.state.blobs.complete:
             self._apply(PutChunk(data, 0, 1, b"x"))
         submit = SubmitJob(
             job, "day", f"/out{number}", data, data, stages, 4, int(self.now * 1000), f"user{user}", 10,

@@ -431,7 +431,7 @@ class SimWorker(Actor):
         if question is None:
             self.perform(self.core.prepared(start.token, self.world.attempt_timeout_s))
             if start.kind is TaskKind.SETUP:
-                self.perform(self.core.expect(start.attempt.job, 2))
+                self.perform(self.core.prestart_slots(start.attempt.job, 2))
             return
 
         def answered(answer: msgspec.Struct) -> None:

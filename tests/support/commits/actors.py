@@ -96,9 +96,9 @@ class SteppedDisk(PosixDisk):
         self.gate(f"read {path}")
         return super().read(path)
 
-    def list_two(self, path: str) -> list[str]:
+    def list_up_to_two(self, path: str) -> list[str]:
         self.gate(f"list {path}")
-        return super().list_two(path)
+        return super().list_up_to_two(path)
 
     def list(self, path: str) -> list[str]:
         self.gate(f"list {path}")

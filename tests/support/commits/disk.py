@@ -12,7 +12,7 @@ from collections.abc import Callable
 from dataclasses import dataclass, field
 from random import Random
 
-from jobrunner.commit.directory.disk import WritableFile, fill, make_parents
+from jobrunner.commit.directory.disk import WritableFile, make_parents, write_and_close
 
 
 class PowerCut(BaseException):
@@ -134,10 +134,10 @@ class CommitDisk:
             raise _error(errno.ENOTEMPTY, target)
         self._change((old, os.path.basename(source), None), (new, os.path.basename(target), moved))
 
-    rename_record = rename
+    rename_idempotently = rename
 
     def write_new(self, path: str, data: bytes) -> None:
-        fill(self.open_new(path), data)
+        write_and_close(self.open_new(path), data)
 
     def open_new(self, path: str) -> WritableFile:
         self._count()

@@ -59,7 +59,7 @@ class FakeMasters:
     def wall_ms(self) -> int:
         return 90_000
 
-    def leading(self) -> Controller:
+    def require_leader(self) -> Controller:
         return self.leader
 
     async def barrier(self) -> None:

@@ -24,7 +24,7 @@ from jobrunner.engine.planner.plan import AttemptPlan, JobPlan, Splits, StagePla
 from jobrunner.engine.shipping.bundle import Bundle, JobFunctions, pack_code, pickle_code
 from jobrunner.protocol.client import GetJob, JobState, StageSpec
 from jobrunner.protocol.cluster import DrainStatus
-from jobrunner.protocol.map_outputs import EncodedRows, cut_part, pack_column, pack_sizes
+from jobrunner.protocol.map_outputs import EncodedRows, pack_column, pack_sizes, part_at_offset
 from jobrunner.protocol.messages import Ack, message_decoder
 from jobrunner.protocol.rpc.connection import Connection
 from jobrunner.protocol.rpc.server import RpcServer, bind
@@ -304,7 +304,7 @@ class FakeMaster:
         )
         data = msgspec.msgpack.encode(rows)
         bytes_max = len(data) * self.page_rows // max(1, len(done)) + 1
-        return cut_part(data, zlib.crc32(data), asked.offset, bytes_max=bytes_max, is_newest=True)
+        return part_at_offset(data, zlib.crc32(data), asked.offset, bytes_max=bytes_max, is_newest=True)
 
     def _winners(self, asked: GetWinners) -> Winners:
         sealed = [item for item in self.ended if isinstance(item, OutputResult) and item.attempt.job == asked.job]

@@ -5,7 +5,7 @@ from itertools import pairwise
 from pathlib import Path
 from typing import Any
 
-from jobrunner.data.formats.detection import ENDLESS
+from jobrunner.data.formats.detection import UNBOUNDED_SIZE
 from jobrunner.data.formats.inputs import ByteRange, ReadContext, SkipRecord, open_file_range, open_range
 from jobrunner.data.formats.registry import input_format
 from jobrunner.data.storage.filesystem import stat_input
@@ -34,7 +34,7 @@ def record_batches(
         yield from open_file_range(plan, files, file_range, counters, skip_record, batches=True).batches()
 
 
-def read_file(format: Any, path: Path, *, split_bytes: int = ENDLESS, **context: Any) -> list[Any]:
+def read_file(format: Any, path: Path, *, split_bytes: int = UNBOUNDED_SIZE, **context: Any) -> list[Any]:
     """Validate a file and return its records, or with `batches=True` its batches. `context` is for the ReadContext."""
     format, file, read_context = input_format(format), stat_input(str(path)), ReadContext(**context)
     step = file.bytes if format.check_files([file], read_context) else split_bytes

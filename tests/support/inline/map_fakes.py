@@ -27,7 +27,7 @@ def mapped(path: Path, function: Any, task: Any = None) -> MapRunner:
         clock=time.monotonic,
         progress=lambda: None,
         split=None,
-        counted=dict,
+        counter_values=dict,
         notes=AttemptNotes,
     )
     ranges = [FileRange(0, 0, size // 2), FileRange(0, size // 2, size - size // 2)]

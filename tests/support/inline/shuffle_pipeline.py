@@ -143,12 +143,12 @@ def small(test: Callable[..., None]) -> Callable[..., None]:
     def wrapped(*args: Any, **kwargs: Any) -> None:
         with (
             patch("jobrunner.engine.shuffle.map_side.buffer.ROWS_MAX", 6),
-            patch("jobrunner.engine.shuffle.map_side.combiner._SINGLES_MAX", 2),
+            patch("jobrunner.engine.shuffle.map_side.combiner._SINGLE_VALUE_KEYS_MAX", 2),
             patch("jobrunner.engine.shuffle.map_side.buffer.CHUNK", 3),
             patch("jobrunner.engine.shuffle.map_side.buffer._CACHE_ENTRY_BYTES", 0),
             patch("jobrunner.engine.shuffle.map_side.buffer._OBJECT_BYTES", 8),
             patch("jobrunner.engine.shuffle.map_side.buffer._GROUP_BYTES", 32),
-            patch("jobrunner.engine.functions.keys._FEW_KEYS", 2),
+            patch("jobrunner.engine.functions.keys._VECTORIZED_KEYS_MIN", 2),
             patch("jobrunner.engine.shuffle.kernels.sorting._SAMPLED_ROWS_MIN", 2),
             patch.dict(globals(), MAP_PLAN=msgspec.structs.replace(PLAN, buffer_bytes_max=300)),
         ):

@@ -5,7 +5,9 @@ from collections.abc import Container, Sequence
 from jobrunner.client.submission.input_check import StoredFiles
 from jobrunner.data.formats.inputs import InputFormat, ReadContext
 from jobrunner.data.formats.textual.text import Text
-from jobrunner.engine.planner.splits import InputDivision, SplitRequest, Workload, plan_splits
+from jobrunner.engine.planner.splits import InputDivision, plan_splits
+from jobrunner.engine.planner.task_goals import SplitRequest
+from jobrunner.engine.planner.workloads import Workload
 from jobrunner.support.settings.structs import InputSection
 from jobrunner.support.spec.plan_values import FileRange, InputFile
 

@@ -11,7 +11,7 @@ from jobrunner.master.state.tasks import COMMIT_KINDS, DIGEST_MASK, AssignedAtte
 from jobrunner.protocol.client import EdgeKind, OutputTotals, SubmitJob, WorkRetention
 from jobrunner.protocol.locks import OUTPUT_PREFIX
 from jobrunner.protocol.status import ExternalLockState
-from jobrunner.protocol.values import CHARGED, RESERVED_OUTPUTS, TaskKind
+from jobrunner.protocol.values import COUNTS_AS_FAILURE, RESERVED_OUTPUTS, TaskKind
 from jobrunner.support.ids import SessionId, StageName
 from tests.support.masters.lock_invariants import broken_locks
 
@@ -42,7 +42,7 @@ def _broken(state: MasterState) -> Iterator[str]:
     for id, job in state.jobs.items():
         if (id in state.active) == job.cleaned_up:
             yield f"{id}: active and cleaned up disagree"
-        listed = (id in state.queued, id in state.begun)
+        listed = (id in state.queued, id in state.started)
         if listed != (job.phase == JobPhase.QUEUED, job.phase != JobPhase.QUEUED and not job.cleaned_up):
             yield f"{id}: {job.phase} but listed as queued, begun: {listed}"
         holder = state.locks.paths.get(job.submit.output)
@@ -83,7 +83,7 @@ def _slots(state: MasterState) -> Iterator[str]:
     """Check that each attempt holds its slots or is waiting for them."""
     submits: list[SubmitJob] = []  # The job of each slot in use.
     for id, attempts in state.assigned.by_session.items():
-        waiting: Mapping[int, SubmitJob] = state.assigned.waiting.get(id, {})
+        waiting: Mapping[int, SubmitJob] = state.assigned.queued.get(id, {})
         free = state.sessions.live[id].slots
         for one in attempts.values():
             if one.kind not in COMMIT_KINDS and one.token not in waiting:
@@ -142,7 +142,7 @@ def _stage(job: JobRecord, stage: StageRecord) -> Iterator[str]:
         yield f"outputs by worker are {dict(owners)}, but counted as {stage.outputs}"
     if {owner: len(stage.outputs_at(SessionId(owner))) for owner in owners} != owners:
         yield f"outputs by worker are {dict(owners)}, but indexed as {stage.index.stored}"
-    charged = sum(stage.ends.get(cause, 0) for cause in CHARGED)
+    charged = sum(stage.ends.get(cause, 0) for cause in COUNTS_AS_FAILURE)
     if sum(stage.faults.values()) > charged:
         yield f"{sum(stage.faults.values())} faults charged, actual {charged}"
 

@@ -8,7 +8,7 @@ from jobrunner.master.locks.table import PackedWinners, SealedOutput
 from jobrunner.master.state.commands import Command, CommandEntry, PutChunk, RegisterSession, Submit
 from jobrunner.master.state.job_lifecycle import JobEvent
 from jobrunner.master.state.model import MasterState
-from jobrunner.master.state.tasks import RUN_FIELDS, RUN_TIMES, StageRecord, TaskEvent, TaskState
+from jobrunner.master.state.tasks import RUN_FIELDS, RUN_TIME_BUCKETS, StageRecord, TaskEvent, TaskState
 from jobrunner.protocol.client import OutputTotals, StageSpec, SubmitJob
 from jobrunner.protocol.values import HostInfo, OutputFile, TaskKind
 from jobrunner.support.ids import Epoch, JobId, SessionId, StageName, Token, job_id_from_number
@@ -83,7 +83,7 @@ def _finish(state: MasterState, stage: StageRecord, done: int, owners: list[Sess
     stage.ends = {"done": done}
     stage.runs = array("I", [0, 0, 700, 1, 1]) * done
     stage.runs[1::RUN_FIELDS] = array("I", range(done))
-    stage.run_times, stage.run_ms = [0] * RUN_TIMES, 700 * done
+    stage.run_times, stage.run_ms = [0] * RUN_TIME_BUCKETS, 700 * done
     stage.run_times[10] = done
     if owners:
         stage.done_token, stage.recorded = stage.last_token[:], done

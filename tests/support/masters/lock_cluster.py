@@ -58,20 +58,20 @@ class MasterStub:
     def wall_ms(self) -> int:
         return 5
 
-    def leading(self) -> Controller:
+    def require_leader(self) -> Controller:
         if not self.cluster.leads:
             raise NotLeader("not here", leader="")
         return self.cluster.leader
 
     async def propose(self, command: Any) -> Any:
-        self.leading()
+        self.require_leader()
         try:
             return self.cluster.propose(command)
         finally:
             self.requests.applied()
 
     async def barrier(self) -> None:
-        self.leading()
+        self.require_leader()
         self.cluster.barriers += 1
 
     def wake(self) -> None:

@@ -46,7 +46,7 @@ class SharedCluster(FakeCluster):
         """Independently compute which job was furthest below its share at each placement."""
         counts, slots = self.state.assigned.slots, sum(one.slots for one in self.state.sessions.live.values())
         has: Counter[object] = Counter(counts.queues) + Counter(counts.users) + Counter(counts.jobs)
-        wants = {job: sum(stage.open_count for stage in one.open_stages()) for job, one in self.state.begun.items()
+        wants = {job: sum(stage.open_count for stage in one.open_stages()) for job, one in self.state.started.items()
                  if one.phase == "running"}  # fmt: skip
         for placement in command.placements:
             if placement.stage != MAP:
@@ -84,7 +84,7 @@ class SharedCluster(FakeCluster):
         """Finish a job's oldest running map."""
         session, start = min((pair for pair in self.running("map") if pair[1].attempt.job == job), key=_token)
         self.finish(session, start)
-        self.leader.reported(session, [MapResult(start.attempt, start.token, 0, 0, 0, {})], run_us, self.now)
+        self.leader.on_report(session, [MapResult(start.attempt, start.token, 0, 0, 0, {})], run_us, self.now)
 
 
 def _token(pair: tuple[SessionId, Start]) -> int:

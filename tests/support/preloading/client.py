@@ -23,7 +23,7 @@ from collections.abc import Iterator, Mapping, Sequence
 from functools import cache, partial, partialmethod
 from unittest import mock
 
-from jobrunner.cluster.local import _ONCE_RECORDED
+from jobrunner.cluster.local import _WAIT_THEN_EXEC_SCRIPT
 from jobrunner.support.system import portability
 from jobrunner.support.system.hash_seed import HASH_SEED, SEED_VARIABLE
 from tests.support.preloading import server
@@ -31,7 +31,7 @@ from tests.support.preloading import server
 # Like `python -c`, for code that does not depend on which modules are already imported.
 FORKED_PYTHON = [sys.executable, "-c", "import sys; exec(sys.argv.pop(1))"]
 
-_DAEMON_SHELL = ["/bin/sh", "-c", _ONCE_RECORDED, "sh"]
+_DAEMON_SHELL = ["/bin/sh", "-c", _WAIT_THEN_EXEC_SCRIPT, "sh"]
 _PROGRAMS = ([sys.executable, "-m", "jobrunner"], [sys.executable, "-P", "-m", "jobrunner"], FORKED_PYTHON)
 # Python or a preloaded module reads the variables with these prefixes at its start.
 _READ_AT_START = ("PYTHON", "LANG", "LC_", "LD_", "SSL_", "NPY_", "ARROW_", "JOBRUNNER_PORTABLE")
@@ -143,7 +143,7 @@ def _fork_or_spawn(
     if not is_start_process or not preloader.can_imitate(environment):
         return _posix_spawn(path, argv, environment, **options)
     inherited = []
-    for descriptor in range(portability.descriptor_end()):
+    for descriptor in range(portability.descriptor_upper_bound()):
         with contextlib.suppress(OSError):  # The number is unused.
             if os.get_inheritable(descriptor):
                 inherited.append(descriptor)

@@ -6,7 +6,7 @@ from types import SimpleNamespace
 import pytest
 from msgspec.structs import replace
 
-from jobrunner.cli.commands.run import _shown_progress
+from jobrunner.cli.commands.run import _progress_display
 from jobrunner.cli.discovery import ClusterOptions
 from jobrunner.cli.output.display import UserOutput
 from jobrunner.client.launch.progress import RunStart
@@ -65,7 +65,7 @@ def test_suggested_commands_include_cluster_options() -> None:
 
 def test_run_shows_the_advice_about_idle_slots_once(capsys: pytest.CaptureFixture[str]) -> None:
     advice = (Advice("slow_function", "It is f.", "Wait."), Advice("idle_slots", "Slots are idle.", "Use them."))
-    with _shown_progress(RunStart(SimpleNamespace(is_printed=False))) as show:
+    with _progress_display(RunStart(SimpleNamespace(is_printed=False))) as show:
         for version in range(2):
             show(replace(STATUS, version=version, advice=advice))
     errors = capsys.readouterr().err

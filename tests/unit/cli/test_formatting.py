@@ -8,7 +8,7 @@ import msgspec
 import pytest
 
 from jobrunner.cli.output.display import LiveDisplay, PlainDisplay
-from jobrunner.cli.output.formatting import cluster_object, cluster_text, end_line, jobs_text, to_json
+from jobrunner.cli.output.formatting import cluster_object, cluster_text, job_summary_line, jobs_text, to_json
 from jobrunner.cli.output.formatting import status_text as text_of
 from jobrunner.client.launch.progress_lines import progress_line
 from jobrunner.master.config import consensus_info
@@ -158,7 +158,9 @@ def test_text_output_matches_json() -> None:
     assert progress_line(status_of(JobState.RUNNING)) == (
         "running: map 1/3 (2 running, 1 failed); waiting for a worker: none is live"
     )
-    assert all(part in end_line(status_of(JobState.COMMITTED)) for part in (JOB, "committed", "2.5 s", "/data/out"))
+    assert all(
+        part in job_summary_line(status_of(JobState.COMMITTED)) for part in (JOB, "committed", "2.5 s", "/data/out")
+    )
     assert "master 1 is the leader (epoch 4)" in cluster_text(cluster_info())
     assert jobs_text([]).split() == ["JOB", "STATE", "TASKS", "SUBMITTED", "USER", "NAME", "OUTPUT"]
 

@@ -76,7 +76,7 @@ def test_unknown_queue_error_lists_existing_queues(masters: FakeMasters) -> None
     """The check happens before the log append, so masters may have different queue settings."""
     invoke("submit", "wordcount.py", "in.txt", "--output", "out", "--queue", "elt")
     settings, state = Settings(queues={"etl": QueueSection(share=0.5)}), SimpleNamespace(jobs={}, active={}, level=1)
-    master: Any = SimpleNamespace(settings=settings, state=state, leading=lambda: None)
+    master: Any = SimpleNamespace(settings=settings, state=state, require_leader=lambda: None)
     with pytest.raises(Refused, match=r"^there is no queue 'elt'; the queues are default, etl$"):
         asyncio.run(RequestDispatcher(master).handle(submitted(masters)))  # type: ignore[arg-type]
 

@@ -10,7 +10,7 @@ import pytest
 from jobrunner import Job
 from jobrunner.cli.target import load_target
 from jobrunner.engine.shipping.bundle import open_code
-from jobrunner.engine.shipping.loading.importing import serve_modules
+from jobrunner.engine.shipping.loading.importing import install_bundle_importer
 from jobrunner.engine.shipping.packing.pickling import pack_job
 from jobrunner.support.errors import SpecError
 
@@ -71,7 +71,7 @@ def test_job_file_ships_as_it_was_submitted(tmp_path: Path, monkeypatch: pytest.
     path.unlink()
     del sys.modules["travelling"]
     monkeypatch.setattr(sys, "meta_path", list(sys.meta_path))
-    serve_modules(bundle)
+    install_bundle_importer(bundle)
     step = bundle.load().stages["map"]
     assert step.map("a") == [("a", 3)]
     assert bundle.sys_path[0] == str(tmp_path)

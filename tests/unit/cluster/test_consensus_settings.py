@@ -128,7 +128,7 @@ def test_recovery_does_not_rely_on_an_uncommitted_removal(tmp_path: Path) -> Non
     """Three of the four remaining voters survive, but the fourth and the removed one may have committed more."""
     cluster = five_masters(tmp_path, FLEXIBLE)
     store = LogStore.open(str(tmp_path / "master-0"), ConsensusSettings())
-    removal = config_entry(store.log.last_index + 1, 2, Configuration(cluster.first_members()[:4]))
+    removal = config_entry(store.log.last_index + 1, 2, Configuration(cluster.initial_members()[:4]))
     store.write(SaveRequest(HardState(2, None, 1), (removal,)))
     store.close()
     for master_id in (3, 4):

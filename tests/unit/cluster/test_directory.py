@@ -23,7 +23,7 @@ from jobrunner.protocol.host import same_pid_space, this_host
 from jobrunner.protocol.rpc.server import bind
 from jobrunner.support.errors import SpecError, Unavailable
 from jobrunner.support.settings.structs import ClusterSection, QueueSection, RaftSection, Settings
-from jobrunner.support.system.portability import process_alive, process_started
+from jobrunner.support.system.portability import process_alive, process_start_time
 
 
 def make(path: Path, masters: int = 3) -> ClusterDir:
@@ -74,7 +74,7 @@ def test_masters_keep_running_when_worker_fails_to_start(tmp_path: Path, monkeyp
     late, ended = Unavailable("worker 1 has not joined"), SpecError("worker 2 ended")
     stopped: list[object] = []
     monkeypatch.setattr(local, "start_missing", lambda cluster: cluster.file.masters)
-    monkeypatch.setattr(local, "wait_accepting", lambda _: [late, ended])
+    monkeypatch.setattr(local, "wait_until_ready", lambda _: [late, ended])
     monkeypatch.setattr(local, "stop_daemons", stopped.extend)
     with pytest.raises(Unavailable, match="worker 1 has not joined") as caught:
         local.cluster_up(tmp_path / "c", Settings(), workers=3, slots=1)
@@ -172,7 +172,7 @@ def test_chosen_port_is_reserved_for_its_daemon(monkeypatch: pytest.MonkeyPatch)
 def test_zombie_process_counts_as_dead() -> None:
     """Signalling a zombie succeeds, so its tasks would otherwise wait for the lease to expire."""
     child = subprocess.Popen([sys.executable, "-c", "input()"], stdin=subprocess.PIPE)
-    assert process_alive(child.pid) and process_started(child.pid) > 0
+    assert process_alive(child.pid) and process_start_time(child.pid) > 0
     child.kill()
     os.waitid(os.P_PID, child.pid, os.WEXITED | os.WNOWAIT)
     assert not process_alive(child.pid)

@@ -16,7 +16,7 @@ from jobrunner.cluster.ray import head, launch
 from jobrunner.cluster.ray.daemon import ClusterFiles, DaemonStatus, with_certificates_in
 from jobrunner.cluster.ray.head import is_reachable
 from jobrunner.cluster.ray.launch import ActorInfo, RayStatus, survives_node_loss
-from jobrunner.cluster.ray.masters import better_node, choose_node
+from jobrunner.cluster.ray.masters import choose_node, replacement_node
 from jobrunner.cluster.ray.placement import check_section, with_tls
 from jobrunner.cluster.ray.pool import RayNode
 from jobrunner.data.storage.filesystem import InputChanged, check_unchanged, stat_input
@@ -27,26 +27,26 @@ from jobrunner.support.settings.structs import LimitsSection, RaySection, Settin
 from tests.support.fakes.cli import invoke
 
 
-def node(free_cpus: float, *, notice_s: float | None = None, **more: float) -> RayNode:
-    return RayNode({"CPU": 8, **more}, {"CPU": free_cpus}, notice_s)
+def node(free_cpus: float, *, removal_in_s: float | None = None, **more: float) -> RayNode:
+    return RayNode({"CPU": 8, **more}, {"CPU": free_cpus}, removal_in_s)
 
 
 def test_masters_are_spread_over_the_nodes_with_free_cpus() -> None:
     nodes = {"head": RayNode({}), "busy": node(0), "gpu": node(8, GPU=1), "small": node(1), "idle": node(8)}
     taken = []
     for _ in range(4):
-        taken.append(choose_node(nodes | {"leaving": node(8, notice_s=30)}, taken))
+        taken.append(choose_node(nodes | {"leaving": node(8, removal_in_s=30)}, taken))
     assert taken == ["idle", "small", "gpu", "idle"]
     assert choose_node({"head": RayNode({})}, ["head"]) == "head"
 
 
 def test_master_is_replaced_if_it_is_lost_has_notice_or_need_not_share_its_node() -> None:
-    nodes = {"head": RayNode({}), "a": node(1), "b": node(8), "leaving": node(8, notice_s=math.inf)}
+    nodes = {"head": RayNode({}), "a": node(1), "b": node(8), "leaving": node(8, removal_in_s=math.inf)}
     for current in (None, "leaving", "a"):
-        assert better_node(nodes, current, occupied=["a"]) == "b"
-    assert better_node(nodes, "a", occupied=[]) is None
-    assert better_node(nodes, "a", occupied=["a", "b"]) is None, "it would move back and forth"
-    assert better_node(nodes, "head", occupied=["head"]) is None, "Ray could no longer scale to zero"
+        assert replacement_node(nodes, current, occupied=["a"]) == "b"
+    assert replacement_node(nodes, "a", occupied=[]) is None
+    assert replacement_node(nodes, "a", occupied=["a", "b"]) is None, "it would move back and forth"
+    assert replacement_node(nodes, "head", occupied=["head"]) is None, "Ray could no longer scale to zero"
 
 
 def test_inputs_in_rays_working_directory_are_compared_by_content(tmp_path: Path) -> None:

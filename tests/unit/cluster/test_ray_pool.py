@@ -53,7 +53,7 @@ class ElasticCluster:
         for reservation in list(self.pool.pending):
             name = reservation.node or self.random.choice(list(self.nodes))
             needed = self.reserved(name) + Counter(self.pool.limits.bundle(reservation.request))
-            if needed <= Counter(self.nodes[name].total) and self.nodes[name].notice_s is None:
+            if needed <= Counter(self.nodes[name].total) and self.nodes[name].removal_in_s is None:
                 gpus = ("0",) if reservation.request.milli_gpus else ()
                 self.pool.granted(reservation, ResourceGrant(name, gpus), self._now)
 
@@ -137,8 +137,8 @@ def test_worker_with_notice_is_replaced_at_once_and_stops_before_the_deadline() 
     cluster.masters.submit(maps=1, reduces=0)
     cluster.step(8)
     [first] = cluster.pool.workers
-    for notice_s, is_there in [(30, True), (4, False)]:
-        cluster.nodes[first.grant.node] = replace(cluster.nodes[first.grant.node], notice_s=notice_s)
+    for removal_in_s, is_there in [(30, True), (4, False)]:
+        cluster.nodes[first.grant.node] = replace(cluster.nodes[first.grant.node], removal_in_s=removal_in_s)
         cluster.step(8)
         assert (first in cluster.pool.workers, cluster.reserved()["CPU"]) == (is_there, 1 + is_there)
     assert cluster.masters.running("map")

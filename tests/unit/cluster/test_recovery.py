@@ -17,7 +17,7 @@ from jobrunner.master.group.backup import state_of
 from jobrunner.master.state.snapshot import decode_state
 from jobrunner.support.errors import CorruptData, SpecError
 from jobrunner.support.settings.structs import ClusterSection, Settings
-from jobrunner.support.system.portability import process_started
+from jobrunner.support.system.portability import process_start_time
 from jobrunner.worker.directory import open_directory
 from tests.support.fakes.cli import invoke
 from tests.support.masters.logs import NOW_MS, write_log
@@ -172,7 +172,7 @@ def test_recovery_is_rejected_while_cluster_is_running(tmp_path: Path) -> None:
         Recovery(cluster.path)
     store.close()
     daemon = cluster.file.masters[0]
-    daemon.pid, daemon.started = os.getpid(), process_started(os.getpid())
+    daemon.pid, daemon.started = os.getpid(), process_start_time(os.getpid())
     cluster.write()
     with pytest.raises(SpecError, match="cluster down"):
         Recovery(cluster.path)

@@ -9,7 +9,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from jobrunner.compat.key_fields import KeyPartitioner, parse_key_parts
-from jobrunner.compat.lines import FieldSplit, resized, split_lines, whole_lines
+from jobrunner.compat.lines import FieldSplit, resize_blocks, split_lines, whole_lines
 
 FEW = settings(max_examples=40)
 LINES = st.lists(st.lists(st.sampled_from([b"a", b":", b"\0", b"\xff"]), max_size=7).map(b"".join), min_size=1)
@@ -81,6 +81,6 @@ def test_fields_split_like_bytes(lines: list[bytes], separator: bytes, count: in
 @given(LINES, st.integers(1, 9), st.integers(1, 9))
 def test_blocks_do_not_depend_on_how_a_pipe_delivers_them(lines: list[bytes], step: int, size: int) -> None:
     data = b"\n".join([*lines, b"unterminated"])
-    blocks = list(resized(whole_lines((data[at : at + step] for at in range(0, len(data), step)), 100), size))
-    assert blocks == list(resized([data + b"\n"], size))
+    blocks = list(resize_blocks(whole_lines((data[at : at + step] for at in range(0, len(data), step)), 100), size))
+    assert blocks == list(resize_blocks([data + b"\n"], size))
     assert b"".join(blocks) == data + b"\n"

@@ -144,4 +144,4 @@ def test_invalid_membership_changes_are_rejected(protocol: type[Engine], tmp_pat
 
 def _silent(leader: Driver, member: MemberId) -> bool:
     (follower,) = (one for one in leader.status().followers if one.member == member)
-    return follower.responded_ms is None or follower.responded_ms > SETTINGS.election_ms
+    return follower.silent_ms is None or follower.silent_ms > SETTINGS.election_ms

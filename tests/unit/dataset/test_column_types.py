@@ -12,7 +12,7 @@ import pydantic
 import pytest
 
 import jobrunner as jr
-from jobrunner.dataset.tables.frames import batches_in, in_format
+from jobrunner.dataset.tables.frames import batches_in, to_batch_format
 
 pd = pytest.importorskip("pandas")
 
@@ -29,7 +29,7 @@ def test_nested_times_stay_times(batch_format, kind, ticks):
         "map": pa.array([[("a", [ticks])], []], pa.map_(pa.string(), pa.list_(kind))),
     }
     batch = pa.record_batch(columns)
-    assert list(batches_in(in_format(batch, batch_format), batch.schema)) == [batch]
+    assert list(batches_in(to_batch_format(batch, batch_format), batch.schema)) == [batch]
 
 
 def test_bands_of_pandas_become_text():

@@ -89,7 +89,7 @@ def test_leftovers_of_previous_agent_are_deleted_at_startup(tmp_path: Path) -> N
     """A blob whose plan this process has not read would never be evicted."""
     directory = files.open_directory(str(tmp_path / "w"), "c")
     data = b"plan of a job that is over"
-    files.keep_blob(directory, blob_hash(data), data)
+    files.store_blob(directory, blob_hash(data), data)
     files.delete_leftovers(directory)
     assert list((tmp_path / "w" / "blobs").iterdir()) == []
     os.close(directory.lock)
@@ -100,7 +100,7 @@ def test_job_is_deleted_in_place_if_rename_fails(tmp_path: Path, monkeypatch: py
         raise OSError(errno.ENOSPC, "No space left on device")
 
     directory, blob = files.open_directory(str(tmp_path), "c"), blob_hash(b"code")
-    files.keep_blob(directory, blob, b"code")
+    files.store_blob(directory, blob, b"code")
     for name in ("blocks/j-1/map", "scratch/j-1/slot-0", f"blobs/{blob}.files", f"blobs/{blob}.files-unfinished"):
         (tmp_path / name / "read-only").mkdir(parents=True)
         (tmp_path / name).chmod(0o500)
@@ -136,8 +136,8 @@ def test_blob_is_verified_against_its_hash(tmp_path: Path) -> None:
     directory = files.open_directory(str(tmp_path), "c1")
     name = blob_hash(b"plan")
     with pytest.raises(CorruptData):
-        files.keep_blob(directory, name, b"other")
-    path = files.keep_blob(directory, name, b"plan")
+        files.store_blob(directory, name, b"other")
+    path = files.store_blob(directory, name, b"plan")
     assert Path(path).read_bytes() == b"plan"
     with pytest.raises(CorruptData, match="invalid blob name"):
         files.blob_file(directory, name.__class__("../token"))
@@ -199,7 +199,7 @@ def test_counters_accumulate_and_are_limited() -> None:
         counter("bad").add(2)
         counter("bad").add()
         counter("none").add(0)
-        assert current.counted() == {"bad": 3}
+        assert current.counter_values() == {"bad": 3}
         for number in range(COUNTERS_MAX - 2):
             counter(f"c{number}").add()
         with pytest.raises(SpecError, match="counters"):
@@ -244,7 +244,7 @@ def test_callable_object_is_copied_for_each_attempt() -> None:
     given = Stateful()
     for _ in range(2):
         made = prepare_function(given, "map")
-        assert made.always_iterable and list(made.call("a")) == [("a", 1)]
+        assert made.is_plain_generator and list(made.call("a")) == [("a", 1)]
     assert given.seen == 0
     assert list(prepare_function(Stateful, "map").call("b")) == [("b", 1)]
 

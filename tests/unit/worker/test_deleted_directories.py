@@ -9,7 +9,7 @@ from jobrunner.engine.functions.context import Task
 from jobrunner.engine.runtime.ipc import OUTPUTS_BYTES_MAX, EncodedOutputs
 from jobrunner.support.ids import AttemptId, JobId, StageName
 from jobrunner.support.system.files import make_directories
-from jobrunner.worker.directory import Directory, delete_leftovers, keep_outputs
+from jobrunner.worker.directory import Directory, delete_leftovers, encode_outputs
 from jobrunner.worker.logs import AttemptLog, keep_for_replay, log_directory
 
 ATTEMPT = AttemptId(JobId("j-1"), StageName("map"), 0, 0)
@@ -25,7 +25,7 @@ def log_in(home: str) -> AttemptLog:
 
 WRITERS: dict[str, Callable[[str], object]] = {
     "start": lambda home: delete_leftovers(worker_of(home)),
-    "answer": lambda home: keep_outputs(
+    "answer": lambda home: encode_outputs(
         worker_of(home), ATTEMPT.job, "map", EncodedOutputs(data=bytes(OUTPUTS_BYTES_MAX))
     ),
     "scratch": lambda home: Task(ATTEMPT, {}, f"{home}/worker-0/scratch/j-1/slot-1/user").scratch_directory,

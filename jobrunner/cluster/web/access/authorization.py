@@ -21,7 +21,7 @@ from jobrunner.protocol.rpc.address import ip_of, split_address
 from jobrunner.protocol.rpc.tokens import AccessRole, Grant, GrantKind, Signer
 from jobrunner.support.errors import Denied
 
-COOKIE_S = 12 * 3600
+COOKIE_TTL_S = 12 * 3600
 READS = ("GET", "HEAD")
 JSON = "application/json"
 _OWN_SITES = ("same-origin", "none")  # "none": the user typed the URL or opened a bookmark.
@@ -42,7 +42,7 @@ class Authorizer:
     """The host, origin and credential checks for requests.
 
     `host_names` are the names, with or without a port, by which browsers may reach this process. `generation` returns a
-    user's token generation, or raises Unavailable if the generation is unknown.
+    user's token generation, a number that increases each time the user's tokens are revoked. It may raise Unavailable.
     """
 
     def __init__(
@@ -118,7 +118,7 @@ def is_secure(request: web.Request) -> bool:
 AUTHORIZER = web.RequestKey("authorizer", Authorizer)  # Set for a request once its caller is authenticated.
 
 
-async def check_again(request: web.Request) -> None:
+async def reauthenticate(request: web.Request) -> None:
     """Raise Denied if a request's token or cookie has expired or been revoked since it began, or Unavailable."""
     authorizer = request.get(AUTHORIZER)
     if authorizer is not None and await authorizer.caller(request.headers, request.cookies) == ANONYMOUS:

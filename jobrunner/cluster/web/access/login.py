@@ -18,13 +18,13 @@ from typing import Annotated, TypeVar
 import msgspec
 from aiohttp import web
 
-from jobrunner.cluster.web.access.authorization import ANONYMOUS, COOKIE_S, Authorizer, Caller, is_secure
+from jobrunner.cluster.web.access.authorization import ANONYMOUS, COOKIE_TTL_S, Authorizer, Caller, is_secure
 from jobrunner.protocol.rpc.tokens import AccessRole, Grant, GrantKind, check_user
 from jobrunner.support.errors import Denied, SpecError
 
 LOGIN = "/login"
 TICKETS = "/tickets"
-TICKET_S = 60
+TICKET_TTL_S = 60
 _TICKETS_MAX = 1_000
 _Body = TypeVar("_Body", bound=msgspec.Struct)
 
@@ -34,8 +34,8 @@ class LoginView(msgspec.Struct, frozen=True):
     user: str
 
 
-class LoginProof(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-    """Login credentials: either a ticket or a token."""
+class LoginCredentials(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
+    """Either a ticket or a token."""
 
     ticket: str = ""
     token: str = ""
@@ -44,7 +44,7 @@ class LoginProof(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 class TicketBody(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     role: str
     user: str
-    seconds: Annotated[int, msgspec.Meta(ge=1, le=600)] = TICKET_S  # Ticket lifetime.
+    seconds: Annotated[int, msgspec.Meta(ge=1, le=600)] = TICKET_TTL_S  # Ticket lifetime.
 
 
 class TicketView(msgspec.Struct, frozen=True):
@@ -56,14 +56,14 @@ class Login:
         self._authorizer = authorizer
         self._tickets: dict[str, tuple[float, Caller]] = {}  # Ticket -> (expiry, caller), oldest first.
 
-    def make_ticket(self, caller: Caller, life_s: int = TICKET_S) -> str:
+    def make_ticket(self, caller: Caller, ttl_s: int = TICKET_TTL_S) -> str:
         """Return a ticket that signs a browser in as `caller`."""
         now = self._authorizer.wall()
-        self._tickets = {text: value for text, value in self._tickets.items() if value[0] > now}
+        self._tickets = {text: (expiry, holder) for text, (expiry, holder) in self._tickets.items() if expiry > now}
         if len(self._tickets) >= _TICKETS_MAX:
             del self._tickets[next(iter(self._tickets))]
         ticket = secrets.token_urlsafe(16)
-        self._tickets[ticket] = now + life_s, caller
+        self._tickets[ticket] = now + ttl_s, caller
         return ticket
 
     def accept_ticket(self, ticket: str, caller: Caller) -> None:
@@ -93,8 +93,8 @@ class Login:
             return self._set_cookie(request, _caller_response(ANONYMOUS), "", 0)
         if request.method != "POST":
             raise SpecError(f"the method must be GET, POST or DELETE, not {request.method}")
-        proof = await _read_body(request, LoginProof)
-        caller, expires_s = await self._check(proof)
+        credentials = await _read_body(request, LoginCredentials)
+        caller, expires_s = await self._check(credentials)
         grant = Grant(
             kind=GrantKind.COOKIE,
             role=caller.role,
@@ -102,22 +102,22 @@ class Login:
             generation=await authorizer.generation(caller.user),
             expires_s=int(expires_s),
         )
-        life_s = int(expires_s - authorizer.wall())
-        return self._set_cookie(request, _caller_response(caller), authorizer.signer.sign(grant), life_s)
+        ttl_s = int(expires_s - authorizer.wall())
+        return self._set_cookie(request, _caller_response(caller), authorizer.signer.sign(grant), ttl_s)
 
-    async def _check(self, proof: LoginProof) -> tuple[Caller, float]:
+    async def _check(self, credentials: LoginCredentials) -> tuple[Caller, float]:
         """Return the caller and the cookie's expiry, which is no later than the token's. Raises Denied."""
         authorizer = self._authorizer
         now = self._authorizer.wall()
-        if proof.ticket:
-            expires_s, caller = self._tickets.pop(proof.ticket, (0.0, ANONYMOUS))
+        if credentials.ticket:
+            expires_s, caller = self._tickets.pop(credentials.ticket, (0.0, ANONYMOUS))
             if expires_s <= now:
                 raise Denied("this sign-in link was already used or has expired: run `jobrunner ui` again")
-            return caller, now + COOKIE_S
-        caller = await authorizer.caller_of_token(proof.token)
-        expires_s = now + COOKIE_S
+            return caller, now + COOKIE_TTL_S
+        caller = await authorizer.caller_of_token(credentials.token)
+        expires_s = now + COOKIE_TTL_S
         if caller.user:
-            expires_s = min(expires_s, authorizer.signer.read(GrantKind.TOKEN, proof.token, now).expires_s)
+            expires_s = min(expires_s, authorizer.signer.read(GrantKind.TOKEN, credentials.token, now).expires_s)
         return caller, expires_s
 
     def _set_cookie(self, request: web.Request, response: web.Response, value: str, seconds: int) -> web.Response:

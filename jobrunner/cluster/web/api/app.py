@@ -13,7 +13,7 @@ from contextlib import asynccontextmanager
 import msgspec
 from aiohttp import web
 
-from jobrunner.cluster.web.access.authorization import Caller, check_again
+from jobrunner.cluster.web.access.authorization import Caller, reauthenticate
 from jobrunner.cluster.web.api.rest import TABLE
 from jobrunner.cluster.web.api.routes import API, Route, StreamResult, TextResponse, from_body, from_query
 from jobrunner.cluster.web.api.source import ApiBackend
@@ -38,7 +38,7 @@ class EncodedResponse(msgspec.Struct, frozen=True):
 
 class _CacheEntry(msgspec.Struct, frozen=True):
     index: int
-    at: float
+    at: float  # When the entry was created, on the event loop's clock.
     response: asyncio.Task[EncodedResponse]
 
 
@@ -66,10 +66,10 @@ def _has_failed(result: asyncio.Task[EncodedResponse]) -> bool:
     return result.done() and (result.cancelled() or result.exception() is not None)
 
 
-BUSY_MAX = 8  # Maximum concurrent requests, to leave the master time for its other work.
-_BUSY_S = 2.0  # How long further requests wait before they are rejected.
+CONCURRENT_REQUESTS_MAX = 8  # Leaves the master time for its other work.
+_PERMIT_TIMEOUT_S = 2.0  # How long further requests wait before they are rejected.
 _COMPRESS_BYTES_MIN = 4096
-_GZIP_LEVEL = 1  # Fastest. Higher levels barely shrink task columns.
+_GZIP_LEVEL = 1  # Fastest. Higher levels barely shrink the large responses, which list tasks.
 INDEX = "jobrunner-index"  # The last log entry reflected in a response or seen by a client.
 
 
@@ -77,7 +77,7 @@ class App:
     def __init__(self, source: ApiBackend) -> None:
         self._source = source
         self.times: dict[tuple[str, str], DurationCounts] = {}  # By route and status, excluding streams.
-        self._permits = asyncio.Semaphore(BUSY_MAX)
+        self._permits = asyncio.Semaphore(CONCURRENT_REQUESTS_MAX)
         self._cache = ResponseCache(source.index)
 
     async def handle(self, request: web.Request, caller: Caller) -> web.StreamResponse:
@@ -110,7 +110,7 @@ class App:
             raise Denied(f"this request needs the role {route.role.name.lower()}, not {caller.role.name.lower()}")
         if request.method == "POST":
             params = from_body(route.parameters, values, await request.read())
-            await check_again(request)  # The token may have been revoked while a slow client sent the body.
+            await reauthenticate(request)  # The token may have been revoked while a slow client sent the body.
         else:
             query = {name: request.query.getall(name) for name in request.query}
             params = from_query(route.parameters, values, query)
@@ -121,7 +121,7 @@ class App:
             async with self._acquire_permit():
                 return await route.handler(self._source, params, caller)
 
-        if isinstance(route.response, str):
+        if isinstance(route.response, str):  # A media type: the handler returns text or a stream, not a struct.
             result = await handle()
             if isinstance(result, StreamResult):
                 return await result.serve(request)
@@ -162,10 +162,10 @@ class App:
     async def _acquire_permit(self) -> AsyncIterator[None]:
         """Acquire a permit under the concurrency limit. Raises Unavailable on timeout."""
         try:
-            async with asyncio.timeout(_BUSY_S):
+            async with asyncio.timeout(_PERMIT_TIMEOUT_S):
                 await self._permits.acquire()
         except TimeoutError:
-            raise Unavailable(f"{BUSY_MAX} other requests are in progress: retry later") from None
+            raise Unavailable(f"{CONCURRENT_REQUESTS_MAX} other requests are in progress: retry later") from None
         try:
             yield
         finally:

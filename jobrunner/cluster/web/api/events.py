@@ -16,7 +16,7 @@ import msgspec
 from aiohttp import web
 from aiohttp_sse import sse_response
 
-from jobrunner.cluster.web.access.authorization import check_again
+from jobrunner.cluster.web.access.authorization import reauthenticate
 from jobrunner.cluster.web.api.source import ApiBackend
 from jobrunner.protocol.client import GetHistory
 from jobrunner.protocol.status import Changes, GetChanges, JobHistory
@@ -28,7 +28,7 @@ logger = logging.getLogger(__name__)
 STREAMS_MAX = 64
 _INTERVAL_S = 0.25
 _EVENT_ID = re.compile(r"(\d{1,18})(?:-(\d{1,18}))?")  # See EventBatch.id.
-_SEND_S = 30.0  # A client that reads nothing for this long is disconnected.
+_SEND_TIMEOUT_S = 30.0  # A client that reads nothing for this long is disconnected.
 
 
 class Event(msgspec.Struct, frozen=True):
@@ -72,10 +72,10 @@ class EventStreams:
         if last := _EVENT_ID.fullmatch(request.headers.get("Last-Event-ID", "")):
             index, seen = last.groups("0")
             received = EventBatch([], int(index), int(seen))
-        batch = await self._after(source, job, received)
+        batch = await self._shared_batch_after(source, job, received)
         self.count += 1
         try:
-            async with sse_response(request, sep="\n", send_timeout=_SEND_S) as stream:
+            async with sse_response(request, sep="\n", send_timeout=_SEND_TIMEOUT_S) as stream:
                 while stream.is_connected():
                     for number, event in enumerate(batch.events, 1):
                         # Only the last event has the id, so a client that misses it gets the whole batch again.
@@ -84,15 +84,15 @@ class EventStreams:
                             id = batch.id
                         await stream.send(event.data, event=event.kind, id=id)
                     await asyncio.sleep(_INTERVAL_S - asyncio.get_running_loop().time() % _INTERVAL_S)
-                    batch = await self._after(source, job, batch)
-                    await check_again(request)
+                    batch = await self._shared_batch_after(source, job, batch)
+                    await reauthenticate(request)
         except (ConnectionError, TimeoutError, JobrunnerError) as error:
             logger.debug("event stream closed: %s", error)  # The client is gone or will reconnect.
         finally:
             self.count -= 1
         return stream
 
-    async def _after(self, source: ApiBackend, job: JobId | None, last: EventBatch) -> EventBatch:
+    async def _shared_batch_after(self, source: ApiBackend, job: JobId | None, last: EventBatch) -> EventBatch:
         """Return the batch following `last`, shared among the streams that request it on the same tick."""
         tick = int(asyncio.get_running_loop().time() / _INTERVAL_S)
         if tick != self._tick:

@@ -41,12 +41,12 @@ from jobrunner.protocol.status import (
     JobStatus,
     TaskColumns,
     WorkerState,
-    whole_cluster,
+    fetch_cluster_info,
 )
 from jobrunner.protocol.values import Message, Priority
 from jobrunner.protocol.worker import GetWinners, Winners
 from jobrunner.support.errors import JobEnded, Refused, SpecError, UnknownTask
-from jobrunner.support.ids import GIVEN_JOB_ID_PATTERN, AttemptId, JobId, StageName, TaskId, parse_job_id, parse_path
+from jobrunner.support.ids import GIVEN_JOB_ID_PATTERN, AttemptId, JobId, StageName, TaskId, parse_id_path, parse_job_id
 
 # --- Prometheus HTTP service discovery -------------------------------------------------------------------------------
 
@@ -64,7 +64,7 @@ async def get_targets(source: ApiBackend, params: NoParameters, caller: Caller) 
     Masters that are down are included so that the outage is visible. Lost workers are omitted because they may have
     been replaced.
     """
-    info = await whole_cluster(source.call, stale=True)
+    info = await fetch_cluster_info(source.call, stale=True)
     common = {"cluster": info.cluster_id[:8]}
     if client_certificates(source.settings.cluster):
         common["__scheme__"] = "https"
@@ -79,7 +79,7 @@ async def get_targets(source: ApiBackend, params: NoParameters, caller: Caller) 
 
 # --- shared definitions ----------------------------------------------------------------------------------------------
 
-_STEP = 25  # Rows built per step before yielding to the master's other work.
+_ROWS_PER_STEP = 25  # Rows built per step before yielding to the master's other work.
 ResponseT = TypeVar("ResponseT", bound=Message)
 Limit = Annotated[int, msgspec.Meta(ge=1, le=1000, description="Maximum number of results. Use `next` to fetch more.")]
 Fresh = Annotated[
@@ -123,7 +123,7 @@ async def list_jobs(source: ApiBackend, params: JobsQuery, caller: Caller) -> Jo
     after = _job_id(params.after) if params.after else None
     jobs: list[JobStatus] = []
     while len(jobs) < params.limit:
-        limit = min(_STEP, params.limit - len(jobs))
+        limit = min(_ROWS_PER_STEP, params.limit - len(jobs))
         query = ListJobs(
             stale=not params.fresh, after=after, user=params.user, name=params.name, states=params.state, limit=limit
         )
@@ -204,7 +204,7 @@ def _task(job: JobId, text: str) -> TaskId | None:
     if not text:
         return None
     try:
-        task = parse_path(f"{job}/{text}")
+        task = parse_id_path(f"{job}/{text}")
     except ValueError:
         task = None
     if not isinstance(task, TaskId):
@@ -226,7 +226,7 @@ async def list_attempts(source: ApiBackend, params: AttemptsQuery, caller: Calle
     after = params.after
     dropped = 0
     while len(attempts) < params.limit:
-        limit = min(_STEP, params.limit - len(attempts))
+        limit = min(_ROWS_PER_STEP, params.limit - len(attempts))
         query = GetAttempts(params.id, task, params.failed, after, stale=not params.fresh, limit=limit)
         page = await call_masters(source, query, AttemptList)
         attempts += map(attempt_view, page.attempts)

@@ -70,8 +70,6 @@ class Route(msgspec.Struct, frozen=True):
 
 
 class RouteTable:
-    """A lookup of routes by path."""
-
     def __init__(self, routes: Sequence[Route]) -> None:
         self.routes = routes
         self._patterns: dict[re.Pattern[str], dict[str, Route]] = {}

@@ -15,7 +15,7 @@ from jobrunner.protocol.rpc.dialer import ClusterSession
 from jobrunner.protocol.values import LogChunk, Message
 from jobrunner.support.errors import Unavailable
 from jobrunner.support.settings.structs import Settings
-from jobrunner.support.system.files import start_of
+from jobrunner.support.system.files import clamp_offset
 
 
 class ApiBackend(Protocol):
@@ -44,23 +44,23 @@ class ApiBackend(Protocol):
         ...
 
 
-_OTHERS_MAX = 2  # Number of other workers to try for the log of an unreachable one.
+_FALLBACKS_MAX = 2  # Number of other workers to try for the log of an unreachable one.
 
 
 async def read_log(
-    source: ApiBackend, info: AttemptInfo, stream: str, offset: int, others: Iterable[str] = ()
+    source: ApiBackend, info: AttemptInfo, stream: str, offset: int, fallback_workers: Iterable[str] = ()
 ) -> LogChunk:
     """Implement ApiBackend.log.
 
-    `others` are the addresses of workers that can read `worker.logs_url`, if it is set.
+    `fallback_workers` are the addresses of workers that can read `worker.logs_url`, if it is set.
     """
-    for worker in (info.worker, *islice(others, _OTHERS_MAX)):
+    for worker in (info.worker, *islice(fallback_workers, _FALLBACKS_MAX)):
         with contextlib.suppress(Unavailable):
-            return await log_of_worker(source, replace(info, worker=worker), stream, offset)
+            return await fetch_worker_log(source, replace(info, worker=worker), stream, offset)
     return retained_log(info, stream, offset)
 
 
-async def log_of_worker(source: ApiBackend, info: AttemptInfo, stream: str, offset: int) -> LogChunk:
+async def fetch_worker_log(source: ApiBackend, info: AttemptInfo, stream: str, offset: int) -> LogChunk:
     """Fetch a log chunk from the attempt's worker. Raises Unavailable if the worker or the log is gone."""
     if not info.worker:
         raise Unavailable(f"attempt {info.attempt}: its worker is gone")
@@ -88,5 +88,5 @@ def retained_log(info: AttemptInfo, stream: str, offset: int) -> LogChunk:
     else:
         text = ""
     data = text.encode()
-    start = start_of(offset, len(data))
+    start = clamp_offset(offset, len(data))
     return LogChunk(data[start:], start, len(data), "tail")

@@ -47,7 +47,7 @@ async def master_metrics(
         gauge("event_streams", "Open event streams.", STREAMS.count),
     ]  # fmt: skip
     try:
-        controller = parts.master.leading()
+        controller = parts.master.require_leader()
     except NotLeader:
         return metrics
     return chain(metrics, await _cluster_metrics(parts, controller))

@@ -47,7 +47,7 @@ def histogram(
     bounds: Sequence[float],
     labels: Sequence[str] = (),
 ) -> Metric:
-    """Return a histogram. Each value is (bucket counts, sum); the last bucket is unbounded."""
+    """Return a histogram with the upper `bounds`. Each value is (bucket counts, sum); the last bucket is unbounded."""
     family = HistogramMetricFamily(_PREFIX + name, help, labels=labels)
     names = [*map(str, bounds), "+Inf"]
     for label_values, (counts, total) in values.items():

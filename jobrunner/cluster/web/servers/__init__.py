@@ -1,4 +1,4 @@
 """HTTP servers.
 
-`frontend` has the security headers and health probes, and each other module serves it in one type of process.
+`frontend` has the security headers and health probes, and the other modules set it up for each type of process.
 """

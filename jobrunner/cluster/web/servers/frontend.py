@@ -66,16 +66,16 @@ class HttpFrontEnd:
         handler: Callable[[web.Request, Caller], Awaitable[web.StreamResponse]],
         *,
         health: Callable[[], Sequence[HealthCheck]],
-        has_page: bool = True,
+        serves_ui: bool = True,
     ) -> None:
         """Create a front end that passes authenticated requests to `handler`."""
         self.login = Login(authorizer)
-        # Callbacks for authenticated requests, which keep their connections open (see listener.py).
+        # Called for each authenticated request, so that listener.py does not close its connection as unauthenticated.
         self.on_authenticated: list[Callable[[web.Request], None]] = []
         self._authorizer = authorizer
         self._handle = handler
         self._health = health
-        self._files: Mapping[str, StaticFile] | None = None if has_page else {}
+        self._files: Mapping[str, StaticFile] | None = None if serves_ui else {}
 
     async def handle(self, request: web.Request) -> web.StreamResponse:
         try:
@@ -148,9 +148,9 @@ def problem_of(error: JobrunnerError, status: int = 0) -> web.Response:
 
 logger = logging.getLogger(__name__)
 
-_UNAUTHENTICATED_S = 60.0  # Unauthenticated connections are closed after this. Browsers reconnect.
-_CLOSE_S = 0.1
-_RENEW_S = 60.0
+_AUTHENTICATION_TIMEOUT_S = 60.0  # Unauthenticated connections are closed after this. Browsers reconnect.
+_CLOSE_TIMEOUT_S = 0.1
+_CERTIFICATE_POLL_S = 60.0
 _RETRY_S = 10.0
 
 
@@ -171,7 +171,7 @@ class UiServer:
         app = web.Application()
         app.router.add_route("*", "/{path:.*}", self._frontend.handle)
         self._runner = web.AppRunner(
-            app, access_log=None, handle_signals=False, shutdown_timeout=_CLOSE_S, logger=http_logger
+            app, access_log=None, handle_signals=False, shutdown_timeout=_CLOSE_TIMEOUT_S, logger=http_logger
         )
         await self._runner.setup()
         make_protocol = self._runner.server
@@ -180,7 +180,7 @@ class UiServer:
         async def serve(connection: ProtocolSniffer) -> None:
             connection.hand_over(make_protocol())
 
-        listener = Listener(sock, serve, authenticate_s=_UNAUTHENTICATED_S, context=context)
+        listener = Listener(sock, serve, authenticate_s=_AUTHENTICATION_TIMEOUT_S, context=context)
         self._frontend.on_authenticated.append(lambda request: listener.authenticated(request.protocol))
         self._listener = listener
         listener.start()
@@ -236,7 +236,7 @@ class SharedUiServer:
     async def _reload_certificate(self, context: ssl.SSLContext | None) -> None:
         loaded = _certificate_mtimes(self._section)
         while context is not None:
-            await asyncio.sleep(_RENEW_S)
+            await asyncio.sleep(_CERTIFICATE_POLL_S)
             if (current := _certificate_mtimes(self._section)) != loaded:
                 try:
                     _load_certificate(context, self._section)

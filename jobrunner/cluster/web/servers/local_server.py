@@ -9,7 +9,7 @@ from jobrunner.cluster.web.api.source import read_log
 from jobrunner.cluster.web.servers.frontend import HealthCheck, HttpFrontEnd, UiServer
 from jobrunner.protocol.client import AttemptInfo
 from jobrunner.protocol.discovery import connect_masters
-from jobrunner.protocol.status import WorkerState, whole_cluster
+from jobrunner.protocol.status import WorkerState, fetch_cluster_info
 from jobrunner.protocol.values import LogChunk, Message
 from jobrunner.support.settings.structs import Settings
 
@@ -30,7 +30,7 @@ class ClientBackend:
     async def log(self, info: AttemptInfo, stream: str, offset: int) -> LogChunk:
         addresses = []
         if self.settings.worker.logs_url:
-            cluster = await whole_cluster(self.call, stale=True)
+            cluster = await fetch_cluster_info(self.call, stale=True)
             addresses = [worker.address for worker in cluster.workers if worker.state != WorkerState.LOST]
         return await read_log(self, info, stream, offset, addresses)
 

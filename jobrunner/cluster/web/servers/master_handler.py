@@ -45,7 +45,7 @@ class MasterBackend:
     def _is_follower(self) -> bool:
         """Return whether another master is known to be the leader."""
         try:
-            self._parts.master.leading()
+            self._parts.master.require_leader()
         except NotLeader as error:
             return bool(error.fields["leader"])
         return False

@@ -62,7 +62,7 @@ class WorkerWebHandler:
             host_names=[config.host, config.advertised_host, *config.settings.web.hosts.split(",")],
             generation=self._generation,
         )
-        self._frontend = HttpFrontEnd(authorizer, self._handle, health=self._health, has_page=False)
+        self._frontend = HttpFrontEnd(authorizer, self._handle, health=self._health, serves_ui=False)
         self._frontend.on_authenticated.append(parts.server.mark_authenticated)
 
     async def handle(self, request: web.Request) -> web.StreamResponse:

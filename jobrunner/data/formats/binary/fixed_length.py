@@ -61,8 +61,6 @@ class Records(msgspec.Struct, SeekingFormat, OutputFormat, frozen=True):
 
 
 class RecordsReader(RecordReader):
-    """A source of record lists or batches. `position` refers to the last list or batch that was yielded."""
-
     def __init__(self, stream: BinaryIO, byte_range: ByteRange, options: Records) -> None:
         self._stream = stream
         self._range = byte_range
@@ -83,23 +81,26 @@ class RecordsReader(RecordReader):
     def batches(self) -> Iterator[pa.RecordBatch]:
         """Yield non-empty record batches with the columns `key` and `value`, or the single column `record`."""
         for data in self._blocks():
-            cells = np.frombuffer(data, np.uint8).reshape(-1, self._length)
+            matrix = np.frombuffer(data, np.uint8).reshape(-1, self._length)
             if self._key_length:
-                columns = [_as_column(cells[:, : self._key_length]), _as_column(cells[:, self._key_length :])]
+                columns = [
+                    _to_binary_column(matrix[:, : self._key_length]),
+                    _to_binary_column(matrix[:, self._key_length :]),
+                ]
                 yield pa.RecordBatch.from_arrays(columns, names=["key", "value"])
             else:
-                yield pa.RecordBatch.from_arrays([_as_column(cells)], names=["record"])
+                yield pa.RecordBatch.from_arrays([_to_binary_column(matrix)], names=["record"])
 
     def position(self, record: int) -> RecordPosition:
         return RecordPosition(self._range.file.url, self._offset + record * self._length)
 
     def _blocks(self) -> Iterator[bytes]:
         """Yield blocks of whole records. Raises InputChanged, BadInput, OSError."""
-        planned = self._range.file
+        input_file = self._range.file
         length = self._length
-        if excess := planned.bytes % length:
-            reason = f"{planned.bytes} bytes is not a multiple of the record length {length}"
-            raise BadInput(f"{planned.url}: {reason}", url=planned.url, offset=planned.bytes - excess)
+        if excess := input_file.bytes % length:
+            reason = f"{input_file.bytes} bytes is not a multiple of the record length {length}"
+            raise BadInput(f"{input_file.url}: {reason}", url=input_file.url, offset=input_file.bytes - excess)
         start = -(-self._range.start // length) * length  # Rounded up to a record boundary.
         end = -(-self._range.end // length) * length
         size = max(1, BLOCK_BYTES // length) * length
@@ -109,18 +110,17 @@ class RecordsReader(RecordReader):
             block_bytes = min(size, end - offset)
             data = self._stream.read(block_bytes)
             if len(data) < block_bytes:
-                raise changed(planned.url, f"ends at {offset + len(data)} of {planned.bytes} bytes")
+                raise changed(input_file.url, f"ends at {offset + len(data)} of {input_file.bytes} bytes")
             yield data
 
 
-def _as_column(cells: npt.NDArray[np.uint8]) -> pa.Array:
-    """Convert a two-dimensional byte array to a binary column."""
-    rows, width = cells.shape
+def _to_binary_column(matrix: npt.NDArray[np.uint8]) -> pa.Array:
+    rows, width = matrix.shape
     if width == 0:
         return pa.array([b""] * rows, pa.binary())
-    if not cells.flags.c_contiguous:
-        cells = np.ascontiguousarray(cells)
-    return pa.Array.from_buffers(pa.binary(width), rows, [None, pa.py_buffer(cells)])
+    if not matrix.flags.c_contiguous:
+        matrix = np.ascontiguousarray(matrix)
+    return pa.Array.from_buffers(pa.binary(width), rows, [None, pa.py_buffer(matrix)])
 
 
 class RecordsWriter(ChunkedWriter):
@@ -141,13 +141,13 @@ class RecordsWriter(ChunkedWriter):
         self._file.write(b"".join(records))
 
     def write_columns(self, keys: pa.Array, values: pa.Array) -> bool:
-        key_cells = _as_byte_matrix(keys)
-        value_cells = _as_byte_matrix(values)
-        if key_cells is None or value_cells is None:
+        key_matrix = _as_byte_matrix(keys)
+        value_matrix = _as_byte_matrix(values)
+        if key_matrix is None or value_matrix is None:
             return False
-        if key_cells.shape[1] + value_cells.shape[1] != self._length:
+        if key_matrix.shape[1] + value_matrix.shape[1] != self._length:
             return False
-        self._file.write(np.hstack((key_cells, value_cells)).data.cast("B"))
+        self._file.write(np.hstack((key_matrix, value_matrix)).data.cast("B"))
         return True
 
 

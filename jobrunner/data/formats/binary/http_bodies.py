@@ -48,10 +48,10 @@ def decode_body(body: bytes, headers: Mapping[str, str], *, bytes_max: int) -> t
     return body, truncation
 
 
-# Some crawlers store the decoded body with the original headers. `_chunks` and `_gzip` pass such a body through.
+# Some crawlers store the decoded body with the original headers. The next two functions pass such a body through.
 
 
-def _chunks(body: bytes, size_max: int) -> Iterator[bytes]:
+def _decode_chunked(body: bytes, size_max: int) -> Iterator[bytes]:
     offset = 0
     while header := _CHUNK_HEADER.match(body, offset):
         if not (size := int(header[1], 16)):
@@ -70,7 +70,7 @@ def _chunks(body: bytes, size_max: int) -> Iterator[bytes]:
     yield body
 
 
-def _gzip(body: bytes, size_max: int) -> Iterator[bytes]:
+def _decode_gzip(body: bytes, size_max: int) -> Iterator[bytes]:
     if GZIP_MAGIC.startswith(body):
         raise EOFError
     if not body.startswith(GZIP_MAGIC[:2]):
@@ -83,8 +83,9 @@ def _gzip(body: bytes, size_max: int) -> Iterator[bytes]:
         body = stream.unused_data
 
 
-def _deflate(body: bytes, size_max: int) -> Iterator[bytes]:
+def _decode_deflate(body: bytes, size_max: int) -> Iterator[bytes]:
     """Decode zlib data, as the standard specifies, or raw deflate data, as some servers send."""
+    # RFC 1950: a zlib header has the method in its low four bits, and its two bytes are a multiple of 31.
     has_header = len(body) > 1 and body[0] & 0x0F == zlib.DEFLATED and int.from_bytes(body[:2]) % 31 == 0
     stream = zlib.decompressobj(zlib.MAX_WBITS if has_header else -zlib.MAX_WBITS)
     yield stream.decompress(body, size_max)
@@ -103,10 +104,10 @@ def _decompress_with_arrow(codec: str, body: bytes, size_max: int) -> Iterator[b
 
 
 _DECODERS: dict[str, Callable[[bytes, int], Iterator[bytes]]] = {
-    "chunked": _chunks,
-    "gzip": _gzip,
-    "x-gzip": _gzip,
-    "deflate": _deflate,
+    "chunked": _decode_chunked,
+    "gzip": _decode_gzip,
+    "x-gzip": _decode_gzip,
+    "deflate": _decode_deflate,
     "br": partial(_decompress_with_arrow, "brotli"),
     "zstd": partial(_decompress_with_arrow, "zstd"),
 }

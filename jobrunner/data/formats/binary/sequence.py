@@ -33,7 +33,7 @@ MAGIC = b"SEQ\x06"
 _INT = struct.Struct(">i")
 _SYNC_ESCAPE = b"\xff\xff\xff\xff"
 _MARKER_BYTES = 16
-_RECORDS_PER_LIST = 4_096  # Records per list. A compressed block always yields one list, regardless of size.
+_RECORDS_PER_LIST = 4_096  # A compressed block always yields one list, regardless of size.
 _BLOCK_BYTES = 1 << 20  # The uncompressed size of a written block, as in Hadoop.
 CODECS = {
     "DefaultCodec": "deflate",
@@ -78,7 +78,7 @@ class SequenceFile(msgspec.Struct, SeekingFormat, OutputFormat, frozen=True, kw_
     def _open_blocks(self, stream: BinaryIO, schema: pa.Schema) -> RowWriter:
         """Choose the Writable classes from the shared schema, because Hadoop requires them to match in all parts."""
         chosen_classes = (self.key_class, self.value_class)
-        return _SequenceBlockWriter(stream, list(map(_class_of, schema, chosen_classes)))
+        return _SequenceBlockWriter(stream, list(map(_choose_writable, schema, chosen_classes)))
 
     def _reading_hint(self, parts: str, *, has_rows: bool) -> str:
         return f"spark.sparkContext.sequenceFile('{parts}')"
@@ -105,24 +105,22 @@ class SequenceHeader(msgspec.Struct, frozen=True):
 
     key: str
     value: str
-    blocks: bool  # Block compression rather than per-record compression.
+    has_blocks: bool  # Block compression rather than per-record compression.
     codec: str  # "" if uncompressed.
-    mark: bytes
+    marker: bytes
     end: int  # Offset of the first record.
 
 
 class SequenceReader(RecordReader):
-    """A reader of lists of pairs or record batches. `position` refers to the current segment."""
-
     def __init__(self, stream: BinaryIO, byte_range: ByteRange) -> None:
         self.url = byte_range.file.url
         self._stream = stream
         self._range = byte_range
         self._bytes_max = byte_range.context.line_bytes_max
-        self._segment = 0
+        self._segment_offset = 0
 
     def position(self, record: int) -> RecordPosition:
-        return RecordPosition(self.url, self._segment)
+        return RecordPosition(self.url, self._segment_offset)
 
     def __iter__(self) -> Iterator[list[Any]]:
         """Yield lists of pairs. Raises InputChanged, BadInput, BadCompression, OSError."""
@@ -134,8 +132,8 @@ class SequenceReader(RecordReader):
     def batches(self) -> Iterator[pa.RecordBatch]:
         """Yield non-empty record batches with the columns `key` and `value`."""
         for pairs in self:
-            keys = _column([key for key, _ in pairs])
-            values = _column([value for _, value in pairs])
+            keys = _to_column([key for key, _ in pairs])
+            values = _to_column([value for _, value in pairs])
             yield pa.record_batch([keys, values], ["key", "value"])
 
     def _read(self, file: BinaryIO) -> Iterator[list[Any]]:
@@ -145,17 +143,17 @@ class SequenceReader(RecordReader):
         if self._range.start > 0 and not self._find_segment(file, header):
             return
         unpack = self._decompressor(header)
-        segments = self._blocks if header.blocks else self._records
+        segments = self._blocks if header.has_blocks else self._records
         for keys, values in segments(file, header, unpack):
             yield list(zip(map(read_key, keys), map(read_value, values), strict=True))
 
     def _find_segment(self, file: BinaryIO, header: SequenceHeader) -> bool:
         """Seek to the first segment that starts in the byte range. Return False if there is none."""
         start = max(self._range.start, header.end)
-        segment = find_marker(file, _SYNC_ESCAPE + header.mark, start=start, end=self._range.end)
-        if segment is None:
+        segment_offset = find_marker(file, _SYNC_ESCAPE + header.marker, start=start, end=self._range.end)
+        if segment_offset is None:
             return False
-        self._segment = file.seek(segment)
+        self._segment_offset = file.seek(segment_offset)
         return True
 
     def _writable_reader(self, name: str) -> Callable[[bytes], object]:
@@ -194,16 +192,16 @@ class SequenceReader(RecordReader):
         values: list[bytes] = []
         while head := file.read(_INT.size):
             length = _INT.unpack(head)[0]
-            if length == -1:
-                segment = file.tell() - _INT.size
+            if length == -1:  # This is _SYNC_ESCAPE, so a sync marker follows.
+                segment_offset = file.tell() - _INT.size
                 _check_marker(file, header)
-                if segment >= self._range.end:
+                if segment_offset >= self._range.end:
                     break
                 if keys:
                     yield keys, values
                     keys = []
                     values = []
-                self._segment = segment
+                self._segment_offset = segment_offset
                 continue
             key_length = _INT.unpack(self._read_bytes(file, _INT.size))[0]
             keys.append(self._read_bytes(file, key_length))
@@ -218,13 +216,13 @@ class SequenceReader(RecordReader):
     def _blocks(self, file: BinaryIO, header: SequenceHeader, unpack: Callable[[bytes], bytes]) -> _Segments:
         """Like `_records`, for blocks: a record count, then key lengths, keys, value lengths and values."""
         while head := file.read(_INT.size):
-            segment = file.tell() - _INT.size
+            segment_offset = file.tell() - _INT.size
             if head != _SYNC_ESCAPE:
                 raise ValueError("missing sync marker before a block")
             _check_marker(file, header)
-            if segment >= self._range.end:
+            if segment_offset >= self._range.end:
                 return
-            self._segment = segment
+            self._segment_offset = segment_offset
             count = _read_vint(file)
             buffers = [unpack(self._read_bytes(file, _read_vint(file))) for _ in range(4)]
             key_lengths, keys, value_lengths, values = buffers
@@ -232,11 +230,11 @@ class SequenceReader(RecordReader):
                 yield _split_by_lengths(keys, key_lengths, count), _split_by_lengths(values, value_lengths, count)
 
     def _error(self, reason: str) -> BadInput:
-        text = f"{shown_url(self.url)}: SequenceFile, from byte {self._segment}: {reason}"
-        return BadInput(text, url=self.url, offset=self._segment)
+        text = f"{shown_url(self.url)}: SequenceFile, from byte {self._segment_offset}: {reason}"
+        return BadInput(text, url=self.url, offset=self._segment_offset)
 
 
-def _column(values: list[Any]) -> pa.Array:
+def _to_column(values: list[Any]) -> pa.Array:
     """Convert the values of one Writable, which all have the same type."""
     if type(values[0]) is str:
         return arrow.text_column(values)
@@ -244,7 +242,7 @@ def _column(values: list[Any]) -> pa.Array:
 
 
 def _check_marker(file: BinaryIO, header: SequenceHeader) -> None:
-    if file.read(_MARKER_BYTES) != header.mark:
+    if file.read(_MARKER_BYTES) != header.marker:
         raise ValueError("sync marker does not match the header")
 
 
@@ -274,10 +272,10 @@ def read_header(file: BinaryIO) -> SequenceHeader:
     (metadata_pairs,) = _INT.unpack(file.read(_INT.size))
     for _ in range(2 * metadata_pairs):
         file.read(_read_vint(file))
-    mark = file.read(_MARKER_BYTES)
-    if len(mark) < _MARKER_BYTES:
+    marker = file.read(_MARKER_BYTES)
+    if len(marker) < _MARKER_BYTES:
         raise EOFError("unexpected end of file in the header")
-    return SequenceHeader(key=key, value=value, blocks=bool(has_blocks), codec=codec, mark=mark, end=file.tell())
+    return SequenceHeader(key, value, has_blocks=bool(has_blocks), codec=codec, marker=marker, end=file.tell())
 
 
 def _read_class_name(file: BinaryIO) -> str:
@@ -294,14 +292,13 @@ def _read_vint(file: BinaryIO) -> int:
         first -= 256
     if first >= -112:
         return first
-    if first < -120:
+    if first < -120:  # -121 to -128 precede a negative number of 1 to 8 bytes, and -113 to -120 a positive one.
         return ~int.from_bytes(file.read(-120 - first), "big")
     return int.from_bytes(file.read(-112 - first), "big")
 
 
 def _decode_text(data: bytes) -> str:
-    """Decode a length-prefixed string."""
-    first = data[0]
+    first = data[0]  # The string is prefixed by its length.
     start = 1
     if first >= 128:  # The length follows in further bytes, as in `_read_vint`.
         start += 256 - 112 - first
@@ -332,7 +329,7 @@ WRITABLES: dict[str, Callable[[bytes], object]] = {
 # --- writing ---------------------------------------------------------------------------------------------------------
 
 
-def _class_of(column: pa.Field, chosen: str) -> str:
+def _choose_writable(column: pa.Field, chosen: str) -> str:
     """Return the name of the Writable for the keys or values. `chosen` is the user's choice. Raises BadOutput."""
     kind = str(column.type)
     compatible = [name for name, (kinds, _) in _ENCODERS.items() if kind in kinds]
@@ -363,9 +360,9 @@ class _SequenceBlockWriter(RowWriter):
             keys, values = map(_encode, batch.slice(start, rows).columns, self._classes, batch.column_names)
             buffers = []
             for encoded in (keys, values):
-                lengths = b"".join(map(_vint, map(len, encoded)))
+                lengths = b"".join(map(_encode_vint, map(len, encoded)))
                 buffers += [zlib.compress(lengths), zlib.compress(b"".join(encoded))]
-            block = _vint(len(keys)) + b"".join(_vint(len(data)) + data for data in buffers)
+            block = _encode_vint(len(keys)) + b"".join(_encode_vint(len(data)) + data for data in buffers)
             self._write_header(block)
             self._file.write(_SYNC_ESCAPE + self._marker + block)
 
@@ -394,9 +391,8 @@ def _encode(column: pa.ChunkedArray, name: str, role: str) -> list[bytes]:
         raise BadOutput(f"SequenceFile: a {role} does not fit the class {name}: {error}") from error
 
 
-def _vint(number: int) -> bytes:
-    """Encode a Hadoop variable-length integer."""
-    if -112 <= number <= 127:
+def _encode_vint(number: int) -> bytes:
+    if -112 <= number <= 127:  # `_read_vint` explains the ranges.
         return bytes([number & 0xFF])
     if number < 0:
         magnitude = ~number
@@ -410,7 +406,7 @@ def _vint(number: int) -> bytes:
 
 def _encode_text(text: str) -> bytes:
     data = text.encode()
-    return _vint(len(data)) + data
+    return _encode_vint(len(data)) + data
 
 
 # The Arrow types that each class can hold, and its encoder. The first class for a type is its default.
@@ -420,7 +416,7 @@ _ENCODERS: dict[str, tuple[tuple[str, ...], Callable[[Any], bytes]]] = {
     "LongWritable": (("int64",), struct.Struct(">q").pack),
     "IntWritable": (("int64",), _INT.pack),
     "ShortWritable": (("int64",), struct.Struct(">h").pack),
-    "VLongWritable": (("int64",), _vint),
+    "VLongWritable": (("int64",), _encode_vint),
     "DoubleWritable": (("double",), struct.Struct(">d").pack),
     "FloatWritable": (("double",), struct.Struct(">f").pack),
     "BooleanWritable": (("bool",), struct.Struct(">?").pack),

@@ -7,7 +7,7 @@ A payload can contain anything, including another archive, so the text of a head
 
 - In a gzip file, a member that starts with a record belongs to the byte range in which it starts. A payload may contain
   gzip members too, but they appear verbatim only inside an uncompressed deflate block, which has less than 64 KiB.
-  So a longer sequence of valid members belongs to the archive itself.
+  So consecutive valid members that span more than 64 KiB belong to the archive itself.
 - In an uncompressed file, a task follows the lengths of all records from the start of the file, and skips their blocks.
 
 warcio parses the headers. It does not read the records, because it hides truncation and corrupt data.
@@ -22,7 +22,13 @@ from typing import Any, BinaryIO, cast
 import msgspec
 
 from jobrunner.data.formats.binary.http_bodies import GZIP_MAGIC, decode_body
-from jobrunner.data.formats.detection import ENDLESS, HEAD_BYTES, decompress_head, detect_compression, require_magic
+from jobrunner.data.formats.detection import (
+    HEAD_BYTES,
+    UNBOUNDED_SIZE,
+    decompress_head,
+    detect_compression,
+    require_magic,
+)
 from jobrunner.data.formats.inputs import ByteRange, FileInputFormat, RecordReader
 from jobrunner.data.formats.lazy_imports import compression, pa
 from jobrunner.data.formats.markers import find_marker
@@ -37,9 +43,9 @@ MAGIC = b"WARC/"
 _TYPES = ("warcinfo", "response", "resource", "request", "metadata", "revisit", "conversion", "continuation")
 _LINE_ENDS = (b"\r\n", b"\n")
 _BUFFER_BYTES = 1 << 16
-_CHAIN_BYTES = 1 << 16  # Larger than any uncompressed deflate block. See the module docstring.
+_VERIFIED_BYTES_MIN = 1 << 16  # Larger than any uncompressed deflate block. See the module docstring.
 _HEADER_BYTES_MAX = 1 << 24
-_PLAIN_RANGES_MAX = 16  # With n ranges, the headers of an uncompressed file are read about n / 2 times.
+_UNCOMPRESSED_RANGES_MAX = 16  # With n ranges, the headers of an uncompressed file are read about n / 2 times.
 _LIST_RECORDS_MAX = 4_096
 _LIST_BYTES_MAX = 1 << 21
 _SHOWN_BYTES = 1 << 16  # How much of a bad record's block is reported.
@@ -151,7 +157,7 @@ class WarcReader(RecordReader):
         if codec:
             starts = self._compressed_starts(codec)
         else:
-            starts = self._plain_starts()
+            starts = self._uncompressed_starts()
         try:
             for text, is_wanted in starts:
                 headers, block = self._read_record(text, is_wanted=is_wanted)
@@ -160,19 +166,19 @@ class WarcReader(RecordReader):
                 if block is None:
                     continue
                 try:
-                    record = self._record(headers, block)
+                    record = self._build_record(headers, block)
                 except ValueError as error:
                     shown = block[:_SHOWN_BYTES].decode("utf-8", "backslashreplace")
                     reason = f"{headers.get('warc-target-uri', 'no URL')}: {error}"
                     self._context.bad_record(self._url, self._offset, text=shown, reason=reason)
                 else:
                     yield record
-        except compression.DAMAGED as error:
+        except compression.DECOMPRESSION_ERRORS as error:
             raise self._error(f"corrupt or truncated: {error}") from error
 
-    def _plain_starts(self) -> Iterator[tuple[BinaryIO, bool]]:
-        """For each record before the range's end, yield the file at its start, and whether it is in the range."""
-        step = max(1, self._range.file.bytes // _PLAIN_RANGES_MAX)
+    def _uncompressed_starts(self) -> Iterator[tuple[BinaryIO, bool]]:
+        """Seek to each record up to the range's end. Yield the file, and whether the record is in the range."""
+        step = max(1, self._range.file.bytes // _UNCOMPRESSED_RANGES_MAX)
         start = -(-self._range.start // step) * step  # Rounded up to a multiple of the step.
         end = -(-self._range.end // step) * step
         while start < end and _has_record(self._file) and self._file.tell() < end:
@@ -184,24 +190,24 @@ class WarcReader(RecordReader):
         file = self._file
         size = self._range.file.bytes
         is_splittable = codec == "gzip" and size != UNSIZED
-        first: int | None = 0
+        first_member: int | None = 0
         if self._range.start:
             if not is_splittable:  # The first range has all records.
                 return
-            first = _find_member(file, start=self._range.start, end=self._range.end)
-        if first is None:
+            first_member = _find_member(file, start=self._range.start, end=self._range.end)
+        if first_member is None:
             return
         stop = None  # The first member of the next range.
         if is_splittable:
             stop = _find_member(file, start=self._range.end, end=size)
-        self._offset = file.seek(first)
+        self._offset = file.seek(first_member)
         if codec == "gzip":
             raw = _DecompressedText(_gzip_blocks(file))
         else:
             decompressed = compression.DecompressedFile(file, self._url, codec)
             raw = _DecompressedText((0, data) for data in iter(lambda: decompressed.read(_BUFFER_BYTES), b""))
         text = cast(BinaryIO, io.BufferedReader(raw, _BUFFER_BYTES))
-        while _has_record(text) and raw.member < (stop or ENDLESS):
+        while _has_record(text) and raw.member < (stop or UNBOUNDED_SIZE):
             self._offset = raw.member
             yield text, True
         if stop is not None and (raw.member, raw.member_position) != (stop, text.tell()):
@@ -231,7 +237,7 @@ class WarcReader(RecordReader):
                 raise self._error(f"a record has {size} bytes, more than input.line_bytes_max = {size_max}")
             block = text.read(size)
         elif text.seekable():
-            text.seek(min(size, ENDLESS), io.SEEK_CUR)
+            text.seek(min(size, UNBOUNDED_SIZE), io.SEEK_CUR)
         else:
             while size and (data := text.read(min(size, _LIST_BYTES_MAX))):
                 size -= len(data)
@@ -240,7 +246,7 @@ class WarcReader(RecordReader):
             raise EOFError(f"a record does not end after its Content-Length of {headers['content-length']} bytes")
         return headers, block
 
-    def _record(self, headers: dict[str, str], block: bytes) -> dict[str, Any]:
+    def _build_record(self, headers: dict[str, str], block: bytes) -> dict[str, Any]:
         """Return the record that the map function receives. Raises ValueError for a bad record."""
         record_type = headers.get("warc-type", "").lower()
         url = headers.get("warc-target-uri")
@@ -319,7 +325,7 @@ def _has_record(text: Any) -> bool:
 def _gzip_blocks(file: BinaryIO) -> Iterator[tuple[int, bytes]]:
     """Yield non-empty blocks of text from the file's position on, each with the offset of its gzip member.
 
-    Raises compression.DAMAGED.
+    Raises compression.DECOMPRESSION_ERRORS.
     """
     data = b""
     while data or (data := file.read(_BUFFER_BYTES)):
@@ -348,10 +354,10 @@ def _find_member(file: BinaryIO, *, start: int, end: int) -> int | None:
             first, text = next(blocks, (None, b""))
             if first == candidate and text.startswith(MAGIC):
                 for offset, _ in blocks:
-                    if offset > candidate + _CHAIN_BYTES:
+                    if offset > candidate + _VERIFIED_BYTES_MIN:
                         break
                 return candidate
-        except compression.DAMAGED:
+        except compression.DECOMPRESSION_ERRORS:
             pass  # Starting at any member before `offset` would fail at the same place.
         start = offset + 1
     return None

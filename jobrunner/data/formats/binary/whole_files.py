@@ -10,7 +10,7 @@ from typing import IO, Any, BinaryIO, Literal, cast, overload
 import msgspec
 
 from jobrunner.data.formats.inputs import ByteRange, FileInputFormat, ReadContext, RecordReader
-from jobrunner.data.storage.filesystem import check_read, open_input, read_exactly
+from jobrunner.data.storage.filesystem import check_unchanged_if_needed, open_input, read_exactly
 from jobrunner.data.storage.read_ahead import PIECE_BYTES, RemoteFile
 from jobrunner.data.storage.urls import shown_url
 from jobrunner.support.errors import StorageFailed
@@ -56,7 +56,7 @@ class File:
                     data = stream.read()
                 else:
                     data = read_exactly(stream, planned.bytes)
-            check_read(planned)
+            check_unchanged_if_needed(planned)
             if len(data) < planned.bytes:
                 raise OSError(errno.EIO, f"received {len(data)} of {planned.bytes} bytes")
         return data
@@ -75,7 +75,7 @@ class File:
         if mode not in ("r", "rt") and (mode != "rb" or options):
             raise ValueError(f"{self!r}.open(): mode must be 'r', or 'rb' without options, not {mode!r}")
         with _storage_errors(self._planned):
-            check_read(self._planned)
+            check_unchanged_if_needed(self._planned)
             raw = _CheckedFile(open_input(self._planned), self._planned, self.path)
         stream = io.BufferedReader(raw, _BUFFER_BYTES)
         if mode == "rb":
@@ -118,7 +118,7 @@ def _storage_errors(planned: InputFile) -> Iterator[None]:
         try:
             yield
         except OSError:
-            check_read(planned)
+            check_unchanged_if_needed(planned)
             raise
     except OSError as error:
         url = shown_url(planned.url)
@@ -152,19 +152,19 @@ class _CheckedFile(io.RawIOBase):
         if count:
             self._is_checked = False
         else:
-            self._check()
+            self._check_version()
         return count
 
     def close(self) -> None:
         self._file.close()
         super().close()
-        self._check()
+        self._check_version()
 
-    def _check(self) -> None:
+    def _check_version(self) -> None:
         if not self._is_checked:
             self._is_checked = True
             with _storage_errors(self._planned):
-                check_read(self._planned)
+                check_unchanged_if_needed(self._planned)
 
 
 class Files(msgspec.Struct, FileInputFormat, frozen=True):
@@ -179,8 +179,8 @@ class Files(msgspec.Struct, FileInputFormat, frozen=True):
     def read(self, stream: BinaryIO, byte_range: ByteRange) -> RecordReader:
         return self._range_reader(byte_range)
 
-    def _request_ahead(self, stream: RemoteFile, byte_range: ByteRange) -> None:
-        if stream.size <= PIECE_BYTES:  # The function may read only the header of a larger file.
+    def _prefetch_range(self, stream: RemoteFile, byte_range: ByteRange) -> None:
+        if stream.size <= PIECE_BYTES:  # Do not prefetch a large file: the map function may need only its header.
             stream.expect_start()
 
     def _range_reader(self, byte_range: ByteRange) -> RecordReader:

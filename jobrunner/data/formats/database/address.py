@@ -127,8 +127,8 @@ def parse_table(text: object, kind: Kind) -> TableName:
         expected = "NAME or SCHEMA.NAME, with double quotes around a part that has a dot"
         raise SpecError(f"the table must be {expected}, not {shown_url(repr(text))}")
     table = TableName(schema=_unquoted(match["schema"] or ""), name=_unquoted(match["name"]))
-    longest = max(len(part.encode(errors="replace")) for part in (table.schema, table.name))
-    if kind == "postgresql" and longest > _POSTGRESQL_NAME_BYTES_MAX:
+    longest_part_bytes = max(len(part.encode(errors="replace")) for part in (table.schema, table.name))
+    if kind == "postgresql" and longest_part_bytes > _POSTGRESQL_NAME_BYTES_MAX:
         raise SpecError(f"the table name {text!r} is too long: a name has at most {_POSTGRESQL_NAME_BYTES_MAX} bytes")
     return table
 
@@ -154,11 +154,11 @@ def database_errors(address: DatabaseAddress, action: str) -> Iterator[None]:
     except Exception as error:
         if type(error).__module__.partition(".")[0] not in _DRIVERS:
             raise
-        message = f"cannot {action} in {address}: {_reason(error)}"
+        message = f"cannot {action} in {address}: {_error_reason(error)}"
         raise DatabaseError(message, is_transient=_is_transient(error)) from error
 
 
-def _reason(error: Exception) -> str:
+def _error_reason(error: Exception) -> str:
     diagnostic = getattr(error, "diag", None)
     reason = getattr(diagnostic, "message_primary", None) or str(error)
     reason = " ".join(reason.split())

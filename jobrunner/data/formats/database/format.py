@@ -101,7 +101,7 @@ class Database(msgspec.Struct, InputFormat, OutputFormat, frozen=True):
         return (f"{package}.reading", f"{package}.{self._address.kind}_source")
 
     @property
-    def _own_urls(self) -> tuple[str, ...]:
+    def _default_urls(self) -> tuple[str, ...]:
         if self.query is not None:
             return (_QUERY,)
         if self.table is not None:
@@ -143,7 +143,7 @@ class Database(msgspec.Struct, InputFormat, OutputFormat, frozen=True):
         return self._new_table_output().open_rows(stream, schema)
 
     def _new_table_output(self) -> DatabaseOutput:
-        """Return the output for a run that never looks at the database, such as `run_inline`."""
+        """Return an output that assumes a new table, for runs that never connect, such as `run_inline`."""
         table = TableName("", self.table or "table")
         return DatabaseOutput(DatabaseTarget(self._address, table, self.mode, merge=self._merge_rule()))
 

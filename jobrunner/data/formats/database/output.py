@@ -26,7 +26,7 @@ class DatabaseOutput(msgspec.Struct, OutputFormat, frozen=True):
     def preload(self) -> tuple[str, ...]:  # type: ignore[override]
         return "jobrunner.data.formats.database.writing.writer", f"jobrunner.commit.database.{self.target.address.kind}"
 
-    def _rows_required(self) -> str:
+    def _rows_only_reason(self) -> str:
         return "Database writes only rows"
 
     def stored_schema(self, schema: pa.Schema) -> pa.Schema:

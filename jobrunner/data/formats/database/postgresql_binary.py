@@ -23,7 +23,7 @@ from jobrunner.data.columns.arrow import Bytes, Integers, Mask, binary_spans, nu
 from jobrunner.data.formats.database.source import InexactValueError
 from jobrunner.data.formats.values import text_types
 
-HEADER_BYTES = 19
+HEADER_BYTES = 19  # The signature, the flags and the length of the header extension, which precede the first row.
 TRAILER = b"\xff\xff"
 
 _PADDING = bytes(128)  # Prevents out-of-bounds reads: values are gathered even for a NULL at the buffer's end.
@@ -65,7 +65,7 @@ def columns_of(rows: bytearray, row_starts: list[int], count: int) -> Iterator[C
     """Yield the cells of each of the `count` columns in a buffer of complete rows. Modifies the buffer."""
     rows += _PADDING
     data = np.frombuffer(rows, np.uint8)
-    positions = np.array(row_starts, np.int64) + 2
+    positions = np.array(row_starts, np.int64) + 2  # Skip each row's int16 number of values.
     for _ in range(count):
         cells = _cells_at(data, positions)
         yield cells
@@ -87,24 +87,25 @@ def _cells_at(data: Bytes, positions: Integers) -> Cells:
 def decode(cells: Cells, data_type: pa.DataType) -> pa.Array:
     """Convert values to the Arrow type `data_type`. Decimals must have been sent as text. Raises InexactValueError."""
     if pa.types.is_list(data_type):
-        return _lists(cells, data_type)
+        return _decode_lists(cells, data_type)
     if data_type in (pa.string(), pa.binary()):
-        return _bytes(cells).view(data_type)
+        return _decode_bytes(cells).view(data_type)
     if data_type == pa.json_():
         return pa.ExtensionArray.from_storage(data_type, decode(cells, pa.string()))
     if data_type == pa.uuid():
-        return pa.ExtensionArray.from_storage(data_type, _array(cells, cells.numbers("(2,)u8"), data_type.storage_type))
+        storage = _build_array(cells, cells.numbers("(2,)u8"), data_type.storage_type)  # 16 bytes per value.
+        return pa.ExtensionArray.from_storage(data_type, storage)
     if pa.types.is_decimal(data_type):
-        return _decimals(decode(cells, pa.string()), data_type)
+        return _parse_decimals(decode(cells, pa.string()), data_type)
     if pa.types.is_boolean(data_type):
-        return _array(cells, _bits(cells.integers("u1") != 0), data_type)
+        return _build_array(cells, _pack_bits(cells.integers("u1") != 0), data_type)
     if pa.types.is_temporal(data_type):
-        return _array(cells, _temporal_values(cells, data_type), data_type)
+        return _build_array(cells, _temporal_values(cells, data_type), data_type)
     native = numpy_type(data_type)
-    return _array(cells, cells.numbers(native.newbyteorder(">")).astype(native), data_type)
+    return _build_array(cells, cells.numbers(native.newbyteorder(">")).astype(native), data_type)
 
 
-def _bits(mask: Mask) -> Bytes:
+def _pack_bits(mask: Mask) -> Bytes:
     return np.packbits(mask, bitorder="little")
 
 
@@ -112,21 +113,20 @@ def _validity(cells: Cells) -> pa.Buffer | None:
     is_valid = cells.is_valid
     if is_valid.all():
         return None
-    return pa.py_buffer(_bits(is_valid))
+    return pa.py_buffer(_pack_bits(is_valid))
 
 
-def _array(cells: Cells, values: npt.NDArray[np.generic], data_type: pa.DataType) -> pa.Array:
+def _build_array(cells: Cells, values: npt.NDArray[np.generic], data_type: pa.DataType) -> pa.Array:
     return pa.Array.from_buffers(data_type, len(cells.starts), [_validity(cells), pa.py_buffer(values.tobytes())])
 
 
-def _bytes(cells: Cells) -> pa.Array:
-    """Copy the cells to a binary array."""
+def _decode_bytes(cells: Cells) -> pa.Array:
     ends = cells.starts + np.maximum(cells.lengths, 0)
     values = binary_spans(cells.data, cells.starts, ends)
     return pa.Array.from_buffers(pa.binary(), len(values), [_validity(cells), *values.buffers()[1:]])
 
 
-def _decimals(numbers: pa.Array, data_type: pa.DataType) -> pa.Array:
+def _parse_decimals(numbers: pa.Array, data_type: pa.DataType) -> pa.Array:
     try:
         return text_types.parse_texts(numbers, data_type)
     except text_types.TextParseError as error:
@@ -159,7 +159,7 @@ def _temporal_values(cells: Cells, data_type: pa.DataType) -> npt.NDArray[np.gen
         if (microseconds == _DAY_US).any():
             raise InexactValueError("holds 24:00:00, which Arrow lacks; read it with a query that has column::interval")
         return microseconds
-    days = cells.integers(">i4", 8)
+    days = cells.integers(">i4", 8)  # An interval is int64 microseconds, int32 days and int32 months.
     months = cells.integers(">i4", 12)
     if pa.types.is_duration(data_type):
         return _durations(months=months, days=days, microseconds=microseconds)
@@ -183,13 +183,13 @@ def _durations(*, months: Integers, days: Integers, microseconds: Integers) -> I
 # --- arrays ----------------------------------------------------------------------------------------------------------
 
 
-def _lists(cells: Cells, data_type: pa.DataType) -> pa.Array:
+def _decode_lists(cells: Cells, data_type: pa.DataType) -> pa.Array:
     levels = [data_type]
     while pa.types.is_list(levels[-1].value_type):
         levels.append(levels[-1].value_type)
-    shapes = _shapes(cells, len(levels))
-    header_bytes = 12 + 8 * len(levels)
-    items = _items(cells, header_bytes, counts=shapes.prod(axis=0))
+    shapes = _array_shapes(cells, len(levels))
+    header_bytes = 12 + 8 * len(levels)  # Three int32 fields, and two more for each dimension.
+    items = _locate_items(cells, header_bytes, counts=shapes.prod(axis=0))
     array = decode(items, levels[-1].value_type)
     for depth in reversed(range(len(levels))):
         lists_in_row = shapes[:depth].prod(axis=0)
@@ -202,7 +202,7 @@ def _lists(cells: Cells, data_type: pa.DataType) -> pa.Array:
     return array
 
 
-def _shapes(cells: Cells, depth: int) -> Integers:
+def _array_shapes(cells: Cells, depth: int) -> Integers:
     """Return the lengths of the arrays, with the shape (depth, rows). They are 0 for NULL and for an empty array."""
     dimensions = cells.integers(">i4")
     has_items = dimensions > 0
@@ -220,7 +220,7 @@ def _shapes(cells: Cells, depth: int) -> Integers:
     return shapes
 
 
-def _items(arrays: Cells, header_bytes: int, *, counts: Integers) -> Cells:
+def _locate_items(arrays: Cells, header_bytes: int, *, counts: Integers) -> Cells:
     """Locate the items of all arrays. This is vectorized unless the items of some array differ in size."""
     first_positions = arrays.starts + header_bytes
     strides = (arrays.lengths - header_bytes) // np.maximum(counts, 1)

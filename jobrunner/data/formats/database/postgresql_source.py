@@ -23,7 +23,7 @@ from jobrunner.data.formats.database.source import (
     FetchedRows,
     InexactValueError,
     SourceColumn,
-    text_constant,
+    sql_string_literal,
 )
 
 _VECTORS = ("vector", "halfvec")  # From pgvector.
@@ -52,7 +52,7 @@ _SENT_AS_TEXT = ("numeric", "jsonb", "char", "name", "citext", "enum", "timetz")
 _NUMERIC = re.compile(r"numeric\((?P<precision>\d+),(?P<scale>-?\d+)\)")
 _UUID = re.compile(r"[0-9a-f]{8}(-[0-9a-f]{4}){3}-[0-9a-f]{12}")
 _DIMENSIONS_MAX = 6  # PostgreSQL's limit.
-_FLOAT_INTEGER_MAX = 1 << 53
+_FLOAT_INTEGER_MAX = 1 << 53  # A float represents every integer up to this one exactly.
 _OFFSET_S_MAX = 15 * 3_600  # PostgreSQL refuses zones that are much further from UTC.
 
 # Synchronized and parallel scans are disabled, because their row order varies and a retried task would produce a
@@ -102,7 +102,7 @@ class _PostgresqlSource(DatabaseSource):
         """Return a name such as int4, numeric(10,2) or text[]. A domain has the name of its base type."""
         (row,) = self._connection.execute(_FIND_TYPE, [oid]).fetchall()
         name, schema, type_class, category, item, base, base_modifier = row
-        if type_class == "d":
+        if type_class == "d":  # A domain. Below, "e" is an enum, "b" a base type, and the category "A" an array.
             return self._type_name(base, base_modifier)
         if type_class == "e":
             return "enum"
@@ -112,7 +112,7 @@ class _PostgresqlSource(DatabaseSource):
         if schema != "pg_catalog" and not is_known_extension:
             return f"{schema}.{name}"
         if name == "numeric" and modifier >= 0:
-            precision, low_bits = divmod(modifier - 4, 1 << 16)
+            precision, low_bits = divmod(modifier - 4, 1 << 16)  # The modifier is (precision << 16 | scale) + 4.
             scale = (low_bits ^ 1024) - 1024  # A signed number of 11 bits.
             return f"numeric({precision},{scale})"
         return str(name)
@@ -151,51 +151,51 @@ class _PostgresqlSource(DatabaseSource):
         if starts:
             yield _fetched_rows(data, starts, len(columns))
 
-    def axis(self, column: SourceColumn) -> ColumnRange | None:
+    def column_range(self, column: SourceColumn) -> ColumnRange | None:
         kind = column.kind
         to_number = "{}"
-        to_constant = "{}"
+        to_sql = "{}"
         is_finite_sql = f"{column.sql} > '-infinity' AND {column.sql} < 'infinity'"  # NaN is above infinity.
         if pa.types.is_integer(kind) or pa.types.is_time(kind):
             is_finite_sql = "true"
         if pa.types.is_date(kind):
             to_number = "{} - date 'epoch'"
-            to_constant = "date 'epoch' + {}"
+            to_sql = "date 'epoch' + {}"
         elif pa.types.is_timestamp(kind):
             to_number = "extract(epoch FROM {})"
-            to_constant = f"{column.declared} 'epoch' + interval '{{}} seconds'"
+            to_sql = f"{column.declared} 'epoch' + interval '{{}} seconds'"
         elif pa.types.is_time(kind):
             to_number = "extract(epoch FROM {})"
-            to_constant = "time '00:00' + interval '{} seconds'"
+            to_sql = "time '00:00' + interval '{} seconds'"
         bounds = [f"({to_number.format(f'{end}({column.sql})')})::text" for end in ("min", "max")]
         query = f"SELECT {', '.join(bounds)} FROM {self.sql} WHERE {is_finite_sql}"
         ((low, high),) = self._connection.execute(query, binary=True).fetchall()
         if low is None:
             return None
-        is_whole = pa.types.is_integer(kind) or pa.types.is_date(kind)
+        is_integral = pa.types.is_integer(kind) or pa.types.is_date(kind)
         return ColumnRange(
-            column.sql, low=Decimal(low), high=Decimal(high), constant=to_constant.format, is_whole=is_whole
+            column.sql, low=Decimal(low), high=Decimal(high), to_sql=to_sql.format, is_integral=is_integral
         )
 
-    def comparison(self, column: SourceColumn, symbol: str, values: Sequence[object]) -> str | None:
-        subject = column.sql
+    def comparison(self, column: SourceColumn, operator: str, values: Sequence[object]) -> str | None:
+        operand = column.sql
         if column.kind in (pa.string(), pa.uuid()):
             # Only equality is safe: a collation may sort in any order, but identical strings are always equal.
-            if symbol not in ("=", "IN"):
+            if operator not in ("=", "IN"):
                 return None
-            subject = _select_expression(column)
-        constants = [self._constant(column.kind, value) for value in values]
-        if None in constants:
+            operand = _select_expression(column)
+        literals = [self._sql_literal(column.kind, value) for value in values]
+        if None in literals:
             return None
-        return f"{subject} {symbol} ({', '.join(map(str, constants))})"
+        return f"{operand} {operator} ({', '.join(map(str, literals))})"
 
-    def _constant(self, data_type: pa.DataType, value: object) -> str | None:
+    def _sql_literal(self, data_type: pa.DataType, value: object) -> str | None:
         """Return an SQL literal for a value, or None unless PostgreSQL can compare it exactly with this type."""
         if type(value) is str:
             is_storable = value.isascii() or self._connection.info.parameter_status("server_encoding") == "UTF8"
             is_text = data_type == pa.string() and value.isprintable() and is_storable
             if is_text or (data_type == pa.uuid() and _UUID.fullmatch(value)):
-                return text_constant(value)
+                return sql_string_literal(value)
         elif type(value) is bool:
             if pa.types.is_boolean(data_type):
                 return str(value)
@@ -208,7 +208,7 @@ class _PostgresqlSource(DatabaseSource):
             if is_small_integer or (type(value) is float and math.isfinite(value)):
                 return f"float8 '{value!r}'"
         else:
-            return _time_constant(data_type, value)
+            return _time_literal(data_type, value)
         return None
 
 
@@ -240,7 +240,7 @@ def _fetched_rows(data: bytearray, starts: list[int], count: int) -> FetchedRows
     return FetchedRows(len(starts), [partial(decode, cells) for cells in columns_of(data, starts, count)])
 
 
-def _time_constant(data_type: pa.DataType, value: object) -> str | None:
+def _time_literal(data_type: pa.DataType, value: object) -> str | None:
     if type(value) is date and pa.types.is_date(data_type):
         return f"date '{value}'"
     if type(value) is time and pa.types.is_time(data_type):

@@ -3,7 +3,7 @@
     submitter   open_source ─► columns() ─► plan_splits: a `_SplitQuery` for each range
     task        read_split ─► open_source ─► batches
 
-Each of these steps has a connection and a transaction of its own. No snapshot is shared, because it would end with the
+Each of these steps has a connection and a transaction of its own. They cannot share a snapshot: it would end with the
 connection that holds it, and a job must outlive its submitter and any worker.
 """
 

@@ -20,7 +20,7 @@ from jobrunner.support.errors import BadInput, SpecError
 SAMPLE_ROWS = 10_000
 BATCH_BYTES = 8 << 20  # A batch ends with the row that reaches this size.
 BATCH_ROWS = 1 << 16
-ALWAYS = "1 = 1"
+ALWAYS = "1 = 1"  # The SQL condition that every row satisfies.
 
 _ROUNDING = Context(prec=100, rounding=ROUND_FLOOR)
 # Range boundaries with few digits stay in order when a database converts them to floats, and never underflow.
@@ -33,11 +33,11 @@ class InexactValueError(Exception):
 
 
 class SourceColumn(NamedTuple):
-    """A column with its type in the database and in Arrow. If it cannot be read, `problem` says why."""
+    """A column of a table or query. If it cannot be read, `problem` says why."""
 
     name: str
-    declared: str
-    kind: pa.DataType
+    declared: str  # The type in the database.
+    kind: pa.DataType  # The type in Arrow.
     problem: str = ""
 
     @property
@@ -46,7 +46,7 @@ class SourceColumn(NamedTuple):
 
 
 class FetchedRows(NamedTuple):
-    """A batch of raw rows. `columns` has one function per column that converts it or raises InexactValueError."""
+    """A batch of raw rows. `columns` has a function per column that converts its values to a given Arrow type."""
 
     rows: int
     columns: Sequence[Callable[[pa.DataType], pa.Array]]
@@ -55,16 +55,16 @@ class FetchedRows(NamedTuple):
 class ColumnRange(NamedTuple):
     """The range of a column's finite values, mapped to the numbers from `low` to `high`.
 
-    subject:  The SQL expression that is compared with the split boundaries.
-    constant: Converts a number back to an SQL value of the column's type. It must be monotonic.
-    is_whole: True if `constant` takes only integers.
+    operand:     The SQL expression that is compared with the split boundaries.
+    to_sql:      Converts a number back to an SQL value of the column's type. It must be monotonic.
+    is_integral: True if `to_sql` takes only integers.
     """
 
-    subject: str
+    operand: str
     low: Decimal
     high: Decimal
-    constant: Callable[[str], str]
-    is_whole: bool
+    to_sql: Callable[[str], str]
+    is_integral: bool
 
 
 class DatabaseSource:
@@ -93,33 +93,33 @@ class DatabaseSource:
         """Yield sample rows, from which one candidate type is chosen for each of these columns."""
         return self.fetch(columns, f"LIMIT {SAMPLE_ROWS}")
 
-    def axis(self, column: SourceColumn) -> ColumnRange | None:
+    def column_range(self, column: SourceColumn) -> ColumnRange | None:
         """Return the range of a column of numbers, dates or times, or None if it has no finite value."""
         raise NotImplementedError
 
-    def comparison(self, column: SourceColumn, symbol: str, values: Sequence[object]) -> str | None:
+    def comparison(self, column: SourceColumn, operator: str, values: Sequence[object]) -> str | None:
         """Return an SQL condition that keeps at least the rows that the dataset's comparison keeps, or None.
 
-        `symbol` is a comparison operator of SQL with one value, or IN with any number. No value is None.
+        `operator` is a comparison operator of SQL with one value, or IN with any number. No value is None.
         """
         raise NotImplementedError
 
     # --- columns ---
 
-    def columns(self, wanted: Sequence[str]) -> list[SourceColumn]:
-        """Return the columns named in `wanted`, or all columns if it is empty. Raises SpecError."""
+    def columns(self, selection: Sequence[str]) -> list[SourceColumn]:
+        """Return the columns named in `selection`, or all columns if it is empty. Raises SpecError."""
         declared = self.declared_types()
         names = [name for name, _ in declared]
-        for name in wanted or names:
+        for name in selection or names:
             if name not in names:
                 raise SpecError(f"input: {self.name} has no column {name!r}{nearest(name, names)}")
             if names.count(name) > 1:
                 raise SpecError(f"input: {self.name} has several columns named {name!r}; rename them with AS")
         types = dict(declared)
-        columns = [self._with_preferred_type(name, types[name]) for name in wanted or names]
-        undecided = [column for column in columns if not column.problem and len(self.candidates(column.declared)) > 1]
-        decided = self._choose_types(undecided)
-        return [decided.get(column.name, column) for column in columns]
+        columns = [self._with_preferred_type(name, types[name]) for name in selection or names]
+        ambiguous = [column for column in columns if not column.problem and len(self.candidates(column.declared)) > 1]
+        typed_columns = self._choose_types(ambiguous)
+        return [typed_columns.get(column.name, column) for column in columns]
 
     def _with_preferred_type(self, name: str, declared: str) -> SourceColumn:
         try:
@@ -142,13 +142,13 @@ class DatabaseSource:
                         remaining[column.name].remove(kind)
                         if kind == column.kind:
                             problems[column.name] = str(error)
-        decided = {}
+        typed_columns = {}
         for column in columns:
             if kinds := remaining[column.name]:
-                decided[column.name] = column._replace(kind=kinds[0])
+                typed_columns[column.name] = column._replace(kind=kinds[0])
             else:
-                decided[column.name] = column._replace(problem=problems[column.name])
-        return decided
+                typed_columns[column.name] = column._replace(problem=problems[column.name])
+        return typed_columns
 
     def changed_column(self, planned: Sequence[SourceColumn]) -> str:
         """Describe the first column that is gone or has another declared type, or return ""."""
@@ -175,15 +175,15 @@ class DatabaseSource:
         if not _is_partitionable(column.kind):
             problem = f"{name!r} has the type {column.declared or column.kind}"
             raise SpecError(f"partition_on= must be a column of numbers, dates, timestamps or times, but {problem}")
-        axis = None
+        bounds = None
         if count > 1:
-            axis = self.axis(column)
-        if axis is None or axis.low >= axis.high:
+            bounds = self.column_range(column)
+        if bounds is None or bounds.low >= bounds.high:
             return [ALWAYS]
-        boundaries = [axis.constant(f"{boundary:f}") for boundary in _boundaries(axis, count)]
-        subject = axis.subject
-        inner_ranges = [f"{subject} > {low} AND {subject} <= {high}" for low, high in pairwise(boundaries)]
-        return [f"{subject} <= {boundaries[0]}", *inner_ranges, f"{subject} > {boundaries[-1]} OR {column.sql} IS NULL"]
+        boundaries = [bounds.to_sql(f"{boundary:f}") for boundary in _boundaries(bounds, count)]
+        operand = bounds.operand
+        inner_ranges = [f"{operand} > {low} AND {operand} <= {high}" for low, high in pairwise(boundaries)]
+        return [f"{operand} <= {boundaries[0]}", *inner_ranges, f"{operand} > {boundaries[-1]} OR {column.sql} IS NULL"]
 
     def batches(self, columns: Sequence[SourceColumn], clause: str) -> Iterator[pa.RecordBatch]:
         """Yield the rows in the planned types. Raises BadInput."""
@@ -205,8 +205,7 @@ def schema_of(columns: Sequence[SourceColumn]) -> pa.Schema:
     return pa.schema([(column.name, column.kind) for column in columns])
 
 
-def text_constant(text: str) -> str:
-    """Return a standard SQL string literal."""
+def sql_string_literal(text: str) -> str:
     escaped = text.replace("'", "''")
     return f"'{escaped}'"
 
@@ -216,12 +215,12 @@ def _is_partitionable(data_type: pa.DataType) -> bool:
     return any(test(data_type) for test in (*numbers, pa.types.is_date, pa.types.is_timestamp, pa.types.is_time))
 
 
-def _boundaries(axis: ColumnRange, count: int) -> list[Decimal]:
-    """Return from 1 to `count - 1` increasing numbers below `axis.high`, evenly spaced."""
+def _boundaries(bounds: ColumnRange, count: int) -> list[Decimal]:
+    """Return from 1 to `count - 1` increasing numbers below `bounds.high`, evenly spaced."""
     with localcontext(_ROUNDING) as context:
-        step = (axis.high - axis.low) / count
-        exact = [axis.low + step * number for number in range(1, count)]
-        if axis.is_whole or step >= 1:
+        step = (bounds.high - bounds.low) / count
+        exact = [bounds.low + step * number for number in range(1, count)]
+        if bounds.is_integral or step >= 1:
             return sorted({boundary.to_integral_value() for boundary in exact})
         rounded = [(boundary / _FRACTION_UNIT).to_integral_value() * _FRACTION_UNIT for boundary in exact]
         context.prec = _FRACTION_DIGITS

@@ -29,7 +29,7 @@ from jobrunner.data.formats.database.source import (
     FetchedRows,
     InexactValueError,
     SourceColumn,
-    text_constant,
+    sql_string_literal,
 )
 from jobrunner.data.formats.database.sqlite import connect
 from jobrunner.data.formats.values import text_types
@@ -61,7 +61,7 @@ _RENAMED_COLUMN = re.compile(r"(?P<name>.*):\d+", re.DOTALL)  # A view adds such
 _INT64_RANGE = range(-(1 << 63), 1 << 63)
 _VALUE_BYTES = 32  # The memory overhead of a Python value, excluding its content.
 _AS_NUMBER_SQL = "CAST({} AS NUMERIC)"  # SQLite would compare a bare number with a TEXT column as text.
-_ERRORS = (ColumnTypeError, text_types.TextParseError, pa.ArrowInvalid)
+_CONVERSION_ERRORS = (ColumnTypeError, text_types.TextParseError, pa.ArrowInvalid)
 
 
 @contextmanager
@@ -112,7 +112,7 @@ class _SqliteSource(DatabaseSource):
             yield _fetched_rows(rows, len(columns))
 
     def sample(self, columns: Sequence[SourceColumn]) -> Iterator[FetchedRows]:
-        """Yield the usual sample, plus non-null values for each untyped column that has only nulls in it."""
+        """Yield the first rows. If an untyped column is null in all of them, also yield rows in which it is not."""
         # In a view, newer versions of SQLite report an untyped column as BLOB.
         all_null_columns = {number for number, column in enumerate(columns) if column.declared in ("", "BLOB")}
         for fetched in super().sample(columns):
@@ -121,42 +121,41 @@ class _SqliteSource(DatabaseSource):
         for number in sorted(all_null_columns):
             yield from self.fetch(columns, f"WHERE {columns[number].sql} IS NOT NULL LIMIT {SAMPLE_ROWS}")
 
-    def axis(self, column: SourceColumn) -> ColumnRange | None:
+    def column_range(self, column: SourceColumn) -> ColumnRange | None:
         kind = column.kind
-        subject = column.sql
+        operand = column.sql
         is_time = pa.types.is_temporal(kind)
         if not is_time and _affinity(column.declared) == [pa.string()]:  # Text does not sort numerically.
-            subject = f"CAST({subject} AS REAL)"
+            operand = f"CAST({operand} AS REAL)"
         to_number = "{}"
-        to_constant = _AS_NUMBER_SQL
-        is_comparable_sql = f"{subject} > -9e999 AND {subject} < 9e999"  # Text and bytes are above infinity.
+        to_sql = _AS_NUMBER_SQL
+        is_comparable_sql = f"{operand} > -9e999 AND {operand} < 9e999"  # 9e999 is infinity. Text sorts above it.
         if is_time:
             to_number = "strftime('%s', substr({}, 1, 19))"
-            to_constant = "datetime({}, 'unixepoch')"
-            is_comparable_sql = f"{subject} >= ''"
+            to_sql = "datetime({}, 'unixepoch')"
+            is_comparable_sql = f"{operand} >= ''"  # Excludes numbers, which sort before all text.
         if pa.types.is_time(kind):
             to_number = "strftime('%s', substr({}, 1, 8))"
-            to_constant = "time({}, 'unixepoch')"
-        bounds = [to_number.format(f"{end}({subject})") for end in ("min", "max")]
+            to_sql = "time({}, 'unixepoch')"
+        bounds = [to_number.format(f"{end}({operand})") for end in ("min", "max")]
         query = f"SELECT {', '.join(bounds)} FROM {self.sql} WHERE {is_comparable_sql}"
         ((low, high),) = self._connection.execute(query).fetchall()
         if low is None or high is None:
             return None
-        is_whole = is_time or pa.types.is_integer(kind)
-        constant = to_constant.format
-        return ColumnRange(subject, low=Decimal(low), high=Decimal(high), constant=constant, is_whole=is_whole)
+        is_integral = is_time or pa.types.is_integer(kind)
+        return ColumnRange(operand, low=Decimal(low), high=Decimal(high), to_sql=to_sql.format, is_integral=is_integral)
 
-    def comparison(self, column: SourceColumn, symbol: str, values: Sequence[object]) -> str | None:
+    def comparison(self, column: SourceColumn, operator: str, values: Sequence[object]) -> str | None:
         # Only equality is safe: a collation may sort in any order, but identical strings are always equal.
-        if column.kind == pa.string() and symbol not in ("=", "IN"):
+        if column.kind == pa.string() and operator not in ("=", "IN"):
             return None
-        constants = [_constant(column, value) for value in values]
-        if None in constants:
+        literals = [_sql_literal(column, value) for value in values]
+        if None in literals:
             return None
-        return f"{column.sql} {symbol} ({', '.join(map(str, constants))})"
+        return f"{column.sql} {operator} ({', '.join(map(str, literals))})"
 
 
-def _constant(column: SourceColumn, value: object) -> str | None:
+def _sql_literal(column: SourceColumn, value: object) -> str | None:
     """Return an SQL literal for a value, or None unless SQLite can compare it exactly with the column.
 
     Floats are excluded because SQLite may round them when parsing, and timestamps because their stored format varies.
@@ -164,9 +163,9 @@ def _constant(column: SourceColumn, value: object) -> str | None:
     kind = column.kind
     is_text_column = _affinity(column.declared) == [pa.string()]
     if type(value) is str and kind == pa.string() and is_text_column and value.isprintable():
-        return text_constant(value)
+        return sql_string_literal(value)
     if type(value) is date and kind == pa.date32():
-        return text_constant(value.isoformat())
+        return sql_string_literal(value.isoformat())
     if type(value) is bool and kind == pa.bool_():
         return _AS_NUMBER_SQL.format(int(value))
     if type(value) is int and kind in (pa.int64(), pa.float64()) and value in _INT64_RANGE:
@@ -210,7 +209,7 @@ def _convert(values: Sequence[object], data_type: pa.DataType) -> pa.Array:
     """Convert values to a column. Raises InexactValueError, which names the first value that does not fit."""
     try:
         return _exact_column(values, data_type)
-    except _ERRORS:
+    except _CONVERSION_ERRORS:
         row = first_failure(len(values), lambda start, end: _exact_column(values[start:end], data_type))
     raise InexactValueError(
         f"holds {values[row]!r:.100}, which does not fit {data_type}; read it in a query with CAST(column AS TEXT)"
@@ -218,7 +217,7 @@ def _convert(values: Sequence[object], data_type: pa.DataType) -> pa.Array:
 
 
 def _exact_column(values: Sequence[object], data_type: pa.DataType) -> pa.Array:
-    """Convert values to a column without changing any. Raises one of _ERRORS."""
+    """Convert values to a column without changing any. Raises one of _CONVERSION_ERRORS."""
     classes = set(map(type, values)) - {type(None)}
     if not classes:
         return pa.nulls(len(values), data_type)

@@ -59,8 +59,8 @@ def read_history(log: str, start: TablePosition, end: int, url_of: Callable[[str
         while is_restore and files:  # Drop earlier commits until the restore's file changes are accounted for.
             if not commits:
                 raise BrokenHistoryError(f"was rolled back by {entry.name}")
-            _, undone = commits.pop()
-            files ^= undone
+            _, undone_files = commits.pop()
+            files ^= undone_files
     return [entry for entry, _ in commits]
 
 
@@ -70,6 +70,7 @@ def _read_entry(log: str, version: int) -> bytes:
 
 
 def _summarize(log: str, version: int, url_of: Callable[[str], str]) -> tuple[HistoryEntry, _Files, bool]:
+    """Return a commit's history entry, the files that it added or removed, and whether it is a RESTORE."""
     try:
         actions = _action_decoder.decode_lines(_read_entry(log, version))
     except FileNotFoundError:

@@ -1,4 +1,4 @@
-"""Delta tables, through deltalake. A `JobMark` is stored as an application transaction whose id is the job id.
+"""Delta tables, through deltalake. A job's outcome (`JobMark`) is an application transaction named by the job id.
 
 deltalake commits whatever it is given, without looking at the files, and enforces no constraint on them. `layout`
 therefore rejects every table whose rules go beyond types and nullability.
@@ -41,9 +41,9 @@ from jobrunner.data.formats.lakehouse.scan import (
     stored_bound,
     stored_value,
 )
-from jobrunner.data.formats.lakehouse.schemas import encode_schema, rebuild, walk, with_only_ids
+from jobrunner.data.formats.lakehouse.schemas import encode_schema, map_fields, walk, with_only_ids
 from jobrunner.data.formats.lakehouse.table import (
-    REMOVING,
+    FILE_REMOVING_MODES,
     REWRITE_FIX,
     VERSION_PREFIX,
     FilePartition,
@@ -76,10 +76,10 @@ T = TypeVar("T")
 LOG = "_delta_log"
 
 _EPOCH = date(1970, 1, 1)
-_MARKS: dict[JobOutcome, int] = {JobOutcome.ABORTED: 0, JobOutcome.COMMITTED: 1}
+_OUTCOME_VERSIONS: dict[JobOutcome, int] = {JobOutcome.ABORTED: 0, JobOutcome.COMMITTED: 1}
 _JOB_KEY = "jobrunner.job"  # This key and the next are stored in `commitInfo`, so the table's history shows them.
 _OUTCOME_KEY = "jobrunner.outcome"
-_PREPARED_PREFIX = "jobrunner.prepared."  # Followed by a job id. Records the version that `_prepare` committed.
+_PREPARED_PREFIX = "jobrunner.prepared."  # With a job id, names the version that `_prepare_schema` committed.
 _ABSOLUTE_URI = re.compile(r"[a-z][a-z0-9+.-]*:/")
 _ESCAPED_BYTES = re.compile(rb"(\\u00[0-9A-Fa-f]{2})+")  # See findings/delta_binary_partitions_escaped.sh.
 _READER_FEATURES = {
@@ -207,7 +207,7 @@ class _DeltaSnapshot(TableSnapshot):
     def scan(self) -> SnapshotScan:
         if unknown := set(self._table.protocol().reader_features or ()) - _READER_FEATURES:
             raise SpecError(f"{self._address} needs the reader feature {min(unknown)}, which jobrunner lacks")
-        actions = self._actions()
+        actions = self._live_files()
         vectors = {}
         if any(action["has_deletions"] for action in actions):
             vectors = self._request(self._deletion_vectors)
@@ -215,7 +215,7 @@ class _DeltaSnapshot(TableSnapshot):
         files = [self._scan_file(action, vectors, root) for action in actions]
         declared = json.loads(self._table.schema().to_json())["fields"]  # In Arrow's schema, a VARIANT is a struct.
         variants = [field["name"] for field in declared if _has_variant(field["type"])]
-        return make_scan([rebuild(field, self._stored_as) for field in self._schema], files, variants)
+        return make_scan([map_fields(field, self._annotate_field) for field in self._schema], files, variants)
 
     def _scan_file(self, action: dict[str, Any], vectors: dict[str, bytes], root: str) -> ScanFile:
         """Describe a live file. `vectors` has the deletion vectors by URI, and `root` is the table's URI."""
@@ -257,16 +257,16 @@ class _DeltaSnapshot(TableSnapshot):
     def _add_actions(self) -> pa.Table:
         return self._request(lambda table: pa.RecordBatchReader.from_stream(table.get_add_actions()).read_all())
 
-    def _stored_as(self, field: pa.Field) -> pa.Field:
+    def _annotate_field(self, field: pa.Field) -> pa.Field:
         metadata = field.metadata or {}
-        physical = metadata.get(b"delta.columnMapping.physicalName")
-        if self._column_mapping == "none" or physical is None:
+        physical_name = metadata.get(b"delta.columnMapping.physicalName")
+        if self._column_mapping == "none" or physical_name is None:
             return stored_as(field, [field.name])
         if self._column_mapping == "id":
             return stored_as(field, None, int(metadata[b"delta.columnMapping.id"]))
-        return stored_as(field, [physical.decode()])
+        return stored_as(field, [physical_name.decode()])
 
-    def _actions(self) -> list[dict[str, Any]]:
+    def _live_files(self) -> list[dict[str, Any]]:
         """Return the live files, with `partition` as a tuple of `stored_value`s."""
         table = self._add_actions
         actions: list[dict[str, Any]] = table.select(["path", "size_bytes", "num_records"]).to_pylist()
@@ -314,7 +314,7 @@ class _DeltaSnapshot(TableSnapshot):
 
     def compactable_files(self) -> dict[str, FilePartition]:
         files = {}
-        for action in self._actions():
+        for action in self._live_files():
             if _is_removable(action["path"]) and not action["has_deletions"]:
                 values = self._typed_partition(action["partition"])
                 directory = "".join(f"{name}/" for name in map(partition_directory, self._partition_names, values))
@@ -331,7 +331,7 @@ class _DeltaSnapshot(TableSnapshot):
         for path, field in walk(list(self._schema)):
             for key in _COLUMN_RULES.keys() & (field.metadata or {}).keys():
                 self._refuse(f"has {_COLUMN_RULES[key]} in column {path}")
-        if mode in REMOVING and self._is_enabled("delta.appendOnly"):
+        if mode in FILE_REMOVING_MODES and self._is_enabled("delta.appendOnly"):
             raise SpecError(f'{self._address} has delta.appendOnly, so mode= must be "append", not "{mode}"')
         if mode == "merge" and self._is_enabled("delta.enableChangeDataFeed"):
             raise SpecError(
@@ -339,12 +339,12 @@ class _DeltaSnapshot(TableSnapshot):
                 "rows of a rewritten file as changed: disable the feed, or merge with another engine"
             )
         if mode == "overwrite":
-            self._check_removable(self._actions())
+            self._check_removable(self._live_files())
         partition = tuple(map(PartitionField, self._partition_names))
         statistics_columns = self._settings.get("delta.dataSkippingStatsColumns", "").split(",")
         top_level_names = [name.partition(".")[0].strip("` ") for name in statistics_columns if name]
-        needed = (*self._partition_names, *top_level_names)
-        return TableLayout(encode_schema(with_only_ids(self._schema)), partition, self.table_id, kept_columns=needed)
+        schema = encode_schema(with_only_ids(self._schema))
+        return TableLayout(schema, partition, self.table_id, kept_columns=(*self._partition_names, *top_level_names))
 
     def _is_enabled(self, setting: str) -> bool:
         return self._settings.get(setting, "").lower() == "true"
@@ -382,7 +382,7 @@ class _DeltaSnapshot(TableSnapshot):
                 return int(entry["version"])
         return None
 
-    def has_undone(self, job: JobId, base: int) -> bool:
+    def was_rolled_back(self, job: JobId, base: int) -> bool:
         if self.version <= base + 1:
             return False
         version = self.version  # The version that the current rows derive from, following restores backwards.
@@ -404,7 +404,7 @@ class _DeltaSnapshot(TableSnapshot):
         schema = self._table.schema()
         if change.new_layout is not None:
             schema = self._evolved_schema(change.new_layout.schema)
-            base = self._prepare(mark.job, change.mode, schema)
+            base = self._prepare_schema(mark.job, change.mode, schema)
         base._request(
             lambda table: table.create_write_transaction(
                 actions,
@@ -425,7 +425,7 @@ class _DeltaSnapshot(TableSnapshot):
         unchanged_fields = {field.name: field for field in self._table.schema().fields if field.name in unchanged}
         return Schema([unchanged_fields.get(field.name, field) for field in Schema.from_arrow(schema).fields])
 
-    def _prepare(self, job: JobId, mode: Mode, schema: Schema) -> "_DeltaSnapshot":
+    def _prepare_schema(self, job: JobId, mode: Mode, schema: Schema) -> "_DeltaSnapshot":
         """Commit the part of a new schema that deltalake cannot commit with files, and return the resulting version.
 
         deltalake changes the schema only in an overwrite, and even then does not enable the table features that new
@@ -463,13 +463,13 @@ class _DeltaSnapshot(TableSnapshot):
         removed = []
         if change.mode == "overwrite_partitions":
             partitions = {tuple(stored_value(pa.scalar(value)) for value in file.partition) for file in change.added}
-            removed = [action for action in self._actions() if action["partition"] in partitions]
+            removed = [action for action in self._live_files() if action["partition"] in partitions]
         elif urls := set(change.removed):
-            removed = [action for action in self._actions() if self._url_of(action["path"]) in urls]
+            removed = [action for action in self._live_files() if self._url_of(action["path"]) in urls]
         self._check_removable(removed)
-        if affected := [action["path"] for action in removed if action["has_deletions"]]:
+        if paths := [action["path"] for action in removed if action["has_deletions"]]:
             raise SpecError(
-                f"{self._address} has a deletion vector for {affected[0]}, so deltalake cannot remove that file alone: "
+                f"{self._address} has a deletion vector for {paths[0]}, so deltalake cannot remove that file alone: "
                 f"{REWRITE_FIX}"
             )
         now_ms = time.time_ns() // 1_000_000
@@ -515,7 +515,7 @@ def _has_variant(declared: str | dict[str, Any]) -> bool:
 def _commit_properties(mark: JobMark, change: TableChange) -> CommitProperties:
     """Return the properties of a commit without retries. Its transactions have no timestamp, so they never expire."""
     info = {_JOB_KEY: mark.job, _OUTCOME_KEY: mark.outcome.value}
-    transactions = [Transaction(mark.job, _MARKS[mark.outcome])]
+    transactions = [Transaction(mark.job, _OUTCOME_VERSIONS[mark.outcome])]
     transactions += [Transaction(VERSION_PREFIX + name, version) for name, version in change.versions.items()]
     return CommitProperties(info, max_commit_retries=0, app_transactions=transactions)
 
@@ -567,7 +567,7 @@ def _load(address: TableAddress, version: int | None) -> _DeltaSnapshot:
 
 
 def _send(url: str, call: Callable[[dict[str, str]], T]) -> T:
-    """Call deltalake with storage options, under the retry policy. Its own retries last only a few seconds."""
+    """Call deltalake with storage options, and retry failures. deltalake itself retries only briefly."""
     if is_local(url):
         return call({})
     failures: list[str] = []

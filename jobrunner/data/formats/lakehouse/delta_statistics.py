@@ -36,19 +36,19 @@ def encode_statistics(footer: pq.FileMetaData) -> str:
     groups = list(map(footer.row_group, range(footer.num_row_groups)))
     stats: dict[str, Any] = {"numRecords": footer.num_rows}
     leaves = enumerate(_leaves(list(footer.schema.to_arrow_schema()), ()))
-    for number, (path, kind) in islice(((number, leaf) for number, leaf in leaves if leaf), _COLUMNS_MAX):
+    for number, (path, data_type) in islice(((number, leaf) for number, leaf in leaves if leaf), _COLUMNS_MAX):
         chunks = [group.column(number).statistics for group in groups]
         if not all(chunk is not None and chunk.has_null_count for chunk in chunks):
             continue
         _set_nested(stats, ("nullCount", *path), sum(chunk.null_count for chunk in chunks))
-        if pa.types.is_floating(kind) and path[0] in nan_columns:  # Engines disagree on the order of NaN.
+        if pa.types.is_floating(data_type) and path[0] in nan_columns:  # Engines disagree on the order of NaN.
             continue
         chunks = [chunk for chunk in chunks if chunk.num_values]
         if chunks and all(chunk.has_min_max for chunk in chunks):  # Parquet omits the bounds of very long strings.
-            low = min(_sortable(chunk.min_raw, kind) for chunk in chunks)
-            high = max(_sortable(chunk.max_raw, kind) for chunk in chunks)
-            _set_nested(stats, ("minValues", *path), _bound(low, kind, is_upper=False))
-            _set_nested(stats, ("maxValues", *path), _bound(high, kind, is_upper=True))
+            low = min(_sortable(chunk.min_raw, data_type) for chunk in chunks)
+            high = max(_sortable(chunk.max_raw, data_type) for chunk in chunks)
+            _set_nested(stats, ("minValues", *path), _encode_bound(low, data_type, is_upper=False))
+            _set_nested(stats, ("maxValues", *path), _encode_bound(high, data_type, is_upper=True))
     return msgspec.json.encode(stats).decode()
 
 
@@ -80,8 +80,8 @@ def _sortable(value: _PhysicalValue, data_type: pa.DataType) -> Any:
     return value
 
 
-def _bound(value: Any, data_type: pa.DataType, *, is_upper: bool) -> object:
-    """Return a result of `_sortable` as a JSON value, rounded outwards, or None if it has no portable form."""
+def _encode_bound(value: Any, data_type: pa.DataType, *, is_upper: bool) -> object:
+    """Return a bound for JSON, or None if it has no portable form. A minimum is rounded down, and a maximum up."""
     if pa.types.is_integer(data_type) or (pa.types.is_floating(data_type) and math.isfinite(value)):
         return value
     if pa.types.is_decimal(data_type):

@@ -13,31 +13,31 @@ import pyarrow as pa
 
 from jobrunner.data.columns.types import children
 from jobrunner.data.formats.lakehouse.schemas import (
+    assign_ids,
     encode_schema,
     field_id,
-    mismatch,
-    numbered,
-    rebuild,
-    unstorable,
+    map_fields,
+    schema_mismatch,
+    schema_problem,
     walk,
     with_children,
     with_stored_types,
 )
 from jobrunner.data.formats.lakehouse.table import LakehouseTarget, TableLayout
-from jobrunner.data.formats.values.known_columns import extended
+from jobrunner.data.formats.values.known_columns import extend_type
 from jobrunner.support.errors import SpecError
 
 
-def fitted_schema(target: LakehouseTarget, rows: pa.Schema) -> pa.Schema:
+def conversion_schema(target: LakehouseTarget, row_schema: pa.Schema) -> pa.Schema:
     """Return the schema to which rows are converted. New fields have no ids yet, and may have the type null."""
-    stored_schema = with_stored_types(rows, target.address.kind)
+    stored_schema = with_stored_types(row_schema, target.address.kind)
     if target.schema_mode == "merge":
-        nullable = [rebuild(field, lambda inner: inner.with_nullable(True)) for field in stored_schema]
-        return _extended(_existing_schema(target), pa.schema(nullable))
+        nullable = [map_fields(field, lambda inner: inner.with_nullable(True)) for field in stored_schema]
+        return _extend_schema(_existing_schema(target), pa.schema(nullable))
     if target.layout is None:
         return stored_schema
     old_fields = {field.name: field for field in target.layout.schema}
-    return pa.schema([_replacement(target, field, old_fields.get(field.name)) for field in stored_schema])
+    return pa.schema([_overwritten_field(target, field, old_fields.get(field.name)) for field in stored_schema])
 
 
 def _existing_schema(target: LakehouseTarget) -> pa.Schema:
@@ -46,11 +46,11 @@ def _existing_schema(target: LakehouseTarget) -> pa.Schema:
     return target.layout.schema
 
 
-def _extended(base: pa.Schema, other: pa.Schema) -> pa.Schema:
-    return pa.schema(list(extended(pa.struct(list(base)), pa.struct(list(other)))))
+def _extend_schema(base: pa.Schema, other: pa.Schema) -> pa.Schema:
+    return pa.schema(list(extend_type(pa.struct(list(base)), pa.struct(list(other)))))
 
 
-def _replacement(target: LakehouseTarget, new: pa.Field, old: pa.Field | None) -> pa.Field:
+def _overwritten_field(target: LakehouseTarget, new: pa.Field, old: pa.Field | None) -> pa.Field:
     """Return a column of the new schema for schema_mode="overwrite". It keeps its field ids if its type is the same."""
     if old is None:
         return new
@@ -62,28 +62,28 @@ def _replacement(target: LakehouseTarget, new: pa.Field, old: pa.Field | None) -
     return new
 
 
-def evolved_schema(target: LakehouseTarget, rows: pa.Schema) -> pa.Schema:
-    """Return the table's schema after these rows are written. `unstorable` may still reject the schema."""
-    fields = list(fitted_schema(target, rows))
+def evolved_schema(target: LakehouseTarget, row_schema: pa.Schema) -> pa.Schema:
+    """Return the table's schema after these rows are written. It may have types that a table cannot store."""
+    fields = list(conversion_schema(target, row_schema))
     if target.schema_mode == "merge":
-        fields = typed_fields(fields)
+        fields = drop_untyped(fields)
     if target.address.kind == "iceberg":
         last_id = 0
         if target.layout is not None:
             last_id = target.layout.last_field_id
-        fields = numbered(fields, count(last_id + 1))
+        fields = assign_ids(fields, count(last_id + 1))
     return pa.schema(fields)
 
 
-def typed_fields(fields: list[pa.Field]) -> list[pa.Field]:
+def drop_untyped(fields: list[pa.Field]) -> list[pa.Field]:
     """Recursively drop the fields of unknown type, whose values are all None, [] or {}. A later job may add them."""
 
-    def change(field: pa.Field) -> pa.Field:
+    def drop_untyped_children(field: pa.Field) -> pa.Field:
         if not pa.types.is_struct(field.type):
             return field
         return field.with_type(with_children(field.type, _fields_with_known_types(children(field.type))))
 
-    return _fields_with_known_types([rebuild(field, change) for field in fields])
+    return _fields_with_known_types([map_fields(field, drop_untyped_children) for field in fields])
 
 
 def _fields_with_known_types(fields: list[pa.Field]) -> list[pa.Field]:
@@ -119,13 +119,13 @@ def next_layout(target: LakehouseTarget, written: TableLayout, current: TableLay
         schema = written.schema
         reason = missing_column(current, schema)
     elif target.schema_mode == "merge":
-        schema = _extended(schema, written.schema)
+        schema = _extend_schema(schema, written.schema)
         if target.layout is not None:  # A column that another writer has dropped must not come back.
-            reason = mismatch(list(target.layout.schema), list(current.schema))
-    reason = reason or mismatch(list(written.schema), list(schema))
+            reason = schema_mismatch(list(target.layout.schema), list(current.schema))
+    reason = reason or schema_mismatch(list(written.schema), list(schema))
     is_changed = not schema.equals(current.schema, check_metadata=True)
     if is_changed:
-        reason = reason or unstorable(schema, target.address.kind) or _field_id_conflict(target, schema, current)
+        reason = reason or schema_problem(schema, target.address.kind) or _field_id_conflict(target, schema, current)
     if reason:
         raise SpecError(f"{target.address} changed while the job ran, and {reason}: run the job again")
     if not is_changed:

@@ -32,7 +32,7 @@ from jobrunner.data.formats.outputs import RowWriter
 from jobrunner.data.formats.registry import load_format
 from jobrunner.data.formats.tabular.tables import TableFormat
 from jobrunner.data.storage.filesystem import open_input
-from jobrunner.data.storage.planning_cache import shared_result
+from jobrunner.data.storage.planning_cache import cached_for_planning
 from jobrunner.data.storage.urls import canonical_url, refuse_password, shown_url
 from jobrunner.support.errors import SpecError
 from jobrunner.support.spec.error_policy import ErrorPolicy, error_policy
@@ -79,15 +79,16 @@ class LakehouseFormat(TableFormat, InputFormat, frozen=True, kw_only=True):
             raise SpecError(f"{name} is a subclass of {self._kind.title()}; use {self._kind.title()}(...) itself")
         check_choice(name, "mode", self.mode, get_args(Mode))
         self._check_schema_mode()
-        self._row_policy()
+        self._row_policy()  # Validates `on_error`.
         normalize_column_names(self, "partition_by", "columns", "on")
         self._check_merge_options()
-        try:
+        try:  # Reuse the base class's validation of `schema` and `partition_by`.
             TableFormat(schema=self.schema, partition_by=() if self._derives_partitions else self.partition_by)
         except SpecError as error:
             raise SpecError(error.message.replace(TableFormat.__name__, name)) from None
-        if self._pinned is not None and (type(self._pinned) is not int or self._pinned < 0):
-            raise SpecError(f"{name}: {self._version_option}= must be an integer of at least 0, not {self._pinned!r}")
+        version = self._pinned_version
+        if version is not None and (type(version) is not int or version < 0):
+            raise SpecError(f"{name}: {self._version_option}= must be an integer of at least 0, not {version!r}")
 
     def _check_schema_mode(self) -> None:
         name = type(self).__name__
@@ -115,8 +116,7 @@ class LakehouseFormat(TableFormat, InputFormat, frozen=True, kw_only=True):
         return MergeRule(tuple(self.on), self.sequence_by, self.delete_if)
 
     @property
-    def _pinned(self) -> int | None:
-        """The version to read, or None for the latest."""
+    def _pinned_version(self) -> int | None:
         return cast(int | None, getattr(self, self._version_option))
 
     def _address(self, url: str) -> TableAddress:
@@ -146,16 +146,16 @@ class LakehouseFormat(TableFormat, InputFormat, frozen=True, kw_only=True):
     # --- output ---
 
     def _new_table_output(self) -> LakehouseOutput:
-        """Return the output for a run that never opens the table, such as `run_inline`."""
+        """Return an output that assumes a new table, for runs that never open one, such as `run_inline`."""
         return output_for(self, LakehouseTarget(TableAddress(self._kind, ""), self.mode, self._partition_fields()))
 
     def check_output_options(self) -> None:
-        if self._pinned is not None or self.columns:
+        if self._pinned_version is not None or self.columns:
             option = "columns" if self.columns else self._version_option
             raise SpecError(f"output_format: {type(self).__name__}({option}=...) is only for input")
 
-    def _rows_required(self) -> str:
-        return self._new_table_output()._rows_required()
+    def _rows_only_reason(self) -> str:
+        return self._new_table_output()._rows_only_reason()
 
     def partitioning(self) -> Sequence[str]:
         return self._new_table_output().partitioning()
@@ -179,12 +179,12 @@ def scan_table(
 ) -> tuple[TableSnapshot, SnapshotScan]:
     """Return the snapshot that the job reads and its files (only new files if incremental). Raises SpecError."""
     with table_errors("read", address):
-        snapshot = load_snapshot(address, format._pinned)
+        snapshot = load_snapshot(address, format._pinned_version)
         if context._table_scans:
             scan = cast("SnapshotScan", context._table_scans[snapshot.location])
         else:
             scan = snapshot.scan()
-            if format._pinned is None:
+            if format._pinned_version is None:
                 _suggest_compaction(address, snapshot, scan)
     return snapshot, scan.select(format.columns)
 
@@ -193,7 +193,7 @@ def _suggest_compaction(address: TableAddress, snapshot: TableSnapshot, scan: Sn
     tiny_files = {file.url for file in scan.files if file.bytes < _TINY_FILE_BYTES}
     if len(tiny_files) > _EXCESS_FILES_MAX:
         with suppress(SpecError, ValueError):  # jobrunner cannot compact every table that it can read.
-            snapshot.compacted_schema()
+            snapshot.compacted_schema()  # Raises if the table cannot be compacted.
             partitions = [partition for url, partition in snapshot.compactable_files().items() if url in tiny_files]
             if len(partitions) - len(set(partitions)) > _EXCESS_FILES_MAX:
                 logger.warning("%s has %d small files: run `jobrunner compact` or jr.compact", address, len(tiny_files))
@@ -358,8 +358,8 @@ def stored_address(url: str) -> TableAddress | None:
         with table_errors("read", address):
             snapshot = planned_snapshot(address)
         if snapshot is not None and snapshot.location != url:
-            place = shown_url(snapshot.location)
-            raise SpecError(f"{shown_url(url)} is a copy or an old directory of {address}, which is in {place}")
+            location = shown_url(snapshot.location)
+            raise SpecError(f"{shown_url(url)} is a copy or an old directory of {address}, which is in {location}")
     return address
 
 
@@ -392,7 +392,7 @@ def open_table(address: TableAddress) -> LakehouseTable:
 def planned_snapshot(address: TableAddress, version: int | None = None) -> TableSnapshot | None:
     """Like `LakehouseTable.load`, but all steps that plan one job get the same snapshot."""
     key = msgspec.json.encode((address, version), order="sorted")
-    return shared_result(key, lambda: open_table(address).load(version))
+    return cached_for_planning(key, lambda: open_table(address).load(version))
 
 
 def load_snapshot(address: TableAddress, version: int | None = None) -> TableSnapshot:
@@ -400,7 +400,7 @@ def load_snapshot(address: TableAddress, version: int | None = None) -> TableSna
     snapshot = planned_snapshot(address, version)
     if snapshot is None:
         message = f"{address} does not exist"
-        if place := address.catalog_file or address.catalog.get("name"):
-            message += f" in the catalog {place}"
+        if location := address.catalog_file or address.catalog.get("name"):
+            message += f" in the catalog {location}"
         raise SpecError(message)
     return snapshot

@@ -1,4 +1,4 @@
-"""Iceberg tables, through pyiceberg. A `JobMark` is stored as a table property, which outlives the job's snapshot.
+"""Iceberg tables, through pyiceberg. A job's outcome (`JobMark`) is a table property, which outlives the snapshot.
 
 Every commit adds a snapshot, even without files, because Iceberg detects no conflicts for property-only commits.
 """
@@ -46,11 +46,11 @@ from pyiceberg.utils.datetime import date_to_days
 
 from jobrunner.data.columns.types import children
 from jobrunner.data.formats.lakehouse.catalog_requests import REJECTIONS, send_once, send_with_retries
-from jobrunner.data.formats.lakehouse.file_ranges import iceberg_range, within_partition
+from jobrunner.data.formats.lakehouse.file_ranges import iceberg_range, narrow_by_partition
 from jobrunner.data.formats.lakehouse.iceberg_history import read_history
 from jobrunner.data.formats.lakehouse.iceberg_io import StorageFileIO, delete_file, url_of
 from jobrunner.data.formats.lakehouse.iceberg_manifests import IcebergSnapshotWriter, ListedFiles, is_rewritable
-from jobrunner.data.formats.lakehouse.iceberg_trust import check_no_plugin, trusted_config, with_own_io
+from jobrunner.data.formats.lakehouse.iceberg_trust import check_no_plugin, force_storage_io, trusted_config
 from jobrunner.data.formats.lakehouse.scan import (
     ScanFile,
     SnapshotScan,
@@ -59,10 +59,17 @@ from jobrunner.data.formats.lakehouse.scan import (
     stored_as,
     stored_value,
 )
-from jobrunner.data.formats.lakehouse.schemas import encode_schema, field_id, mismatch, rebuild, walk, with_only_ids
+from jobrunner.data.formats.lakehouse.schemas import (
+    encode_schema,
+    field_id,
+    map_fields,
+    schema_mismatch,
+    walk,
+    with_only_ids,
+)
 from jobrunner.data.formats.lakehouse.table import (
-    OVERWRITING,
-    REMOVING,
+    FILE_REMOVING_MODES,
+    OVERWRITE_MODES,
     REWRITE_FIX,
     VERSION_PREFIX,
     DataFile,
@@ -89,7 +96,7 @@ from jobrunner.support.ids import JobId
 from jobrunner.support.spec.plan_values import TablePosition
 
 T = TypeVar("T")
-_ListedEntries = dict[manifest.ManifestFile, list[manifest.ManifestEntry]]
+_EntriesByManifest = dict[manifest.ManifestFile, list[manifest.ManifestEntry]]
 
 DEFAULT_WAREHOUSE = "warehouse"
 
@@ -164,7 +171,7 @@ class IcebergCatalog(LakehouseTable):
 
     @property
     def _catalog(self) -> Catalog:
-        """The catalog. Not a `cached_property`, whose global lock in Python 3.11 a hung request would hold forever."""
+        """The catalog. With `cached_property`, a hung request would hold a lock for all instances (Python 3.11)."""
         if self._connected_catalog is None:
             self._connected_catalog = self._connect()
         return self._connected_catalog
@@ -180,7 +187,7 @@ class IcebergCatalog(LakehouseTable):
                 f"{properties['uri']}: use another name"
             )
         properties["py-io-impl"] = f"{StorageFileIO.__module__}.{StorageFileIO.__name__}"
-        catalog = with_own_io(load_catalog(name, **properties))
+        catalog = force_storage_io(load_catalog(name, **properties))
         weakref.finalize(self, catalog.close)  # A database allows few connections, and each retry opens one.
         return catalog
 
@@ -192,7 +199,7 @@ class IcebergCatalog(LakehouseTable):
         if not self._has_catalog():
             return None
         try:
-            table = self._read(lambda: self._catalog.load_table(self.address.name))
+            table = self._send_read(lambda: self._catalog.load_table(self.address.name))
         except (NoSuchTableError, NoSuchNamespaceError):
             return None
         except (ValidationError, ValueError) as error:
@@ -205,25 +212,25 @@ class IcebergCatalog(LakehouseTable):
             ) from error
         return _IcebergSnapshot(self, table, version)
 
-    def _read(self, request: Callable[[], T]) -> T:
+    def _send_read(self, request: Callable[[], T]) -> T:
         if self.address.catalog_file:
             return request()
         return send_with_retries(self.address.catalog["name"], request)
 
-    def _write(self, request: Callable[[], T]) -> T:
+    def _send_write(self, request: Callable[[], T]) -> T:
         """Send a request once. SQLite runs in the caller's thread, so that its transaction is over after an error."""
         if self.address.catalog_file:
             return request()
         return send_once(request)
 
     def _has_namespace(self, namespace: str) -> bool:
-        return self._read(lambda: self._catalog.namespace_exists(namespace))
+        return self._send_read(lambda: self._catalog.namespace_exists(namespace))
 
     def new_location(self) -> str:
         namespace, _, name = self.address.name.rpartition(".")
         if self._has_catalog() and self._has_namespace(namespace):
-            schema = Schema(NestedField(1, "a", LongType()))
-            staged = self._read(lambda: self._catalog.create_table_transaction(self.address.name, schema))
+            schema = Schema(NestedField(1, "a", LongType()))  # Any schema will do: the transaction is never committed.
+            staged = self._send_read(lambda: self._catalog.create_table_transaction(self.address.name, schema))
             _check_data_path(self.address, staged.table_metadata)  # The catalog may give properties to new tables.
             return canonical_url(url_of(staged.table_metadata.location))
         if self.address.catalog.get("type") != "sql" or "warehouse" not in self.address.catalog:
@@ -237,24 +244,24 @@ class IcebergCatalog(LakehouseTable):
         names = [field.name for field in layout.partition]
         if repeated := [field for field in layout.partition if names.count(field.name) > 1]:
             raise SpecError(f"partition_by= can have only one of {' and '.join(map(str, repeated))}")
-        new_table_metadata(*_definition(layout), UNSORTED_SORT_ORDER, "unused")
+        new_table_metadata(*_schema_and_spec(layout), UNSORTED_SORT_ORDER, "unused")
 
     def create(self, mark: JobMark, layout: TableLayout, location: str, change: TableChange) -> int:
         name = self.address.name
         namespace = name.rpartition(".")[0]
         if not self._has_namespace(namespace):
             with contextlib.suppress(NamespaceAlreadyExistsError):
-                self._write(lambda: self._catalog.create_namespace(namespace))
-        schema, spec = _definition(layout)
-        transaction = self._read(
+                self._send_write(lambda: self._catalog.create_namespace(namespace))
+        schema, spec = _schema_and_spec(layout)
+        transaction = self._send_read(
             lambda: self._catalog.create_table_transaction(name, schema, _location_of(location), spec)
         )
         created = with_only_ids(transaction.table_metadata.schema().as_arrow())
-        if reason := mismatch(list(layout.schema), list(created)):
+        if reason := schema_mismatch(list(layout.schema), list(created)):
             raise SpecError(f"the catalog would create {self.address} with another schema: {reason}")
         transaction.set_properties({_DELETE_OLD_METADATA: "true"} | transaction.table_metadata.properties)
         version, updates = _snapshot_updates(transaction.table_metadata, mark, change, removed={})
-        self._write(transaction._apply(updates).commit_transaction)
+        self._send_write(transaction._apply(updates).commit_transaction)
         return version
 
     def commit(self, table: IcebergTable, mark: JobMark, change: TableChange, *, removed: ListedFiles) -> int:
@@ -268,7 +275,7 @@ class IcebergCatalog(LakehouseTable):
         parent = update.AssertRefSnapshotId(snapshot_id=metadata.current_snapshot_id, ref=MAIN_BRANCH)  # type: ignore[call-arg]
         requirements += (parent, update.AssertTableUUID(uuid=metadata.table_uuid))
         version, added = _snapshot_updates(metadata, mark, change, removed=removed)
-        response = self._write(lambda: table.catalog.commit_table(table, requirements, updates + added))
+        response = self._send_write(lambda: table.catalog.commit_table(table, requirements, updates + added))
         _drop_old_metadata(metadata, response)
         return version
 
@@ -324,12 +331,12 @@ def _check_data_path(address: TableAddress, metadata: TableMetadata) -> None:
             )
 
 
-def _definition(layout: TableLayout) -> tuple[Schema, PartitionSpec]:
+def _schema_and_spec(layout: TableLayout) -> tuple[Schema, PartitionSpec]:
     schema = arrow_io.pyarrow_to_schema(layout.schema)
     fields = [
         IcebergPartitionField(
             source_id=schema.find_field(field.column).field_id,
-            field_id=1_000 + number,
+            field_id=1_000 + number,  # Iceberg numbers partition fields from 1000.
             transform=parse_transform(field.transform),
             name=field.name,
         )
@@ -339,11 +346,11 @@ def _definition(layout: TableLayout) -> tuple[Schema, PartitionSpec]:
 
 
 class _IcebergSnapshot(TableSnapshot):
-    def __init__(self, owner: IcebergCatalog, table: IcebergTable, version: int | None) -> None:
-        self._owner = owner
-        self._address = owner.address
+    def __init__(self, catalog: IcebergCatalog, table: IcebergTable, version: int | None) -> None:
+        self._catalog = catalog
+        self._address = catalog.address
         self._table = table
-        self._pinned = version
+        self._pinned_version = version
         if version is None:
             self._snapshot = table.current_snapshot()
         else:
@@ -355,7 +362,7 @@ class _IcebergSnapshot(TableSnapshot):
         self.location = canonical_url(url_of(table.location()))
         self.table_id = str(table.metadata.table_uuid)
 
-    def _live_entries(self, content: manifest.ManifestContent) -> _ListedEntries:
+    def _live_entries(self, content: manifest.ManifestContent) -> _EntriesByManifest:
         if self._snapshot is None:
             return {}
         io = self._table.io
@@ -364,7 +371,7 @@ class _IcebergSnapshot(TableSnapshot):
         return dict(zip(manifests, fetched, strict=True))
 
     @cached_property
-    def _data_manifests(self) -> _ListedEntries:
+    def _data_manifests(self) -> _EntriesByManifest:
         return self._live_entries(manifest.ManifestContent.DATA)
 
     def _live_files(self) -> list[manifest.DataFile]:
@@ -396,13 +403,13 @@ class _IcebergSnapshot(TableSnapshot):
 
     def scan(self) -> SnapshotScan:
         index, vectors = self._index_deletes()
-        schema = self._table.scan(snapshot_id=self._pinned).projection()
+        schema = self._table.scan(snapshot_id=self._pinned_version).projection()
         mapping = self._table.name_mapping()
         names = None
         if mapping is not None:
             names = dict(_mapped_names(mapping.root))
 
-        def change(field: pa.Field) -> pa.Field:
+        def annotate_field(field: pa.Field) -> pa.Field:
             number = int(field_id(field) or 0)
             default = schema.find_field(number).initial_default
             if default is not None:
@@ -417,27 +424,27 @@ class _IcebergSnapshot(TableSnapshot):
             deletes = index.for_data_file(entry.sequence_number or 0, file, _partition_key(file))
             scanned = self._scan_file(file, deletes, schema)
             files.append(replace(scanned, deletion_vector=vectors.get(file.file_path, b"")))
-        return make_scan([rebuild(field, change) for field in schema.as_arrow()], files)
+        return make_scan([map_fields(field, annotate_field) for field in schema.as_arrow()], files)
 
     def value_ranges(self, field: pa.Field, files: Sequence[ScanFile]) -> dict[str, ValueRange]:
         if not has_bounds(field.type):
             return {}
-        number = int(field_id(field) or 0)
+        column_id = int(field_id(field) or 0)
         specs = self._table.specs()
         ranges = {}
         for file in self._live_files():
             partition = {}
             for position, partitioning in enumerate(specs[file.spec_id].fields):
-                if partitioning.source_id == number:
+                if partitioning.source_id == column_id:
                     partition[str(partitioning.transform)] = _stored_value(file.partition[position])
             recorded = iceberg_range(
                 field.type,
-                lower=(file.lower_bounds or {}).get(number),
-                upper=(file.upper_bounds or {}).get(number),
-                nulls=(file.null_value_counts or {}).get(number),
+                lower=(file.lower_bounds or {}).get(column_id),
+                upper=(file.upper_bounds or {}).get(column_id),
+                nulls=(file.null_value_counts or {}).get(column_id),
                 rows=file.record_count,
             )
-            ranges[url_of(file.file_path)] = within_partition(recorded, field.type, partition)
+            ranges[url_of(file.file_path)] = narrow_by_partition(recorded, field.type, partition)
         return ranges
 
     def _scan_file(self, file: manifest.DataFile, deletes: set[manifest.DataFile], schema: Schema) -> ScanFile:
@@ -489,7 +496,7 @@ class _IcebergSnapshot(TableSnapshot):
                     source = "a nested or dropped column"
                 raise SpecError(f"{self._address} is partitioned by {source} ({field.name}); jobrunner cannot write it")
             partition.append(PartitionField(columns[field.source_id], str(field.transform)))
-        if mode in REMOVING and len(table.specs()) > 1:
+        if mode in FILE_REMOVING_MODES and len(table.specs()) > 1:
             self._check_earlier_partitionings(mode)
         return TableLayout(
             encoded_schema=encode_schema(with_only_ids(table.schema().as_arrow())),
@@ -556,7 +563,7 @@ class _IcebergSnapshot(TableSnapshot):
                 return snapshot.snapshot_id
         return None
 
-    def has_undone(self, job: JobId, base: int) -> bool:
+    def was_rolled_back(self, job: JobId, base: int) -> bool:
         ancestors = {snapshot.snapshot_id for snapshot in ancestors_of(self._snapshot, self._table.metadata)}
         version = self.version_committed_by(job)
         return base in ancestors if version is None else version not in ancestors
@@ -569,7 +576,7 @@ class _IcebergSnapshot(TableSnapshot):
     def commit(self, mark: JobMark, change: TableChange) -> int:
         check_no_plugin(self._address, self._table.properties)
         files_to_remove = []
-        if change.mode in OVERWRITING:
+        if change.mode in OVERWRITE_MODES:
             files_to_remove = self._live_files()
         if change.mode == "overwrite_partitions":
             written_partitions = {_partition_record(file) for file in change.added}
@@ -577,11 +584,11 @@ class _IcebergSnapshot(TableSnapshot):
         if urls := set(change.removed):
             files_to_remove = [file for file in self._live_files() if url_of(file.file_path) in urls]
         removed = {}
-        if unwanted := set(files_to_remove):
+        if removal_set := set(files_to_remove):
             for manifest_file, entries in self._data_manifests.items():
-                if files := unwanted.intersection(entry.data_file for entry in entries):
+                if files := removal_set.intersection(entry.data_file for entry in entries):
                     removed[manifest_file] = files
-        return self._owner.commit(self._table, mark, change, removed=removed)
+        return self._catalog.commit(self._table, mark, change, removed=removed)
 
     def delete_unapplied(self, job: JobId, transactions: Collection[UUID]) -> None:
         summaries = [snapshot.summary for snapshot in self._table.snapshots() if snapshot.summary is not None]
@@ -625,7 +632,7 @@ def _schema_updates(metadata: TableMetadata, fields: pa.Schema) -> update.Update
     def with_comment(field: pa.Field) -> pa.Field:
         return field.with_metadata(metadata_by_id.get(field_id(field), field.metadata))
 
-    converted = arrow_io.pyarrow_to_schema(pa.schema([rebuild(field, with_comment) for field in fields]))
+    converted = arrow_io.pyarrow_to_schema(pa.schema([map_fields(field, with_comment) for field in fields]))
     schema_id = 1 + max(schema.schema_id for schema in metadata.schemas)
     schema = Schema(*converted.fields, schema_id=schema_id, identifier_field_ids=old.identifier_field_ids)
     updates: list[update.TableUpdate] = [update.AddSchemaUpdate(schema=schema), update.SetCurrentSchemaUpdate()]

@@ -26,7 +26,7 @@ def read_history(table: Table, start: int) -> list[HistoryEntry]:
     # pyiceberg commits an overwrite or an upsert as two snapshots: a deletion and an append.
     for number in reversed(range(len(entries) - 1)):
         entry = entries[number]
-        if entry.removes_rows and not _ends_commit(table, snapshots[number], child=snapshots[number + 1]):
+        if entry.removes_rows and not _is_last_of_commit(table, snapshots[number], child=snapshots[number + 1]):
             entries[number] = replace(entry, added=[*entry.added, *entries[number + 1].added])
     return entries
 
@@ -77,9 +77,9 @@ def _summarize(table: Table, snapshot: Snapshot) -> HistoryEntry:
     return HistoryEntry(version=snapshot.snapshot_id, name=name, added=added, removes_rows=removes_rows)
 
 
-def _ends_commit(table: Table, snapshot: Snapshot, *, child: Snapshot) -> bool:
+def _is_last_of_commit(table: Table, snapshot: Snapshot, *, child: Snapshot) -> bool:
     """Return True if the metadata shows that a snapshot and its child belong to separate commits."""
-    # The Java library wrote it, and logs only the last snapshot of each commit.
+    # "iceberg-version" identifies the Java library, which logs only the last snapshot of each commit.
     if snapshot.summary is not None and snapshot.summary["iceberg-version"]:
         return any(logged.snapshot_id == snapshot.snapshot_id for logged in table.history())
     commit_times = (logged.timestamp_ms for logged in table.metadata.metadata_log)

@@ -26,7 +26,6 @@ def url_of(location: str) -> str:
 
 
 def delete_file(url: str) -> None:
-    """Delete a file, if it exists."""
     if is_local(url):
         with contextlib.suppress(FileNotFoundError):
             os.unlink(url)

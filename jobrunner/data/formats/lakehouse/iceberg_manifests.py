@@ -25,19 +25,19 @@ from jobrunner.data.storage.filesystem import map_urls
 
 ListedFiles = Mapping[ManifestFile, set[manifest.DataFile]]  # Files, by the manifest that lists them.
 
-_MERGED_COUNT_MIN = 100  # Java's default.
-_MERGED_BYTES = 1 << 20  # Less than Java's default, because pyiceberg encodes slowly and others may commit meanwhile.
+_MERGED_COUNT_MIN = 100  # Small manifests are merged once there are this many, as in Iceberg's Java library.
+_MERGED_BYTES = 1 << 20  # Smaller than in Java: pyiceberg encodes slowly, and a slow commit risks a conflict.
 
 
 def is_rewritable(metadata: TableMetadata, spec_id: int) -> bool:
-    """Return True if pyiceberg rewrites a spec's manifests losslessly (findings/iceberg_doubles_read_as_floats.sh)."""
+    """Return True if pyiceberg can rewrite the manifests of a partition spec without changing their values."""
     schema = metadata.schema()
     for field in metadata.specs()[spec_id].fields:
         if field.source_id not in schema.field_ids or isinstance(field.transform, UnknownTransform):
             return False
         is_float = isinstance(schema.find_type(field.source_id), DoubleType | FloatType)
         if is_float and isinstance(field.transform, IdentityTransform):
-            return False
+            return False  # pyiceberg rounds doubles to 32 bits. See findings/iceberg_doubles_read_as_floats.sh.
     return True
 
 
@@ -92,13 +92,14 @@ class IcebergSnapshotWriter:
         replaced = set(self._changed_manifests)
         rewritten = []
         for spec_id in self._metadata.specs():
-            in_spec = [
+            spec_manifests = [
                 file for file in live if file.partition_spec_id == spec_id and file.content == ManifestContent.DATA
             ]
-            small = [file for file in in_spec if file.manifest_length < bytes_max // 2]
+            small = [file for file in spec_manifests if file.manifest_length < bytes_max // 2]
             if may_merge and len(small) >= count_min and is_rewritable(self._metadata, spec_id):
                 replaced.update(small)
-            for group in packer.pack([file for file in in_spec if file in replaced], lambda file: file.manifest_length):
+            to_rewrite = [file for file in spec_manifests if file in replaced]
+            for group in packer.pack(to_rewrite, lambda file: file.manifest_length):
                 rewritten.append(self._write_manifest(spec_id, old=group))
         return rewritten + [manifest_file for manifest_file in live if manifest_file not in replaced]
 
@@ -106,7 +107,7 @@ class IcebergSnapshotWriter:
         self, spec_id: int, *, added: Iterable[manifest.DataFile] = (), old: Sequence[ManifestFile] = ()
     ) -> ManifestFile:
         path = self._locations.new_metadata_location(f"{self._transaction}-m{next(self._manifest_numbers)}.avro")
-        fetched = list(map_urls(lambda file: file.fetch_manifest_entry(self._io), old, urls=[url_of(path)]))
+        old_entries = list(map_urls(lambda file: file.fetch_manifest_entry(self._io), old, urls=[url_of(path)]))
         version = self._metadata.format_version
         spec = self._metadata.specs()[spec_id]
         output = self._io.new_output(path)
@@ -114,7 +115,7 @@ class IcebergSnapshotWriter:
         with manifest.write_manifest(version, spec, schema, output, self._snapshot_id, self._codec) as writer:
             for file in added:
                 writer.add(ManifestEntry.from_args(data_file=file))
-            for entry in (entry for entries in fetched for entry in entries):
+            for entry in (entry for entries in old_entries for entry in entries):
                 if entry.data_file in self._removed:
                     writer.delete(entry)
                 else:

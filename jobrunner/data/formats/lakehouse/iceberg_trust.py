@@ -1,6 +1,6 @@
 """Protection against untrusted pyiceberg properties, from files that other users may have written.
 
-pyiceberg imports the modules that the properties of a catalog or a table name, and a catalog server can set properties.
+The properties of a catalog or a table can name modules, which pyiceberg imports. A catalog server can set them too.
 """
 
 import contextlib
@@ -44,7 +44,7 @@ def trusted_config() -> Config:
 
 
 def trusted_catalog(address: TableAddress, record_url: str) -> dict[str, str]:
-    """Return the properties of a recorded catalog that are safe to use. Raises SpecError if it must not be opened."""
+    """Return the safe properties of the catalog that the file `record_url` names. Raises SpecError if untrusted."""
     if address.catalog in _trusted_catalogs:
         return address.catalog
     properties = {key: value for key, value in address.catalog.items() if key in _LOCATION_PROPERTIES}
@@ -81,7 +81,7 @@ def _is_catalog(path: str) -> bool:
     return not names or any(name.startswith("iceberg_") for name in names)
 
 
-def with_own_io(catalog: Catalog) -> Catalog:
+def force_storage_io(catalog: Catalog) -> Catalog:
     """Make a catalog ignore `py-io-impl` among a table's properties, which would override the catalog's own."""
 
     def load_file_io(properties: Mapping[str, str] | None = None, location: str | None = None) -> FileIO:

@@ -53,7 +53,7 @@ def scan_appended(
     latest = snapshot.scan()
 
     def files_at(version: int) -> dict[str, ScanFile]:
-        return {file.url: file for file in load_snapshot(address, version).scan().files_named_as(latest)}
+        return {file.url: file for file in load_snapshot(address, version).scan().files_for_schema_of(latest)}
 
     known_files = {file.url: file for file in latest.files}
     for entry in reversed(history):  # Newest first: a later version often lists the files of earlier commits too.

@@ -2,9 +2,9 @@
 
     submitter ──TableFiles──► tasks ──Footprint──► publisher
 
-Both messages describe keys by intervals, with one list for each key column. A file can hold a new key only if its
-interval overlaps an interval of the new keys in every column. Tasks can thus skip most files, and the publisher can
-detect whether the files of another writer conflict.
+`TableFiles` lists the table's files, and `Footprint` is the merge's read set. Both describe keys by a list of intervals
+for each key column. A file can hold a new key only if its interval overlaps an interval of the new keys in every
+column. Tasks can thus skip most files, and the publisher can detect whether the files of another writer conflict.
 """
 
 from __future__ import annotations
@@ -24,7 +24,7 @@ from jobrunner.data.formats.tabular.value_ranges import UNKNOWN, ValueRange, has
 
 INTERVALS_MAX = 1_024  # Per column.
 _BOUND_BYTES_MAX = 128
-_ABOVE_ALL = b"\xff" * (_BOUND_BYTES_MAX + 1)
+_ABOVE_ALL_KEYS = b"\xff" * (_BOUND_BYTES_MAX + 1)
 
 
 class TableFiles(msgspec.Struct, frozen=True):
@@ -35,10 +35,10 @@ class TableFiles(msgspec.Struct, frozen=True):
 
     def candidates(self, keys: KeyRanges) -> list[int]:
         """Return the positions of the files that may hold one of the keys."""
-        numbers = list(range(len(self.scan.files)))
+        indices = list(range(len(self.scan.files)))
         for name in keys.keys() & self.intervals.keys():
-            numbers = [number for number in numbers if _overlaps(self.intervals[name][number], keys[name])]
-        return numbers
+            indices = [index for index in indices if _overlaps(self.intervals[name][index], keys[name])]
+        return indices
 
 
 NO_FILES = TableFiles(make_scan([], []), {})
@@ -53,7 +53,7 @@ def ordered_bytes(bound: int | bytes) -> bytes:
     """Convert a bound of `value_ranges.py` to bytes that keep its order. Long values may become equal."""
     if isinstance(bound, bytes):
         return bound[:_BOUND_BYTES_MAX]
-    return (bound + (1 << 127)).to_bytes(16)
+    return (bound + (1 << 127)).to_bytes(16)  # The offset makes every signed 128-bit integer non-negative.
 
 
 def table_files(snapshot: TableSnapshot, on: Sequence[str]) -> TableFiles:
@@ -69,12 +69,12 @@ def table_files(snapshot: TableSnapshot, on: Sequence[str]) -> TableFiles:
 
 def _interval_of(values: ValueRange) -> Interval:
     if not values.may_have_values:
-        return _ABOVE_ALL, _ABOVE_ALL
+        return _ABOVE_ALL_KEYS, _ABOVE_ALL_KEYS
     # A missing bound must match every key. If the file were skipped, its keys would be inserted a second time.
     low = b""
     if isinstance(values.low, int | bytes):
         low = ordered_bytes(values.low)
-    high = _ABOVE_ALL
+    high = _ABOVE_ALL_KEYS
     if isinstance(values.high, int | bytes):
         high = ordered_bytes(values.high)
     return low, high
@@ -86,7 +86,7 @@ def _overlaps(interval: Interval, others: Sequence[Interval]) -> bool:
     return first < len(others) and others[first][0] <= high
 
 
-def united(ranges: KeyRanges | None, other: KeyRanges, *, intervals_max: int = INTERVALS_MAX) -> KeyRanges:
+def union_of_ranges(ranges: KeyRanges | None, other: KeyRanges, *, intervals_max: int = INTERVALS_MAX) -> KeyRanges:
     """Return ranges that cover both `ranges` and `other`. The two must have the same columns."""
     earlier = ranges or {}
     return {name: _covering_intervals([*earlier.get(name, ()), *other[name]], intervals_max) for name in other}

@@ -9,7 +9,7 @@ from typing import BinaryIO
 import msgspec
 
 from jobrunner.data.formats.lakehouse.table import EXTRAS, LakehouseTarget
-from jobrunner.data.formats.lazy_imports import pa, table_columns
+from jobrunner.data.formats.lazy_imports import known_columns, pa
 from jobrunner.data.formats.outputs import OutputFormat, RowWriter
 
 _MERGED_FILE_BYTES = 64 << 20  # A later merge rewrites each file that holds one of its keys, so files must stay small.
@@ -22,23 +22,23 @@ class LakehouseOutput(msgspec.Struct, OutputFormat, frozen=True):
     extension = ".parquet"
     preload = ("pyarrow.parquet",)
 
-    def _rows_required(self) -> str:
+    def _rows_only_reason(self) -> str:
         return f"{self.target.address.kind.title()} writes only rows"
 
     def row_schema(self) -> pa.Schema | None:
         return self.target.rows
 
-    def _known_columns(self) -> table_columns.KnownColumns | None:
+    def _known_columns(self) -> known_columns.KnownColumns | None:
         target = self.target
         layout = target.layout
         if target.rows is None:
             if layout is None or target.schema_mode != "merge":
                 return None
-            return table_columns.KnownColumns(layout.schema, is_open=True, checked=self.checked_columns)
+            return known_columns.KnownColumns(layout.schema, can_grow=True, checked=self.checked_columns)
         if layout is not None and layout.table_id and target.schema_mode is None:
-            return table_columns.KnownColumns(target.rows, is_open=False, checked=self.checked_columns)
+            return known_columns.KnownColumns(target.rows, can_grow=False, checked=self.checked_columns)
         fix = "schema= must have all new fields, and none can be added to the values of a map"
-        return table_columns.KnownColumns(target.rows, is_open=False, fix=fix, checked=self.checked_columns)
+        return known_columns.KnownColumns(target.rows, can_grow=False, fix=fix, checked=self.checked_columns)
 
     def _file_bytes_max(self) -> int | None:
         return None if self.target.merge is None else _MERGED_FILE_BYTES
@@ -61,7 +61,7 @@ class IcebergOutput(LakehouseOutput, frozen=True):
     _keeps_partition_columns = _derives_partitions = True
 
     def partitioning(self) -> Sequence[str]:
-        """Return distinct, valid names for the directories. Readers of Iceberg ignore them."""
+        """Return distinct, valid names for the directories. Iceberg's readers ignore directory names."""
         names = [re.sub(r"\W", "_", field.name).lstrip("_") or "p" for field in self.target.partition]
         return [f"{name}-{index}" if names.count(name) > 1 else name for index, name in enumerate(names)]
 

@@ -25,7 +25,7 @@ from jobrunner.data.columns.arrow import batch_of, number_column, numbers_of, te
 from jobrunner.data.columns.conversion import child_arrays, conform, with_child_arrays
 from jobrunner.data.columns.types import ENCODED_TEXT, children, contains_type, family, with_fields
 from jobrunner.data.formats.inputs import InputSplit, ReadContext
-from jobrunner.data.formats.lakehouse.schemas import FIELD_ID, encode_schema, field_id, rebuild
+from jobrunner.data.formats.lakehouse.schemas import FIELD_ID, encode_schema, field_id, map_fields
 from jobrunner.data.formats.tabular.columnar import VARIANT, describe_undecoded
 from jobrunner.data.formats.tabular.parquet_calendar import ParquetCalendar
 from jobrunner.data.formats.tabular.parquet_footers import groups_within
@@ -42,8 +42,8 @@ from jobrunner.support.system.imports import pc
 if TYPE_CHECKING:
     import numpy.typing as npt
 
-_NAMES_KEY = b"names"
-_DEFAULT_KEY = b"default"  # The `stored_value` of a field in the files that lack it.
+_NAMES_KEY = b"names"  # In a field's metadata: the names that the field may have in data files.
+_DEFAULT_KEY = b"default"  # In a field's metadata: its `stored_value` in the files that lack the field.
 _BATCH_ROWS = 1 << 17
 _OPENING_COST_BYTES = 1 << 16  # The cost of opening a file, which limits the number of small files in a split.
 
@@ -98,7 +98,7 @@ class SnapshotScan(msgspec.Struct, frozen=True):
         variants = tuple(name for name in self.variants if name in columns)
         return SnapshotScan(encode_schema(pa.schema(map(schema.field, columns))), self.files, variants)
 
-    def files_named_as(self, later: SnapshotScan) -> list[ScanFile]:
+    def files_for_schema_of(self, later: SnapshotScan) -> list[ScanFile]:
         """Return the files for use with the schema of a later version, which may have renamed partition columns."""
 
         def identity(field: pa.Field) -> object:
@@ -123,7 +123,7 @@ class _ScanSplit(msgspec.Struct, frozen=True):
     scan: SnapshotScan
     shard: int = 0  # Several splits share a large file. Each reads a range of its row groups.
     shards: int = 1
-    cuts_groups: bool = False  # If the file has fewer row groups than shards, each reads a range of its rows.
+    cuts_groups: bool = False  # If true, a file with fewer row groups than shards is divided by rows.
 
 
 def make_scan(fields: Sequence[pa.Field], files: Sequence[ScanFile], variants: Sequence[str] = ()) -> SnapshotScan:
@@ -134,9 +134,9 @@ def make_scan(fields: Sequence[pa.Field], files: Sequence[ScanFile], variants: S
 def stored_as(
     field: pa.Field, names: Sequence[str] | None, number: int | None = None, *, default: object = None
 ) -> pa.Field:
-    """Annotate a field with its id and its possible `names` in files without ids.
+    """Annotate a field with how to find it in a data file: by its field id, `number`, or else by one of `names`.
 
-    If `names` is None, ids are required.
+    If `names` is None, files must have field ids. `default` is the value for files that lack the field.
     """
     metadata = {_NAMES_KEY: json.dumps(names), _DEFAULT_KEY: msgspec.msgpack.encode(default).hex()}
     if number is not None:
@@ -179,11 +179,11 @@ def plan_splits(
     A split's name consists of its first file and `name`, which describes the snapshot. Raises SpecError.
     """
     scan.check_decodable()
-    open_bytes = _OPENING_COST_BYTES
+    open_cost_bytes = _OPENING_COST_BYTES
     total_bytes = sum(file.bytes for file in scan.files)
     if tasks:
         split_bytes = max(1, -(-total_bytes // tasks))
-        open_bytes = 0
+        open_cost_bytes = 0
     else:
         split_bytes = context.split_bytes_for(total_bytes)
 
@@ -216,7 +216,7 @@ def plan_splits(
                 yield split([file], shard, shards)
         else:
             group.append(file)
-            group_bytes += max(file.bytes, open_bytes)
+            group_bytes += max(file.bytes, open_cost_bytes)
     if group:
         yield split(group)
 
@@ -237,9 +237,9 @@ def read_scan(scan: SnapshotScan) -> Iterator[pa.RecordBatch]:
 def _read(split: _ScanSplit, hints: ScanHints) -> Iterator[pa.RecordBatch]:
     fields = list(split.scan.stored_schema)
     files = split.scan.files
-    for keys in hints.key_ranges:
-        kind = split.scan.stored_schema.field(keys.column).type
-        files = [file for file in files if not _is_partition_outside(file, keys, kind)]
+    for key_range in hints.key_ranges:
+        kind = split.scan.stored_schema.field(key_range.column).type
+        files = [file for file in files if not _is_partition_outside(file, key_range, kind)]
     with reading_ahead((file.stored, partial(_prefetch, file, fields, split, hints)) for file in files):
         for file in files:
             try:
@@ -253,18 +253,18 @@ def _read(split: _ScanSplit, hints: ScanHints) -> Iterator[pa.RecordBatch]:
                 raise BadInput(f"{shown_url(file.url)}: {error}", url=file.url, offset=0) from error
 
 
-def _is_partition_outside(file: ScanFile, keys: KeyRange, data_type: pa.DataType) -> bool:
-    if keys.column not in file.constants:
+def _is_partition_outside(file: ScanFile, key_range: KeyRange, data_type: pa.DataType) -> bool:
+    if key_range.column not in file.constants:
         return False
-    return keys.excludes_constant(_constant(file.constants[keys.column], data_type, 1))
+    return key_range.excludes_constant(_constant_column(file.constants[key_range.column], data_type, 1))
 
 
 def _prefetch(file: ScanFile, fields: list[pa.Field], split: _ScanSplit, hints: ScanHints, remote: RemoteFile) -> None:
     with borrowed_buffer(remote) as stream:
         source = open_parquet(stream)
         names = stored_names(file, fields, source.schema_arrow)
-        rows_by_group = _rows_within(source, _shard_rows(source, file, split), hints, names)
-        RowGroupReader(stream, source, list(names.values())).expect(rows_by_group)
+        rows_by_group = _prune_row_groups(source, _shard_rows(source, file, split), hints, names)
+        RowGroupReader(stream, source, list(names.values())).prefetch(rows_by_group)
 
 
 def _read_file(file: ScanFile, fields: list[pa.Field], split: _ScanSplit, hints: ScanHints) -> Iterator[pa.RecordBatch]:
@@ -277,7 +277,7 @@ def _read_file(file: ScanFile, fields: list[pa.Field], split: _ScanSplit, hints:
             raise ValueError(f"it has {footer.num_rows} rows, but the table records {file.records}")
         names = stored_names(file, fields, source.schema_arrow)
         constants = file.defaults | file.constants
-        rows_by_group = _rows_within(source, _shard_rows(source, file, split), hints, names)
+        rows_by_group = _prune_row_groups(source, _shard_rows(source, file, split), hints, names)
         encoded = [names[name] for name in hints.encoded if name in names]
         reader = RowGroupReader(stream, source, list(names.values()), encoded)
         for row, batch in _batches(reader, source, rows_by_group):
@@ -288,7 +288,7 @@ def _read_file(file: ScanFile, fields: list[pa.Field], split: _ScanSplit, hints:
                     stays_encoded = field.name in hints.encoded and column.type == ENCODED_TEXT
                     columns.append(column if stays_encoded else _table_column(column, field))
                 else:
-                    columns.append(_constant(constants.get(field.name, _default(field)), kind, len(batch)))
+                    columns.append(_constant_column(constants.get(field.name, _default_value(field)), kind, len(batch)))
             columns_by_name = dict(zip(schema.names, columns, strict=True))
             yield without_rows(batch_of(columns_by_name, len(batch)), deleted, row)
 
@@ -309,7 +309,7 @@ def _batches(
     """Yield the batches of a file that belong to a split, each with the position of its first row."""
     starts = [0, *accumulate(_row_counts(source))]
     calendar = ParquetCalendar(source)
-    reader.expect(rows_by_group)
+    reader.prefetch(rows_by_group)
     for group, rows in rows_by_group.items():
         row = starts[group] + rows.start
         for batch in rows_between(map(calendar.restore, reader.read(group, _BATCH_ROWS)), rows):
@@ -339,11 +339,11 @@ def _shard_rows(source: pq.ParquetFile, file: ScanFile, split: _ScanSplit) -> di
     return rows_by_group
 
 
-def _rows_within(
+def _prune_row_groups(
     source: pq.ParquetFile, rows: dict[int, range], hints: ScanHints, names: dict[str, str]
 ) -> dict[int, range]:
     """Omit the row groups that are outside `hints.key_ranges`. `names` is the result of `stored_names`."""
-    renamed = [replace(keys, column=names[keys.column]) for keys in hints.key_ranges if keys.column in names]
+    renamed = [replace(hint, column=names[hint.column]) for hint in hints.key_ranges if hint.column in names]
     return {group: rows[group] for group in groups_within(source, list(rows), renamed)}
 
 
@@ -378,20 +378,20 @@ def without_rows(batch: pa.RecordBatch, deleted: npt.NDArray[np.int64], first_ro
 
 
 def _without_annotations(field: pa.Field) -> pa.Field:
-    return rebuild(field, lambda inner: pa.field(inner.name, inner.type))
+    return map_fields(field, lambda inner: pa.field(inner.name, inner.type))
 
 
-def _default(field: pa.Field) -> object:
+def _default_value(field: pa.Field) -> object:
     return msgspec.msgpack.decode(bytes.fromhex(field.metadata[_DEFAULT_KEY].decode()))
 
 
-def _constant(value: Any, data_type: pa.DataType, rows: int) -> pa.Array:
+def _constant_column(value: Any, data_type: pa.DataType, rows: int) -> pa.Array:
     if value is None:
         return pa.nulls(rows, data_type)
     if isinstance(data_type, pa.BaseExtensionType):
-        return pa.ExtensionArray.from_storage(data_type, _constant(value, data_type.storage_type, rows))
+        return pa.ExtensionArray.from_storage(data_type, _constant_column(value, data_type.storage_type, rows))
     if pa.types.is_fixed_size_binary(data_type):
-        return _constant(value, pa.binary(), rows).cast(data_type)
+        return _constant_column(value, pa.binary(), rows).cast(data_type)
     return pa.repeat(array_of_bounds([stored_bound(value, data_type)], data_type)[0], rows)
 
 
@@ -427,7 +427,7 @@ def _with_table_names(array: pa.Array, field: pa.Field) -> pa.Array:
         number = _find_field(child, children(array.type)) if pa.types.is_struct(array.type) else position
         if number is not None:
             renamed[child.name] = _with_table_names(arrays[number], child)
-        elif _default(child) is not None:
-            renamed[child.name] = _constant(_default(child), child.type, len(array))
+        elif _default_value(child) is not None:
+            renamed[child.name] = _constant_column(_default_value(child), child.type, len(array))
     kind = with_fields(array.type, [pa.field(name, child.type) for name, child in renamed.items()])
     return with_child_arrays(array, kind, list(renamed.values()))

@@ -23,7 +23,7 @@ _STORED_TYPES = {
     pa.float16(): pa.float32(),
     pa.date64(): pa.date32(),
 }
-_PORTABLE = (pa.bool_(), pa.int32(), pa.int64(), pa.float32(), pa.float64(), pa.string(), pa.binary(), pa.date32())
+_COMMON_TYPES = (pa.bool_(), pa.int32(), pa.int64(), pa.float32(), pa.float64(), pa.string(), pa.binary(), pa.date32())
 
 
 def encode_schema(schema: pa.Schema) -> bytes:
@@ -41,10 +41,10 @@ def with_children(data_type: pa.DataType, fields: Sequence[pa.Field]) -> pa.Data
     return {pa.large_string(): pa.string(), pa.large_binary(): pa.binary()}.get(data_type, data_type)
 
 
-def rebuild(field: pa.Field, change: Callable[[pa.Field], pa.Field]) -> pa.Field:
-    """Apply `change` to a field and all fields in it, from the inside out."""
-    new_children = [rebuild(child, change) for child in children(field.type)]
-    return change(field.with_type(with_children(field.type, new_children)))
+def map_fields(field: pa.Field, transform: Callable[[pa.Field], pa.Field]) -> pa.Field:
+    """Apply `transform` to a field and all fields in it, from the inside out."""
+    new_children = [map_fields(child, transform) for child in children(field.type)]
+    return transform(field.with_type(with_children(field.type, new_children)))
 
 
 def walk(fields: Sequence[pa.Field], prefix: str = "") -> Iterator[tuple[str, pa.Field]]:
@@ -59,23 +59,23 @@ def field_id(field: pa.Field) -> bytes | None:
 
 
 def with_only_ids(schema: pa.Schema) -> pa.Schema:
-    """Return a library's schema with plain types, and without any metadata other than field ids."""
+    """Return a schema from deltalake or pyiceberg with 32-bit offsets, and with field ids as its only metadata."""
 
-    def change(field: pa.Field) -> pa.Field:
+    def transform(field: pa.Field) -> pa.Field:
         if number := field_id(field):
             return field.with_metadata({FIELD_ID: number})
         return field.remove_metadata()
 
-    return pa.schema([rebuild(field, change) for field in schema])
+    return pa.schema([map_fields(field, transform) for field in schema])
 
 
 def with_stored_types(schema: pa.Schema, format: str) -> pa.Schema:
     """Convert a schema to the types that the table format stores. Unsupported types are left unchanged."""
 
-    def change(field: pa.Field) -> pa.Field:
+    def transform(field: pa.Field) -> pa.Field:
         return pa.field(field.name, _stored_type(field.type, format), field.nullable)
 
-    return pa.schema([rebuild(field, change) for field in schema])
+    return pa.schema([map_fields(field, transform) for field in schema])
 
 
 def _stored_type(data_type: pa.DataType, format: str) -> pa.DataType:
@@ -97,13 +97,13 @@ def _stored_type(data_type: pa.DataType, format: str) -> pa.DataType:
     return data_type
 
 
-def numbered(fields: Sequence[pa.Field], numbers: Iterator[int]) -> list[pa.Field]:
+def assign_ids(fields: Sequence[pa.Field], ids: Iterator[int]) -> list[pa.Field]:
     """Assign the missing field ids as Iceberg does for a new table: first to all siblings, then to their children."""
-    siblings = [field.with_metadata({FIELD_ID: field_id(field) or str(next(numbers))}) for field in fields]
-    return [field.with_type(with_children(field.type, numbered(children(field.type), numbers))) for field in siblings]
+    siblings = [field.with_metadata({FIELD_ID: field_id(field) or str(next(ids))}) for field in fields]
+    return [field.with_type(with_children(field.type, assign_ids(children(field.type), ids))) for field in siblings]
 
 
-def unstorable(schema: pa.Schema, format: str, *, is_final: bool = True) -> str:
+def schema_problem(schema: pa.Schema, format: str, *, is_final: bool = True) -> str:
     """Return why a result of `with_stored_types` cannot be the schema of a table, or "".
 
     Unless `is_final` is set, columns without values are accepted, because other tasks may still infer their types.
@@ -128,7 +128,7 @@ def unstorable(schema: pa.Schema, format: str, *, is_final: bool = True) -> str:
 
 
 def _is_storable(data_type: pa.DataType, format: str) -> bool:
-    if data_type in _PORTABLE or data_type.num_fields or pa.types.is_timestamp(data_type):
+    if data_type in _COMMON_TYPES or data_type.num_fields or pa.types.is_timestamp(data_type):
         return True
     if pa.types.is_decimal128(data_type):
         return bool(0 <= data_type.scale <= data_type.precision)
@@ -138,7 +138,7 @@ def _is_storable(data_type: pa.DataType, format: str) -> bool:
     return bool(pa.types.is_time(data_type) or pa.types.is_fixed_size_binary(data_type) or is_uuid)
 
 
-def mismatch(written: Sequence[pa.Field], table: Sequence[pa.Field], prefix: str = "") -> str:
+def schema_mismatch(written: Sequence[pa.Field], table: Sequence[pa.Field], prefix: str = "") -> str:
     """Return why files with the fields `written` do not match a table, or "". They may lack nullable fields."""
     written_by_name = {field.name: field for field in written}
     table_names = {field.name for field in table}
@@ -156,6 +156,6 @@ def mismatch(written: Sequence[pa.Field], table: Sequence[pa.Field], prefix: str
             return f"its column {path!r} has the type {field.type}, not {stored.type}"
         if field_id(stored) != field_id(field):
             return f"its column {path!r} has another field id"
-        if nested_reason := mismatch(children(stored.type), children(field.type), f"{path}."):
+        if nested_reason := schema_mismatch(children(stored.type), children(field.type), f"{path}."):
             return nested_reason
     return ""

@@ -32,10 +32,10 @@ SchemaMode = Literal["merge", "overwrite"]
 EXTRAS: dict[Kind, Extra] = {"delta": Extra("delta", ("deltalake",)), "iceberg": Extra("iceberg", ("pyiceberg",))}
 VERSION_PREFIX = "jobrunner."  # Separates the names in `TableChange.versions` from those of other applications.
 Interval = tuple[bytes, bytes]  # An inclusive range of values of a key column. See `merging.ordered_bytes`.
-# By key column, disjoint intervals in ascending order. A column that is left out may have any value.
+# The disjoint, ascending intervals of each key column. A column that is left out may have any value.
 KeyRanges = dict[str, list[Interval]]
-OVERWRITING = ("overwrite", "overwrite_partitions")
-REMOVING = (*OVERWRITING, "merge")
+OVERWRITE_MODES = ("overwrite", "overwrite_partitions")
+FILE_REMOVING_MODES = (*OVERWRITE_MODES, "merge")
 
 
 class JobOutcome(StrEnum):
@@ -123,7 +123,7 @@ class LakehouseTarget(msgspec.Struct, frozen=True):
     layout: TableLayout | None = None  # None if the job creates the table from the types of its rows.
     read_version: int | None = None  # Set if the job overwrites its own input, which must then not change.
     schema_mode: SchemaMode | None = None  # If set, the job's files may have columns that differ from `layout`.
-    encoded_rows: bytes = b""  # With `schema_mode`, the `fitted_schema` of the rows if it is known in advance.
+    encoded_rows: bytes = b""  # With `schema_mode`: the serialized schema to convert rows to, if known in advance.
     merge: MergeRule | None = None
     merged_version: int | None = None  # The version in which a merge searches for its keys, if the table exists.
 
@@ -241,7 +241,7 @@ class TableSnapshot(ABC):
         """
 
     def is_unchanged_since(self, version: int | None, job: JobId) -> bool:
-        """Return True if this is `version`, apart from a commit with which the job has prepared its new columns."""
+        """Return True if nothing was committed after `version`, except for the job's own schema change."""
         return self.version == version
 
     @abstractmethod
@@ -249,12 +249,12 @@ class TableSnapshot(ABC):
         """Search the table's history for the version with a job's rows. Return None if that entry has expired."""
 
     @abstractmethod
-    def has_undone(self, job: JobId, base: int) -> bool:
+    def was_rolled_back(self, job: JobId, base: int) -> bool:
         """Return True if the table was rolled back past the commit that the job made on top of version `base`."""
 
     @abstractmethod
     def is_placeholder(self) -> bool:
-        """Return True if the table was only created to abort a job. Mode "error" treats it as absent."""
+        """Return True if the table was created only to record that a job aborted. Mode "error" treats it as absent."""
 
     @abstractmethod
     def commit(self, mark: JobMark, change: TableChange) -> int:

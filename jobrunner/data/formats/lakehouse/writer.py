@@ -16,12 +16,12 @@ from msgspec.structs import replace
 
 from jobrunner.data.columns.conversion import conform
 from jobrunner.data.columns.rows import arrow_type
-from jobrunner.data.formats.lakehouse.evolution import evolved_schema, fitted_schema, missing_column, typed_fields
+from jobrunner.data.formats.lakehouse.evolution import conversion_schema, drop_untyped, evolved_schema, missing_column
 from jobrunner.data.formats.lakehouse.schemas import (
     encode_schema,
-    mismatch,
-    rebuild,
-    unstorable,
+    map_fields,
+    schema_mismatch,
+    schema_problem,
     walk,
     with_stored_types,
 )
@@ -75,15 +75,15 @@ def plan_layout(target: LakehouseTarget, *, declared: pa.Schema | None, derived:
     layout = target.layout
     # Columns that have only None become strings. With schema_mode="merge", they are left out until they have a value.
     if declared is None and target.schema_mode != "merge":
-        untyped = {field.name for field in fitted_schema(target, row_schema) if pa.types.is_null(field.type)}
-        fields = [field.with_type(pa.string()) if field.name in untyped else field for field in row_schema]
+        null_columns = {field.name for field in conversion_schema(target, row_schema) if pa.types.is_null(field.type)}
+        fields = [field.with_type(pa.string()) if field.name in null_columns else field for field in row_schema]
         row_schema = pa.schema(fields)
     if layout is None or target.schema_mode:
         layout = _evolved_layout(target, row_schema)
     if declared is not None and target.layout is not None and target.schema_mode != "overwrite":
         _check_declared(target, declared, layout)
     if target.schema_mode:
-        return replace(target, encoded_rows=encode_schema(fitted_schema(target, row_schema)))
+        return replace(target, encoded_rows=encode_schema(conversion_schema(target, row_schema)))
     return replace(target, layout=layout)
 
 
@@ -101,8 +101,8 @@ def _check_partitioning(target: LakehouseTarget, layout: TableLayout) -> None:
 
 def _check_declared(target: LakehouseTarget, declared: pa.Schema, layout: TableLayout) -> None:
     stored = with_stored_types(declared, target.address.kind)
-    table = [rebuild(field, lambda inner: inner.remove_metadata()) for field in layout.schema]
-    if reason := mismatch(list(stored), table):
+    table = [map_fields(field, lambda inner: inner.remove_metadata()) for field in layout.schema]
+    if reason := schema_mismatch(list(stored), table):
         if reason.startswith("it has no column") and target.schema_mode is None:
             reason += f"; {NEW_COLUMN_FIX}"
         raise SpecError(f"schema: it does not fit {target.address}, because {reason}")
@@ -114,7 +114,7 @@ def _evolved_layout(target: LakehouseTarget, row_schema: pa.Schema) -> TableLayo
     old = target.layout
     if old is not None and schema.equals(old.schema, check_metadata=True):
         return old
-    reason = unstorable(schema, target.address.kind)
+    reason = schema_problem(schema, target.address.kind)
     if old is None:
         if not schema.names:
             reason = "no column has a value, so the types are unknown: declare them with schema="
@@ -152,16 +152,16 @@ class DataFileWriter(ParquetRowWriter):
             names = set(schema.names)  # Delta's files lack the partition columns.
             evolved = evolved_schema(target, schema)
             schema = self._stored_schema = pa.schema([field for field in evolved if field.name in names])
-            fits_table = target.layout is not None and not mismatch(list(schema), list(target.layout.schema))
-            if not fits_table and (reason := unstorable(schema, target.address.kind, is_final=False)):
+            fits_table = target.layout is not None and not schema_mismatch(list(schema), list(target.layout.schema))
+            if not fits_table and (reason := schema_problem(schema, target.address.kind, is_final=False)):
                 raise BadOutput(reason)
         super().__init__(stream, schema, compression)
 
     def write_batch(self, batch: pa.RecordBatch) -> None:
         if self._stored_schema is not None:
-            columns = [_conformed(batch, field) for field in self._stored_schema]
+            columns = [_convert_column(batch, field) for field in self._stored_schema]
             batch = pa.RecordBatch.from_arrays(columns, schema=self._stored_schema)
-        self.note_nan(batch)
+        self.record_nan_columns(batch)
         if self._nan_columns and self._writer is None:
             leaves = leaf_columns(self._schema)
             self._statistics = sorted({leaf.path for leaf in leaves} - float_leaves(leaves, self._nan_columns))
@@ -171,13 +171,13 @@ class DataFileWriter(ParquetRowWriter):
         """Return whether the batch has a column's first NaN. Statistics cannot be disabled once a file is open."""
         return any(_has_nan(batch.column(name)) for name in batch.schema.names if name not in self._nan_columns)
 
-    def note_nan(self, batch: pa.RecordBatch) -> None:
+    def record_nan_columns(self, batch: pa.RecordBatch) -> None:
         """Record the columns with NaN. They get no bounds, since bounds would make Spark skip the NaN rows."""
         self._nan_columns.update(name for name in batch.schema.names if _has_nan(batch.column(name)))
 
     def close(self) -> None:
         if self._nan_columns:
-            self._opened().add_key_value_metadata({NAN_COLUMNS: json.dumps(sorted(self._nan_columns))})
+            self._ensure_writer().add_key_value_metadata({NAN_COLUMNS: json.dumps(sorted(self._nan_columns))})
         super().close()
 
 
@@ -194,11 +194,11 @@ def _has_nan(column: pa.Array) -> bool:
     return bool(pa.types.is_floating(column.type) and pc.is_nan(column).true_count)
 
 
-def _conformed(batch: pa.RecordBatch, field: pa.Field) -> pa.Array:
+def _convert_column(batch: pa.RecordBatch, field: pa.Field) -> pa.Array:
     column = batch.column(field.name)
     batch_field = batch.schema.field(field.name)
     if len(list(walk([batch_field]))) > len(list(walk([field]))):  # The table omits struct fields that have only None.
-        (typed,) = typed_fields([rebuild(batch_field, lambda inner: inner.with_nullable(True))])
+        (typed,) = drop_untyped([map_fields(batch_field, lambda inner: inner.with_nullable(True))])
         column = column.cast(typed.type)
     with as_bad_output():
         return conform(column, field.type, field.name)
@@ -214,11 +214,11 @@ def partition_values(batch: pa.RecordBatch, partition: Sequence[PartitionField])
         source = with_stored_types(pa.schema([batch.schema.field(field.column)]), "iceberg")
         if reason := _partitioning_problem(source, [field]):
             raise BadOutput(reason)
-        arrays.append(_transformed(_conformed(batch, source.field(0)), field.transform))
+        arrays.append(_apply_transform(_convert_column(batch, source.field(0)), field.transform))
     return arrays
 
 
-def _transformed(column: pa.Array, transform: str) -> pa.Array:
+def _apply_transform(column: pa.Array, transform: str) -> pa.Array:
     if transform == "identity":
         return column
     if transform == "void" or pa.types.is_null(column.type):
@@ -260,7 +260,7 @@ def written_layout(target: LakehouseTarget, schemas: Iterable[str]) -> TableLayo
         return target.layout
     if target.rows is not None:
         return _evolved_layout(target, target.rows)
-    row_types = [json.loads(schema) for schema in schemas if schema.startswith("{")]
+    row_types = [json.loads(schema) for schema in schemas if schema.startswith("{")]  # Row schemas are JSON objects.
     types = max(row_types, key=len, default=None)
     if not types and target.layout is not None:
         return target.layout
@@ -290,7 +290,7 @@ def inspect_file(location: str, path: str, kind: Kind, layout: TableLayout, *, s
     if kind == "delta":  # Delta stores partition values only in the log.
         omitted = [field.column for field in layout.partition]
     expected = [field for field in schema if field.name not in omitted]
-    if reason := mismatch(list(footer.schema.to_arrow_schema()), expected):
+    if reason := schema_mismatch(list(footer.schema.to_arrow_schema()), expected):
         raise CorruptData(f"{shown_url(url)} does not fit the table: {reason}", url=url)
     values = [
         typed_value(text, str(_result_type(schema.field(field.column).type, field.transform)))

@@ -117,21 +117,21 @@ class ArrowReader(ColumnarReader):
     """A reader of lists of dicts or record batches. `position` is an estimate of the current batch's offset."""
 
     def _stored_columns(self) -> tuple[pa.Schema, dict[str, str]]:
-        schema = self._open(self._is_file(), None).schema
+        schema = self._open(self._is_file_format(), None).schema
         return schema, {field.name: VARIANT for field in schema if has_variant(field)}
 
-    def _is_file(self) -> bool:
+    def _is_file_format(self) -> bool:
         self._stream.seek(0)
         return self._stream.read(len(_FILE_MAGIC)) == _FILE_MAGIC
 
     def _read(self, rows: int) -> Iterator[pa.RecordBatch]:
-        is_file = self._is_file()
+        is_file = self._is_file_format()
         if not is_file:
             if self._range.start:
                 return
             self._stream.seek(max(0, self.file.bytes - len(_END_OF_STREAM)))
             if self._stream.read() != _END_OF_STREAM:  # pyarrow would silently accept a truncated stream.
-                raise self._invalid("the stream is truncated, or its writer was not closed")
+                raise self._invalid_data_error("the stream is truncated, or its writer was not closed")
         schema, undecoded = self._stored_columns()
         names = schema.names
         if is_file and not self._range.start:
@@ -150,7 +150,7 @@ class ArrowReader(ColumnarReader):
                 batch = batch.select(columns)
             yield from (batch.slice(start, rows) for start in range(0, len(batch), rows))
         if not is_file and self._stream.read(1):
-            raise self._invalid("more data follows the end of the stream")
+            raise self._invalid_data_error("more data follows the end of the stream")
 
     def _open(self, is_file: bool, fields: list[int] | None) -> pa.RecordBatchFileReader | pa.RecordBatchStreamReader:
         """Return pyarrow's reader for the columns with these indices, or for all columns if `fields` is empty."""
@@ -162,7 +162,7 @@ class ArrowReader(ColumnarReader):
 
     def _described_bytes(self) -> int:
         """Return the end of the last batch plus the footer's size. pyarrow has already verified the footer."""
-        end = self.file.bytes - len(_FILE_MAGIC) - 4
+        end = self.file.bytes - len(_FILE_MAGIC) - 4  # The file ends with the footer, its int32 size and the magic.
         self._stream.seek(end)
         size = int.from_bytes(self._stream.read(4), "little")
         self._stream.seek(end - size)
@@ -171,7 +171,7 @@ class ArrowReader(ColumnarReader):
         def read_integer(code: str, offset: int) -> int:
             return int(struct.unpack_from("<" + code, footer, offset)[0])
 
-        table = read_integer("I", 0)
+        table = read_integer("I", 0)  # The footer is a FlatBuffers table, whose vtable holds the offsets of its fields.
         vtable = table - read_integer("i", table)
         if read_integer("H", vtable) <= _BATCHES_SLOT:  # The vtable is too short to have the field.
             return size

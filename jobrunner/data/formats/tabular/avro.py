@@ -145,7 +145,7 @@ class AvroReader(ColumnarReader):
             yield from filter(None, self._blocks(self._stream))
 
     def batches(self) -> Iterator[pa.RecordBatch]:
-        """Yield a batch for each block. The columns that are `wanted` have the types that the file declares."""
+        """Yield a batch for each block. If a dataset selects columns, they get the types that the file declares."""
         if self._wanted is None:
             return RecordReader.batches(self)
         return self._declared_batches()
@@ -220,7 +220,7 @@ class AvroReader(ColumnarReader):
     def _decompress(self, data: bytes, codec: str) -> bytes:
         if codec in _STREAM_CODECS:
             return compression.DecompressedFile(io.BytesIO(data), self.url, _STREAM_CODECS[codec]).read()
-        if codec == "snappy":
+        if codec == "snappy":  # The last four bytes are the CRC-32 of the decompressed data.
             records = compression.decompress_snappy(data[:-4], self._range.context.line_bytes_max)
             if crc32(records, 0) != int.from_bytes(data[-4:], "big"):
                 raise ValueError("the checksum of a block does not match")
@@ -234,8 +234,6 @@ class AvroReader(ColumnarReader):
 
 
 class _AvroBlockDecoder:
-    """The decoder of one file's blocks."""
-
     def __init__(
         self, metadata: dict[str, bytes], byte_range: ByteRange, options: Avro, wanted: pa.Schema | None
     ) -> None:
@@ -251,10 +249,10 @@ class _AvroBlockDecoder:
             byte_range.file, [field["name"] for field in fields], _undecodable_columns(fields), wanted
         )
         converters = _converters(metadata, options)
-        schema: Any = _rewritten(self._schema, converters)
+        schema: Any = _rewrite_schema(self._schema, converters)
         for number, field in enumerate(fields):
             if self._columns is not None and field["name"] not in self._columns:  # Skip converting unused fields.
-                schema["fields"][number]["type"] = _rewritten(field["type"], None, named=converters)
+                schema["fields"][number]["type"] = _rewrite_schema(field["type"], None, named=converters)
         # A block is encoded like an array. Decoding it as one is much faster than decoding each record.
         records = {"name": "records", "type": {"type": "array", "items": schema}}
         self._block_schema = fastavro.parse_schema({"type": "record", "name": "JobrunnerBlock", "fields": [records]})
@@ -291,7 +289,7 @@ class _AvroBlockDecoder:
 
     @cached_property
     def _plain_schema(self) -> Any:
-        return fastavro.parse_schema(_rewritten(self._schema, None))
+        return fastavro.parse_schema(_rewrite_schema(self._schema, None))
 
 
 def _undecodable_columns(fields: list[dict[str, Any]]) -> dict[str, str]:
@@ -299,20 +297,20 @@ def _undecodable_columns(fields: list[dict[str, Any]]) -> dict[str, str]:
     return {field["name"]: VARIANT for field in fields if _has_variant(field["type"], variants)}
 
 
-def _has_variant(schema: Any, known: set[str]) -> bool:
-    """Return True if a type is or contains a VARIANT. `known` collects such named types for later fields."""
+def _has_variant(schema: Any, variant_names: set[str]) -> bool:
+    """Return True if a type is or contains a VARIANT. Add the names of such types to `variant_names`."""
     if isinstance(schema, str):
-        return schema.rpartition(".")[2] in known
+        return schema.rpartition(".")[2] in variant_names
     if isinstance(schema, list):
-        results = [_has_variant(branch, known) for branch in schema]  # Visit all, since each may define a name.
+        results = [_has_variant(branch, variant_names) for branch in schema]  # Any branch may define a name.
         return any(results)
     if not isinstance(schema, dict):  # fastavro rejects it.
         return False
     child_types = [schema[key] for key in ("type", "items", "values") if key in schema]
     child_types += [field["type"] for field in schema.get("fields", ())]
-    has_variant = _has_variant(child_types, known) or logical_type(schema) == "variant"
+    has_variant = _has_variant(child_types, variant_names) or logical_type(schema) == "variant"
     if has_variant and "name" in schema:
-        known.add(schema["name"].rpartition(".")[2])
+        variant_names.add(schema["name"].rpartition(".")[2])
     return has_variant
 
 
@@ -320,13 +318,13 @@ def _convert(value: Any, writer_schema: Any, reader_schema: Any) -> Any:
     return writer_schema[_CUSTOM_LOGICAL_TYPE](value)
 
 
-def _rewritten(schema: Any, converters: Converters | None, *, named: Converters | None = None) -> Any:
+def _rewrite_schema(schema: Any, converters: Converters | None, *, named: Converters | None = None) -> Any:
     """Copy a schema, replacing fastavro's logical types by `converters`, or removing them all if that is None.
 
     If given, the converters `named` are used for named types, since other fields may refer to those types.
     """
     if isinstance(schema, list):
-        return [_rewritten(branch, converters, named=named) for branch in schema]
+        return [_rewrite_schema(branch, converters, named=named) for branch in schema]
     if not isinstance(schema, dict):
         return schema
     if named and "name" in schema:
@@ -334,10 +332,10 @@ def _rewritten(schema: Any, converters: Converters | None, *, named: Converters 
     # Older writers accepted invalid defaults, and reading needs none.
     result = {key: value for key, value in schema.items() if key != "default"}
     for key in {"type", "items", "values"} & schema.keys():
-        result[key] = _rewritten(schema[key], converters, named=named)
+        result[key] = _rewrite_schema(schema[key], converters, named=named)
     if "fields" in schema:
         result["fields"] = [
-            {"name": field["name"], "type": _rewritten(field["type"], converters)} for field in schema["fields"]
+            {"name": field["name"], "type": _rewrite_schema(field["type"], converters)} for field in schema["fields"]
         ]
     logical = logical_type(schema)
     if converters is None or (str(schema["type"]), logical) in converters:
@@ -394,7 +392,7 @@ def _read_long(file: BinaryIO) -> int:
 
 
 def _encode_long(value: int) -> bytes:
-    """Encode an integer that is not negative."""
+    """Encode a non-negative integer as a zigzag varint."""
     value <<= 1
     data = bytearray()
     while value >= 0x80:

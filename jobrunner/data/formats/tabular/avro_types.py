@@ -41,13 +41,13 @@ class NoArrowType(Exception):
     """An Avro type has no Arrow equivalent."""
 
 
-def arrow_schema(declared: Any, names: Sequence[str] | None) -> pa.Schema:
+def arrow_schema(avro_type: Any, names: Sequence[str] | None) -> pa.Schema:
     """Return the Arrow schema of the fields in `names`, or of all fields if it is None. Raises NoArrowType."""
-    if not isinstance(declared, dict) or "fields" not in declared:
+    if not isinstance(avro_type, dict) or "fields" not in avro_type:
         raise NoArrowType("its values are not records, so they have no columns")
-    types = _ArrowTypeMapper(declared)
+    types = _ArrowTypeMapper(avro_type)
     fields = []
-    for field in declared["fields"]:
+    for field in avro_type["fields"]:
         if names is not None and field["name"] not in names:
             continue
         try:
@@ -64,62 +64,62 @@ def batch_of_records(records: Sequence[dict[str, Any]], schema: pa.Schema) -> pa
 
 
 class _ArrowTypeMapper:
-    """The types of one schema, in which a name can refer to a type that another field defines."""
+    """A converter of one Avro schema's types. It resolves references to named types, which any field may define."""
 
-    def __init__(self, declared: dict[str, Any]) -> None:
+    def __init__(self, avro_type: dict[str, Any]) -> None:
         self._definitions: dict[str, list[dict[str, Any]]] = {}  # By name without namespace.
-        self._collect(declared)
+        self._collect(avro_type)
 
-    def _collect(self, declared: Any) -> None:
-        if isinstance(declared, list):
-            for branch in declared:
+    def _collect(self, avro_type: Any) -> None:
+        if isinstance(avro_type, list):
+            for branch in avro_type:
                 self._collect(branch)
-        elif isinstance(declared, dict):
-            if declared["type"] in _NAMED_TYPES:
-                self._definitions.setdefault(_short_name(declared["name"]), []).append(declared)
-            self._collect([declared.get(key) for key in ("type", "items", "values")])
-            self._collect([field["type"] for field in declared.get("fields", ())])
+        elif isinstance(avro_type, dict):
+            if avro_type["type"] in _NAMED_TYPES:
+                self._definitions.setdefault(_short_name(avro_type["name"]), []).append(avro_type)
+            self._collect([avro_type.get(key) for key in ("type", "items", "values")])
+            self._collect([field["type"] for field in avro_type.get("fields", ())])
 
-    def arrow_type(self, declared: Any, enclosing: tuple[int, ...]) -> pa.DataType:
+    def arrow_type(self, avro_type: Any, enclosing: tuple[int, ...]) -> pa.DataType:
         """Return the Arrow type of an Avro type. `enclosing` has the ids of the records that contain it."""
-        if isinstance(declared, list):
-            branches = {self.arrow_type(branch, enclosing) for branch in declared} - {pa.null()}
+        if isinstance(avro_type, list):
+            branches = {self.arrow_type(branch, enclosing) for branch in avro_type} - {pa.null()}
             return _single_type(branches or {pa.null()}, "Arrow has no type for a union of several types")
-        if isinstance(declared, str):
-            if declared in _PRIMITIVES:
-                return _PRIMITIVES[declared]
-            definitions = self._definitions[_short_name(declared)]
+        if isinstance(avro_type, str):
+            if avro_type in _PRIMITIVES:
+                return _PRIMITIVES[avro_type]
+            definitions = self._definitions[_short_name(avro_type)]
             candidates = {self.arrow_type(definition, enclosing) for definition in definitions}
-            return _single_type(candidates, f"several namespaces have a type {_short_name(declared)}")
-        return self._complex_type(declared, enclosing)
+            return _single_type(candidates, f"several namespaces have a type {_short_name(avro_type)}")
+        return self._complex_type(avro_type, enclosing)
 
-    def _complex_type(self, declared: dict[str, Any], enclosing: tuple[int, ...]) -> pa.DataType:
-        kind = declared["type"]
-        logical = logical_type(declared)
+    def _complex_type(self, avro_type: dict[str, Any], enclosing: tuple[int, ...]) -> pa.DataType:
+        kind = avro_type["type"]
+        logical = logical_type(avro_type)
         if (str(kind), logical) in _LOGICAL_TYPES:
             return _LOGICAL_TYPES[kind, logical]
         if logical == "decimal" and kind in ("bytes", "fixed"):
-            return _decimal_type(declared)
+            return _decimal_type(avro_type)
         if kind == "enum":
             return pa.string()
         if kind == "fixed":
-            return pa.binary(declared["size"])
+            return pa.binary(avro_type["size"])
         if kind == "array":
-            return pa.list_(self.arrow_type(declared["items"], enclosing))
+            return pa.list_(self.arrow_type(avro_type["items"], enclosing))
         if kind == "map":
-            return pa.map_(pa.string(), self.arrow_type(declared["values"], enclosing))
+            return pa.map_(pa.string(), self.arrow_type(avro_type["values"], enclosing))
         if kind not in ("record", "error"):
             return self.arrow_type(kind, enclosing)
-        if id(declared) in enclosing:
+        if id(avro_type) in enclosing:
             raise NoArrowType("Arrow has no type for a record that contains itself")
-        ancestors = (*enclosing, id(declared))
-        return pa.struct([(field["name"], self.arrow_type(field["type"], ancestors)) for field in declared["fields"]])
+        ancestors = (*enclosing, id(avro_type))
+        return pa.struct([(field["name"], self.arrow_type(field["type"], ancestors)) for field in avro_type["fields"]])
 
 
-def _decimal_type(declared: dict[str, Any]) -> pa.DataType:
-    decimal = decimal_with(declared["precision"], declared.get("scale", 0))
+def _decimal_type(avro_type: dict[str, Any]) -> pa.DataType:
+    decimal = decimal_with(avro_type["precision"], avro_type.get("scale", 0))
     if decimal is None:
-        raise NoArrowType(f"Arrow has no decimals of {declared['precision']} digits")
+        raise NoArrowType(f"Arrow has no decimals of {avro_type['precision']} digits")
     return decimal
 
 

@@ -27,7 +27,7 @@ _PRIMITIVES = {
 }  # fmt: skip
 
 AvroType = str | list[object] | dict[str, object]  # A name, a union or a complex type, as in JSON.
-Convert = Callable[[Any], Any] | None  # Prepares a value that is not None for fastavro. None if that is unnecessary.
+ValueConverter = Callable[[Any], Any] | None  # Converts a non-null value for fastavro. None means no conversion.
 
 
 class AvroRowWriter(RowWriter):
@@ -44,34 +44,34 @@ class AvroRowWriter(RowWriter):
                 rows = rows_of(batch.slice(start, CHUNK_PAIRS))
             except RowConversionError as error:
                 raise BadOutput(f"Avro: {error}") from error
-            write = self._open(rows).write
+            write = self._ensure_writer(rows).write
             if self._convert:
                 rows = list(map(self._convert, rows))
             for row in rows:
                 write(row)
 
     def close(self) -> None:
-        self._open([]).flush()
+        self._ensure_writer([]).flush()
 
-    def _open(self, first_rows: list[dict[str, Any]]) -> Any:
+    def _ensure_writer(self, first_rows: list[dict[str, Any]]) -> Any:
         if self._writer is None:
             marker = sync_marker(repr(first_rows).encode())
             self._writer = fastavro.write.Writer(self._stream, self._schema, "deflate", sync_marker=marker)
         return self._writer
 
 
-def avro_schema(fields: list[pa.Field]) -> tuple[AvroType, Convert]:
+def avro_schema(fields: list[pa.Field]) -> tuple[AvroType, ValueConverter]:
     """Return the Avro schema of rows with these fields, and their conversion. Raises BadOutput."""
-    return _AvroTypeMapper().record(fields, "")
+    return _AvroTypeMapper().map_record(fields, "")
 
 
 class _AvroTypeMapper:
-    """The conversion of one Arrow schema. Methods return an Avro type and its `Convert`, and raise BadOutput."""
+    """Maps one Arrow schema to Avro. Methods return an Avro type and a value converter, and raise BadOutput."""
 
     def __init__(self) -> None:
         self._record_numbers = count()  # Records need unique names.
 
-    def record(self, fields: list[pa.Field], path: str) -> tuple[AvroType, Convert]:
+    def map_record(self, fields: list[pa.Field], path: str) -> tuple[AvroType, ValueConverter]:
         name = f"Record{next(self._record_numbers) or ''}"
         avro_fields = []
         converters = dict[str, Any]()
@@ -81,8 +81,8 @@ class _AvroTypeMapper:
                 raise BadOutput(
                     f"field {field_path!r}: Avro names have only ASCII letters, _ and, after the first, digits"
                 )
-            kind, convert = self._field(field, field_path)
-            avro_field: dict[str, object] = {"name": field.name, "type": kind}
+            avro_type, convert = self._map_field(field, field_path)
+            avro_field: dict[str, object] = {"name": field.name, "type": avro_type}
             if field.nullable:
                 avro_field["default"] = None
             avro_fields.append(avro_field)
@@ -97,30 +97,30 @@ class _AvroTypeMapper:
             return schema, None
         return schema, convert_fields
 
-    def _field(self, field: pa.Field, path: str) -> tuple[AvroType, Convert]:
-        """Like `_type`, but the Avro type and its converter accept None if the field is nullable."""
-        kind, convert = self._type(field.type, path)
-        if field.nullable and kind != "null":
-            kind = ["null", kind]
+    def _map_field(self, field: pa.Field, path: str) -> tuple[AvroType, ValueConverter]:
+        """Like `_map_type`, but the Avro type and its converter accept None if the field is nullable."""
+        avro_type, convert = self._map_type(field.type, path)
+        if field.nullable and avro_type != "null":
+            avro_type = ["null", avro_type]
         if convert is None:
-            return kind, None
-        return kind, lambda value: None if value is None else convert(value)
+            return avro_type, None
+        return avro_type, lambda value: None if value is None else convert(value)
 
-    def _type(self, data_type: pa.DataType, path: str) -> tuple[AvroType, Convert]:
+    def _map_type(self, data_type: pa.DataType, path: str) -> tuple[AvroType, ValueConverter]:
         types = pa.types
         if types.is_struct(data_type):
-            return self.record(list(data_type), path)
+            return self.map_record(list(data_type), path)
         if types.is_map(data_type) and _PRIMITIVES.get(str(data_type.key_type)) == "string":
-            values, convert = self._field(data_type.item_field, path)
+            values, convert = self._map_field(data_type.item_field, path)
             return {"type": "map", "values": values}, lambda pairs: _dict_of(pairs, convert, path)
         if types.is_list(data_type) or types.is_large_list(data_type) or types.is_fixed_size_list(data_type):
-            items, convert = self._field(data_type.value_field, path)
+            items, convert = self._map_field(data_type.value_field, path)
             array: AvroType = {"type": "array", "items": items}
             if convert is None:
                 return array, None
             return array, lambda values: list(map(convert, values))
         if types.is_dictionary(data_type):
-            return self._type(data_type.value_type, path)
+            return self._map_type(data_type.value_type, path)
         if types.is_uint64(data_type):
             return _scalar_type(pa.decimal128(20, 0)), Decimal
         if str(data_type) == "extension<arrow.uuid>":
@@ -148,7 +148,7 @@ def _scalar_type(data_type: pa.DataType) -> Any:
     return _PRIMITIVES.get(str(data_type))
 
 
-def _dict_of(pairs: list[tuple[str, object]], convert: Convert, path: str) -> dict[str, object]:
+def _dict_of(pairs: list[tuple[str, object]], convert: ValueConverter, path: str) -> dict[str, object]:
     if convert:
         result = {key: convert(value) for key, value in pairs}
     else:

@@ -18,8 +18,9 @@ _JULIAN_MARCH_0 = -719_470  # 0000-03-01 in the Julian calendar. Years that star
 def from_julian(ticks: Any, *, per_day: int = 1) -> Any:
     """Rebase a time since 1970 from Java's legacy calendar to the Gregorian calendar, keeping its date.
 
-    `ticks` is an int or an int64 numpy array. A leap day that only the Julian calendar has becomes 1 March.
+    `ticks` is an int or an int64 array, with `per_day` ticks in a day. A Julian-only leap day becomes 1 March.
     """
     days = ticks // per_day
-    year = (4 * (days - _JULIAN_MARCH_0) + 3) // 1_461
+    year = (4 * (days - _JULIAN_MARCH_0) + 3) // 1_461  # Four Julian years have 1,461 days.
+    # The calendars agree in the third century, and drift apart by a day in each century year not divisible by 400.
     return ticks + (days < _GREGORIAN_START) * (2 - year // 100 + year // 400) * per_day

@@ -46,13 +46,13 @@ _MEASURED_MEMORY_MAX = 64 << 20
 
 
 class ColumnFormat(SeekingFormat):
-    """Base class of the built-in formats that are structs with the fields `columns` and `nanoseconds`."""
+    """Base class of the built-in formats with columns. Each is a msgspec.Struct with `columns` and `nanoseconds`."""
 
     __slots__ = ()
     has_large_blocks: ClassVar[bool] = True
     head_bytes: ClassVar[int] = HEAD_BYTES
     _magic: ClassVar[bytes] = b""  # A complete file has these bytes near its end.
-    _concatenation_marker: ClassVar[bytes] = b""  # The bytes where two files meet, for formats with a footer.
+    _concatenation_marker: ClassVar[bytes] = b""  # The bytes at the boundary of two concatenated files.
     _measured_bytes_max: ClassVar[int] = 16 << 20  # `_table_size` reads no more than this.
     columns: tuple[str, ...]
     nanoseconds: str
@@ -67,21 +67,21 @@ class ColumnFormat(SeekingFormat):
         return self._read_columns(stream, byte_range, None)
 
     def _read_columns(self, stream: BinaryIO, byte_range: ByteRange, wanted: pa.Schema | None) -> ColumnarReader:
-        """Like `read`. If `wanted` is given, read only the columns in it that the file has."""
+        """Like `read`. If the projection `wanted` is given, read only those of its columns that the file has."""
         raise NotImplementedError
 
-    def _request_ahead(self, stream: RemoteFile, byte_range: ByteRange, wanted: pa.Schema | None = None) -> None:
-        super()._request_ahead(stream, byte_range)
+    def _prefetch_range(self, stream: RemoteFile, byte_range: ByteRange, wanted: pa.Schema | None = None) -> None:
+        super()._prefetch_range(stream, byte_range)
 
     def table_schema(self, files: Sequence[InputFile], context: ReadContext) -> pa.Schema | None:
-        from jobrunner.data.formats.tabular.widening import united_schema
+        from jobrunner.data.formats.tabular.widening import unified_schema
 
         def schema_of(file: InputFile) -> tuple[str, pa.Schema]:
             with io.BufferedReader(cast(io.RawIOBase, open_input(file))) as stream:
                 reader = self._read_columns(stream, ByteRange(file, 0, file.bytes, context), None)
                 return file.url, reader.schema()
 
-        return united_schema(map_files(schema_of, [file for file in files if file.bytes]))
+        return unified_schema(map_files(schema_of, [file for file in files if file.bytes]))
 
     def _table_size(self, files: Sequence[InputFile], schema: pa.Schema, context: ReadContext) -> TableSize | None:
         """Measure small files by reading them, because their metadata lacks the uncompressed size."""
@@ -146,6 +146,7 @@ class ColumnFormat(SeekingFormat):
                         stream.seek(max(0, file.bytes - _TAIL_BYTES))
                         if must_parse or self._magic not in stream.read(_TAIL_BYTES):
                             stream.seek(0)
+                            # Reading an empty range parses only the file's metadata.
                             list(self.read(stream, ByteRange(file, file.bytes, file.bytes, context)))
                 except BadInput as error:
                     yield error.message
@@ -169,9 +170,9 @@ class ColumnFormat(SeekingFormat):
         For `wanted`, see `_read_columns`.
         """
         if wanted is not None:
-            present = [name for name in wanted.names if name in names]
-            self._check_decodable(file, present, undecoded)
-            return present
+            available_names = [name for name in wanted.names if name in names]
+            self._check_decodable(file, available_names, undecoded)
+            return available_names
         self._check_decodable(file, self.columns or names, undecoded)
         if missing := [name for name in self.columns if name not in names and name not in file_columns(file)]:
             message = f"{shown_url(file.url)}: has no column {', '.join(missing)} (it has {', '.join(names)})"
@@ -192,7 +193,7 @@ class ColumnFormat(SeekingFormat):
 
 
 class _ColumnSubset(msgspec.Struct, SeekingFormat, frozen=True):
-    """The result of `ColumnFormat.with_columns`."""
+    """A wrapper that makes `format` read only the columns of `encoded_schema`."""
 
     format: ColumnFormat
     encoded_schema: bytes
@@ -201,8 +202,8 @@ class _ColumnSubset(msgspec.Struct, SeekingFormat, frozen=True):
     def _underlying(self) -> InputFormat:
         return self.format
 
-    def _request_ahead(self, stream: RemoteFile, byte_range: ByteRange) -> None:
-        self.format._request_ahead(stream, byte_range, pa.ipc.read_schema(pa.py_buffer(self.encoded_schema)))
+    def _prefetch_range(self, stream: RemoteFile, byte_range: ByteRange) -> None:
+        self.format._prefetch_range(stream, byte_range, pa.ipc.read_schema(pa.py_buffer(self.encoded_schema)))
 
     def read(self, stream: BinaryIO, byte_range: ByteRange) -> RecordReader:
         return self.format._read_columns(stream, byte_range, pa.ipc.read_schema(pa.py_buffer(self.encoded_schema)))
@@ -219,7 +220,7 @@ class ColumnarReader(RecordReader):
     def __init__(
         self, stream: BinaryIO, byte_range: ByteRange, options: ColumnFormat, wanted: pa.Schema | None
     ) -> None:
-        self._wanted = wanted
+        self._wanted = wanted  # The columns that a dataset needs, or None to follow the option `columns`.
         self.file = byte_range.file
         self.url = byte_range.file.url
         self._stream = stream
@@ -278,7 +279,7 @@ class ColumnarReader(RecordReader):
         except (pa.ArrowException, OSError, UnicodeDecodeError) as error:
             if isinstance(error, MemoryError) or (isinstance(error, OSError) and error.errno is not None):
                 raise  # Not the file's fault. For corrupt data, Arrow raises OSError without an errno.
-            raise self._invalid(error) from error
+            raise self._invalid_data_error(error) from error
 
     def _rows(self, batch: pa.RecordBatch) -> list[Any]:
         try:
@@ -294,13 +295,12 @@ class ColumnarReader(RecordReader):
             raise self._error(f"{error}; {advice}") from error
 
     def _drop_nanoseconds(self, batch: pa.RecordBatch) -> pa.RecordBatch:
-        """Truncate times to microseconds if `nanoseconds="drop"` is set."""
         if not (self._drops_nanoseconds and batch.num_columns):
             return batch
         columns = [column.cast(arrow.in_microseconds(column.type), safe=False) for column in batch.columns]
         return pa.RecordBatch.from_arrays(columns, names=batch.schema.names)
 
-    def _invalid(self, reason: object) -> BadInput:
+    def _invalid_data_error(self, reason: object) -> BadInput:
         return self._error(f"invalid {type(self._options).__name__} data at byte {self._offset}: {reason}")
 
     def _error(self, reason: str) -> BadInput:

@@ -66,8 +66,8 @@ class Orc(msgspec.Struct, ColumnFormat, frozen=True, kw_only=True):
     def validate(self, file: InputFile, head: bytes) -> None:
         require_magic(head, b"ORC", what="an ORC file")
 
-    def _request_ahead(self, stream: RemoteFile, byte_range: ByteRange, wanted: pa.Schema | None = None) -> None:
-        stream.keep_tail(stream.size if stream.size <= PIECE_BYTES else SMALL_BYTES)
+    def _prefetch_range(self, stream: RemoteFile, byte_range: ByteRange, wanted: pa.Schema | None = None) -> None:
+        stream.cache_tail(stream.size if stream.size <= PIECE_BYTES else SMALL_BYTES)
 
     def _read_columns(self, stream: BinaryIO, byte_range: ByteRange, wanted: pa.Schema | None) -> ColumnarReader:
         return OrcReader(stream, byte_range, self, wanted)
@@ -78,8 +78,6 @@ class _UnreadableValueError(Exception):
 
 
 class OrcReader(ColumnarReader):
-    """A reader of lists of dicts or record batches. `position` refers to the current stripe."""
-
     _options: Orc
 
     def _open(self) -> tuple[OrcFooter, Any]:
@@ -88,13 +86,13 @@ class OrcReader(ColumnarReader):
         if not hasattr(ORCFile, "iter_batches"):
             raise SpecError(f"the format Orc needs a newer pyarrow than {pa.__version__}: {install_command('orc')}")
         if remote := remote_file_of(self._stream):
-            remote.keep_tail(SMALL_BYTES)
+            remote.cache_tail(SMALL_BYTES)
         try:
             footer = OrcFooter(self._stream, self.file.bytes)
         except NotImplementedError as error:
             raise self._error(f"ORC: {error}; write the file again without that option") from error
         except (ValueError, IndexError, TypeError) as error:
-            raise self._invalid(f"the file is truncated or corrupt: {error}") from error
+            raise self._invalid_data_error(f"the file is truncated or corrupt: {error}") from error
         if not self._range.start:
             self._refuse_concatenated(footer.described_bytes)
         return footer, ORCFile(self._stream)
@@ -243,12 +241,11 @@ class _StripeDecoder:
         return seconds * 1_000_000 + nanoseconds // 1_000
 
     def restored_type(self, stored: pa.DataType, kind: OrcType) -> pa.DataType:
-        """Return the type that `restore` gives to a column."""
         without_bounds = _without_bounds(kind)  # Skip the overflow check, since the job may not read this column.
         return self.restore(pa.nulls(0, stored), without_bounds).type
 
     def restore(self, array: pa.Array, kind: OrcType) -> pa.Array:
-        """Convert an array that has not been sliced."""
+        """Convert stored values to the values that the writer was given. The array must not be a slice."""
         if kind.children:
             return self._restore_nested(array, kind)
         if kind.kind in _TIMESTAMPS:

@@ -18,7 +18,7 @@ import msgspec
 from jobrunner.data.formats.lazy_imports import compression
 from jobrunner.data.storage.read_ahead import Span
 
-_CODECS: dict[int, Callable[[bytes, int], bytes]] = {
+_CODECS: dict[int, Callable[[bytes, int], bytes]] = {  # By the value of the enum CompressionKind.
     1: lambda data, _: zlib.decompress(data, -zlib.MAX_WBITS),
     2: lambda data, size_max: compression.decompress_snappy(data, size_max),  # noqa: PLW0108 - imported lazily
     4: lambda data, size_max: compression.decompress_lz4(data, size_max),  # noqa: PLW0108
@@ -29,7 +29,7 @@ _JAVA_WRITER = 0
 _UNKNOWN_CALENDAR = 0
 _JULIAN_CALENDAR = 1
 _POSTSCRIPT_BYTES_MAX = 256
-_FIXED_BYTES = {1: 8, 5: 4}  # By wire type.
+_FIXED_BYTES = {1: 8, 5: 4}  # The size of each fixed-width wire type of Protocol Buffers.
 
 
 class OrcTypeKind(IntEnum):
@@ -52,7 +52,7 @@ class OrcType(msgspec.Struct, frozen=True):
     spark_type: str  # The type in Spark, if it wrote the file and recorded one.
     bounds: tuple[int, int] | None  # The smallest and largest integer or timestamp (in milliseconds), if recorded.
     is_variant: bool
-    number: int
+    number: int  # The column id, which is the index in the footer's list of types.
 
     def walk(self) -> "Iterator[OrcType]":
         yield self
@@ -82,56 +82,58 @@ class OrcFooter:
         postscript_bytes = tail[-1]
         postscript = _ProtobufMessage(tail[-1 - postscript_bytes : -1])
         footer_bytes = postscript.get(1)
-        if postscript.get(8000, b"ORC") != b"ORC" or not 0 < footer_bytes < size - postscript_bytes:
+        magic = postscript.get(8000, b"ORC")
+        if magic != b"ORC" or not 0 < footer_bytes < size - postscript_bytes:
             raise ValueError("the footer is missing")
         self._codec = postscript.get(2)
         self._block_bytes = postscript.get(3, 1 << 18)
         if self._codec and self._codec not in _CODECS:
             raise NotImplementedError(f"{_OTHER_CODECS.get(self._codec, 'its')} compression is not supported")
-        footer = self._message(size - 1 - postscript_bytes - footer_bytes, footer_bytes)
-        if footer.get(10):
+        footer = self._read_message(size - 1 - postscript_bytes - footer_bytes, footer_bytes)
+        if footer.get(10):  # Field 10: encryption.
             raise NotImplementedError("encrypted columns are not supported")  # Readers would return masked values.
-        self.stripes = [
+        self.stripes = [  # Fields 1 to 5: offset, indexLength, dataLength, footerLength, numberOfRows.
             Stripe(entry.get(1), entry.get(1) + entry.get(2) + entry.get(3), entry.get(4), rows=entry.get(5))
-            for entry in footer.each(3)
+            for entry in footer.messages(3)
         ]
         data_end = max((stripe.footer_offset + stripe.footer_bytes for stripe in self.stripes), default=len(b"ORC"))
-        self.described_bytes = data_end + postscript.get(5) + footer_bytes + postscript_bytes + 1
-        self.columns = _type(0, footer.each(4), footer.each(7)).children
+        statistics_bytes = postscript.get(5)
+        self.described_bytes = data_end + statistics_bytes + footer_bytes + postscript_bytes + 1
+        self.columns = _parse_type(0, types=footer.messages(4), statistics=footer.messages(7)).children
         self.is_java = footer.get(9) == _JAVA_WRITER
-        self.is_spark = any(item.get(1) == b"org.apache.spark.version" for item in footer.each(5))
+        self.is_spark = any(item.get(1) == b"org.apache.spark.version" for item in footer.messages(5))  # User metadata.
         calendar = footer.get(11)
         self.is_julian = calendar == _JULIAN_CALENDAR or (calendar == _UNKNOWN_CALENDAR and self.is_java)
 
     def time_zone(self, stripe: Stripe) -> str:
         """Return the time zone of a stripe's writer, or "" if it is not recorded."""
-        return str(self._message(stripe.footer_offset, stripe.footer_bytes).get(3, b""), "utf-8")
+        return str(self._read_message(stripe.footer_offset, stripe.footer_bytes).get(3, b""), "utf-8")
 
     def spans(self, stripe: Stripe, columns: Iterable[OrcType]) -> list[Span]:
         """Return the byte ranges of a stripe's footer and of the streams of these columns."""
         column_numbers = {0, *(kind.number for column in columns for kind in column.walk())}
         spans = [(stripe.footer_offset, stripe.footer_offset + stripe.footer_bytes)]
         start = stripe.offset
-        for stream in self._message(stripe.footer_offset, stripe.footer_bytes).each(1):
-            end = min(start + stream.get(3), stripe.footer_offset)
+        for stream in self._read_message(stripe.footer_offset, stripe.footer_bytes).messages(1):
+            end = min(start + stream.get(3), stripe.footer_offset)  # Field 3 is the length, and 2 the column id.
             if stream.get(2) in column_numbers:
                 spans.append((start, end))
             start = end
         return spans
 
-    def _message(self, offset: int, size: int) -> "_ProtobufMessage":
+    def _read_message(self, offset: int, size: int) -> "_ProtobufMessage":
         self._file.seek(offset)
         data = self._file.read(size)
         if not self._codec:
             return _ProtobufMessage(data)
         chunks = []
         position = 0
-        while position < len(data):
-            length, is_stored = divmod(int.from_bytes(data[position : position + 3], "little"), 2)
+        while position < len(data):  # Each chunk has a header of 3 bytes: 2 * length + is_uncompressed.
+            length, is_uncompressed = divmod(int.from_bytes(data[position : position + 3], "little"), 2)
             chunk = data[position + 3 : position + 3 + length]
             position += 3 + length
             try:
-                if not is_stored:
+                if not is_uncompressed:
                     chunk = _CODECS[self._codec](chunk, self._block_bytes)
             except (zlib.error, compression.BadCompression) as error:
                 raise ValueError("a footer cannot be decompressed") from error
@@ -139,7 +141,7 @@ class OrcFooter:
         return _ProtobufMessage(b"".join(chunks))
 
 
-def _type(number: int, types: "list[_ProtobufMessage]", statistics: "list[_ProtobufMessage]") -> OrcType:
+def _parse_type(number: int, types: "list[_ProtobufMessage]", statistics: "list[_ProtobufMessage]") -> OrcType:
     message = types[number]
     children: list[int] = []
     for subtypes in message.fields[2]:
@@ -151,20 +153,20 @@ def _type(number: int, types: "list[_ProtobufMessage]", statistics: "list[_Proto
         raise ValueError("a type contains itself")
     bounds = None
     if number < len(statistics):
-        bounds = _bounds(statistics[number])
-    attributes = {pair.get(1): pair.get(2, b"") for pair in message.each(7)}
+        bounds = _parse_bounds(statistics[number])
+    attributes = {pair.get(1): pair.get(2, b"") for pair in message.messages(7)}
     spark_type = attributes.get(b"spark.sql.catalyst.type", b"").decode()
     is_variant = spark_type == "variant" or attributes.get(b"iceberg.struct-type") == b"VARIANT"
-    child_types = tuple(_type(child, types, statistics) for child in children)
+    child_types = tuple(_parse_type(child, types, statistics) for child in children)
     return OrcType(message.get(1), child_types, spark_type, bounds, is_variant=is_variant, number=number)
 
 
-def _bounds(statistics: "_ProtobufMessage") -> tuple[int, int] | None:
+def _parse_bounds(statistics: "_ProtobufMessage") -> tuple[int, int] | None:
     bounds = None
-    for field, low, high in ((2, 1, 2), (9, 3, 4)):  # Integers, timestamps.
-        for summary in statistics.each(field):
+    for field, low, high in ((2, 1, 2), (9, 3, 4)):  # Field numbers in the statistics of integers and timestamps.
+        for summary in statistics.messages(field):
             if low in summary.fields and high in summary.fields:
-                bounds = _signed(summary.get(low)), _signed(summary.get(high))
+                bounds = _decode_zigzag(summary.get(low)), _decode_zigzag(summary.get(high))
     return bounds
 
 
@@ -177,11 +179,11 @@ class _ProtobufMessage:
         while offset < len(data):
             tag, offset = _varint(data, offset)
             number, wire_type = divmod(tag, 8)
-            if wire_type == 0:
+            if wire_type == 0:  # A varint.
                 value, offset = _varint(data, offset)
                 self.fields[number].append(value)
                 continue
-            if wire_type == 2:
+            if wire_type == 2:  # A length, followed by that many bytes.
                 size, offset = _varint(data, offset)
             else:
                 size = _FIXED_BYTES.get(wire_type, len(data))  # An unknown wire type fails below.
@@ -193,7 +195,7 @@ class _ProtobufMessage:
     def get(self, number: int, default: Any = 0) -> Any:
         return self.fields.get(number, [default])[-1]
 
-    def each(self, number: int) -> "list[_ProtobufMessage]":
+    def messages(self, number: int) -> "list[_ProtobufMessage]":
         return list(map(_ProtobufMessage, self.fields.get(number, ())))
 
 
@@ -215,5 +217,5 @@ def _varints(data: bytes) -> Iterator[int]:
         yield value
 
 
-def _signed(zigzag: int) -> int:
+def _decode_zigzag(zigzag: int) -> int:
     return zigzag >> 1 ^ -(zigzag & 1)

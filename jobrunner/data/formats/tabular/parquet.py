@@ -17,7 +17,7 @@ import msgspec
 
 from jobrunner.data.formats.column_options import ColumnOptions
 from jobrunner.data.formats.detection import require_magic
-from jobrunner.data.formats.inputs import ByteRange, ReadContext, record_share
+from jobrunner.data.formats.inputs import ByteRange, ReadContext, record_index_range
 from jobrunner.data.formats.lazy_imports import arrow, arrow_types, conversion, pa, pq, value_texts
 from jobrunner.data.formats.options import check_choice
 from jobrunner.data.formats.outputs import BadOutput, ReadBatches, RecordWriter, RowWriter, refuse_input_options
@@ -40,7 +40,7 @@ Compression = Literal["snappy", "zstd", "gzip", "lz4", "brotli", "none"]
 
 _FILE_BYTES_MIN = 1 << 16
 _SAMPLE_ROWS = 4_096
-_DISTINCT_SHARE_MAX = 7 / 8  # A column gets no dictionary if a larger share of its sample is distinct.
+_DISTINCT_FRACTION_MAX = 7 / 8  # A column gets no dictionary if a larger fraction of its sample is distinct.
 
 
 class Parquet(TableFormat, ColumnOptions, ColumnFormat, frozen=True):
@@ -99,13 +99,13 @@ class Parquet(TableFormat, ColumnOptions, ColumnFormat, frozen=True):
         return with_metadata(retyped, kept_metadata)
 
     @property
-    def _shares_rows(self) -> bool:
+    def _can_seek_to_row(self) -> bool:
         return type(self) is Parquet  # A subclass may have its own reader.
 
     def _read_columns(self, stream: BinaryIO, byte_range: ByteRange, wanted: pa.Schema | None) -> ColumnarReader:
         return ParquetReader(stream, byte_range, self, wanted)
 
-    def _request_ahead(self, stream: RemoteFile, byte_range: ByteRange, wanted: pa.Schema | None = None) -> None:
+    def _prefetch_range(self, stream: RemoteFile, byte_range: ByteRange, wanted: pa.Schema | None = None) -> None:
         with borrowed_buffer(stream) as buffered:
             ParquetReader(buffered, byte_range, self, wanted).open_groups()
 
@@ -120,7 +120,7 @@ class Parquet(TableFormat, ColumnOptions, ColumnFormat, frozen=True):
 
     def stored_schema(self, schema: pa.Schema) -> pa.Schema:
         for field in schema:
-            ParquetRowWriter(io.BytesIO(), pa.schema([field])).close()
+            ParquetRowWriter(io.BytesIO(), pa.schema([field])).close()  # Raises if Parquet cannot store the type.
         return schema
 
     def _reading_hint(self, parts: str, *, has_rows: bool) -> str:
@@ -129,7 +129,7 @@ class Parquet(TableFormat, ColumnOptions, ColumnFormat, frozen=True):
         return f"""duckdb.sql("from read_parquet('{parts}')") or {polars}"""
 
     def open(self, stream: BinaryIO, schema: str) -> RecordWriter:
-        # A pair must be read back as it was written.
+        # `is_exact` rejects an empty dict, which would otherwise be read back as None.
         return open_pairs(stream, schema, partial(ParquetRowWriter, compression=self.compression, is_exact=True))
 
     def check_output_options(self) -> None:
@@ -162,12 +162,12 @@ class ParquetRowWriter(RowWriter):
     def write_batch(self, batch: pa.RecordBatch) -> None:
         if self._has_empty_structs:
             batch = pa.RecordBatch.from_arrays(list(map(_null_empty_structs, batch.columns)), names=batch.schema.names)
-        self._opened(batch).write_batch(batch)
+        self._ensure_writer(batch).write_batch(batch)
 
     def close(self) -> None:
-        self._opened().close()
+        self._ensure_writer().close()
 
-    def _opened(self, first: pa.RecordBatch | None = None) -> pq.ParquetWriter:
+    def _ensure_writer(self, first_batch: pa.RecordBatch | None = None) -> pq.ParquetWriter:
         if self._writer is not None:
             return self._writer
         try:
@@ -175,7 +175,7 @@ class ParquetRowWriter(RowWriter):
                 self._stream,
                 self._schema,
                 compression=self._compression,
-                use_dictionary=_dictionary_columns(first),
+                use_dictionary=_dictionary_columns(first_batch),
                 write_statistics=self._statistics,
                 store_decimal_as_integer=True,  # This is faster, and matches Spark and the Iceberg specification.
             )
@@ -207,7 +207,7 @@ def _is_mostly_distinct(column: pa.Array) -> bool:
     if column.type.num_fields or isinstance(column.type, pa.DictionaryType | pa.BaseExtensionType):
         return False
     try:
-        return len(column.unique()) > _DISTINCT_SHARE_MAX * len(column)
+        return len(column.unique()) > _DISTINCT_FRACTION_MAX * len(column)
     except pa.ArrowNotImplementedError:
         return False
 
@@ -220,7 +220,6 @@ def _read_batches(file: BinaryIO) -> Iterator[pa.RecordBatch]:
 
 
 def _null_empty_structs(column: pa.Array) -> pa.Array:
-    """Replace the structs without fields in an array by nulls."""
     kind = column.type
     if pa.types.is_struct(kind) and not kind.num_fields:
         return pa.nulls(len(column))
@@ -242,11 +241,11 @@ class ParquetReader(ColumnarReader):
             retyped = batch
             for index, name in enumerate(batch.schema.names):
                 if name in types:
-                    column = self._converted(name, batch.column(index), value_texts.named_type(types[name]))
+                    column = self._convert_column(name, batch.column(index), value_texts.named_type(types[name]))
                     retyped = retyped.set_column(index, name, column)
             yield retyped
 
-    def _converted(self, name: str, column: pa.Array, data_type: pa.DataType) -> pa.Array:
+    def _convert_column(self, name: str, column: pa.Array, data_type: pa.DataType) -> pa.Array:
         string_types = (pa.string(), pa.large_string(), pa.string_view())
         column = arrow.decoded(column)
         try:
@@ -270,10 +269,10 @@ class ParquetReader(ColumnarReader):
         columns = self._options._columns_to_read(self.file, types.schema.names, types.undecoded, self._wanted)
         groups = RowGroupReader(self._stream, source, columns, self._range.context._hints.encoded)
         head_bytes = 0
-        if not self._range.start:  # For `_refuse_concatenated`.
+        if not self._range.start:  # Also prefetch the bytes that `_refuse_concatenated` searches.
             head_bytes = self.file.bytes - _described_bytes(metadata)
         group_numbers = self._groups_to_read(source)
-        groups.expect(group_numbers, head_bytes=head_bytes and head_bytes + len(self._options._concatenation_marker))
+        groups.prefetch(group_numbers, head_bytes=head_bytes and head_bytes + len(self._options._concatenation_marker))
         return source, types, groups, group_numbers
 
     def _groups_to_read(self, source: pq.ParquetFile) -> Sequence[int]:
@@ -314,13 +313,13 @@ class ParquetReader(ColumnarReader):
 
     @cached_property
     def _row_ranges(self) -> dict[int, range] | None:
-        """This task's rows in the row group at each offset, or None if it reads whole row groups."""
+        """The rows to read from each row group, keyed by the group's offset, or None to read whole row groups."""
         if not isinstance(self.file.cut, RecordShares) or self._range.end - self._range.start >= self.file.bytes:
             return None
         metadata = open_parquet(self._stream).metadata
         groups = map(metadata.row_group, range(metadata.num_row_groups))
         filtered_groups = [group for group in groups if self._passes_filters(first_byte(group))]
-        first, end = record_share(self._range, sum(group.num_rows for group in filtered_groups))
+        first, end = record_index_range(self._range, sum(group.num_rows for group in filtered_groups))
         row_ranges = {}
         for group in filtered_groups:
             if rows := range(max(0, first), min(group.num_rows, end)):
@@ -343,9 +342,9 @@ class ParquetReader(ColumnarReader):
             return
         names = [leaf.path for leaf in map(source.schema.column, leaves) if leaf.physical_type == "INT96"]
         for name in names:
-            exact = pq.ParquetFile(file).read_row_group(number, [name], use_threads=False)
-            coarse = source.read_row_group(number, [name], use_threads=False)
-            if (_leaf_integers(exact) != _leaf_integers(coarse) * 1_000).any():  # Both overflow in the same way.
+            nanos = pq.ParquetFile(file).read_row_group(number, [name], use_threads=False)
+            micros = source.read_row_group(number, [name], use_threads=False)
+            if (_leaf_integers(nanos) != _leaf_integers(micros) * 1_000).any():  # Both overflow in the same way.
                 advice = self._options._time_advice()
                 raise self._error(f"column {name}: INT96 timestamps with sub-microsecond precision; {advice}")
 

@@ -28,9 +28,9 @@ class ParquetCalendar:
         metadata = source.metadata.metadata or {}
         self._zone = metadata.get(b"org.apache.spark.timeZone", b"its time zone").decode(errors="replace")
         self._paths: set[_Path] = set()  # The values to convert, and the fields that contain them.
-        if legacy := _legacy_types(metadata, source.metadata.created_by or ""):
+        if legacy_types := _legacy_types(metadata, source.metadata.created_by or ""):
             for path, leaf in zip(leaf_paths(list(source.schema_arrow)), source.schema, strict=True):
-                if _stored_type(leaf) in legacy:
+                if _stored_type(leaf) in legacy_types:
                     self._paths.update(path[: end + 1] for end in range(len(path)))
 
     def converts(self, column: str) -> bool:
@@ -46,29 +46,30 @@ class ParquetCalendar:
         return pa.RecordBatch.from_arrays(columns, schema=batch.schema.remove_metadata())
 
     def _restore(self, array: pa.Array, path: _Path) -> pa.Array:
-        kind = array.type
+        data_type = array.type
         if path not in self._paths or array.null_count == len(array):
             return array
-        if pa.types.is_struct(kind):
-            children = [self._restore(array.field(index), (*path, field.name)) for index, field in enumerate(kind)]
+        if pa.types.is_struct(data_type):
+            children = [self._restore(array.field(index), (*path, field.name)) for index, field in enumerate(data_type)]
             mask = array.is_null() if array.null_count else None  # pyarrow 17 aborts if a map's entries have a mask.
-            return pa.StructArray.from_arrays(children, fields=list(kind), mask=mask)
+            return pa.StructArray.from_arrays(children, fields=list(data_type), mask=mask)
         if array.offset:
             array = pa.concat_arrays([array])
-        if kind.num_fields:  # A list, or the list of entries that is a map.
-            values = self._restore(array.values, (*path, kind.field(0).name))
-            return pa.Array.from_buffers(kind, len(array), array.buffers()[: kind.num_buffers], children=[values])
-        if pa.types.is_date32(kind):
+        if data_type.num_fields:  # A list, or a map, which is a list of entries.
+            values = self._restore(array.values, (*path, data_type.field(0).name))
+            buffers = array.buffers()[: data_type.num_buffers]
+            return pa.Array.from_buffers(data_type, len(array), buffers, children=[values])
+        if pa.types.is_date32(data_type):
             days = from_julian(arrow.integers_of(array)).astype(np.int32)
-            return arrow.array_of(days, kind, arrow.validity(array))
+            return arrow.array_of(days, data_type, arrow.validity(array))
         numbers = arrow.integers_of(array)
-        per_day = _TICKS_PER_DAY[getattr(kind, "unit", "ms")]
+        per_day = _TICKS_PER_DAY[getattr(data_type, "unit", "ms")]
         if self._zone not in UTC_NAMES and numbers.min() < ZONE_RULES_START_US // DAY_US * per_day:
             raise UncertainTime(
                 f"column {path[0]}: has a timestamp before 1900, when Java's rules for {self._zone} differ from "
                 "everyone else's; omit it with columns=..., or write the file again in Spark's rebase mode CORRECTED"
             )
-        return arrow.array_of(from_julian(numbers, per_day=per_day), kind, arrow.validity(array))
+        return arrow.array_of(from_julian(numbers, per_day=per_day), data_type, arrow.validity(array))
 
 
 def _legacy_types(metadata: dict[bytes, bytes], created_by: str) -> set[str]:
@@ -100,8 +101,8 @@ def _stored_type(leaf: pq.ColumnSchema) -> str:
 def leaf_paths(fields: list[pa.Field], path: _Path = ()) -> Iterator[_Path]:
     """Yield a path for each of Parquet's columns, in their order."""
     for field in fields:
-        kind = getattr(field.type, "storage_type", field.type)
-        children = list(map(kind.field, range(kind.num_fields)))
+        data_type = getattr(field.type, "storage_type", field.type)
+        children = list(map(data_type.field, range(data_type.num_fields)))
         if children:
             yield from leaf_paths(children, (*path, field.name))
         else:

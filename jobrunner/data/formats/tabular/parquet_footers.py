@@ -27,11 +27,11 @@ from jobrunner.data.formats.tabular.value_ranges import (
     Bound,
     KeyRange,
     ValueRange,
-    fitting_bound,
+    checked_bound,
     has_bounds,
     value_range,
 )
-from jobrunner.data.formats.tabular.widening import united_schema
+from jobrunner.data.formats.tabular.widening import unified_schema
 from jobrunner.data.storage.filesystem import open_input, read_exactly
 from jobrunner.data.storage.urls import is_local, shown_url
 from jobrunner.support.errors import BadInput
@@ -154,7 +154,7 @@ def _group_range(group: pq.RowGroupMetaData, leaf: int, convert: Callable[[Any],
 
 
 def _converter(column: pq.ColumnSchema, data_type: pa.DataType, *, is_trusted: bool) -> Callable[[Any], Bound] | None:
-    """Return the function from a stored minimum or maximum to a bound of `data_type`, or None if there is none."""
+    """Return a function that converts a stored minimum or maximum to `data_type`, or None if they are unusable."""
     physical = column.physical_type
     logical = json.loads(column.logical_type.to_json())
     is_unsigned = logical["Type"] == "Int" and not logical["isSigned"]
@@ -180,9 +180,9 @@ def _converter(column: pq.ColumnSchema, data_type: pa.DataType, *, is_trusted: b
         elif is_unsigned:
             stored %= 1 << int(physical.removeprefix("INT"))
         if shift >= 0:
-            return fitting_bound(stored * 10**shift, data_type)
+            return checked_bound(stored * 10**shift, data_type)
         truncated = abs(stored) // 10**-shift  # Round towards zero, as the reader does.
-        return fitting_bound(truncated if stored >= 0 else -truncated, data_type)
+        return checked_bound(truncated if stored >= 0 else -truncated, data_type)
 
     return convert
 
@@ -214,28 +214,28 @@ class Footers:
 
     def load(self, files: Sequence[InputFile]) -> None:
         """Read the footers of `files`, which must include the files of any earlier call."""
-        self._columns.clear()  # The insertion order determines the column order of `united_schema`.
+        self._columns.clear()  # The insertion order determines the column order of `unified_schema`.
         cached_bytes = 0
-        previous = None
-        for file, footer in zip(files, self.of(files), strict=True):
+        previous_types = None
+        for file, footer in zip(files, self.for_files(files), strict=True):
             types = types_of(footer.source)
-            if types is not previous:
+            if types is not previous_types:
                 schema = self._format._selected_schema(file, types.schema, types.undecoded)
-                previous = types
+                previous_types = types
             self._columns[file] = schema
             self.groups[file] = footer.metadata.num_row_groups
             cached_bytes += footer.metadata.serialized_size
             if cached_bytes <= _CACHED_BYTES_MAX:
                 self._cache[file] = footer
 
-    def united_schema(self) -> pa.Schema:
+    def unified_schema(self) -> pa.Schema:
         """Return one schema for all files. Raises SpecError if the types of a column conflict."""
-        return united_schema((file.url, schema) for file, schema in self._columns.items())
+        return unified_schema((file.url, schema) for file, schema in self._columns.items())
 
     def has_column(self, file: InputFile, name: str) -> bool:
         return bool(self._columns[file].get_field_index(name) >= 0)
 
-    def of(self, files: Sequence[InputFile]) -> Iterator[Footer]:
+    def for_files(self, files: Sequence[InputFile]) -> Iterator[Footer]:
         cached = list(map(self._cache.get, files))
         uncached = map_files(Footer, [file for file, footer in zip(files, cached, strict=True) if footer is None])
         return (footer or next(uncached) for footer in cached)

@@ -19,12 +19,12 @@ _VALUE_BYTES = {"BOOLEAN": 1, "INT32": 4, "FLOAT": 4, "INT64": 8, "DOUBLE": 8, "
 _DECIMAL_BYTES = 16
 _OFFSET_BYTES = 4
 _TRUNCATED_BYTES = 64  # The length to which most writers truncate statistics.
-_LONG_VALUE_BYTES = 1_024
-_PROBED_ROWS = 16
-_SMALL_GROUP_ROWS = 1 << 11  # For a smaller row group, opening the file again does not pay off.
+_LONG_VALUE_BYTES = 1_024  # The assumed length of values whose statistics are missing or truncated.
+_PROBED_ROWS = 16  # How many rows are decoded to measure the size of a row.
+_SMALL_GROUP_ROWS = 1 << 11  # Smaller groups are not worth reopening the file to read them as dictionaries.
 _ENCODED_BATCH_ROWS = 1 << 17  # Batches are large, because each gets a copy of the dictionary.
-_DICTIONARY_BYTES_MAX = 5 << 18  # Most writers stop adding to a dictionary soon after 1 MiB.
-_INDEX_BITS_MAX = 12
+_DICTIONARY_BYTES_MAX = 5 << 18  # 1.25 MiB. Most writers stop adding to a dictionary soon after 1 MiB.
+_INDEX_BITS_MAX = 12  # Data pages with at most this many bits per value are assumed to hold dictionary indices.
 _PROBE_BUFFER_BYTES = 1 << 20
 
 
@@ -41,7 +41,7 @@ def open_parquet(
     `encoded` lists the indices of the leaf columns to read as dictionaries.
     """
     if metadata is None and (remote := remote_file_of(stream)):
-        remote.keep_tail(tail_bytes(remote.size))
+        remote.cache_tail(tail_bytes(remote.size))
     return pq.ParquetFile(
         stream,
         metadata=metadata,
@@ -78,12 +78,12 @@ class RowGroupReader:
         unique_names = {name for name in texts if schema.get_field_index(name) >= 0}
         self._text_fields = {leaf: texts[paths[leaf][0]] for leaf in self.leaves if paths[leaf][0] in unique_names}
 
-    def expect(self, numbers: Iterable[int], *, head_bytes: int = 0) -> None:
+    def prefetch(self, numbers: Iterable[int], *, head_bytes: int = 0) -> None:
         """If the file is remote, request its first `head_bytes`, and then the column chunks of these row groups."""
         remote = remote_file_of(self._stream)
         if remote is None:
             return
-        steps = [[(0, min(head_bytes, remote.size))]]
+        steps = [[(0, min(head_bytes, remote.size))]]  # Each step is a list of spans that are read together.
         step_bytes = PIECE_BYTES
         for group in map(self._source.metadata.row_group, numbers):
             spans = [_span_of(group.column(leaf), remote.size) for leaf in self.leaves]
@@ -106,20 +106,20 @@ class RowGroupReader:
         if buffer_bytes or dictionary_leaves:
             source = open_parquet(self._stream, source.metadata, buffer_bytes=buffer_bytes, encoded=dictionary_leaves)
         other_chunks = [group.column(leaf) for leaf in self.leaves if leaf not in dictionary_leaves]
-        is_unprobed = self._probed_row_bytes is None and group.num_rows > _SMALL_GROUP_ROWS
-        if any(map(_is_text_dictionary if is_unprobed else _may_repeat_long_values, other_chunks)):
-            self._probed_row_bytes = self._first_row_bytes(number)
+        needs_probe = self._probed_row_bytes is None and group.num_rows > _SMALL_GROUP_ROWS
+        if any(map(_is_text_dictionary if needs_probe else _may_repeat_long_values, other_chunks)):
+            self._probed_row_bytes = self._probe_row_bytes(number)
         size = max(memory_bytes(group, self.leaves), (self._probed_row_bytes or 0) * group.num_rows)
-        batches = 1 + size // _BATCH_BYTES_MAX
-        fitting_rows = -(-group.num_rows // batches)
-        batch_rows = max(1, min(_ENCODED_BATCH_ROWS if dictionary_leaves else rows, fitting_rows))
+        batch_count = 1 + size // _BATCH_BYTES_MAX
+        rows_max = -(-group.num_rows // batch_count)
+        batch_rows = max(1, min(_ENCODED_BATCH_ROWS if dictionary_leaves else rows, rows_max))
         for batch in source.iter_batches(batch_rows, [number], self._columns, use_threads=False):
             if dictionary_leaves:
-                yield from self._decoded(batch, [self._text_fields[leaf] for leaf in dictionary_leaves], rows)
+                yield from self._decode_slices(batch, [self._text_fields[leaf] for leaf in dictionary_leaves], rows)
             else:
                 yield batch
 
-    def _decoded(self, batch: pa.RecordBatch, fields: Sequence[pa.Field], rows: int) -> Iterator[pa.RecordBatch]:
+    def _decode_slices(self, batch: pa.RecordBatch, fields: Sequence[pa.Field], rows: int) -> Iterator[pa.RecordBatch]:
         """Yield slices of at most `rows` rows, whose dictionary columns `fields` fit in memory once decoded."""
         decoded = {}
         long_columns = []  # The length of every value, for each column with long values.
@@ -142,7 +142,7 @@ class RowGroupReader:
                 columns[position] = columns[position].dictionary_decode().cast(schema.field(position).type)
             yield pa.RecordBatch.from_arrays(columns, schema=schema)
 
-    def _first_row_bytes(self, number: int) -> int:
+    def _probe_row_bytes(self, number: int) -> int:
         """Return the mean size of the first rows of a row group."""
         source = open_parquet(self._stream, self._source.metadata, buffer_bytes=_PROBE_BUFFER_BYTES)
         for batch in source.iter_batches(_PROBED_ROWS, [number], self._columns, use_threads=False):
@@ -163,7 +163,7 @@ def memory_bytes(group: pq.RowGroupMetaData, leaves: Sequence[int]) -> int:
             total += chunk.num_values * _value_bytes(chunk)
             continue
         total += chunk.total_uncompressed_size + chunk.num_values * _OFFSET_BYTES
-        if chunk.has_dictionary_page or chunk.physical_type == "FIXED_LEN_BYTE_ARRAY":  # Values are stored only once.
+        if chunk.has_dictionary_page or chunk.physical_type == "FIXED_LEN_BYTE_ARRAY":  # Decoding expands these.
             total += chunk.num_values * _repeated_bytes(chunk)
     return total
 

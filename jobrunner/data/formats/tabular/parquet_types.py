@@ -62,18 +62,18 @@ class ParquetTypes:
         return pa.RecordBatch.from_arrays(columns, schema=pa.schema(fields))
 
 
-_last_result: list[tuple[object, ParquetTypes]] = []
+_last_types_cache: list[tuple[object, ParquetTypes]] = []
 
 
 def types_of(source: pq.ParquetFile) -> ParquetTypes:
     """Return a file's types. The previous result is reused if the columns are the same, which is much faster."""
-    # The repr starts with a line that has a memory address. ParquetSchema.equals ignores struct and list names.
+    # Compare reprs, because ParquetSchema.equals ignores struct and list names. Their first line is a memory address.
     columns = (repr(source.schema).partition("\n")[2], source.metadata.metadata)
-    for last_columns, types in _last_result:
+    for last_columns, types in _last_types_cache:
         if last_columns == columns:
             return types
     types = ParquetTypes(source)
-    _last_result[:] = [(columns, types)]
+    _last_types_cache[:] = [(columns, types)]
     return types
 
 

@@ -1,4 +1,4 @@
-"""The common part of table formats, which store rows in their own columns, and pairs in the columns `key` and `value`.
+"""The base of formats with typed columns. They store a row's fields as columns, and a pair as `key` and `value`.
 
 All part files of an output share one schema, although separate tasks write them. `formats.values.row_buffer` explains
 how this works for rows, and `formats.values.pairs` for pairs.
@@ -14,7 +14,7 @@ from msgspec.structs import force_setattr
 from jobrunner.data.formats.inputs import RowConversionError, rows_of
 from jobrunner.data.formats.lazy_imports import pa, row_values, value_types
 from jobrunner.data.formats.outputs import PartitionedFormat, RecordWriter, RowWriter, StoredPart
-from jobrunner.data.formats.schemas import declared_schema, is_described_schema, load_schema
+from jobrunner.data.formats.schemas import declared_schema, is_serialized_schema, load_schema
 from jobrunner.data.storage.partition_columns import PARTITION_TYPES, describe_hidden_field
 from jobrunner.support.errors import SpecError
 
@@ -28,7 +28,7 @@ class TableFormat(PartitionedFormat, frozen=True, kw_only=True):
 
     def __post_init__(self) -> None:
         super().__post_init__()
-        if self.schema is None or is_described_schema(self.schema):
+        if self.schema is None or is_serialized_schema(self.schema):
             return
         format_name = type(self).__name__
         force_setattr(self, "schema", declared_schema(format_name, self.schema))
@@ -65,11 +65,11 @@ class TableFormat(PartitionedFormat, frozen=True, kw_only=True):
     def _read_back(self, part: StoredPart) -> Iterator[Any]:
         restorers = [value_types.restorer(kind, value_types.FROM_ARROW) for kind in part.types]
         for batch in self._part_batches(part):
-            keys, values = map(_restored, batch.columns, restorers)
+            keys, values = map(_restore_values, batch.columns, restorers)
             yield from zip(keys, values, strict=True)
 
 
-def _restored(column: pa.Array, restore: Callable[[object], object] | None) -> Iterable[object]:
+def _restore_values(column: pa.Array, restore: Callable[[object], object] | None) -> Iterable[object]:
     values: list[object] = column.to_pylist()
     if restore is None:
         return values

@@ -86,15 +86,15 @@ def _is_stored_as_integer(data_type: pa.DataType) -> bool:
     return bool(is_time or pa.types.is_integer(data_type) or pa.types.is_decimal(data_type))
 
 
-def fitting_bound(value: int, data_type: pa.DataType) -> int | None:
+def checked_bound(value: int, data_type: pa.DataType) -> int | None:
     """Return `value` if it is in range for this integer, decimal or temporal type, and otherwise None."""
     if pa.types.is_decimal(data_type):
         fits = abs(value) < 10**data_type.precision
     elif pa.types.is_unsigned_integer(data_type):
         fits = 0 <= value < 1 << data_type.bit_width
     else:
-        half = 1 << (data_type.bit_width - 1)
-        fits = -half <= value < half
+        limit = 1 << (data_type.bit_width - 1)
+        fits = -limit <= value < limit
     if fits:
         return value
     return None
@@ -128,5 +128,5 @@ def bounds_of(array: pa.Array) -> list[Any]:
     if not _is_stored_as_integer(kind):
         return list(array.to_pylist())
     is_signed = not pa.types.is_unsigned_integer(kind)
-    cells = array.view(pa.binary(kind.bit_width // 8)).to_pylist()
-    return [None if cell is None else int.from_bytes(cell, "little", signed=is_signed) for cell in cells]
+    raw_values = array.view(pa.binary(kind.bit_width // 8)).to_pylist()
+    return [None if raw is None else int.from_bytes(raw, "little", signed=is_signed) for raw in raw_values]

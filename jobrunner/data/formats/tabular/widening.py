@@ -10,14 +10,14 @@ from jobrunner.data.storage.urls import shown_url
 from jobrunner.support.errors import SpecError
 
 
-def united_schema(schemas: Iterable[tuple[str, pa.Schema]]) -> pa.Schema:
-    """Return the plain schema of all columns in order of appearance, given each file's URL and schema.
+def unified_schema(schemas: Iterable[tuple[str, pa.Schema]]) -> pa.Schema:
+    """Return a schema with the columns of all files in order of appearance, given each file's URL and schema.
 
     Raises SpecError for a column whose types or metadata conflict. The result has the metadata that all files share.
     """
     types: dict[str, pa.DataType] = {}
-    origins: dict[str, str] = {}
-    sources: dict[str, list[tuple[str, ColumnMetadata]]] = {}
+    origins: dict[str, str] = {}  # For errors: the URL of the file that last widened each column.
+    metadata_sources: dict[str, list[tuple[str, ColumnMetadata]]] = {}
     previous = pa.schema([])
     for url, schema in schemas:
         if schema is previous or schema.equals(previous, check_metadata=True):
@@ -25,7 +25,7 @@ def united_schema(schemas: Iterable[tuple[str, pa.Schema]]) -> pa.Schema:
         previous = schema
         shown = shown_url(url)
         for name, column in metadata_of(schema).items():
-            sources.setdefault(name, []).append((shown, column))
+            metadata_sources.setdefault(name, []).append((shown, column))
         for field in plain_schema(schema):
             known = types.get(field.name, pa.null())
             try:
@@ -37,5 +37,5 @@ def united_schema(schemas: Iterable[tuple[str, pa.Schema]]) -> pa.Schema:
                 ) from None
             if types[field.name] != known:
                 origins[field.name] = url
-    metadata = {name: common_metadata(name, column_sources) for name, column_sources in sources.items()}
+    metadata = {name: common_metadata(name, column_sources) for name, column_sources in metadata_sources.items()}
     return with_metadata(pa.schema(types), metadata)

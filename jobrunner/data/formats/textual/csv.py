@@ -16,13 +16,13 @@ from typing import Any, BinaryIO
 
 import msgspec
 
-from jobrunner.data.formats.detection import ENDLESS
+from jobrunner.data.formats.detection import UNBOUNDED_SIZE
 from jobrunner.data.formats.inputs import ByteRange, ReadContext, RecordReader, TableSize
 from jobrunner.data.formats.lazy_imports import arrow, pa, pa_csv, pc, row_values, value_types
 from jobrunner.data.formats.outputs import (
     BadOutput,
     RecordWriter,
-    RowTexts,
+    RowTextEncoder,
     RowWriter,
     StoredPart,
     refuse_durations,
@@ -47,7 +47,7 @@ from jobrunner.support.spec.plan_values import InputFile
 _CRLF = "\r\n"  # Makes csv quote fields that contain \r or \n, both of which readers treat as line terminators.
 
 _ROWS_PER_WRITE = 1 << 14
-_PLAIN_PLACES_MAX = 6  # A decimal with more places may be written with an exponent.
+_CASTABLE_SCALE_MAX = 6  # A decimal with more places may be written with an exponent.
 _DATASET_TYPES = {"int": "int64", "float": "float64", "bool": "bool", "date": "date32"}  # Others are read as text.
 
 
@@ -94,7 +94,7 @@ class Csv(CsvOptions, frozen=True):
         return unsplittable
 
     def table_schema(self, files: Sequence[InputFile], context: ReadContext) -> pa.Schema | None:
-        LineFormat.check_files(self, files, msgspec.structs.replace(context, split_bytes=ENDLESS))
+        LineFormat.check_files(self, files, msgspec.structs.replace(context, split_bytes=UNBOUNDED_SIZE))
         return infer_schema(self, files, context)
 
     def _table_size(self, files: Sequence[InputFile], schema: pa.Schema, context: ReadContext) -> TableSize | None:
@@ -113,10 +113,10 @@ class Csv(CsvOptions, frozen=True):
     def check_output_options(self) -> None:
         refuse_input_options(self, "delimiter", "header")
 
-    def _rows_required(self) -> str:
+    def _rows_only_reason(self) -> str:
         if self.header:
             return "a header needs rows"
-        return super()._rows_required()
+        return super()._rows_only_reason()
 
     def open_rows(self, stream: BinaryIO, schema: pa.Schema) -> RowWriter:
         return CsvRowWriter(stream, schema.names if self.header is not False else [], self._delimiter)
@@ -125,13 +125,13 @@ class Csv(CsvOptions, frozen=True):
         refuse_durations(schema, "CSV")
         return schema
 
-    def _row_texts(self) -> RowTexts:
-        return CsvTexts()
+    def _row_text_encoder(self) -> RowTextEncoder:
+        return CsvTextEncoder()
 
     def _read_rows(self, part: StoredPart) -> Iterator[Any]:
         types = {name: kind for name, kind in part.columns.items() if name not in self.partition_by}
         parsers = [value_types.text_restorer("str" if kind == value_types.MIXED else kind) for kind in types.values()]
-        for fields in islice(_written_fields(part.blocks(), self._delimiter), self.header is not False, None):
+        for fields in islice(_parse_written_rows(part.blocks(), self._delimiter), self.header is not False, None):
             columns = zip(types, parsers, fields, strict=True)
             yield {name: None if text is None else parse(text) for name, parse, text in columns}
 
@@ -179,7 +179,7 @@ class CsvWriter(TypeRecordingWriter):
         self._delimiter = delimiter
 
     def _convert_pair(self, key: Any, value: Any) -> list[str | None]:
-        fields = [*_fields(key), *_fields(value)]
+        fields = [*_format_fields(key), *_format_fields(value)]
         self._width = self._width or len(fields)
         if len(fields) != self._width:
             raise BadOutput(f"{(key, value)!r:.200} produces a row of {len(fields)} fields, expected {self._width}")
@@ -191,10 +191,10 @@ class CsvWriter(TypeRecordingWriter):
         lines = [row.removesuffix(_CRLF) for row in rows]
         for number, fields in enumerate(field_lists):
             if "" in fields:
-                lines[number] = self._delimiter.join(map(self._field, fields))
+                lines[number] = self._delimiter.join(map(self._quote_field, fields))
         self._file.write(encode_text("\n".join([*lines, ""])))
 
-    def _field(self, text: str | None) -> str:
+    def _quote_field(self, text: str | None) -> str:
         """Format a field as csv does, but quote an empty string to distinguish it from None."""
         if text is None:
             return ""
@@ -204,7 +204,7 @@ class CsvWriter(TypeRecordingWriter):
         return '"' + text.replace('"', '""') + '"'
 
 
-class CsvTexts(RowTexts):
+class CsvTextEncoder(RowTextEncoder):
     """A converter of rows to one column of unquoted text for each field."""
 
     def encode(self, rows: list[dict[str, Any]], omitted: Sequence[str]) -> dict[str, Any]:
@@ -214,7 +214,7 @@ class CsvTexts(RowTexts):
 
     def encode_batch(self, batch: pa.RecordBatch, omitted: Sequence[str]) -> dict[str, Any]:
         self._merge(dict.fromkeys(batch.schema.names, "null"))  # Records the order of the fields.
-        castable = pa.schema([field for field in batch.schema if _has_same_arrow_text(field.type)])
+        castable = pa.schema([field for field in batch.schema if _can_cast_to_text(field.type)])
         self.declare(castable)
         columns = {name: batch.column(name).cast(pa.string()) for name in castable.names}
         if others := [name for name in batch.schema.names if name not in columns]:
@@ -222,10 +222,10 @@ class CsvTexts(RowTexts):
         return {name: columns[name] for name in batch.schema.names}
 
 
-def _has_same_arrow_text(data_type: pa.DataType) -> bool:
-    """Return True if Arrow writes the values of a type as `_field` does."""
+def _can_cast_to_text(data_type: pa.DataType) -> bool:
+    """Return True if Arrow's cast to string formats the values of a type as `_format_field` does."""
     if pa.types.is_decimal128(data_type):
-        return bool(0 <= data_type.scale <= _PLAIN_PLACES_MAX)
+        return bool(0 <= data_type.scale <= _CASTABLE_SCALE_MAX)
     other_types = (pa.string(), pa.large_string(), pa.bool_(), pa.date32())
     return bool(pa.types.is_integer(data_type)) or data_type in other_types
 
@@ -236,7 +236,7 @@ def _text_column(name: str, values: list[Any]) -> Any:
         if kinds in ({int}, {float}):
             values = list(map(repr, values))
         elif not kinds <= {str, type(None)}:
-            values = [value if type(value) is str or value is None else _field(value) for value in values]
+            values = [value if type(value) is str or value is None else _format_field(value) for value in values]
     except (BadOutput, ValueError) as error:
         raise BadOutput(f"field {name!r}: {error}") from error
     return arrow.text_column(values)
@@ -271,7 +271,7 @@ class CsvRowWriter(RowWriter):
         return pc.if_else(needs_quotes, quoted, column)
 
 
-def _written_fields(blocks: Iterable[bytes], delimiter: str) -> Iterator[list[str | None]]:
+def _parse_written_rows(blocks: Iterable[bytes], delimiter: str) -> Iterator[list[str | None]]:
     """Parse the rows that CsvRowWriter wrote. The `csv` module cannot distinguish a quoted empty field from None."""
     field = re.compile(f'"((?:[^"]++|"")*+)"|([^{re.escape(delimiter)}]*)')
     row_lines: list[str] = []
@@ -299,18 +299,16 @@ def _written_fields(blocks: Iterable[bytes], delimiter: str) -> Iterator[list[st
 
 
 class _RowCollector(list[str]):
-    """A file-like list that collects the rows written by csv."""
-
-    write = list.append
+    write = list.append  # Lets `csv.writer` use the list as a file.
 
 
-def _fields(value: object) -> list[str | None]:
+def _format_fields(value: object) -> list[str | None]:
     value = without_numpy(value)
     cells = map(without_numpy, value) if isinstance(value, tuple | list) else [value]
-    return [cell if isinstance(cell, str) or cell is None else _field(cell) for cell in cells]
+    return [cell if isinstance(cell, str) or cell is None else _format_field(cell) for cell in cells]
 
 
-def _field(value: object) -> str:
+def _format_field(value: object) -> str:
     if isinstance(value, date | time):
         return value.isoformat()
     return format_text(value)

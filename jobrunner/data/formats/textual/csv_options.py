@@ -20,8 +20,6 @@ _TSV = re.compile(r"\.tsv(\.(gz|bgz|bz2|xz|zst|lz4|snappy|deflate|zip))?$", re.I
 
 
 class _CsvKeywords(PartitionedFormat, frozen=True, kw_only=True):
-    """The keyword-only options of Csv."""
-
     names: Sequence[str] = ()
     null_values: Sequence[str] = ()
     infer_types: bool | None = None

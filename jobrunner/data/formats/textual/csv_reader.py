@@ -55,14 +55,12 @@ _STRING = "string"
 class _ParserState(msgspec.Struct):
     """Parser state that changes while a block of lines is decoded."""
 
-    is_header_due: bool = False  # The header row has not been read yet.
-    skipped: int = 0  # Rows of the block up to and including the header.
-    rest: int = 0  # Trailing bytes of the block that belong to an incomplete row.
+    expects_header: bool = False  # The header row has not been read yet.
+    header_rows: int = 0  # Rows of the block up to and including the header.
+    leftover_bytes: int = 0  # Trailing bytes of the block that belong to an incomplete row.
 
 
 class _CsvReaderBase(LineReader):
-    """Base class of the CSV readers."""
-
     _state: _ParserState
     _names: tuple[str, ...] | None = None
     _range_start = 0
@@ -78,7 +76,7 @@ class _CsvReaderBase(LineReader):
         csv.field_size_limit(sys.maxsize)  # input.line_bytes_max limits the size of a row.
 
     def position(self, record: int) -> RecordPosition:
-        return super().position(self._state.skipped + record)
+        return super().position(self._state.header_rows + record)
 
     def _record_starts(self) -> list[int]:
         """Reparse the block for its row offsets, followed by the offset of a malformed row or of the block's end."""
@@ -104,7 +102,7 @@ class _CsvReaderBase(LineReader):
         self._range_start = start
         self._is_last_block = False
         self._has_misquoted_row = False
-        self._state = _ParserState(is_header_due=start == 0 and self.options._has_header)
+        self._state = _ParserState(expects_header=start == 0 and self.options._has_header)
         pending: list[bytes] = []
         pending_bytes = 0
         reparse_bytes = 0
@@ -112,12 +110,13 @@ class _CsvReaderBase(LineReader):
             pending.append(data)
             pending_bytes += len(data)
             pending_end = self._offset + pending_bytes
-            if pending_bytes < reparse_bytes and self._side(pending_end - len(data)) == self._side(pending_end):
+            crosses_boundary = self._range_side(pending_end - len(data)) != self._range_side(pending_end)
+            if pending_bytes < reparse_bytes and not crosses_boundary:
                 continue
             data = b"".join(pending)
-            self._state.rest = 0
+            self._state.leftover_bytes = 0
             yield data
-            pending_bytes = self._state.rest
+            pending_bytes = self._state.leftover_bytes
             pending = []
             if pending_bytes:
                 pending.append(data[-pending_bytes:])
@@ -132,13 +131,13 @@ class _CsvReaderBase(LineReader):
     def _discard(self, data: bytes) -> None:
         """Track the parser state through a block of an earlier range, without reporting that range's bad records."""
         is_simple = self._text.encoding == "utf-8" and not self._has_escapes(data)
-        if is_simple and self._is_clean(data):
-            if self._state.is_header_due and data.strip(b"\r\n"):
-                self._state.is_header_due = False
+        if is_simple and self._has_valid_quotes(data):
+            if self._state.expects_header and data.strip(b"\r\n"):
+                self._state.expects_header = False
             return
 
         def parse(block: bytes) -> Iterable[object]:
-            return self._fields(self._decode_text(block))
+            return self._parse_columns(self._decode_text(block))
 
         counters = self._counters
         skip_record = self.skip_record
@@ -151,8 +150,8 @@ class _CsvReaderBase(LineReader):
         self._counters = counters
         self.skip_record = skip_record
 
-    def _is_clean(self, data: bytes) -> bool:
-        return _quotes_are_clean(data, quote=self.options.quote, delimiter=self._delimiter)
+    def _has_valid_quotes(self, data: bytes) -> bool:
+        return _are_quotes_valid(data, quote=self.options.quote, delimiter=self._delimiter)
 
     def _has_escapes(self, data: bytes) -> bool:
         escape = self.options.escape
@@ -192,7 +191,7 @@ class _CsvReaderBase(LineReader):
             text = open_text(file, self.url, encoding=self._encoding)
             if text.other_format:
                 raise BadInput(f"{shown_url(self.url)} is {text.other_format}", url=self.url, offset=0)
-            data = text.ahead
+            data = text.head
             while True:
                 block = read_exactly(text.file, max(_HEADER_BYTES, len(data)))
                 data += block
@@ -214,20 +213,20 @@ class _CsvReaderBase(LineReader):
             "strict": True,
         }
 
-    def _fields(self, text: str) -> Sequence[Sequence[str | None]]:
+    def _parse_columns(self, text: str) -> Sequence[Sequence[str | None]]:
         """Parse text into one sequence of fields per column, or [] if it has no rows. Raises BadInput."""
         options = self.options
         width = len(self.names())
         state = self._state
-        state.skipped = 0
+        state.header_rows = 0
         if self._has_misquoted_row and not self._lines_are_rows():
             raise self._fatal_row_error(0, "unbalanced quotes, after a row that was skipped for malformed quoting")
         is_quoted = any(special in text for special in (options.quote, options.escape) if special)
         if is_quoted or (columns := _split_columns(text, self._delimiter, width)) is None:
-            return list(zip(*self._rows(text), strict=True))
-        if state.is_header_due:
-            state.skipped = 1
-            state.is_header_due = False
+            return list(zip(*self._parse_rows(text), strict=True))
+        if state.expects_header:
+            state.header_rows = 1
+            state.expects_header = False
             if len(columns[0]) == 1:
                 return []
             columns = [column[1:] for column in columns]
@@ -235,7 +234,7 @@ class _CsvReaderBase(LineReader):
             return [[field or None for field in column] for column in columns]
         return columns
 
-    def _rows(self, text: str) -> Sequence[Sequence[str | None]]:
+    def _parse_rows(self, text: str) -> Sequence[Sequence[str | None]]:
         """Parse text into rows with one field per column. Raises BadInput."""
         rows: list[list[Any]] = self._split_rows(text)
         blank: list[str | None] = [""]
@@ -244,12 +243,12 @@ class _CsvReaderBase(LineReader):
             blank = [None]
         width = len(self.names())
         state = self._state
-        if state.is_header_due and any(rows):
+        if state.expects_header and any(rows):
             header = next(number for number, row in enumerate(rows) if row)
-            state.skipped = 1
+            state.header_rows = 1
             if width == 1:  # Blank lines are rows too.
-                state.skipped += header
-            state.is_header_due = False
+                state.header_rows += header
+            state.expects_header = False
             del rows[: header + 1]
         if not all(rows):
             if width == 1:
@@ -285,7 +284,7 @@ class _CsvReaderBase(LineReader):
         raise self._bad_row(number, reason)
 
     def _split_rows(self, text: str) -> list[list[str]]:
-        """Parse rows with `csv`, returning [] for a blank line. Sets `rest` if the last row is incomplete."""
+        """Parse rows with `csv`, giving [] for a blank line. Sets `leftover_bytes` if the last row is incomplete."""
         try:
             return list(csv.reader(io.StringIO(text, newline=""), **self._dialect()))
         except csv.Error:
@@ -310,7 +309,7 @@ class _CsvReaderBase(LineReader):
                 reason = f"unterminated quoted field; {_MULTILINE_ADVICE}"
                 raise self._fatal_row_error(self._count_records(rows), reason) from error
             rest = b"".join(_LINE.findall(self._data)[lines_read:])
-            self._state.rest = len(rest)
+            self._state.leftover_bytes = len(rest)
             _, undecodable = self._text.decode_losslessly(rest)
             if undecodable:  # These lines will be counted again with the next block.
                 self._counters[UNDECODABLE] = self._counters.get(UNDECODABLE, 0) - undecodable
@@ -322,7 +321,7 @@ class _CsvReaderBase(LineReader):
             count = len(rows)
         else:
             count = sum(map(bool, rows))
-        if self._state.is_header_due and count:
+        if self._state.expects_header and count:
             return count - 1
         return count
 
@@ -367,7 +366,7 @@ class _CsvReaderBase(LineReader):
         return row_ends
 
     def _skip_record(self, data: bytes, error: BadRecord) -> None:
-        if self._state.is_header_due:  # If the header were skipped, the next row would replace it.
+        if self._state.expects_header:  # If the header were skipped, the next row would replace it.
             raise error.as_fatal() from error
         if isinstance(error.__cause__, csv.Error):
             self._has_misquoted_row = True
@@ -378,8 +377,8 @@ class _CsvReaderBase(LineReader):
         return self._bad_row(number, reason).as_fatal()
 
     def _bad_row(self, number: int, reason: str) -> BadRecord:
-        if self._state.is_header_due:
-            self._state.skipped = 1
+        if self._state.expects_header:
+            self._state.header_rows = 1
         return self._error(number, reason)
 
     @cached_property
@@ -388,17 +387,18 @@ class _CsvReaderBase(LineReader):
         options = self.options
         names = self.names()
         if options._hints.typed_columns is None:
-            in_path = file_columns(self._range.file).keys() - set(names)
-            return {name: options.types.get(name, _STRING) for name in options.columns or names if name not in in_path}
-        wanted = dict(options._hints.typed_columns)
+            path_columns = file_columns(self._range.file).keys() - set(names)
+            selected = options.columns or names
+            return {name: options.types.get(name, _STRING) for name in selected if name not in path_columns}
+        type_names = dict(options._hints.typed_columns)
         if self.skip_record is not None:  # Convert all typed columns, so that column pruning skips the same rows.
             declared = {name: kind for name, kind in options.types.items() if name in (options.columns or names)}
-            wanted = declared | wanted
-        return {name: wanted[name] for name in names if name in wanted}
+            type_names = declared | type_names
+        return {name: type_names[name] for name in names if name in type_names}
 
     def _text_fields(self, text: str) -> tuple[dict[str, Sequence[str | None]], int]:
         """Parse text. Return the fields of the wanted columns, with None for `null_values`, and the number of rows."""
-        columns = self._fields(text)
+        columns = self._parse_columns(text)
         if not columns:
             return {}, 0
         all_fields = zip(self.names(), columns, strict=True)
@@ -467,8 +467,6 @@ class CsvReader(_CsvReaderBase):
 
 
 class CsvBatchReader(_CsvReaderBase, BatchReader):
-    """A reader of record batches."""
-
     def _batches(self, data: bytes) -> Iterable[pa.RecordBatch]:
         data = self._as_utf8(data)
         # Null detection slows Arrow down, so enable it only if quoted and unquoted empty fields must be distinguished.
@@ -500,9 +498,9 @@ class CsvBatchReader(_CsvReaderBase, BatchReader):
         """Parse the wanted columns with Arrow, as text. Return None if Arrow might disagree with `csv`."""
         options = self.options
         state = self._state
-        if self._has_misquoted_row or self._has_escapes(data) or not self._is_clean(data):
+        if self._has_misquoted_row or self._has_escapes(data) or not self._has_valid_quotes(data):
             return None
-        if state.is_header_due and data[:1] in (b"\n", b"\r"):
+        if state.expects_header and data[:1] in (b"\n", b"\r"):
             return None
         pa.enable_signal_handlers(False)  # Otherwise Arrow intercepts Ctrl-C while reading CSV.
         null_values = list(options.null_values)
@@ -510,7 +508,7 @@ class CsvBatchReader(_CsvReaderBase, BatchReader):
             null_values.append("")
         convert = pa_csv.ConvertOptions(
             column_types=dict.fromkeys(names, pa.string()),
-            # Empty would mean all.
+            # Select at least one column, because Arrow reads all columns if the list is empty.
             include_columns=[name for name in names if name in self._column_types] or names[:1],
             null_values=null_values,
             strings_can_be_null=bool(null_values),
@@ -521,7 +519,7 @@ class CsvBatchReader(_CsvReaderBase, BatchReader):
             use_threads=False,
             block_size=len(data) + 1,
             column_names=list(names),
-            skip_rows_after_names=state.is_header_due,
+            skip_rows_after_names=state.expects_header,
         )
         parse = pa_csv.ParseOptions(
             delimiter=self._delimiter,
@@ -531,10 +529,10 @@ class CsvBatchReader(_CsvReaderBase, BatchReader):
         )
         try:
             table = pa_csv.read_csv(pa.BufferReader(data), read, parse, convert)
-        except pa.ArrowInvalid:  # A row has the wrong number of fields; `_rows` handles that.
+        except pa.ArrowInvalid:  # A row has the wrong number of fields; `_parse_rows` handles that.
             return None
-        state.skipped = int(state.is_header_due)
-        state.is_header_due = False
+        state.header_rows = int(state.expects_header)
+        state.expects_header = False
         return table
 
 
@@ -562,7 +560,7 @@ def _normalized_name(name: str) -> str:
     return re.sub(r"[\s_-]", "", name).casefold()
 
 
-def _quotes_are_clean(data: bytes, *, quote: str, delimiter: str) -> bool:
+def _are_quotes_valid(data: bytes, *, quote: str, delimiter: str) -> bool:
     """Return True if all quotes are balanced, and each one delimits a field or is doubled inside one."""
     if not quote or quote.encode() not in data:
         return True
@@ -572,11 +570,11 @@ def _quotes_are_clean(data: bytes, *, quote: str, delimiter: str) -> bool:
         return False
     opening = quotes[0::2]
     closing = quotes[1::2]
-    ends = np.zeros(256, bool)
-    ends[[ord("\n"), ord("\r"), ord(delimiter)]] = True
-    doubled = opening[1:] == closing[:-1] + 1
-    opens = ends[codes[opening - 1]]
-    closes = ends[codes[closing + 1]]
-    if not (opens[0] and closes[-1]):
+    is_separator = np.zeros(256, bool)
+    is_separator[[ord("\n"), ord("\r"), ord(delimiter)]] = True
+    is_doubled = opening[1:] == closing[:-1] + 1
+    starts_field = is_separator[codes[opening - 1]]
+    ends_field = is_separator[codes[closing + 1]]
+    if not (starts_field[0] and ends_field[-1]):
         return False
-    return bool((opens[1:] | doubled).all() and (closes[:-1] | doubled).all())
+    return bool((starts_field[1:] | is_doubled).all() and (ends_field[:-1] | is_doubled).all())

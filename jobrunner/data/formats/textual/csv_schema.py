@@ -17,7 +17,7 @@ from typing import BinaryIO
 
 from msgspec.structs import replace
 
-from jobrunner.data.formats.detection import ENDLESS, HEAD_BYTES
+from jobrunner.data.formats.detection import HEAD_BYTES, UNBOUNDED_SIZE
 from jobrunner.data.formats.inputs import ByteRange, ReadContext, ignore_record, map_files, sample_of
 from jobrunner.data.formats.lazy_imports import arrow, np, pa, pc, value_texts
 from jobrunner.data.formats.textual.csv_options import CsvOptions
@@ -25,13 +25,13 @@ from jobrunner.data.formats.textual.csv_reader import NULL_SPELLINGS, SAMPLE_BLO
 from jobrunner.data.storage.filesystem import is_file_server, open_input, read_exactly, reading_ahead
 from jobrunner.data.storage.partition_columns import file_columns
 from jobrunner.data.storage.read_ahead import RemoteFile
-from jobrunner.data.storage.urls import is_local, is_text, shown_url
+from jobrunner.data.storage.urls import is_local, is_utf8_encodable, shown_url
 from jobrunner.support.errors import BadInput, SpecError, TaskError
 from jobrunner.support.spec.plan_values import UNSIZED, InputFile
 
 SAMPLE_BYTES = 16 << 20  # Decompressed bytes, divided equally among the sampled files (at least one block each).
 _SAMPLED_FILES = 32  # The first file that contains each column is sampled too.
-_WINDOWS = 8  # The number of ranges sampled from a file that exceeds its share.
+_WINDOWS = 8  # The number of ranges sampled from a file that is larger than its part of SAMPLE_BYTES.
 
 logger = logging.getLogger(__name__)
 
@@ -91,17 +91,17 @@ def infer_schema(options: CsvOptions, files: Sequence[InputFile], context: ReadC
         raise SpecError(_describe_unknown(options, known_columns))
     if options.columns:
         names = [name for name in options.columns if name in names]
-    if invalid := [name for name in names if not is_text(name)]:
+    if invalid := [name for name in names if not is_utf8_encodable(name)]:
         raise SpecError(f'Csv: the column name {invalid[0]!r:.100} is not UTF-8; pass encoding=, such as "cp1252"')
     types = {name: value_texts.named_type(kind) for name, kind in options.types.items()}
     untyped_names = [name for name in names if name not in types and name not in context._expected.unparsed]
     if untyped_names and options.infer_types is not False:
         sampled = _sampled_files(files, required={first_files[name] for name in untyped_names if files})
-        sample, is_whole = _sample(options, sampled, untyped_names, context)
+        sample, has_all_rows = _sample(options, sampled, untyped_names, context)
         expected = context._expected
         for name, texts in sample.items():
             inferred = value_texts.infer_type(texts)
-            if is_whole and len(sampled) == len(files) and texts.null_count == len(texts):
+            if has_all_rows and len(sampled) == len(files) and texts.null_count == len(texts):
                 inferred = pa.null()
             types[name] = expected.choose_type(name, texts, inferred, is_lenient=expected.is_lenient)
         string_columns = [name for name in sample if types[name] == pa.string() != expected.types.get(name)]
@@ -115,8 +115,8 @@ def infer_schema(options: CsvOptions, files: Sequence[InputFile], context: ReadC
 
 def _names_of(options: CsvOptions, context: ReadContext, file: InputFile) -> Sequence[str]:
     """Return the column names of a file. Raises SpecError if its header would be read as a row."""
-    untyped = replace(options, types={})
-    reader = CsvReader(io.BytesIO(), ByteRange(file, 0, 0, context), untyped)  # It opens the file itself.
+    untyped_options = replace(options, types={})
+    reader = CsvReader(io.BytesIO(), ByteRange(file, 0, 0, context), untyped_options)  # It opens the file itself.
     if options.names and options.header is None and set(reader.first_row()) >= set(options.names):
         raise SpecError(
             f"Csv: names={list(options.names)} is for files without a header, but {shown_url(file.url)} "
@@ -140,7 +140,7 @@ def _describe_unknown(options: CsvOptions, known_columns: Mapping[str, object]) 
 class _SampleReader(CsvBatchReader):
     text_bytes = 0  # Read so far.
     is_at_end = False
-    has_line_breaks = False  # A quoted field spans lines, so a line need not start a row.
+    has_multiline_rows = False  # A quoted field spans lines, so a line need not start a row.
 
     def _block_bytes(self) -> int:
         return SAMPLE_BLOCK_BYTES
@@ -152,7 +152,7 @@ class _SampleReader(CsvBatchReader):
             for batch in self.batches():
                 batches.append(batch)
                 self.text_bytes += len(self._data)
-                self.has_line_breaks |= self._has_odd_quotes()
+                self.has_multiline_rows |= self._has_odd_quotes()
                 if self.text_bytes >= text_bytes:
                     return batches
             self.is_at_end = True
@@ -180,49 +180,49 @@ def _sample(
     options: CsvOptions, files: Sequence[InputFile], names: Sequence[str], context: ReadContext
 ) -> tuple[dict[str, pa.Array], bool]:
     """Return a sample of the named columns, and whether it has all rows. Later files get any unused sample bytes."""
-    untyped = replace(options, types={}).with_columns(pa.schema([(name, pa.string()) for name in names]))
+    untyped_options = replace(options, types={}).with_columns(pa.schema([(name, pa.string()) for name in names]))
     chunks = {name: [arrow.text_column([])] for name in names}
-    is_whole = True
+    has_all_rows = True
     remaining_bytes = SAMPLE_BYTES
     with reading_ahead((file, RemoteFile.expect_start) for file in files):
         for number, file in enumerate(files):
-            share = max(SAMPLE_BLOCK_BYTES, remaining_bytes // (len(files) - number))
+            budget_bytes = max(SAMPLE_BLOCK_BYTES, remaining_bytes // (len(files) - number))
             with open_input(file) as stream:
-                batches, text_bytes, is_at_end = _sample_file(untyped, stream, file, share, context)
+                batches, text_bytes, is_at_end = _sample_file(untyped_options, stream, file, budget_bytes, context)
             remaining_bytes -= text_bytes
-            is_whole &= is_at_end
+            has_all_rows &= is_at_end
             for batch in batches:
                 for name, column in zip(batch.schema.names, batch.columns, strict=True):
                     chunks[name].append(column)
-    return {name: pa.concat_arrays(columns) for name, columns in chunks.items()}, is_whole
+    return {name: pa.concat_arrays(columns) for name, columns in chunks.items()}, has_all_rows
 
 
 def _sample_file(
-    options: CsvOptions, stream: BinaryIO, file: InputFile, share: int, context: ReadContext
+    options: CsvOptions, stream: BinaryIO, file: InputFile, budget_bytes: int, context: ReadContext
 ) -> tuple[list[pa.RecordBatch], int, bool]:
-    """Return about `share` bytes of a file's rows, the number of bytes used, and whether the whole file was read."""
+    """Return about `budget_bytes` of a file's rows, the number of bytes used, and whether the whole file was read."""
     lenient_context = replace(context, counters={}, skip_record=ignore_record)
-    head = _SampleReader(stream, ByteRange(file, 0, ENDLESS, lenient_context), options)
+    head_reader = _SampleReader(stream, ByteRange(file, 0, UNBOUNDED_SIZE, lenient_context), options)
     is_seekable = file.bytes != UNSIZED and not is_file_server(file.url)
     is_splittable = options.is_splittable(file, read_exactly(stream, HEAD_BYTES))
     stream.seek(0)
-    if file.bytes <= share or not is_seekable or not is_splittable:
-        return head.first_batches(share), head.text_bytes, head.is_at_end
-    window_bytes = max(SAMPLE_BLOCK_BYTES, share // _WINDOWS)
-    batches = head.first_batches(window_bytes)
-    if head.has_line_breaks:
-        return batches, share, False
+    if file.bytes <= budget_bytes or not is_seekable or not is_splittable:
+        return head_reader.first_batches(budget_bytes), head_reader.text_bytes, head_reader.is_at_end
+    window_bytes = max(SAMPLE_BLOCK_BYTES, budget_bytes // _WINDOWS)
+    batches = head_reader.first_batches(window_bytes)
+    if head_reader.has_multiline_rows:
+        return batches, budget_bytes, False
     strict_context = replace(context, counters={}, skip_record=None)
-    windows = max(2, share // window_bytes)
+    windows = max(2, budget_bytes // window_bytes)
     for window in range(1, windows):
         start = (file.bytes - window_bytes) * window // (windows - 1)
         stream.seek(0)
         reader = _SampleReader(stream, ByteRange(file, start, start + window_bytes, strict_context), options)
-        reader._names = head._names  # Reading the header again could download the whole file.
+        reader._names = head_reader._names  # Reading the header again could download the whole file.
         rows = reader.first_batches(window_bytes)
-        if not reader.has_line_breaks:
+        if not reader.has_multiline_rows:
             batches += rows
-    return batches, share, False
+    return batches, budget_bytes, False
 
 
 # --- advice ----------------------------------------------------------------------------------------------------------

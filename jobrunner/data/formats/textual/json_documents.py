@@ -63,16 +63,16 @@ class DocumentLines:
         """Convert the next bytes of the file."""
         if not data:
             return data
-        indices, marks = self._punctuation(data)
-        opens = (marks == ord("[")) | (marks == ord("{"))
-        closes = (marks == ord("]")) | (marks == ord("}"))
-        depths = self._depth + np.cumsum(opens.astype(np.int64) - closes)  # After each mark.
+        indices, symbols = self._punctuation(data)
+        opens = (symbols == ord("[")) | (symbols == ord("{"))
+        closes = (symbols == ord("]")) | (symbols == ord("}"))
+        depths = self._depth + np.cumsum(opens.astype(np.int64) - closes)  # The nesting depth after each symbol.
         lines = np.frombuffer(data, np.uint8).copy()
-        lines[indices[(marks == ord("\n")) & (depths > self._value_depth)]] = ord(" ")
+        lines[indices[(symbols == ord("\n")) & (depths > self._value_depth)]] = ord(" ")
         if self._value_depth:
-            is_between = (depths == 1) & (opens | (marks == ord(",")))
+            is_separator = (depths == 1) & (opens | (symbols == ord(",")))
             is_end = (depths == 0) & closes
-            lines[indices[is_between | is_end]] = ord("\n")
+            lines[indices[is_separator | is_end]] = ord("\n")
             self._check_end(data, indices[is_end].tolist())
         if len(depths):
             if depths.min() < 0:
@@ -87,19 +87,19 @@ class DocumentLines:
             data = b"_" + data[1:]
         data = data.replace(b"\\\\", b"__").replace(b'\\"', b"__")
         self._is_escaped = data.endswith(b"\\")
-        is_mark = np.zeros(256, bool)
-        is_mark[list(b'[]{},"\n')] = True
+        is_symbol = np.zeros(256, bool)
+        is_symbol[list(b'[]{},"\n')] = True
         codes = np.frombuffer(data, np.uint8)
-        indices = np.flatnonzero(is_mark[codes])
-        marks = codes[indices]
-        is_quote = marks == ord('"')
+        indices = np.flatnonzero(is_symbol[codes])
+        symbols = codes[indices]
+        is_quote = symbols == ord('"')
         is_quoted = np.logical_xor.accumulate(is_quote) ^ self._is_in_string
-        if len(quoted_newlines := indices[is_quoted & (marks == ord("\n"))]):
+        if len(quoted_newlines := indices[is_quoted & (symbols == ord("\n"))]):
             raise self._syntax_error(int(quoted_newlines[0]), "a string does not end in its line")
-        if len(marks):
+        if len(symbols):
             self._is_in_string = bool(is_quoted[-1])
         is_outside = ~is_quoted & ~is_quote
-        return indices[is_outside], marks[is_outside]
+        return indices[is_outside], symbols[is_outside]
 
     def _check_end(self, data: bytes, ends: list[int]) -> None:
         """Refuse any data after the array, which would be mistaken for further items."""

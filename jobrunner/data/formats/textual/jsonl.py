@@ -18,7 +18,7 @@ import msgspec
 from msgspec.structs import force_setattr
 
 from jobrunner.data.formats.column_options import ColumnOptions
-from jobrunner.data.formats.detection import ENDLESS, recognise
+from jobrunner.data.formats.detection import UNBOUNDED_SIZE, detect_content
 from jobrunner.data.formats.inputs import (
     ByteRange,
     ReadContext,
@@ -26,7 +26,7 @@ from jobrunner.data.formats.inputs import (
     TableSize,
     path_value,
     rows_of,
-    wrongly_split,
+    unsplittable_error,
 )
 from jobrunner.data.formats.lazy_imports import (
     arrow,
@@ -46,13 +46,13 @@ from jobrunner.data.formats.outputs import (
     BadOutput,
     PartitionedFormat,
     RecordWriter,
-    RowTexts,
+    RowTextEncoder,
     RowWriter,
     StoredPart,
     refuse_durations,
     refuse_input_options,
 )
-from jobrunner.data.formats.schemas import declared_schema, is_described_schema, load_schema
+from jobrunner.data.formats.schemas import declared_schema, is_serialized_schema, load_schema
 from jobrunner.data.formats.textual.json_documents import DocumentLines, is_document
 from jobrunner.data.formats.textual.lines import BLOCK_BYTES, BatchReader, LineFormat, LineReader, split_lines
 from jobrunner.data.formats.textual.sizes import text_table_size
@@ -73,8 +73,6 @@ _FLOAT_INTEGER_MAX = 1 << 53  # A float represents every integer up to this one 
 
 
 class _JsonKeywords(PartitionedFormat, frozen=True, kw_only=True):
-    """The keyword-only options of JsonLines."""
-
     schema: Any = None  # A pyarrow.Schema. In a decoded plan, it is serialized.
     columns: Sequence[str] = ()
 
@@ -105,7 +103,7 @@ class JsonLines(_JsonKeywords, ColumnOptions, LineFormat, frozen=True):
     def __post_init__(self) -> None:
         super().__post_init__()
         self._check_column_options()
-        if self.schema is None or is_described_schema(self.schema):
+        if self.schema is None or is_serialized_schema(self.schema):
             return
         force_setattr(self, "schema", declared_schema("JsonLines", self.schema))
         if self.types:
@@ -137,7 +135,7 @@ class JsonLines(_JsonKeywords, ColumnOptions, LineFormat, frozen=True):
         return super().partition_columns(file)
 
     def is_splittable(self, file: InputFile, head: bytes) -> bool:
-        content = recognise(head, file.url, encoding=self.encoding)
+        content = detect_content(head, file.url, encoding=self.encoding)
         return content.is_splittable and not is_document(head[content.bom_bytes :], file.link or file.url)
 
     def read(self, stream: BinaryIO, byte_range: ByteRange) -> RecordReader:
@@ -160,8 +158,8 @@ class JsonLines(_JsonKeywords, ColumnOptions, LineFormat, frozen=True):
         refuse_durations(schema, "JSON")
         return schema
 
-    def _row_texts(self) -> RowTexts:
-        return JsonTexts()
+    def _row_text_encoder(self) -> RowTextEncoder:
+        return JsonTextEncoder()
 
     def _read_rows(self, part: StoredPart) -> Iterator[Any]:
         types = {name: kind for name, kind in part.columns.items() if name not in self.partition_by}
@@ -190,10 +188,10 @@ class JsonReader(LineReader):
         self._decodes_structs = self._hints.wants_long_lists and not (options.types or self._hints.path_column)
         self._unseen_fields = set(self._hints.used_fields or ()) - {self._hints.path_column}
 
-    def _divide(self, data: bytes) -> Iterator[bytes]:
+    def _split_block(self, data: bytes) -> Iterator[bytes]:
         if self._hints.wants_long_lists:
             return iter([data])
-        return super()._divide(data)
+        return super()._split_block(data)
 
     def _record_starts(self) -> list[int]:
         blank = _BLANK.encode()
@@ -204,17 +202,17 @@ class JsonReader(LineReader):
         file, size, start, end = super()._open()
         if start:
             return file, size, start, end
-        head = self._text.ahead
+        head = self._text.head
         if head.lstrip().startswith(b"["):  # Read past the first line, to see whether more lines follow.
             head = head + read_exactly(file, max(0, BLOCK_BYTES - len(head)))
-            self._text = msgspec.structs.replace(self._text, ahead=head)
+            self._text = msgspec.structs.replace(self._text, head=head)
         if not is_document(head[:BLOCK_BYTES], self._range.file.link or self.url):
             return file, size, start, end
         if end < size:
-            raise wrongly_split(self.url)
-        lines = DocumentLines(file, self.url, is_array=head.lstrip().startswith(b"["), offset=self._text.first)
-        self._text = msgspec.structs.replace(self._text, ahead=lines.convert(head))
-        return cast(BinaryIO, lines), ENDLESS, 0, ENDLESS
+            raise unsplittable_error(self.url)
+        lines = DocumentLines(file, self.url, is_array=head.lstrip().startswith(b"["), offset=self._text.start_offset)
+        self._text = msgspec.structs.replace(self._text, head=lines.convert(head))
+        return cast(BinaryIO, lines), UNBOUNDED_SIZE, 0, UNBOUNDED_SIZE
 
     @cached_property
     def _defaults(self) -> dict[str, object]:
@@ -232,33 +230,34 @@ class JsonReader(LineReader):
         return defaults
 
     def _decode(self, data: bytes) -> list[Any]:
-        values = self._used_values(data)
+        values = self._decode_used_fields(data)
         for name, kind in self.options.types.items():
             self._convert_field(data, values, name, kind)
         if path_column := self._hints.path_column:
             path = self.options._path_texts(self._range.file)[path_column]
-            for number, value in enumerate(values):
+            for index, value in enumerate(values):
                 if type(value) is not dict or path_column in value:
                     reason = f"include_file_paths needs an object without the field {path_column!r}"
-                    raise self._error(number, reason).as_fatal()
+                    raise self._error(index, reason).as_fatal()
                 value[path_column] = path
         if defaults := self._defaults:
             return [defaults | value if type(value) is dict else value for value in values]
         return values
 
-    def _used_values(self, data: bytes) -> list[Any]:
+    def _decode_used_fields(self, data: bytes) -> list[Any]:
         """Decode a block. Keep unused fields until every used field has been seen, so that errors can list them."""
-        used = self._hints.used_fields
-        if used is not None and not self._unseen_fields and not self.options.columns and self._text.encoding == "utf-8":
+        used_fields = self._hints.used_fields
+        can_skip_fields = not self._unseen_fields and not self.options.columns and self._text.encoding == "utf-8"
+        if used_fields is not None and can_skip_fields:
             with suppress(msgspec.DecodeError, RecursionError, UnicodeDecodeError):
                 if not data.isascii():
                     data.decode()  # msgspec does not check the text that it skips.
                 if self._decodes_structs and not self._defaults:
                     with suppress(msgspec.ValidationError):
-                        return _decode_lines(data, _struct_decoder(used))
+                        return _decode_lines(data, _struct_decoder(used_fields))
                     self._decodes_structs = False  # Structs require every field, and an object lacks one.
-                return _decode_lines(data, _decoder((*used, *self.options.types), None))
-        values = self._values(data)
+                return _decode_lines(data, _decoder((*used_fields, *self.options.types), None))
+        values = self._decode_values(data)
         for name in tuple(self._unseen_fields):
             if name in self._defaults or any(type(value) is dict and name in value for value in values):
                 self._unseen_fields.remove(name)
@@ -266,70 +265,70 @@ class JsonReader(LineReader):
 
     def _convert_field(self, data: bytes, values: list[Any], name: str, kind: str) -> None:
         """Give a field its declared type, in the `values` of a block that have it. Raises BadInput."""
-        numbers = [number for number, value in enumerate(values) if type(value) is dict and name in value]
+        indices = [index for index, value in enumerate(values) if type(value) is dict and name in value]
         if kind in _NUMBER_CLASSES:
-            for number in numbers:
-                value = values[number][name]
+            for index in indices:
+                value = values[index][name]
                 if type(value) in (str, bool):
-                    raise self._error(number, f"{name}: {value!r:.100} is not a valid {kind}")
-                values[number][name] = self._convert_numbers(value, kind, number, name)
+                    raise self._error(index, f"{name}: {value!r:.100} is not a valid {kind}")
+                values[index][name] = self._convert_numbers(value, kind, index, name)
             return
         field = pa.field(name, value_texts.named_type(kind))
-        source = self._values(data, str) if pa.types.is_decimal(field.type) else values
-        inputs = [source[number][name] for number in numbers]
-        column = self._convert_all(numbers, lambda start, end: json_columns.json_column(inputs[start:end], field))
-        for number, value in zip(numbers, arrow.python_values(column), strict=True):
-            values[number][name] = value
+        source = self._decode_values(data, str) if pa.types.is_decimal(field.type) else values
+        inputs = [source[index][name] for index in indices]
+        column = self._convert_all(indices, lambda start, end: json_columns.json_column(inputs[start:end], field))
+        for index, value in zip(indices, arrow.python_values(column), strict=True):
+            values[index][name] = value
 
-    def _convert_all(self, numbers: Sequence[int], convert: Callable[[int, int], T]) -> T:
-        """Return `convert(0, len(numbers))`, or raise BadInput for the first bad record.
+    def _convert_all(self, indices: Sequence[int], convert: Callable[[int, int], T]) -> T:
+        """Convert the records at `indices` in the block, or raise BadInput for the first bad one.
 
-        `numbers` are indices in the block.
+        `convert(start, end)` converts the records at `indices[start:end]`.
         """
         with suppress(arrow_types.ColumnTypeError):
-            return convert(0, len(numbers))
-        first = conversion.first_failure(len(numbers), convert)
+            return convert(0, len(indices))
+        first = conversion.first_failure(len(indices), convert)
         try:
             convert(first, first + 1)
         except arrow_types.ColumnTypeError as error:
-            raise self._error(numbers[first], str(error)) from None
-        return convert(0, len(numbers))  # No single record is at fault, so this raises the first error again.
+            raise self._error(indices[first], str(error)) from None
+        return convert(0, len(indices))  # No single record is at fault, so this raises the first error again.
 
-    def _values(self, data: bytes, parse_float: type[str] | None = None) -> list[Any]:
+    def _decode_values(self, data: bytes, parse_float: type[str] | None = None) -> list[Any]:
         """Decode a block. With the option `columns`, the values are objects without other fields."""
         columns = tuple(self.options.columns)
         if self._text.encoding == "utf-8" and "".join(columns).isascii():
             with suppress(msgspec.DecodeError, RecursionError):
                 return _decode_lines(data, _decoder(columns or None, parse_float))
         lines = [line for line in self._lines(data) if line.strip(_BLANK)]
-        values = [self._value(number, line, parse_float) for number, line in enumerate(lines)]
+        values = [self._decode_line(index, line, parse_float) for index, line in enumerate(lines)]
         if not columns:
             return values
-        for number, value in enumerate(values):
+        for index, value in enumerate(values):
             if not isinstance(value, dict):
-                raise self._error(number, f"{value!r:.100} is not an object, and only an object has columns")
-            values[number] = {name: value[name] for name in columns if name in value}
+                raise self._error(index, f"{value!r:.100} is not an object, and only an object has columns")
+            values[index] = {name: value[name] for name in columns if name in value}
         return values
 
-    def _value(self, number: int, line: str, parse_float: Callable[[str], object] | None) -> object:
+    def _decode_line(self, index: int, line: str, parse_float: Callable[[str], object] | None) -> object:
         """Decode a line with the `json` module, which unlike msgspec accepts NaN and lone surrogates."""
         try:
             return json.loads(line, parse_float=parse_float)
         except (ValueError, RecursionError) as error:
-            raise self._error(number, str(error)) from error
+            raise self._error(index, str(error)) from error
 
-    def _convert_numbers(self, value: object, kind: str, number: int, name: str) -> object:
+    def _convert_numbers(self, value: object, kind: str, index: int, name: str) -> object:
         """Convert all numbers in a value to one type. Raises BadInput if the conversion is lossy."""
         if type(value) is list:
-            return [self._convert_numbers(item, kind, number, name) for item in value]
+            return [self._convert_numbers(item, kind, index, name) for item in value]
         if type(value) is dict:
-            return {key: self._convert_numbers(item, kind, number, name) for key, item in value.items()}
+            return {key: self._convert_numbers(item, kind, index, name) for key, item in value.items()}
         if type(value) is int and kind == "float64" and abs(value) <= _FLOAT_INTEGER_MAX:
             return float(value)
         if type(value) is float and kind == "int64" and value.is_integer():
             return int(value)
         if type(value) in (int, float) and type(value) is not _NUMBER_CLASSES[kind]:
-            raise self._error(number, f"{name}: {value!r:.100} is not a valid {kind}")
+            raise self._error(index, f"{name}: {value!r:.100} is not a valid {kind}")
         return value
 
 
@@ -337,7 +336,7 @@ class JsonReader(LineReader):
 def _decoder(columns: tuple[str, ...] | None, parse_float: type[str] | None) -> msgspec.json.Decoder[Any]:
     """Return a decoder. If all names in `columns` are ASCII, it skips the other fields."""
     kind: Any = Any
-    if columns is not None and "".join(columns).isascii():  # msgspec 0.23 silently drops other keys of a TypedDict.
+    if columns is not None and "".join(columns).isascii():  # msgspec 0.23 drops the non-ASCII keys of a TypedDict.
         kind = cast(Any, TypedDict)("Columns", dict.fromkeys(map(sys.intern, columns), Any), total=False)
     return msgspec.json.Decoder(kind, float_hook=parse_float)
 
@@ -351,7 +350,7 @@ class JsonStruct(msgspec.Struct, gc=False):
 
 @lru_cache(maxsize=64)
 def _struct_decoder(names: tuple[str, ...]) -> msgspec.json.Decoder[Any]:
-    attributes = {f"field{number}": name for number, name in enumerate(names)}
+    attributes = {f"field{index}": name for index, name in enumerate(names)}
     try:
         return msgspec.json.Decoder(msgspec.defstruct("Fields", attributes, bases=(JsonStruct,), rename=attributes))
     except ValueError:  # A name has a character that JSON escapes.
@@ -415,10 +414,10 @@ class TypedJsonReader(JsonReader, BatchReader):
         return rows_of(batch)
 
     def _batches(self, data: bytes) -> Iterable[pa.RecordBatch]:
-        rows = self._values(data)
+        rows = self._decode_values(data)
         exact_rows = rows
         if any(pa.types.is_decimal(field.type) for field in self._fields):
-            exact_rows = self._values(data, str)
+            exact_rows = self._decode_values(data, str)
 
         def convert(start: int, end: int) -> pa.RecordBatch:
             return self._batch_of(rows[start:end], exact_rows[start:end])
@@ -453,8 +452,6 @@ class TypedJsonReader(JsonReader, BatchReader):
 
 
 class JsonWriter(TypeRecordingWriter):
-    """A writer of one JSON object per pair: {"key": ..., "value": ...}."""
-
     def __init__(self, file: BinaryIO) -> None:
         super().__init__(file, value_types.PairTypes(blank=False))
 
@@ -470,7 +467,7 @@ def _encode_line(value: object, shown: object) -> bytes:
     try:
         return _encode(value).encode() + b"\n"
     except UnicodeEncodeError as error:
-        raise BadOutput(f"{shown!r:.200} cannot be written as JSON: {inference.NO_TEXT}") from error
+        raise BadOutput(f"{shown!r:.200} cannot be written as JSON: {inference.UNDECODABLE_TEXT}") from error
     except (TypeError, ValueError, RecursionError) as error:
         reason = str(error)
         if "Out of range float" in reason:
@@ -478,7 +475,7 @@ def _encode_line(value: object, shown: object) -> bytes:
         raise BadOutput(f"{shown!r:.200} cannot be written as JSON: {reason}") from error
 
 
-class JsonTexts(RowTexts):
+class JsonTextEncoder(RowTextEncoder):
     """A converter of rows to JSON lines, which it returns in a single column named WHOLE_ROW."""
 
     def encode(self, rows: list[dict[str, Any]], omitted: Sequence[str]) -> dict[str, Any]:

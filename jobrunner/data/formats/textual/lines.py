@@ -24,16 +24,16 @@ from typing import Any, BinaryIO, ClassVar, TypeVar, cast
 import msgspec
 
 from jobrunner.data.formats.detection import (
-    ENDLESS,
     HEAD_BYTES,
-    UNPACK,
+    UNBOUNDED_SIZE,
+    UNPACK_ADVICE,
     TextFile,
     check_encoding,
     decompress_head,
+    detect_content,
+    detect_uncompressed,
     is_zip,
     open_text,
-    recognise,
-    recognise_text,
 )
 from jobrunner.data.formats.inputs import (
     BadRecord,
@@ -43,7 +43,7 @@ from jobrunner.data.formats.inputs import (
     RecordReader,
     is_archive,
     refuse_files,
-    wrongly_split,
+    unsplittable_error,
 )
 from jobrunner.data.formats.lazy_imports import arrow, np, pa
 from jobrunner.data.storage.filesystem import changed, open_input, read_exactly
@@ -56,7 +56,7 @@ from jobrunner.support.spec.plan_values import UNSIZED, InputFile, TextRanges
 BLOCK_BYTES = 1 << 20
 LIST_BYTES = 1 << 16  # Sized so that the parsed records are still in the CPU cache when they are mapped.
 
-SKIPPED_CHARS_MAX = 65_536  # The characters kept of a bad record. SkipRecord gets more, to detect truncation.
+SKIPPED_CHARS_MAX = 65_536  # Bad records are truncated to this length. Readers pass more, to reveal truncation.
 
 _BEFORE, _INSIDE, _AFTER = range(3)  # Where a line starts, relative to the reader's part of a compressed file.
 
@@ -64,7 +64,7 @@ T = TypeVar("T")
 
 
 class LineFormat(FileInputFormat):
-    """Base class of the built-in line-based formats, which are structs with the field `encoding`."""
+    """Base class of the built-in line-based formats, each of which is a msgspec.Struct with the field `encoding`."""
 
     __slots__ = ()
     decompress: ClassVar[bool] = False  # LineReader detects compression by content, not only by extension.
@@ -82,14 +82,14 @@ class LineFormat(FileInputFormat):
         return True
 
     def is_splittable(self, file: InputFile, head: bytes) -> bool:
-        return self._allows_splits and recognise(head, file.url, encoding=self.encoding).is_splittable
+        return self._allows_splits and detect_content(head, file.url, encoding=self.encoding).is_splittable
 
     def validate(self, file: InputFile, head: bytes) -> None:
         if is_zip(file.url):
             text_head = _head_of_only_member(file.url)
         else:
             text_head = decompress_head(head, file.url)
-        if other_format := recognise_text(text_head, encoding=self.encoding).other_format:
+        if other_format := detect_uncompressed(text_head, encoding=self.encoding).other_format:
             raise ValueError(other_format)
 
     def check_files(self, files: Sequence[InputFile], context: ReadContext) -> set[int]:
@@ -99,7 +99,7 @@ class LineFormat(FileInputFormat):
         else:
             check_encoding("input.encoding", encoding)
         archives = [file for file in files if is_archive(file.url) and not is_zip(file.url)]
-        refuse_files([f"{shown_url(file.url)} is an archive: {UNPACK}" for file in archives], self.description)
+        refuse_files([f"{shown_url(file.url)} is an archive: {UNPACK_ADVICE}" for file in archives], self.description)
         with_encoding = msgspec.structs.replace(cast(Any, self), encoding=encoding)
         return FileInputFormat.check_files(with_encoding, files, context)
 
@@ -121,7 +121,7 @@ def _head_of_only_member(url: str) -> bytes:
     except OSError:  # The task that reads the file reports this.
         return b""
     except (ValueError, EOFError, zlib.error) as error:
-        raise ValueError(f"a ZIP archive that cannot be read ({error}): {UNPACK}") from error
+        raise ValueError(f"a ZIP archive that cannot be read ({error}): {UNPACK_ADVICE}") from error
 
 
 class LineReader(RecordReader):
@@ -164,9 +164,9 @@ class LineReader(RecordReader):
         return [0, *(match.end() for match in re.finditer(b"\n", self._data))]
 
     def positions(self, count: int) -> RecordReader:
-        frozen = copy(self)
-        frozen._state = copy(self._state)
-        return frozen
+        snapshot = copy(self)
+        snapshot._state = copy(self._state)
+        return snapshot
 
     def _decode_blocks(self, decode: Callable[[bytes], Iterable[T]]) -> Iterator[T]:
         """Apply `decode` to blocks of complete lines, passing bad records to `skip_record` if it is set."""
@@ -227,7 +227,7 @@ class LineReader(RecordReader):
         for data in self._whole_lines(*self._open()):
             self._data = data
             last_line = self._offset + data.rfind(b"\n", 0, -1) + 1
-            side = self._side(last_line)  # A multiline CSV row belongs to the range in which its last line starts.
+            side = self._range_side(last_line)  # A multiline CSV row belongs to the range where its last line starts.
             if side == _AFTER:
                 return
             if side == _INSIDE:
@@ -238,7 +238,7 @@ class LineReader(RecordReader):
                     self._range.context.progress()
             self._offset += len(data)
 
-    def _side(self, offset: int) -> int:
+    def _range_side(self, offset: int) -> int:
         """Return _BEFORE, _INSIDE or _AFTER for the line that starts at this offset."""
         return bisect_right(self._bounds, offset)
 
@@ -257,17 +257,17 @@ class LineReader(RecordReader):
         if start and not self._encoding:  # Without an explicit encoding, only UTF-8 files are split.
             self._text = TextFile(file)
             return file, size, start, end
-        ahead_bytes = HEAD_BYTES
+        head_bytes = HEAD_BYTES
         if start == 0 and size != UNSIZED:  # One read then serves the detection and the first block.
-            ahead_bytes = min(size, max(HEAD_BYTES, self._block_bytes()))
-        self._text = open_text(file, self.url, encoding=self._encoding, ahead_bytes=ahead_bytes)
+            head_bytes = min(size, max(HEAD_BYTES, self._block_bytes()))
+        self._text = open_text(file, self.url, encoding=self._encoding, head_bytes=head_bytes)
         if self._text.other_format:
             raise BadInput(f"{shown_url(self.url)} is {self._text.other_format}", url=self.url, offset=0)
         if not self._text.is_splittable or size == UNSIZED:
             if end - start < size:
-                raise wrongly_split(self.url)
-            return self._text.file, ENDLESS, 0, ENDLESS
-        return file, size, start, max(end, self._text.first + 1)
+                raise unsplittable_error(self.url)
+            return self._text.file, UNBOUNDED_SIZE, 0, UNBOUNDED_SIZE
+        return file, size, start, max(end, self._text.start_offset + 1)
 
     def _whole_lines(self, file: BinaryIO, size: int, start: int, end: int) -> Iterator[bytes]:
         """Yield the lines that start in [start, end) in blocks, and set `_offset` to the first line's offset."""
@@ -280,37 +280,37 @@ class LineReader(RecordReader):
         while True:
             block += self._read_block(file, size - position - len(block), buffered=len(block))
             position += len(block)
-            if not block and position < size < ENDLESS:
+            if not block and position < size < UNBOUNDED_SIZE:
                 raise changed(self.url, f"ends at {position} of {size} bytes")
-            cut = _end_of_lines(block, excess=position - end)
-            first_line_bytes = block.find(b"\n") if cut else len(block)
+            lines_end = _end_of_lines(block, excess=position - end)
+            first_line_bytes = block.find(b"\n") if lines_end else len(block)
             if pending_bytes + first_line_bytes > self._line_bytes_max:
                 self._refuse_long_line(self._offset)
-            if cut == 0 and block:
+            if lines_end == 0 and block:
                 pending.append(block)
                 pending_bytes += len(block)
                 block = b""
                 continue
-            data = b"".join([*pending, memoryview(block)[:cut]])  # The memoryview avoids a copy.
-            pending = [block[cut:]]
-            pending_bytes = len(block) - cut
+            data = b"".join([*pending, memoryview(block)[:lines_end]])  # The memoryview avoids a copy.
+            pending = [block[lines_end:]]
+            pending_bytes = len(block) - lines_end
             if data:
-                self._check_lines(data)
+                self._check_line_lengths(data)
                 for part in self._cut_at_bounds(data, position - pending_bytes - len(data)):
-                    yield from self._divide(part)
+                    yield from self._split_block(part)
             if not block or position - pending_bytes >= end:
                 return
             block = b""
 
     def _cut_at_bounds(self, data: bytes, offset: int) -> Iterator[bytes]:
-        """Split a block that starts at file offset `offset`, so that the lines of each part have the same `_side`."""
+        """Split the block at file offset `offset` into the lines before, inside and after this reader's range."""
         cuts = {0, len(data)}
         for bound in self._bounds:
             if offset < bound < offset + len(data):
                 cuts.add(data.find(b"\n", bound - offset - 1) + 1)
         return (data[start:end] for start, end in pairwise(sorted(cuts)))
 
-    def _divide(self, data: bytes) -> Iterator[bytes]:
+    def _split_block(self, data: bytes) -> Iterator[bytes]:
         """Divide a block of complete lines into the parts that are decoded at once."""
         start = 0
         while start < len(data):
@@ -326,7 +326,7 @@ class LineReader(RecordReader):
         The offset is `end` if no line starts in the range.
         """
         if start == 0:
-            return self._text.first, self._text.ahead
+            return self._text.start_offset, self._text.head
         position = start - 1
         file.seek(position)
         while position < end:
@@ -352,7 +352,7 @@ class LineReader(RecordReader):
             return read_exactly(file, size)
         return b""
 
-    def _check_lines(self, data: bytes) -> None:
+    def _check_line_lengths(self, data: bytes) -> None:
         """Raise BadInput if a line in the block exceeds the length limit."""
         if self._line_bytes_max >= len(data):
             return
@@ -390,7 +390,7 @@ class LineReader(RecordReader):
         if self._errors == "strict":
             offset = self._offset + data.rfind(b"\n", 0, error.start) + 1
             reason = f"byte {data[error.start]:#04x} at {self._offset + error.start} is not {error.encoding.upper()}"
-            if self._text.recoded:
+            if self._text.is_transcoded:
                 reason = (
                     f"the line at byte {offset} of its text is not {self._encoding or 'in the encoding of its BOM'}"
                 )
@@ -420,10 +420,10 @@ def _text_bounds(byte_range: ByteRange) -> tuple[int, int]:
     """Return the offsets in the decompressed text that correspond to a range of a split compressed file."""
     file = byte_range.file
     if not isinstance(file.cut, TextRanges):
-        return 0, ENDLESS
+        return 0, UNBOUNDED_SIZE
     start = byte_range.start * file.cut.text_bytes // file.bytes
     if byte_range.end >= file.bytes:  # `text_bytes` is only an estimate.
-        return start, ENDLESS
+        return start, UNBOUNDED_SIZE
     return start, byte_range.end * file.cut.text_bytes // file.bytes
 
 
@@ -437,8 +437,8 @@ def split_lines(blocks: Iterable[bytes]) -> Iterator[bytes]:
         yield partial_line
 
 
-# The batch size is tuned for grouping words: the groups of a larger batch do not fit in the CPU cache, and smaller
-# batches share more groups, which then have to be merged.
+# The batch size is tuned for word counts: the distinct words of a larger batch do not fit in the CPU cache, and smaller
+# batches repeat more words, whose counts must then be merged.
 BATCH_BYTES = 1 << 22
 
 
@@ -452,7 +452,7 @@ class BatchReader(LineReader):
     def _block_bytes(self) -> int:
         return BATCH_BYTES
 
-    def _divide(self, data: bytes) -> Iterator[bytes]:
+    def _split_block(self, data: bytes) -> Iterator[bytes]:
         yield data
 
     def _as_utf8(self, data: bytes) -> bytes:
@@ -477,7 +477,7 @@ class BatchReader(LineReader):
 
 def lines_column(data: bytes) -> pa.Array:
     """Return the lines of non-empty UTF-8 text as a string column. The last line may be unterminated."""
-    ends = np.flatnonzero(np.frombuffer(data, np.uint8) == 10)
+    ends = np.flatnonzero(np.frombuffer(data, np.uint8) == ord("\n"))
     if not data.endswith(b"\n"):
         ends = np.append(ends, len(data))
     cuts = np.empty(2 * len(ends) + 1, np.int32)  # Offsets of alternating lines and terminators.

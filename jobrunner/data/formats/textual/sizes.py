@@ -36,17 +36,17 @@ def text_table_size(
         rows += 1  # The last line may be unterminated.
         with open_input(file) as stream:
             text = open_text(stream, file.url, encoding=encoding)
-            block = text.ahead
+            block = text.head
             while block:
                 rows += rows_max(block)
                 text_bytes += _utf8_bytes_max(block)
                 if text_bytes > TEXT_BYTES_MAX:
                     return None
                 block = read_exactly(text.file, _BLOCK_BYTES)
-    slot_bytes = sum(_slot_bytes(field.type, count=rows, text_bytes=text_bytes) for field in schema)
+    fixed_bytes = sum(_fixed_bytes(field.type, count=rows, text_bytes=text_bytes) for field in schema)
     if all(pa.types.is_primitive(field.type) for field in schema):
-        return TableSize(rows, slot_bytes)
-    return TableSize(rows=rows, bytes=slot_bytes + text_bytes)
+        return TableSize(rows, fixed_bytes)
+    return TableSize(rows=rows, bytes=fixed_bytes + text_bytes)
 
 
 def _utf8_bytes_max(block: bytes) -> int:
@@ -56,12 +56,12 @@ def _utf8_bytes_max(block: bytes) -> int:
     return len(block) + (_UTF8_GROWTH_MAX - 1) * non_ascii
 
 
-def _slot_bytes(data_type: pa.DataType, *, count: int, text_bytes: int) -> int:
+def _fixed_bytes(data_type: pa.DataType, *, count: int, text_bytes: int) -> int:
     """Return an upper bound on the memory for `count` values of a type, excluding string contents."""
     data_type = getattr(data_type, "storage_type", data_type)
     if pa.types.is_dictionary(data_type):
-        return 8 * count + _slot_bytes(data_type.value_type, count=count, text_bytes=text_bytes)
-    width = 8
+        return 8 * count + _fixed_bytes(data_type.value_type, count=count, text_bytes=text_bytes)
+    width = 8  # Enough for a number or an offset. One more byte is added below for the validity bit.
     if pa.types.is_fixed_size_binary(data_type) or pa.types.is_decimal(data_type):
         width = max(8, data_type.byte_width)
     items = count
@@ -70,4 +70,4 @@ def _slot_bytes(data_type: pa.DataType, *, count: int, text_bytes: int) -> int:
     elif not pa.types.is_struct(data_type):
         items = text_bytes // 2  # An item of a list takes a character and a comma.
     children = [data_type.field(number).type for number in range(data_type.num_fields)]
-    return (width + 1) * count + sum(_slot_bytes(child, count=items, text_bytes=text_bytes) for child in children)
+    return (width + 1) * count + sum(_fixed_bytes(child, count=items, text_bytes=text_bytes) for child in children)

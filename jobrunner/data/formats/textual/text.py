@@ -177,8 +177,6 @@ def recorded_types(part: StoredPart) -> list[Any]:
 
 
 class TextWriter(TypeRecordingWriter):
-    """A writer of one line `key<TAB>value` per pair."""
-
     def __init__(self, stream: BinaryIO) -> None:
         super().__init__(stream, value_types.PairTypes())
         self._has_whole_lines = False
@@ -260,7 +258,7 @@ class LinesWriter(ChunkedWriter):
         lines = pc.binary_join_element_wise(*parts, end, empty)
         size = int(pc.sum(pc.binary_length(lines)).as_py())
         data = memoryview(lines.buffers()[2])[:size]
-        if np.count_nonzero(np.frombuffer(data, np.uint8) == 10) != len(keys):
+        if np.count_nonzero(np.frombuffer(data, np.uint8) == ord("\n")) != len(keys):
             return False  # A value contains a newline. The fallback to pairs reports which one.
         self._file.write(data)
         return True
@@ -310,7 +308,7 @@ def _take_columns(source: Iterator[Any]) -> tuple[_TextColumn, _TextColumn]:
     """Consume a chunk of pairs, or fewer if they are large. Raises BadOutput."""
     keys = _TextColumn()
     values = _TextColumn()
-    scalars = object_reuse.IMMUTABLE
+    immutable_types = object_reuse.IMMUTABLE
     key_list = keys.values
     value_list = values.values
     step = object_reuse.SIZE_CHECK_PAIRS
@@ -320,8 +318,8 @@ def _take_columns(source: Iterator[Any]) -> tuple[_TextColumn, _TextColumn]:
                 key, value = pair
             else:
                 key, value = as_pair(pair)
-            key_list.append(key if type(key) in scalars else keys.capture(key))
-            value_list.append(value if type(value) in scalars else values.capture(value))
+            key_list.append(key if type(key) in immutable_types else keys.capture(key))
+            value_list.append(value if type(value) in immutable_types else values.capture(value))
         if len(key_list) < end or keys.is_last_value_large() or values.is_last_value_large():
             break
     return keys, values
@@ -380,7 +378,7 @@ def format_text(value: object) -> str:
         return format_text(without_numpy(value))
     if isinstance(value, Fraction):
         return str(value)
-    return _json(value)
+    return _format_json(value)
 
 
 def without_numpy(value: Any) -> Any:
@@ -401,7 +399,7 @@ def unescaped(text: str) -> str:
     return text
 
 
-def _json(value: object) -> str:
+def _format_json(value: object) -> str:
     try:
         return _encode_json(value)
     except (TypeError, ValueError, RecursionError) as error:
@@ -433,6 +431,7 @@ def json_encoder(*, allow_nan: bool) -> Callable[[Any], str]:
     with suppress(AttributeError, TypeError):
         make_encoder = cast(Any, json.encoder).c_make_encoder
         quote = json.encoder.encode_basestring
+        # After `quote`: indent, the key and item separators, sort_keys and skipkeys.
         encode = make_encoder(ancestors, json_default, quote, None, ": ", ", ", False, False, allow_nan)
 
     def dumps(value: Any) -> str:
@@ -449,9 +448,9 @@ _encode_json = json_encoder(allow_nan=True)
 _FORMATTERS: dict[type, Callable[[Any], str]] = {  # What `format_text` would select for these exact types.
     int: repr,
     float: repr,
-    tuple: _json,
-    list: _json,
-    dict: _json,
-    date: _json,
-    datetime: _json,
+    tuple: _format_json,
+    list: _format_json,
+    dict: _format_json,
+    date: _format_json,
+    datetime: _format_json,
 }

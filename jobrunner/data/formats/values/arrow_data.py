@@ -33,7 +33,7 @@ class ArrowData(InputFormat):
             expected = "a table of pyarrow, pandas, Polars or DuckDB"
             raise SpecError(f"from_arrow needs {expected}, not {type(data).__name__}; for dicts, use from_items")
         try:
-            reader = pa.RecordBatchReader.from_stream(_without_pandas(data))
+            reader = pa.RecordBatchReader.from_stream(_convert_if_pandas(data))
             if repeated := repeated_name(list(reader.schema)):
                 raise SpecError(f"from_arrow: the table has two columns named {repeated}; rename one")
             schema = with_metadata(arrow_types.plain_schema(reader.schema), metadata_of(reader.schema))
@@ -78,7 +78,7 @@ class ArrowData(InputFormat):
         yield from pa.ipc.open_stream(split.data)
 
 
-def _without_pandas(data: Any) -> Any:
+def _convert_if_pandas(data: Any) -> Any:
     """Convert a pandas DataFrame to a table. A filtered frame's own Arrow stream would add its index as a column."""
     from jobrunner.data.formats.values.data_frames import table_of_frame
 

@@ -70,17 +70,17 @@ def batches_of(records: Sequence[Any], *, is_strict: bool = False) -> Iterator[p
     A value that no Arrow type represents exactly, such as [1, 2.5] or a UUID, is converted as it is for an output.
     With `is_strict`, it is refused.
     """
-    kinds = set(map(type, records))
-    if kinds <= {dict}:
+    classes = set(map(type, records))
+    if classes <= {dict}:
         columns = _columns_of_dicts(records)
     elif all(map(is_row, records)):
         columns = _columns_of_dicts(list(map(as_dict, records)))
-    elif all(map(is_pair, records)) and not (is_strict and list in kinds):
+    elif all(map(is_pair, records)) and not (is_strict and list in classes):
         keys, values = zip(*records, strict=True)
         columns = {"key": keys, "value": values}
-    elif all(issubclass(kind, str) for kind in kinds):
+    elif all(issubclass(kind, str) for kind in classes):
         return iter([pa.record_batch([text_column(records)], ["line"])])
-    elif all(issubclass(kind, bytes) for kind in kinds):
+    elif all(issubclass(kind, bytes) for kind in classes):
         return iter([pa.record_batch([binary_column(records)], ["record"])])
     else:
         other = next(record for record in records if not is_row(record))
@@ -98,7 +98,7 @@ def _batches_of_columns(
     runs: dict[str, deque[_TypeRun]] = {}
     for name, values in columns.items():
         try:
-            runs[name] = deque(_runs(values, is_strict=is_strict))
+            runs[name] = deque(_split_into_runs(values, is_strict=is_strict))
         except ColumnTypeError as error:
             raise BatchConversionError(f"column {name}: {error}") from error
     ends = {run.end for run in chain.from_iterable(runs.values())}
@@ -127,7 +127,7 @@ def _columns_of_dicts(records: Sequence[dict[str, object]]) -> dict[str, Sequenc
     return {name: [record.get(name) for record in records] for name in dict.fromkeys(chain.from_iterable(records))}
 
 
-def _runs(values: Sequence[Any], *, is_strict: bool) -> list[_TypeRun]:
+def _split_into_runs(values: Sequence[Any], *, is_strict: bool) -> list[_TypeRun]:
     """Split values into runs of one Arrow type. Raises ColumnTypeError."""
     if _is_homogeneous(values):
         return [_TypeRun(len(values), None)]
@@ -158,23 +158,23 @@ def _homogeneous_pieces(values: Sequence[Any], *, is_strict: bool) -> Iterator[S
 
 def _is_homogeneous(values: Sequence[Any]) -> bool:
     """Return True if converting the values together gives each, at any depth, the type that it would have alone."""
-    kinds = set(map(type, values)) - {type(None)}
-    if len(kinds) != 1:
-        return not kinds
-    (kind,) = kinds
+    classes = set(map(type, values)) - {type(None)}
+    if len(classes) != 1:
+        return not classes
+    (kind,) = classes
     if kind in (str, float, bool, bytes, date, time, timedelta) or issubclass(kind, np.number | np.bool_):
         return True
-    present = [value for value in values if value is not None]
+    non_null = [value for value in values if value is not None]
     if kind is int:
-        return type_of([min(present)]) == type_of([max(present)]) != "bigint"
+        return type_of([min(non_null)]) == type_of([max(non_null)]) != "bigint"
     if kind is Decimal:
-        return type_of(present) == f"decimal {SCALE}"
+        return type_of(non_null) == f"decimal {SCALE}"
     if kind is datetime:
-        return len(datetime_types(present)) == 1
+        return len(datetime_types(non_null)) == 1
     if kind is dict:
-        return all(map(_is_homogeneous, _columns_of_dicts(present).values()))
+        return all(map(_is_homogeneous, _columns_of_dicts(non_null).values()))
     if kind in (list, tuple):
-        return _is_homogeneous(list(chain.from_iterable(present)))
+        return _is_homogeneous(list(chain.from_iterable(non_null)))
     if kind is np.ndarray:
-        return present[0].dtype != object and len({(value.dtype, value.ndim) for value in present}) == 1
-    return kind is not complex and _is_homogeneous(list(map(plain_copy, present)))
+        return non_null[0].dtype != object and len({(value.dtype, value.ndim) for value in non_null}) == 1
+    return kind is not complex and _is_homogeneous(list(map(plain_copy, non_null)))

@@ -25,11 +25,11 @@ def table_of_frame(frame: pd.DataFrame, types: Mapping[str, pa.DataType]) -> pa.
         if name is not None and name not in frame.columns:  # Such as the keys after a groupby.
             named_series.append((name, frame.index.get_level_values(level).to_series()))
     names = [str(name) for name, _ in named_series]
-    columns = [_column(series, str(name), types.get(str(name))) for name, series in named_series]
+    columns = [_convert_series(series, str(name), types.get(str(name))) for name, series in named_series]
     return pa.Table.from_arrays(columns, names)
 
 
-def _column(series: pd.Series, name: str, target: pa.DataType | None) -> pa.Array | pa.ChunkedArray:
+def _convert_series(series: pd.Series, name: str, target: pa.DataType | None) -> pa.Array | pa.ChunkedArray:
     if series.dtype == "category" and series.cat.categories.inferred_type in ("interval", "period"):
         series = series.cat.rename_categories(str)  # Converts `pandas.cut` bins to usable keys and outputs.
     if series.dtype != object:
@@ -37,11 +37,11 @@ def _column(series: pd.Series, name: str, target: pa.DataType | None) -> pa.Arra
     if target is None:
         with suppress(pa.ArrowException, OverflowError):
             inferred = pa.array(series)
-            if not _has_times(inferred.type):
+            # pyarrow infers a temporal type from the first value, and would truncate later values to that type.
+            if not _contains_temporal_type(inferred.type):
                 return inferred
     return column_of(series.where(series.notna(), None).tolist(), target, name)
 
 
-def _has_times(data_type: pa.DataType) -> bool:
-    """Return True if a type is or has a temporal type. pyarrow infers it from the first value, truncating the rest."""
+def _contains_temporal_type(data_type: pa.DataType) -> bool:
     return contains_type(data_type, lambda inner: family(inner) in TEMPORAL)

@@ -12,7 +12,7 @@ _PIECES_MIN = 4  # Batches are split into pieces of at most 1/4 of the size limi
 _FOOTER_FACTOR = 4  # An upper bound on a row group's metadata size, as a multiple of the serialized schema's size.
 
 
-class FileDivision:
+class PartFileSplitter:
     """A splitter of a part's batches into files. A file ends at `bytes_max`, or when its writer needs a new file.
 
     The encoded size of a batch is unknown until it is written, so its in-memory size serves as the estimate.
@@ -35,22 +35,22 @@ class FileDivision:
         self, written_bytes: Callable[[], int], needs_new_file: Callable[[pa.RecordBatch], bool]
     ) -> Iterator[pa.RecordBatch]:
         """Yield the batches of the current file. Each must be written before the next one is requested."""
-        count = 0
+        written_pieces = 0
         if self._carried_piece is not None:
             yield self._carried_piece
             self._carried_piece = None
-            count += 1
+            written_pieces += 1
         for piece in self._pieces:
-            if count and needs_new_file(piece):
+            if written_pieces and needs_new_file(piece):
                 self._carried_piece = piece
                 return
-            if count and self._bytes_max is not None:
-                footer_bytes = (count + 2) * _FOOTER_FACTOR * piece.schema.serialize().size
+            if written_pieces and self._bytes_max is not None:
+                footer_bytes = (written_pieces + 2) * _FOOTER_FACTOR * piece.schema.serialize().size
                 if written_bytes() + size_of(piece) + footer_bytes > self._bytes_max:
                     self._carried_piece = piece
                     return
             yield piece
-            count += 1
+            written_pieces += 1
 
     def _pieces_of(self, batch: pa.RecordBatch) -> Iterator[pa.RecordBatch]:
         is_small = self._bytes_max is None or pa.ipc.get_record_batch_size(batch) <= self._bytes_max // _PIECES_MIN

@@ -22,7 +22,7 @@ from jobrunner.support.ray_objects import refuse_ray_object
 
 ITEMS_URL = "<items>"  # A placeholder for the input URL.
 
-# A list grows until it reaches one of these sizes.
+# Each pickled list is twice as long as the previous one, up to these limits.
 _LIST_ITEMS_MAX = 4_096
 _LIST_BYTES_MAX = 1 << 20
 
@@ -61,15 +61,15 @@ class Items(InputFormat):
         tasks = max(1, min(context.tasks, len(self.items)))
         for first, end in pairwise(count * number // tasks for number in range(tasks + 1)):
             position = first
-            size = 1
+            list_length = 1
             data = bytearray()
             while position < end:
-                chunk = list(self.items[position : min(position + size, end)])
+                chunk = list(self.items[position : min(position + list_length, end)])
                 pickled = self._pickle(position, chunk)
                 data += pickled
                 position += len(chunk)
                 fitting_items = max(1, len(chunk) * _LIST_BYTES_MAX // len(pickled))
-                size = min(2 * size, _LIST_ITEMS_MAX, fitting_items)
+                list_length = min(2 * list_length, _LIST_ITEMS_MAX, fitting_items)
                 if position == end or len(data) >= context.split_bytes:
                     yield InputSplit(f"items[{first}:{position}]", bytes(data))
                     first = position
@@ -97,7 +97,7 @@ def _shared_object(index: int) -> object:
 
 class _ItemPickler(pickle.Pickler):
     def __init__(self, file: io.BytesIO, shared: list[object]) -> None:
-        super().__init__(file, 5)
+        super().__init__(file, protocol=5)
         self._shared = shared
         self._indices = {id(value): index for index, value in enumerate(shared)}
 
@@ -126,21 +126,21 @@ class _ItemReader(RecordReader):
     def __init__(self, data: bytes, shared: list[object]) -> None:
         self._data = data
         self._shared = shared
-        self._first = 0
+        self._first_index = 0
 
     def __iter__(self) -> Iterator[list[Any]]:
         file = io.BytesIO(self._data)
         while file.tell() < len(self._data):
-            self._first, items = _ItemUnpickler(file, self._shared).load()
+            self._first_index, items = _ItemUnpickler(file, self._shared).load()
             yield items
 
     def batches(self) -> "Iterator[pa.RecordBatch]":
         """Convert all items at once, because the first lists are too short for useful batches."""
-        lists = [(self._first, items) for items in self]
-        self._first, _ = lists[0]
+        lists = [(self._first_index, items) for items in self]
+        self._first_index, _ = lists[0]
         for batch in value_batches.batches_of([item for _, items in lists for item in items]):
             yield batch
-            self._first += len(batch)
+            self._first_index += len(batch)
 
     def position(self, record: int) -> RecordPosition:
-        return RecordPosition(f"items[{self._first + record}]", -1)
+        return RecordPosition(f"items[{self._first_index + record}]", -1)

@@ -23,7 +23,7 @@ def json_column(values: Sequence[object], field: pa.Field) -> pa.Array:
     if pa.types.is_decimal(field.type):
         column = text_column([None if value is None else str(value) for value in values])
     else:
-        column = column_of(values, _written_type(field.type), field.name)
+        column = column_of(values, _type_in_json(field.type), field.name)
     if column.type != field.type:
         column = conform(_parse_strings(column, field), field.type, field.name)
     if column.null_count and not field.nullable:
@@ -42,8 +42,8 @@ def _parse_strings(column: pa.Array, field: pa.Field) -> pa.Array:
         raise ColumnTypeError(f"field {field.name!r}: {error}") from None
 
 
-def _written_type(data_type: pa.DataType) -> pa.DataType:
+def _type_in_json(data_type: pa.DataType) -> pa.DataType:
     """Return the type with text in place of dates and times."""
     if pa.types.is_date(data_type) or pa.types.is_timestamp(data_type) or pa.types.is_time(data_type):
         return pa.string()
-    return map_children(data_type, _written_type)
+    return map_children(data_type, _type_in_json)

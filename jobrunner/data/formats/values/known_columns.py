@@ -1,6 +1,6 @@
 """The conversion of rows to a table's column types. If its schema may evolve, rows may have additional fields.
 
-    rows ──► the types of the fields that the table lacks ──► `extended` ──► a struct array of that type
+    rows ──► the types of the fields that the table lacks ──► `extend_type` ──► a struct array of that type
 
 Fields can be added to the row, and to structs inside structs and lists. They cannot be added to structs inside maps,
 because deltalake could then no longer read the older files.
@@ -16,7 +16,7 @@ import pyarrow as pa
 from jobrunner.data.columns import rows as row_values
 from jobrunner.data.columns.arrow import NoPythonValue, python_values, struct_of
 from jobrunner.data.columns.conversion import UnknownField, conform, first_failure
-from jobrunner.data.columns.types import ColumnTypeError, Family, family, is_list, path_below
+from jobrunner.data.columns.types import ColumnTypeError, Family, child_path_of, family, is_list
 from jobrunner.support.spec.error_policy import BAD_ROW_FIX
 from jobrunner.support.system.imports import pc
 
@@ -25,7 +25,7 @@ _MAP_FIX = "schema_mode cannot add fields to the values of a map"
 
 
 class KnownColumns:
-    """A converter of rows to a table's columns. With `is_open`, unknown fields are appended with inferred types.
+    """A converter of rows to a table's columns. With `can_grow`, unknown fields are appended with inferred types.
 
     A blank string becomes null in a non-string column, because a `Job` reads empty CSV fields as strings. This does not
     apply to the `checked` columns (None means all), whose values a data check has already accepted as non-null. Methods
@@ -35,7 +35,7 @@ class KnownColumns:
     def __init__(
         self,
         schema: pa.Schema,
-        is_open: bool,
+        can_grow: bool,
         *,
         fix: str = NEW_COLUMN_FIX,
         shows_rows: bool = True,
@@ -44,21 +44,20 @@ class KnownColumns:
         """`fix` is the advice in the error for an unknown field. With `shows_rows`, other errors quote the bad row."""
         self._shows_rows = shows_rows
         self._fix = fix
-        if is_open:
+        if can_grow:
             self._fix = _MAP_FIX
         self.type = pa.struct(list(schema))
-        self._is_open = is_open
+        self._can_grow = can_grow
         self._checked = checked
         unchecked = [field for field in schema if checked is not None and field.name not in checked]
         self._blank_is_null = {field.name for field in unchecked if family(field.type) is not Family.TEXT}
 
     def all_optional(self) -> "KnownColumns":
-        """Return a copy in which all columns are nullable."""
         schema = pa.schema([field.with_nullable(True) for field in self.type])
-        return KnownColumns(schema, self._is_open, fix=self._fix, shows_rows=self._shows_rows, checked=self._checked)
+        return KnownColumns(schema, self._can_grow, fix=self._fix, shows_rows=self._shows_rows, checked=self._checked)
 
     def convert_rows(self, rows: Sequence[dict[str, Any]]) -> pa.StructArray:
-        """Convert at least one row from `capture_rows`."""
+        """Convert a non-empty list of rows, as `capture_rows` returns them."""
         try:
             return self._convert_rows(rows)
         except ColumnTypeError:
@@ -66,8 +65,8 @@ class KnownColumns:
 
     def _convert_rows(self, rows: Sequence[dict[str, Any]]) -> pa.StructArray:
         target = self.type
-        if self._is_open:
-            target = extended(target, _new_fields(rows, target, ""))
+        if self._can_grow:
+            target = extend_type(target, _new_fields(rows, target, ""))
         return row_values.column_of(rows, target)
 
     def _without_blanks(self, row: dict[str, Any]) -> dict[str, Any]:
@@ -76,13 +75,14 @@ class KnownColumns:
 
     def convert(self, rows: pa.StructArray) -> pa.StructArray:
         """Convert a struct array without nulls."""
-        blanks = {field.name for field in rows.type if field.name in self._blank_is_null and _are_blank(rows, field)}
-        if blanks:
-            columns = {field.name: rows.field(field.name) for field in rows.type if field.name not in blanks}
+        candidates = [field for field in rows.type if field.name in self._blank_is_null]
+        blank_names = {field.name for field in candidates if _are_blank(rows, field)}
+        if blank_names:
+            columns = {field.name: rows.field(field.name) for field in rows.type if field.name not in blank_names}
             rows = struct_of(columns, len(rows))
         target = self.type
-        if self._is_open:
-            target = extended(target, rows.type)
+        if self._can_grow:
+            target = extend_type(target, rows.type)
         return self._convert_or_explain(lambda chunk: conform(chunk, target), rows)
 
     def _convert_or_explain(self, convert: Callable[[Any], pa.StructArray], rows: Any) -> pa.StructArray:
@@ -113,19 +113,19 @@ def _raise_for_first_bad_row(convert: Callable[[Any], pa.StructArray], rows: Any
                 raise ColumnTypeError(f"{error}, in the row {row!r:.300}; {BAD_ROW_FIX}") from None
 
 
-def extended(known: pa.DataType, other: pa.DataType) -> pa.DataType:
+def extend_type(known: pa.DataType, other: pa.DataType) -> pa.DataType:
     """Return `known` with the fields that only `other` has, outside maps. Where their types differ, `known` wins."""
     if pa.types.is_struct(known) and pa.types.is_struct(other):
         others = {field.name: field for field in other}
-        fields = [_extended_field(field, others.pop(field.name, field)) for field in known]
+        fields = [_extend_field(field, others.pop(field.name, field)) for field in known]
         return pa.struct([*fields, *others.values()])
     if pa.types.is_list(known) and is_list(other):
-        return pa.list_(_extended_field(known.value_field, other.value_field))
+        return pa.list_(_extend_field(known.value_field, other.value_field))
     return known
 
 
-def _extended_field(known: pa.Field, other: pa.Field) -> pa.Field:
-    return known.with_type(extended(known.type, other.type))
+def _extend_field(known: pa.Field, other: pa.Field) -> pa.Field:
+    return known.with_type(extend_type(known.type, other.type))
 
 
 def _new_fields(values: Sequence[Any], known: pa.DataType, path: str) -> pa.DataType:
@@ -141,7 +141,7 @@ def _new_fields(values: Sequence[Any], known: pa.DataType, path: str) -> pa.Data
     types = {field.name: field.type for field in known}
     fields = []
     for name in row_values.field_names(rows, path):
-        inner_path = path_below(path, name)
+        inner_path = child_path_of(path, name)
         if name not in types:
             column = row_values.column_of(row_values.field_values(rows, name), None, inner_path)
             fields.append((name, column.type))

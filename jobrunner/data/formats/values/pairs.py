@@ -1,4 +1,4 @@
-"""Pairs in table formats, where a pair is a row with the fields `key` and `value`.
+"""Pairs in formats with typed columns, such as Parquet, where a pair is a row with the fields `key` and `value`.
 
     pairs ──► type_of ──► column_of ──► RowBuffer ──► RowWriter
 
@@ -35,7 +35,7 @@ Types = dict[str, ColumnType]  # The types of the fields `key` and `value`.
 class PairWriter(ChunkedWriter):
     """A writer of pairs through the RowWriter that `open_rows` returns, once the schema is known.
 
-    `schema` is the schema of the parts sealed so far, or "".
+    `schema` is the schema of the parts completed so far, or "".
     """
 
     def __init__(self, stream: BinaryIO, schema: str, open_rows: Callable[[BinaryIO, pa.Schema], RowWriter]) -> None:
@@ -144,7 +144,7 @@ class _PairRowBuffer(RowBuffer):
                 check_text(columns[name], name)
             except ColumnTypeError as error:
                 if len(keys) == 1:
-                    bad_value = _describe(name, key=keys[0], value=field_values[0])
+                    bad_value = _describe_value(name, key=keys[0], value=field_values[0])
                     shown = kind if isinstance(kind, str) else arrow_type(kind)
                     raise BadOutput(f"{bad_value} is not a value of type {shown}: {error}") from error
                 break
@@ -187,11 +187,11 @@ def _first_without_type(name: str, values: Sequence[object], keys: Sequence[obje
         try:
             type_of([value])
         except (ColumnTypeError, RecursionError):
-            return _describe(name, key=key, value=value)
+            return _describe_value(name, key=key, value=value)
     return f"column {name}: one of these values"
 
 
-def _describe(name: str, *, key: object, value: object) -> str:
+def _describe_value(name: str, *, key: object, value: object) -> str:
     if name == "key":
         return f"column key: {key!r:.200}"
     return f"column {name}, key {key!r:.200}: {value!r:.200}"

@@ -1,6 +1,6 @@
 """The rows that one attempt writes to one output, from the function that yields them to the part files.
 
-    rows, tables ──► Arrow arrays ──► held in memory ──► grouped by partition ──► spool ──► one part per partition
+    rows, tables ──► Arrow arrays ──► in memory ──► grouped by partition ──► spool file ──► one part per partition
 
 A part's schema must be known before its first byte, and the last row may still widen it. Nothing is therefore written
 until the function has finished. Parts are then written one after another, so each partition gets one file from an
@@ -10,7 +10,7 @@ there are no partitions, Arrow tables are streamed to the single part instead.
 After a shuffle, every task may have a few rows for every partition. Instead of writing them, such a task serializes
 them (`RowBuffer.regrouped`), and another task collects and writes all rows of a partition.
 
-The schema starts as that of the parts sealed (accepted by the masters) so far. Once all parts are sealed, the masters
+The initial schema is that of the parts that other tasks have completed. Once all parts are complete, the masters
 rerun the tasks whose schema is narrower than the job's (`jobrunner.master.apply.transitions`).
 """
 
@@ -39,8 +39,8 @@ from jobrunner.data.columns.arrow import (
 from jobrunner.data.columns.conversion import conform
 from jobrunner.data.columns.types import ColumnTypeError
 from jobrunner.data.formats.inputs import RowConversionError, rows_of
-from jobrunner.data.formats.outputs import BadOutput, OutputFormat, RowTexts
-from jobrunner.data.formats.values.known_columns import extended
+from jobrunner.data.formats.outputs import BadOutput, OutputFormat, RowTextEncoder
+from jobrunner.data.formats.values.known_columns import extend_type
 from jobrunner.data.formats.values.spool import TableSpool, WriterContext, decode_table, encode_table
 from jobrunner.data.storage.partition_columns import PARTITION_TYPES, describe_hidden_field, partition_directory
 from jobrunner.support.encoding.checksum import crc32
@@ -49,7 +49,7 @@ from jobrunner.support.spec.column_types import ColumnType, encode_schema, is_ro
 _CHUNK_ROWS_MIN = 16
 _CHUNK_ROWS_MAX = 4_096
 _CHUNK_BYTES = 1 << 21
-_ARRAY_OVERHEAD_BYTES = 1 << 9  # Memory overhead of each column of a held array.
+_ARRAY_OVERHEAD_BYTES = 1 << 9  # Memory overhead of each column of a buffered array.
 _ARRAYS_MAX = 1 << 12  # Small batches are joined once they have this many columns in total.
 _SERIALIZED_BYTES = 1 << 20
 _HASH_MULTIPLIER = 2_654_435_761  # Knuth's multiplier. It spreads the correlated CRCs of similar names.
@@ -61,7 +61,6 @@ SerializedRows = tuple[str, bytes]  # Converted rows: the `types` of their buffe
 
 @contextmanager
 def as_bad_output() -> Iterator[None]:
-    """Convert the errors of invalid rows to BadOutput."""
     try:
         yield
     except (ColumnTypeError, RowConversionError, NoPythonValue) as error:
@@ -85,13 +84,13 @@ def map_columns(function: Callable[[T], U], columns: Iterable[T]) -> list[U]:
 def written_schema(format: OutputFormat, batch_schema: pa.Schema) -> pa.Schema:
     """Return the schema with which a format writes batches of `batch_schema`. Raises BadOutput, SpecError."""
     declared = format.row_schema()
-    known = format._known_columns()
+    known_columns = format._known_columns()
 
     def check_types(*fields: pa.Field) -> None:
         (empty,) = row_values.capture_table(pa.Table.from_batches([], pa.schema(fields, batch_schema.metadata)))
         row_values.check_widths(row_values.row_type(empty.type))
-        if known is not None:
-            known.convert(empty)
+        if known_columns is not None:
+            known_columns.convert(empty)
         elif declared is not None:
             conform(empty, pa.struct(list(declared)))
 
@@ -134,7 +133,7 @@ def _check_fields(names: Iterable[str], partition_by: Sequence[str], *, is_empty
 class RowBuffer:
     """The rows of one output. Add all of them, then iterate over `parts`. Methods raise BadOutput and OSError.
 
-    schema:    The schema of the parts sealed so far, or "".
+    schema:    The schema of the parts completed so far, or "".
     planned:   The serialized result of `written_schema`, or "" if the plan does not know the schema.
     bytes_max: The size of the rows that are held in memory. Grouping them needs three times that memory.
     """
@@ -157,38 +156,38 @@ class RowBuffer:
         self._partition_by: list[str] = []  # The directory names that are fields of the rows.
         if not format._derives_partitions:
             self._partition_by = self._directory_names
-        self._unseen_keys = set(self._partition_by)  # The partition columns that no row has had yet.
-        self._texts = format._row_texts()
-        self._known = format._known_columns()
-        self._declared = format.row_schema()
-        if planned and self._declared is None and self._texts is None:
-            self._declared = row_values.decode_arrow_schema(planned)
-        self._target: pa.StructType | None = None  # The declared schema as a type.
+        self._unseen_columns = set(self._partition_by)  # The partition columns that no row has had yet.
+        self._text_encoder = format._row_text_encoder()
+        self._known_columns = format._known_columns()
+        self._declared_schema = format.row_schema()
+        if planned and self._declared_schema is None and self._text_encoder is None:
+            self._declared_schema = row_values.decode_arrow_schema(planned)
+        self._declared_type: pa.StructType | None = None  # The declared schema as a type.
         self._types: ColumnType = {}
-        if self._declared is not None:
-            self._target = pa.struct(list(self._declared))
-            self._types = row_values.row_type(self._target)
+        if self._declared_schema is not None:
+            self._declared_type = pa.struct(list(self._declared_schema))
+            self._types = row_values.row_type(self._declared_type)
         elif is_row_schema(schema):
             self._types = json.loads(schema)
-        elif self._known is not None:
-            self._types = row_values.row_type(self._known.type)
-        if planned and self._texts is not None:
-            self._declare_texts(self._texts, row_values.decode_arrow_schema(planned))
-        self._can_stream = (bool(planned) or self._declared is not None) and not self._directory_names
-        self._streamed: Iterable[pa.Table | pa.RecordBatch] | None = None  # Tables that `parts` has yet to pull.
+        elif self._known_columns is not None:
+            self._types = row_values.row_type(self._known_columns.type)
+        if planned and self._text_encoder is not None:
+            self._declare_text_columns(self._text_encoder, row_values.decode_arrow_schema(planned))
+        self._can_stream = (bool(planned) or self._declared_schema is not None) and not self._directory_names
+        self._streamed_tables: Iterable[pa.Table | pa.RecordBatch] | None = None  # `parts` consumes them.
         self._last_type: pa.StructType | None = None
-        self._held: list[pa.StructArray] = []
-        self._held_bytes = 0
+        self._buffered: list[pa.StructArray] = []
+        self._buffered_bytes = 0
         self._spool = TableSpool(workspace)
         self._progress = workspace.progress
-        self._spooled: dict[str, array[int]] = {}  # The positions in the spool, by partition directory.
-        self._counts = Counter[str]()  # The number of rows, by partition directory.
+        self._spool_positions: dict[str, array[int]] = {}  # By partition directory.
+        self._row_counts = Counter[str]()  # By partition directory.
         self._bytes = 0  # The total size of all rows.
 
-    def _declare_texts(self, texts: RowTexts, schema: pa.Schema) -> None:
+    def _declare_text_columns(self, encoder: RowTextEncoder, schema: pa.Schema) -> None:
         """Set the columns of a text format by encoding a row of nulls, which gives the same columns as any row."""
-        texts.declare(schema)
-        columns = texts.encode([dict.fromkeys(schema.names)], self._partition_by)
+        encoder.declare(schema)
+        columns = encoder.encode([dict.fromkeys(schema.names)], self._partition_by)
         self._add_text_fields([*columns, *self._partition_by])
 
     def add_all(self, rows: Iterable[object]) -> None:
@@ -202,72 +201,72 @@ class RowBuffer:
             self.add_rows(chunk)
 
     def add_rows(self, rows: list[dict[str, Any]]) -> None:
-        """Add at least one captured row."""
+        """Add a non-empty list of rows, which `capture_rows` has copied from the user's objects."""
         self._format._adapt_rows(rows)
-        self._unseen_keys = {name for name in self._unseen_keys if not any(name in row for row in rows)}
+        self._unseen_columns = {name for name in self._unseen_columns if not any(name in row for row in rows)}
         with as_bad_output():
-            if self._texts is None:
+            if self._text_encoder is None:
                 column = self._column_of(rows)
                 row_values.check_text(column)
             else:
-                columns = self._texts.encode(rows, self._partition_by)
+                columns = self._text_encoder.encode(rows, self._partition_by)
                 for name in self._partition_by:
                     columns[name] = row_values.column_of(row_values.field_values(rows, name), None, name)
                     row_values.check_text(columns[name], name)
                 column = struct_of(columns, len(rows))
-            size = self._hold(column)
+            size = self._widen_and_store(column)
         if self.copies is not None:
             self.copies += rows
         fitting_rows = len(rows) * _CHUNK_BYTES // (size + 1)
         self._chunk_rows = max(1, min(_CHUNK_ROWS_MAX, 4 * len(rows), fitting_rows))
 
     def _column_of(self, rows: list[dict[str, Any]]) -> pa.StructArray:
-        if self._known is None:
-            return row_values.column_of(rows, self._target)
-        return self._known.convert_rows(rows)
+        if self._known_columns is None:
+            return row_values.column_of(rows, self._declared_type)
+        return self._known_columns.convert_rows(rows)
 
     def add_table(self, table: pa.Table | pa.RecordBatch) -> None:
         """Add a table or a record batch. An empty one still contributes its columns."""
-        self._unseen_keys -= set(table.schema.names)
+        self._unseen_columns -= set(table.schema.names)
         with as_bad_output():
             for column in row_values.capture_table(table):
-                if self._texts is None:
+                if self._text_encoder is None:
                     self._add_column(column)
                 elif not len(column) and self._format._shares_schema:
                     self._add_text_fields(table.schema.names)
                 else:
-                    self._add_as_text(self._texts, column)
+                    self._add_as_text(self._text_encoder, column)
 
     def add_tables(self, tables: Iterable[pa.Table | pa.RecordBatch]) -> None:
         """Add the final tables. If they can be streamed, they are consumed lazily, while `parts` is iterated."""
         if self._can_stream:
-            self._streamed = tables
+            self._streamed_tables = tables
             return
         for table in tables:
             self.add_table(table)
 
-    def _add_as_text(self, texts: RowTexts, column: pa.StructArray) -> None:
+    def _add_as_text(self, encoder: RowTextEncoder, column: pa.StructArray) -> None:
         for start in range(0, len(column), _CHUNK_ROWS_MAX):
             chunk = pa.concat_arrays([column.slice(start, _CHUNK_ROWS_MAX)])  # A slice would report the parent's size.
             batch = pa.RecordBatch.from_struct_array(chunk)
-            columns = texts.encode_batch(batch, self._partition_by)
+            columns = encoder.encode_batch(batch, self._partition_by)
             for name in self._partition_by:
                 columns[name] = pa.nulls(len(batch))
                 if name in batch.schema.names:
                     columns[name] = batch.column(name)
                 row_values.check_text(columns[name], name)
-            self._hold(struct_of(columns, len(batch)))
+            self._widen_and_store(struct_of(columns, len(batch)))
             if self.copies is not None:
                 self.copies += rows_of(batch)
 
     def _add_column(self, column: pa.StructArray) -> None:
         row_values.check_text(column)
-        if self._known is not None:
-            self._hold(self._known.convert(column))
-        elif self._target is None:
-            self._hold(column)
+        if self._known_columns is not None:
+            self._widen_and_store(self._known_columns.convert(column))
+        elif self._declared_type is None:
+            self._widen_and_store(column)
         else:
-            self._hold(conform(column, self._target))
+            self._widen_and_store(conform(column, self._declared_type))
         if self.copies is not None:
             self.copies += column.to_pylist()
 
@@ -281,14 +280,14 @@ class RowBuffer:
     def add_serialized(self, serialized: SerializedRows) -> None:
         """Add rows that another buffer with the same format has serialized with `regrouped`."""
         types, data = serialized
-        self._unseen_keys.clear()
+        self._unseen_columns.clear()
         with as_bad_output():
-            if self._texts is not None:
-                self._texts.add_types(types)
+            if self._text_encoder is not None:
+                self._text_encoder.add_types(types)
             for batch in decode_table(data).to_batches():
-                self._hold(pa.concat_arrays([batch.to_struct_array()]))  # Copy, or shared buffers inflate the size.
+                self._widen_and_store(pa.concat_arrays([batch.to_struct_array()]))  # Copy, for an exact size.
 
-    def _hold(self, column: pa.StructArray) -> int:
+    def _widen_and_store(self, column: pa.StructArray) -> int:
         """Widen the types for a struct array, store it, and return its size in bytes."""
         if self._last_type is None or column.type != self._last_type:
             self._types = row_values.widened(self._types, row_values.row_type(column.type))
@@ -303,11 +302,11 @@ class RowBuffer:
         self.records += len(column)
         self._bytes += size
         if len(column):
-            self._held.append(column)
-        self._held_bytes += size + _ARRAY_OVERHEAD_BYTES * column.type.num_fields
-        if self._held_bytes >= self._bytes_max and self._streamed is None:
-            for directory, batch in self._take_held():
-                self._spooled.setdefault(directory, array("q")).append(self._spool.add(batch))
+            self._buffered.append(column)
+        self._buffered_bytes += size + _ARRAY_OVERHEAD_BYTES * column.type.num_fields
+        if self._buffered_bytes >= self._bytes_max and self._streamed_tables is None:
+            for directory, batch in self._drain_by_directory():
+                self._spool_positions.setdefault(directory, array("q")).append(self._spool.add(batch))
         return size
 
     @property
@@ -318,13 +317,12 @@ class RowBuffer:
     @property
     def types(self) -> str:
         """The original types of the fields if the format writes them as text, otherwise ""."""
-        if self._texts is None:
+        if self._text_encoder is None:
             return ""
-        return self._texts.encoded_types()
+        return self._text_encoder.encoded_types()
 
     def file_schema(self) -> pa.Schema:
-        """Return the schema of the part files."""
-        full_schema = self._declared
+        full_schema = self._declared_schema
         if full_schema is None:
             full_schema = pa.schema(list(self._struct_type()))
         if self._format._keeps_partition_columns:
@@ -340,16 +338,16 @@ class RowBuffer:
         schema = self.file_schema()
         directories = [""]
         if self._directory_names:
-            directories = sorted(self._counts)
+            directories = sorted(self._row_counts)
         for directory in directories:
             pieces = chain(self._pieces(directory, in_memory), self._streamed_pieces())
             yield directory, self._batches(pieces, schema, self._bytes_max // 2)
 
     def _streamed_pieces(self) -> Iterator[pa.RecordBatch]:
-        for table in self._streamed or ():
+        for table in self._streamed_tables or ():
             self.add_table(table)
-            yield from map(pa.RecordBatch.from_struct_array, self._held)
-            self._held = []
+            yield from map(pa.RecordBatch.from_struct_array, self._buffered)
+            self._buffered = []
 
     def regrouped(self, task: int, tasks: int, file_bytes: int) -> Iterator[Iterator[SerializedRows]]:
         """Yield the serialized rows for each of `tasks` writers, instead of `parts`. `task` is this buffer's index.
@@ -360,13 +358,13 @@ class RowBuffer:
         in_memory = self._finish()
         schema = pa.schema(list(self._struct_type()))
         directories: list[list[str]] = [[] for _ in range(tasks)]
-        for directory, count in sorted(self._counts.items()):
+        for directory, count in sorted(self._row_counts.items()):
             writers = 1 + count * self._bytes * tasks // (self.records * file_bytes)
             hashed = crc32(directory.encode(), 0) * _HASH_MULTIPLIER % (1 << 32)
             first_writer = (hashed * tasks) >> 32
             directories[(first_writer + task % writers) % tasks].append(directory)
-        for assigned in directories:
-            pieces = chain.from_iterable(self._pieces(directory, in_memory) for directory in assigned)
+        for writer_directories in directories:
+            pieces = chain.from_iterable(self._pieces(directory, in_memory) for directory in writer_directories)
             yield self._serialize(self._batches(pieces, schema, _SERIALIZED_BYTES))
 
     def _serialize(self, batches: Iterator[pa.RecordBatch]) -> Iterator[SerializedRows]:
@@ -378,24 +376,24 @@ class RowBuffer:
 
     def _finish(self) -> dict[str, list[pa.RecordBatch]]:
         """Validate the rows as a whole, and return those that are still in memory, by partition directory."""
-        if self.records and self._unseen_keys:
-            name = min(self._unseen_keys)
+        if self.records and self._unseen_columns:
+            name = min(self._unseen_columns)
             raise BadOutput(f"partition_by: no row has the field {name!r}; yield it in every row, as None for a null")
         fields = json.loads(self.types) if self.types else self._types
         _check_fields(fields, self._partition_by, is_empty=bool(self.records) and not len(self.file_schema()))
         in_memory: dict[str, list[pa.RecordBatch]] = {}
         with as_bad_output():
-            for directory, batch in self._take_held():
+            for directory, batch in self._drain_by_directory():
                 in_memory.setdefault(directory, []).append(batch)
         return in_memory
 
     def _struct_type(self) -> pa.StructType:
-        if self._target is not None:
-            return self._target
+        if self._declared_type is not None:
+            return self._declared_type
         inferred = row_values.arrow_type(self._types)
-        if self._known is None:
+        if self._known_columns is None:
             return inferred
-        return extended(self._known.type, inferred)
+        return extend_type(self._known_columns.type, inferred)
 
     def _conform(self, column: pa.StructArray, target: pa.StructType) -> pa.StructArray:
         """Convert stored rows to `_struct_type`, which may have widened since. Raises ColumnTypeError."""
@@ -404,9 +402,9 @@ class RowBuffer:
     def _pieces(self, directory: str, in_memory: dict[str, list[pa.RecordBatch]]) -> Iterator[pa.RecordBatch]:
         """Yield the record batches of a partition in their original order, converted to the final type."""
         struct_type = None
-        if directory in self._spooled:
+        if directory in self._spool_positions:
             struct_type = self._struct_type()
-        for position in self._spooled.pop(directory, ()):
+        for position in self._spool_positions.pop(directory, ()):
             for batch in self._spool.read(position).to_batches():
                 with as_bad_output():
                     column = self._conform(batch.to_struct_array(), struct_type)
@@ -415,53 +413,53 @@ class RowBuffer:
 
     def _batches(self, pieces: Iterator[pa.RecordBatch], schema: pa.Schema, bytes_min: int) -> Iterator[pa.RecordBatch]:
         """Join small batches, since each becomes a row group or a shuffle record, and keep the columns of `schema`."""
-        held = []
+        pending = []
         size = 0
         for piece in pieces:
             self._progress()
-            held.append(pa.RecordBatch.from_arrays([piece.column(name) for name in schema.names], schema=schema))
+            pending.append(pa.RecordBatch.from_arrays([piece.column(name) for name in schema.names], schema=schema))
             size += size_of(piece)
-            if size < bytes_min and len(held) * len(schema) < _ARRAYS_MAX:
+            if size < bytes_min and len(pending) * len(schema) < _ARRAYS_MAX:
                 continue
-            held = join_batches(held)
-            size = sum(map(size_of, held))  # Without the padding and the repeated dictionaries.
-            if 2 * size >= bytes_min or len(held) > 1:
-                yield from held
-                held = []
+            pending = join_batches(pending)
+            size = sum(map(size_of, pending))  # Without the padding and the repeated dictionaries.
+            if 2 * size >= bytes_min or len(pending) > 1:
+                yield from pending
+                pending = []
                 size = 0
-        yield from join_batches(held)
+        yield from join_batches(pending)
 
-    def _take_held(self) -> Iterator[tuple[str, pa.RecordBatch]]:
+    def _drain_by_directory(self) -> Iterator[tuple[str, pa.RecordBatch]]:
         """Remove the in-memory rows from the buffer, and yield them as (partition directory, record batch)."""
-        self._held_bytes = 0
-        for batch in self._take_batches():
+        self._buffered_bytes = 0
+        for batch in self._drain_batches():
             yield from self._by_directory(batch)
 
     def _by_directory(self, batch: pa.RecordBatch) -> Iterator[tuple[str, pa.RecordBatch]]:
         if not self._directory_names:
-            self._counts[""] += len(batch)
+            self._row_counts[""] += len(batch)
             yield "", batch
             return
         keys = self._partition_keys(batch)
-        order, starts = _group(keys)
+        order, starts = _group_rows(keys)
         first_rows = number_column(order[starts])
         partitions = zip(*(python_values(key.take(first_rows)) for key in keys), strict=True)
         batch = batch.take(number_column(order))
         for values, (start, end) in zip(partitions, pairwise([*starts.tolist(), len(order)]), strict=True):
             directory = self._directory_of(values)
-            self._counts[directory] += end - start
+            self._row_counts[directory] += end - start
             yield directory, batch.slice(start, end - start)
 
-    def _take_batches(self) -> list[pa.RecordBatch]:
-        if not self._held:
+    def _drain_batches(self) -> list[pa.RecordBatch]:
+        if not self._buffered:
             return []
         struct_type = self._struct_type()
         batches = []
-        for column in self._held:
+        for column in self._buffered:
             if column.type != struct_type:
                 column = self._conform(column, struct_type)
             batches.append(pa.RecordBatch.from_struct_array(column))
-        self._held = []
+        self._buffered = []
         return join_batches(batches)
 
     def _partition_keys(self, batch: pa.RecordBatch) -> list[pa.Array]:
@@ -488,7 +486,7 @@ def size_of(batch: pa.RecordBatch) -> int:
     return size
 
 
-def _group(keys: list[pa.Array]) -> tuple[Integers, Integers]:
+def _group_rows(keys: list[pa.Array]) -> tuple[Integers, Integers]:
     """Return the row numbers, stably ordered by group of equal keys, and where each group starts among them."""
     codes = np.zeros(len(keys[0]), np.int64)
     count = 1
@@ -497,8 +495,8 @@ def _group(keys: list[pa.Array]) -> tuple[Integers, Integers]:
             encoded = decoded(key).dictionary_encode(null_encoding="encode")
             codes = codes * len(encoded.dictionary) + numbers_of(encoded.indices)
             count *= len(encoded.dictionary)
-        if count > len(codes):  # Prevents an overflow.
+        if count > len(codes):  # Renumber the groups densely, so that the next multiplication cannot overflow.
             distinct, codes = np.unique(codes, return_inverse=True)
             count = len(distinct)
-    order = np.argsort(codes.astype(np.min_scalar_type(count - 1)), kind="stable")  # A radix sort, up to 16 bits.
+    order = np.argsort(codes.astype(np.min_scalar_type(count - 1)), kind="stable")  # Small types get a radix sort.
     return order, np.flatnonzero(np.diff(codes[order], prepend=-1))

@@ -15,7 +15,7 @@ from jobrunner.data.formats.lazy_imports import pa
 class WriterContext(msgspec.Struct, frozen=True):
     """The task's callbacks for a writer that buffers its output on disk."""
 
-    # Creates a temporary directory, or returns None for the default.
+    # Returns the directory for temporary files, or None for the system's default.
     directory: Callable[[], str | None] = lambda: None
     progress: Callable[[], None] = lambda: None  # Resets the task's timeout.
 

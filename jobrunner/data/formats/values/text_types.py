@@ -37,7 +37,7 @@ _INFERRED_TYPES = (  # The first that fits wins.
     pa.timestamp("us", "UTC"),
     pa.time64("us"),
 )
-_TRIAL_TEXTS = 64  # Arrow is slow to reject a long column, so a type is first tried on a few strings.
+_PROBE_ROWS = 64  # Arrow is slow to reject a long column, so a type is first tried on a few strings.
 _DECIMAL_DIGITS = {32: 9, 64: 18, 128: 38, 256: 76}  # By the width in bits.
 _DECIMAL_ALIAS = re.compile(r"decimal(?:128)?\((\d+), ?(\d+)\)")
 _ZONED_ALIAS = re.compile(r"timestamp\[(s|ms|us|ns), ?tz=([^\]]+)\]")  # As a schema prints it.
@@ -64,18 +64,18 @@ def infer_type(texts: pa.Array) -> pa.DataType:
 
     Nulls and empty strings fit every type. A column that has nothing else is a string column.
     """
-    present = blank_as_null(pc.ascii_trim_whitespace(texts)).drop_null()
-    if not len(present):
+    non_blank = blank_as_null(pc.ascii_trim_whitespace(texts)).drop_null()
+    if not len(non_blank):
         return pa.string()
     for kind in _INFERRED_TYPES:
         try:
-            _parse(present[:_TRIAL_TEXTS], kind, is_inferred=True)
-            _parse(present, kind, is_inferred=True)
+            _parse(non_blank[:_PROBE_ROWS], kind, is_inferred=True)
+            _parse(non_blank, kind, is_inferred=True)
         except CONVERSION_ERRORS:
             continue
-        if kind == pa.float64() and not _any_match(present, r"\d"):  # Only words, such as the name "Nan".
+        if kind == pa.float64() and not _any_match(non_blank, r"\d"):  # Only words, such as the name "Nan".
             break
-        if kind == pa.float64() and not _any_match(present, r"[^-\d]"):  # Integers that are too large.
+        if kind == pa.float64() and not _any_match(non_blank, r"[^-\d]"):  # Integers that are too large.
             break
         return kind
     return pa.string()
@@ -144,21 +144,21 @@ def _parse(texts: pa.Array, data_type: pa.DataType, *, is_inferred: bool) -> pa.
 
 def _parse_values(texts: pa.Array, data_type: pa.DataType) -> pa.Array:
     if pa.types.is_integer(data_type):
-        return _integers(texts, data_type)
+        return _parse_integers(texts, data_type)
     if pa.types.is_floating(data_type):
         return conform(texts.cast(pa.float64()), data_type)
     if pa.types.is_decimal(data_type):
-        return _decimals(texts, data_type)
+        return _parse_decimals(texts, data_type)
     if pa.types.is_boolean(data_type) and (np.diff(_offsets(texts)) == 1).any():  # PostgreSQL writes t and f.
         texts = pc.replace_substring_regex(texts, "(?i)^t$", "1")
         return pc.replace_substring_regex(texts, "(?i)^f$", "0").cast(data_type)
     if pa.types.is_duration(data_type):
-        return _integers(texts, pa.int64()).cast(data_type)
+        return _parse_integers(texts, pa.int64()).cast(data_type)
     if pa.types.is_time(data_type):
         if _any_match(texts, r"^..$"):  # Arrow accepts an hour alone.
             raise ValueError("a time has no minutes")
-        moments = pc.binary_join_element_wise(text_scalar("1970-01-01"), texts, text_scalar("T"))
-        return moments.cast(pa.timestamp(data_type.unit)).cast(data_type)
+        timestamps = pc.binary_join_element_wise(text_scalar("1970-01-01"), texts, text_scalar("T"))
+        return timestamps.cast(pa.timestamp(data_type.unit)).cast(data_type)
     if pa.types.is_nested(data_type):
         return column_of([json.loads(text or "null") for text in python_values(texts)], data_type)
     if isinstance(data_type, pa.BaseExtensionType):
@@ -168,7 +168,7 @@ def _parse_values(texts: pa.Array, data_type: pa.DataType) -> pa.Array:
     return texts.cast(data_type)
 
 
-def _integers(texts: pa.Array, data_type: pa.DataType) -> pa.Array:
+def _parse_integers(texts: pa.Array, data_type: pa.DataType) -> pa.Array:
     characters = _characters(texts)
     if (characters > ord("9")).any() and _any_match(texts, "[xX]"):  # Arrow would read 0xFFFFFFFFFFFFFFFF as -1.
         raise ValueError("an integer is hexadecimal")
@@ -177,7 +177,7 @@ def _integers(texts: pa.Array, data_type: pa.DataType) -> pa.Array:
     return texts.cast(data_type)
 
 
-def _decimals(texts: pa.Array, data_type: pa.DataType) -> pa.Array:
+def _parse_decimals(texts: pa.Array, data_type: pa.DataType) -> pa.Array:
     """Parse decimals. Long values need Python, because Arrow overflows silently when it appends zeros to them."""
     digits_max = _DECIMAL_DIGITS[data_type.bit_width] - abs(data_type.scale)
     if np.diff(_offsets(texts)).max() <= digits_max and not _any_match(texts, "[^-+.0-9]"):
@@ -191,7 +191,7 @@ def _decimals(texts: pa.Array, data_type: pa.DataType) -> pa.Array:
 def _is_lossy(texts: pa.Array, column: pa.Array) -> bool:
     """Return True if parsing has lost information, such as a leading zero, so that the type must not be inferred."""
     if pa.types.is_boolean(column.type):
-        return _any_match(texts, "^.$")
+        return _any_match(texts, "^.$")  # 0, 1, t and f may mean something other than a boolean.
     if pa.types.is_integer(column.type):
         return _has_plus_or_leading_zero(texts)
     if pa.types.is_floating(column.type):
@@ -221,17 +221,16 @@ def _has_excess_digits(texts: pa.Array, floats: np.ndarray) -> bool:
     magnitudes = np.abs(floats)
     is_moderate = (magnitudes < _PRINTED_FLOAT_MAX) & (magnitudes > 1e-99)
     is_plain_zero = (magnitudes == 0) & (lengths <= len("-0.00"))
-    long_texts = texts.take(number_column(np.flatnonzero(is_moderate & (lengths > 18))))
+    long_texts = texts.take(number_column(np.flatnonzero(is_moderate & (lengths > 18))))  # 17 digits and a point.
     extreme_texts = texts.take(number_column(np.flatnonzero(~is_moderate & ~is_plain_zero)))
     for candidates, exact_pattern in ((long_texts, _PRINTED_FLOAT), (extreme_texts, _SHORT_FLOAT)):
         unmatched = candidates.filter(pc.invert(pc.match_substring_regex(candidates, exact_pattern)))
-        if not all(map(_survives_float, unmatched.to_pylist())):
+        if not all(map(_round_trips_as_float, unmatched.to_pylist())):
             return True
     return False
 
 
-def _survives_float(text: str) -> bool:
-    """Return True if a decimal number survives a round trip through a float."""
+def _round_trips_as_float(text: str) -> bool:
     number = float(text)
     if not math.isfinite(number):
         return False

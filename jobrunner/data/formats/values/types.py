@@ -100,7 +100,7 @@ class _ColumnObserver:
         if self._writes_none_as_blank and self._has_none and merged in ("str", "bytes"):
             if self._has_blank:
                 return MIXED
-            return f"{merged}?"
+            return f"{merged}?"  # The "?" tells readers that an empty field is None, not an empty value.
         return merged
 
 
@@ -110,7 +110,7 @@ class _MultiFieldColumn(_ColumnObserver):
     def __init__(self, blank: bool) -> None:
         super().__init__(blank)
         self._columns: list[_ColumnObserver] = []
-        self._shape: tuple[str, int] | None = None  # See `_shapes`.
+        self._shape: tuple[str, int] | None = None  # The container ("tuple", "list" or "") and its length.
         self._is_mixed = False
 
     def add(self, values: Sequence[object]) -> None:
@@ -160,7 +160,7 @@ def _without_numpy(values: Sequence[Any]) -> tuple[Sequence[Any], set[type]]:
     return values, set(map(type, values))
 
 
-def noted_type(values: Sequence[object]) -> ColumnType:
+def restorable_type(values: Sequence[object]) -> ColumnType:
     """Return the type with which a column's values can be restored from their text, or MIXED."""
     return _recorded_type(set(map(type, values)) - {NoneType}, values) or MIXED
 
@@ -168,7 +168,7 @@ def noted_type(values: Sequence[object]) -> ColumnType:
 def _recorded_type(kinds: set[type], values: Sequence[Any]) -> ColumnType | None:
     if len(kinds) == 1 and (common := _COMMON_TYPES.get(next(iter(kinds)))):
         return common
-    if kinds & {list, dict} and _survives_json(values):
+    if kinds & {list, dict} and _round_trips_as_json(values):
         return JSON
     try:
         return type_of(values)
@@ -176,7 +176,7 @@ def _recorded_type(kinds: set[type], values: Sequence[Any]) -> ColumnType | None
         return MIXED
 
 
-def _survives_json(values: Iterable[Any]) -> bool:
+def _round_trips_as_json(values: Iterable[Any]) -> bool:
     """Return True if JSON preserves the types of all values, at any depth."""
     while not _JSON_TYPES.issuperset(map(type, values)):
         nested = [value for value in values if type(value) not in _JSON_TYPES]
@@ -190,27 +190,27 @@ def _survives_json(values: Iterable[Any]) -> bool:
     return True
 
 
-def restorer(kind: ColumnType, leaves: Mapping[str, Callable[[Any], Any]]) -> Callable[[Any], Any] | None:
+def restorer(kind: ColumnType, converters: Mapping[str, Callable[[Any], Any]]) -> Callable[[Any], Any] | None:
     """Return a function that restores a parsed value to its original type, or None if no conversion is needed.
 
-    `leaves` holds converters for the scalar types that the format lacks.
+    `converters` holds converters for the scalar types that the format lacks.
     """
     if isinstance(kind, dict):
-        fields = {name: restore for name, item in kind.items() if (restore := restorer(item, leaves))}
+        fields = {name: restore for name, item in kind.items() if (restore := restorer(item, converters))}
         if not fields:
             return None
         return _unless_none(lambda value: value | {name: restore(value.get(name)) for name, restore in fields.items()})
     if isinstance(kind, list):
-        items = [restorer(item, leaves) or unchanged for item in kind[1:]]
+        items = [restorer(item, converters) or unchanged for item in kind[1:]]
         if kind[0] == "list":
             if items == [unchanged]:
                 return None
             return _unless_none(lambda value: list(map(items[0], value)))
         return _unless_none(lambda row: tuple([parse(part) for parse, part in zip(items, _items(row), strict=True)]))
-    leaf = leaves.get(kind.partition(" ")[0])
-    if leaf is None:
+    convert = converters.get(kind.partition(" ")[0])
+    if convert is None:
         return None
-    return _unless_none(leaf)
+    return _unless_none(convert)
 
 
 def unchanged(value: Any) -> Any:
@@ -227,16 +227,16 @@ def _unless_none(restore: Callable[[Any], Any]) -> Callable[[Any], Any]:
 
 def unescaped_bytes(text: str) -> bytes:
     r"""Decode bytes that were escaped with \xNN and \\."""
-    return _ESCAPED.sub(_byte, text.encode("ascii"))
+    return _ESCAPED.sub(_unescape_byte, text.encode("ascii"))
 
 
-def _byte(match: "re.Match[bytes]") -> bytes:
+def _unescape_byte(match: "re.Match[bytes]") -> bytes:
     if match[1] == b"\\":
         return b"\\"
     return bytes([int(match[1][1:], 16)])
 
 
-def _number(text: str) -> float | int:
+def _parse_number(text: str) -> float | int:
     """Parse a field of a column of floats and integers. An integer stays an int if a float would round it."""
     value = float(text)
     if abs(value) >= 2**53 and text.lstrip("-").isdigit() and int(text) != value:
@@ -250,7 +250,8 @@ FROM_JSON: dict[str, Callable[[Any], Any]] = {
     "bytes": unescaped_bytes,
 }  # fmt: skip
 _FROM_TEXT: dict[str, Callable[[str], Any]] = {
-    **FROM_JSON, "bool": "true".__eq__, "int": int, "uint": int, "bigint": int, "float": _number, JSON: json.loads,
+    **FROM_JSON, "bool": "true".__eq__, "int": int, "uint": int, "bigint": int, "float": _parse_number,
+    JSON: json.loads,
     "decimal": lambda text: Decimal(text.strip('"')),  # NaN and infinity are written as JSON strings.
 }  # fmt: skip
 

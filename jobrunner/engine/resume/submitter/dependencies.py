@@ -48,21 +48,21 @@ def _local_versions(pattern: str, job_directory: str | None) -> Iterator[tuple[b
             if not os.path.isabs(pattern):
                 matches = [match.removeprefix(os.path.join(base, "")) for match in matches]
         for match in matches:
-            top = os.path.join(base, match)
-            for path in _tree(top, ancestors=frozenset()):
+            root = os.path.join(base, match)
+            for path in _walk(root, ancestors=frozenset()):
                 # The name omits `base`, so that the job's directory may move.
-                name = os.path.join(match, os.path.relpath(path, top))
+                name = os.path.join(match, os.path.relpath(path, root))
                 yield os.fsencode(f"{bool(base)} {name}"), _version(path)
 
 
-def _tree(path: str, ancestors: frozenset[str]) -> Iterator[str]:
+def _walk(path: str, ancestors: frozenset[str]) -> Iterator[str]:
     """Yield a path and everything below it, following links unless they form a cycle."""
     yield path
     real = os.path.realpath(path)
     if is_directory(path) and real not in ancestors:
         for name in os.listdir(path):
             if name != "__pycache__":  # Running a task changes this directory.
-                yield from _tree(os.path.join(path, name), ancestors | {real})
+                yield from _walk(os.path.join(path, name), ancestors | {real})
 
 
 def _version(path: str) -> str:

@@ -23,7 +23,7 @@ _IMPORT = re.compile(rb"\n[ \t]*(?:import|from) +([A-Za-z_]\w*)(?=[.,;]| +(?:imp
 
 
 class PackageDigest(msgspec.Struct, frozen=True):
-    """`digest` is "" if only the version identifies the package. `imports` are the dependencies of a small package."""
+    """`digest` is "" if the package is compared by version only. `imports` are the dependencies of a small package."""
 
     digest: str = ""
     imports: tuple[str, ...] = ()
@@ -47,7 +47,7 @@ def package_digest(name: str) -> PackageDigest:
             return PackageDigest()
         roots = list(spec.submodule_search_locations or ())
         if roots:
-            files = list(islice(_files(roots), _FILES_MAX + 1))
+            files = list(islice(_files_under(roots), _FILES_MAX + 1))
         else:
             files = [spec.origin or ""]
         if len(files) > _FILES_MAX or sum(map(os.path.getsize, files)) > _BYTES_MAX:
@@ -78,7 +78,7 @@ def _recorded_digest(name: str, roots: list[str]) -> str:
     return digest(*sorted(lines))
 
 
-def _files(roots: list[str]) -> Iterator[str]:
+def _files_under(roots: list[str]) -> Iterator[str]:
     for root in roots:
         for directory, children, names in os.walk(root):
             children[:] = [name for name in children if name != "__pycache__"]

@@ -1,4 +1,4 @@
-"""The data files that a stage's code names. A native library may read them without raising an audit event.
+"""Detection of data file paths in a stage's code. A native library may read these without a Python audit event.
 
 Tasks record these files as if they had opened them (see `resume/task/opened_files.py`). Only the suffixes of data and
 model files are recognized, so that a log or a marker file does not prevent reuse.
@@ -24,7 +24,7 @@ _EMBEDDED_PATH = re.compile(rf"(?<!{_PATH_CHARACTER}){_PATH_CHARACTER}+{_SUFFIX}
 _UNAUDITED_MODULES = frozenset({"sqlite3", "_sqlite3", "dbm", "shelve", "subprocess"})
 
 
-def may_read_unseen(packages: Iterable[str], names: Collection[str]) -> bool:
+def may_read_unaudited(packages: Iterable[str], names: Collection[str]) -> bool:
     """Return whether code that uses these top-level modules and these names may read files without audit events."""
     if "popen" in names or "system" in names:  # os.popen and os.system.
         return True

@@ -42,7 +42,7 @@ from jobrunner.engine.resume.stores import WorkStore, checkpoint_store, new_id, 
 from jobrunner.engine.resume.submitter.stage_fingerprint import CodeFingerprint, JobFingerprinter
 from jobrunner.engine.shipping.bundle import open_code
 from jobrunner.engine.shipping.packing.snapshot import JobSnapshot
-from jobrunner.protocol.client import with_followers
+from jobrunner.protocol.client import one_to_one_group
 from jobrunner.protocol.values import MAIN_OUTPUT, TaskKind
 from jobrunner.support.errors import CorruptData, SpecError
 from jobrunner.support.ids import JobId, StageName
@@ -59,7 +59,7 @@ _PARTS_MAX = 200  # Further parts of a fingerprint share one hash.
 _REASONS_MAX = 3
 _TEMPORARY_OUTPUT = "jobrunner-result-"
 # Output of old and new code is compatible only if both partition, combine and encode records alike. Therefore
-# `ignore_code_changes` ignores only the map and reduce functions, and the helpers called by the _COMBINING_ROLES roles.
+# `ignore_code_changes` ignores only the map and reduce functions, and the helpers that a combine function calls.
 _COMBINING_ROLES = ("combine function", "kind of reduce function")
 _CHANGEABLE_ROLES = {"map function", "reduce function", *_COMBINING_ROLES}
 
@@ -88,7 +88,7 @@ class ClusterStores(msgspec.Struct, frozen=True):
 
 
 def scope_for(user: str, output: str, job_name: str) -> str:
-    """Return the scope of a run. A result that is only printed or collected has a new directory each time."""
+    """Return the prefix of a run's lineages. A temporary output has a new path each time, so the job's name is used."""
     local_prefix = os.path.join(os.path.realpath(tempfile.gettempdir()), _TEMPORARY_OUTPUT)
     if output.startswith(local_prefix) or temporary_name(output):
         output = f"the result of {job_name} in {os.getcwd()!a}"
@@ -168,7 +168,7 @@ def _checked_inputs(run: RunRecord) -> list[PlannedInput]:
         parent = os.path.dirname(directory)
         return parent != directory and is_output(parent)
 
-    def is_touched(file: PlannedInput) -> bool:
+    def has_inode_changed(file: PlannedInput) -> bool:
         if not (is_external(file) and file.mtime_ns > 0 and is_local(file.url)):
             return False
         path = local_path(file.url)
@@ -181,7 +181,7 @@ def _checked_inputs(run: RunRecord) -> list[PlannedInput]:
 
     inputs = []
     for file in run.inputs:
-        if is_touched(file):
+        if has_inode_changed(file):
             file = replace(file, mtime_ns=-1)
         inputs.append(file)
     return inputs
@@ -270,7 +270,7 @@ class Resumption:
     def _resumed_plan(self, plan: JobPlan, code: "JobCodeFingerprints", history: "History") -> JobPlan:
         """Return the plan with the seeds and splits of the last run, and with the tasks that it can reuse."""
         assert plan.resume is not None
-        if self._ignores_code and -1 in plan.resume.class_order:
+        if self._ignores_code and -1 in plan.resume.class_order:  # -1 marks a removed class.
             missing = plan.resume.classes[plan.resume.class_order.index(-1)]
             raise SpecError(f"ignore_code_changes: kept rows may hold a class that the job no longer has: {missing}")
         if not code.fingerprinter.may_be_seeded():
@@ -392,12 +392,12 @@ def _invariant_hash(
     settings: dict[str, str], code: CodeFingerprint, invariant: CodeFingerprint | None, run: str
 ) -> str:
     """Hash what `ignore_code_changes` does not ignore. `invariant` covers the roles outside _CHANGEABLE_ROLES."""
-    reducing = [code.parts.get(f"the {role}") for role in _COMBINING_ROLES]
+    combining_parts = [code.parts.get(f"the {role}") for role in _COMBINING_ROLES]
     if invariant is None:
-        return digest(settings, reducing)
+        return digest(settings, combining_parts)
     if invariant.reuse_blockers:
-        return digest(settings, reducing, invariant.parts, run)
-    return digest(settings, reducing, invariant.parts)
+        return digest(settings, combining_parts, invariant.parts, run)
+    return digest(settings, combining_parts, invariant.parts)
 
 
 def _function_roles(stage: Stage, source: int) -> dict[str, object]:
@@ -484,8 +484,8 @@ def with_reusable(
         tasks = matches[stage.name].reusable
         if tasks:
             reusable[stage.name] = [locate(tasks.get(partition)) for partition in range(stage.tasks)]
-    used = {task.record.environment for outcome in matches.values() for task in outcome.reusable.values()}
-    environments = {id: history.environments[id] for id in used}
+    environment_ids = {task.record.environment for outcome in matches.values() for task in outcome.reusable.values()}
+    environments = {id: history.environments[id] for id in environment_ids}
     opened = {name: sorted(outcome.opened) for name, outcome in matches.items() if outcome.reusable and outcome.opened}
     resume = replace(plan.resume, journals=tuple(journals), reusable=reusable, environments=environments, opened=opened)
     earlier_code = list[EarlierCode]()
@@ -517,7 +517,7 @@ def _describe(
     coalesced = set[str]()
     for stage in plan.stages:
         if stage.balancing is not None and stage.balancing.coalesces:
-            coalesced.update(with_followers(plan.stages, stage.name))
+            coalesced.update(one_to_one_group(plan.stages, stage.name))
     groups = defaultdict[str, list[StagePlan]](list)
     for stage in plan.stages:
         groups[operations.get(stage.name, stage.name)].append(stage)

@@ -29,16 +29,16 @@ from jobrunner.engine.functions.rate_limit import CallLimits
 from jobrunner.engine.functions.traits import user_functions
 from jobrunner.engine.resume.records import digest
 from jobrunner.engine.resume.submitter.file_digests import PackageDigest, file_digest, package_digest
-from jobrunner.engine.resume.submitter.named_files import may_read_unseen, named_files
+from jobrunner.engine.resume.submitter.named_files import may_read_unaudited, named_files
 from jobrunner.engine.shipping.bundle import MAIN_ALIAS, Bundle
 from jobrunner.engine.shipping.loading.fingerprint import (
     global_names,
-    has_foreign_metaclass,
+    has_custom_metaclass,
     module_of_globals,
     nested_code,
 )
 from jobrunner.engine.shipping.loading.importing import is_main_guard, parse_module
-from jobrunner.engine.shipping.loading.process_settings import LOOKUPS, looked_up, read_settings
+from jobrunner.engine.shipping.loading.process_settings import ENVIRONMENT_READERS, read_settings, variables_read_by
 from jobrunner.engine.shipping.loading.restore import Place
 from jobrunner.engine.shipping.packing.local_modules import code_of_unimported, imported_names
 from jobrunner.engine.shipping.packing.snapshot import READS_ANY_ATTRIBUTE, JobSnapshot, ReachedValue, annotations_of
@@ -48,7 +48,7 @@ _LARGE_BYTES = 1 << 16  # Larger values are not hashed again for each stage.
 # Larger collections and longer strings are not searched for file names.
 _STRINGS_MAX = 500
 _TEXT_CHARS_MAX = 20_000
-_HARMLESS_PACKAGES = frozenset({"builtins", "jobrunner", "logging", "warnings"})  # Calling these changes no output.
+_HARMLESS_PACKAGES = frozenset({"builtins", "jobrunner", "logging", "warnings"})  # Calls to these never affect output.
 _HOOKS = frozenset({"setup", "setup_slot", "close"})
 _SETTER = re.compile(r"_?(set|init|configure|register|patch|install)(up|ialize|attr)?(_|$)")  # Called for its effect.
 _WRITE_MODE = re.compile(r"[awx][bt+]{0,2}")
@@ -66,7 +66,7 @@ class CodeFingerprint(msgspec.Struct, frozen=True):
     parts: dict[str, str]
     reuse_blockers: list[str]
     variables: tuple[str, ...]  # The environment variables that the functions may read.
-    uses_position: bool
+    uses_position: bool  # The functions may read their task's number.
     texts: frozenset[str] = frozenset()  # Reachable strings, if the functions may read files without an audit event.
 
 
@@ -104,7 +104,7 @@ class JobFingerprinter:
             if counts[names[number]] > 1:
                 names[number] += f" {digest(self.of({'class': cls}).parts)}"
             seen[names[number]] += 1
-            names[number] += "'" * (seen[names[number]] - 1)
+            names[number] += "'" * (seen[names[number]] - 1)  # Like f, f' and f'' in mathematics.
         return names
 
     def named_files(self, code: CodeFingerprint, params: Params) -> tuple[str, ...]:
@@ -130,7 +130,7 @@ class JobFingerprinter:
         digests: dict[str, str] = {}
         unread = list(names)
         for name in unread:
-            # Every dataset reaches msgspec through its operators. As for jobrunner, its version identifies it.
+            # Every dataset uses msgspec through its operators. Like jobrunner, it is compared by version only.
             if name in digests or name in sys.stdlib_module_names or name in ("jobrunner", "msgspec", ""):
                 continue
             if name not in self._packages:
@@ -226,7 +226,7 @@ def _called_name(node: ast.expr) -> str:
 
 
 def _passed_globals(code: CodeType) -> Iterator[str]:
-    """Yield the globals that the code uses as a whole, and not just to read an attribute."""
+    """Yield the globals that the code uses directly, as in `f(module)`, and not just as in `module.name`."""
     for nested in nested_code(code):
         instructions = (step for step in dis.get_instructions(nested) if step.opname != "EXTENDED_ARG")
         for load, following in pairwise(instructions):
@@ -240,7 +240,7 @@ def _function_ids(functions: Iterable[Any]) -> set[int]:
     return {id(function.__func__ if isinstance(function, MethodType) else function) for function in called_functions}
 
 
-def _hints(function: Any) -> dict[str, Any]:
+def _type_hints(function: Any) -> dict[str, Any]:
     """Return the annotations of a function or `partial`, with strings evaluated."""
     return typing.get_type_hints(getattr(function, "func", function), include_extras=True)
 
@@ -278,15 +278,15 @@ class _StageSnapshot(JobSnapshot):
         self._reuse_blockers: list[str] = []
         self._texts: set[str] = set()
         # A class often has both the map and the reduce function as methods.
-        self._other_methods = _function_ids(others) - _function_ids(functions.values())
-        self._skipped: list[tuple[Any, Place]] = []
+        self._other_stage_functions = _function_ids(others) - _function_ids(functions.values())
+        self._skipped_methods: list[tuple[Any, Place]] = []
         super().__init__(None, job.snapshot.defining_module)
         self._is_job_module_by_name |= job.snapshot._is_job_module_by_name
         for role, function in functions.items():
             if function is not None:
                 self._add_value(function, ("", role))
         self._read_all()
-        while self._add_skipped() | self._add_statements() | self._add_unpickled():
+        while self._add_skipped_methods() | self._add_statements() | self._add_unpickled():
             self._read_all()
 
     # --- collecting the reachable values ---
@@ -327,7 +327,7 @@ class _StageSnapshot(JobSnapshot):
             return
         words = re.findall(r"\w+", repr([*hints.values()]))
         namespace = vars(sys.modules[cls.__module__])
-        words = [word for word in words if id(namespace.get(word, word)) not in self._other_methods]
+        words = [word for word in words if id(namespace.get(word, word)) not in self._other_stage_functions]
         self.names |= dict.fromkeys(words)
         self._add_globals(cls.__module__, words)
 
@@ -345,29 +345,29 @@ class _StageSnapshot(JobSnapshot):
             function = value.__func__
         else:
             function = value
-        if isinstance(place[0], int) and id(function) in self._other_methods:
-            self._skipped.append((value, place))
+        if isinstance(place[0], int) and id(function) in self._other_stage_functions:
+            self._skipped_methods.append((value, place))
         else:
             super()._add_value(value, place)
 
-    def _add_skipped(self) -> bool:
+    def _add_skipped_methods(self) -> bool:
         """Add the methods of other stages that this stage may call. Return whether there were any."""
         is_dynamic = not READS_ANY_ATTRIBUTE.isdisjoint(self.names)
-        skipped = self._skipped
-        self._skipped = []
+        skipped = self._skipped_methods
+        self._skipped_methods = []
         for value, (number, name) in skipped:
             cls = self.classes[int(number)]
-            has_own_bases = all(self.is_job_module(base.__module__) for base in cls.__mro__[:-1])
-            is_foreign = has_foreign_metaclass(cls) or not has_own_bases
+            has_only_job_bases = all(self.is_job_module(base.__module__) for base in cls.__mro__[:-1])
+            is_library_based = has_custom_metaclass(cls) or not has_only_job_bases
             may_be_called = name in self.names or name in _HOOKS or name.startswith("__")
-            if is_dynamic or is_foreign or may_be_called:
+            if is_dynamic or is_library_based or may_be_called:
                 super()._add_value(value, (number, name))
             else:
-                self._skipped.append((value, (number, name)))
-        return len(self._skipped) < len(skipped)
+                self._skipped_methods.append((value, (number, name)))
+        return len(self._skipped_methods) < len(skipped)
 
     def _add_unpickled(self) -> bool:
-        """If the code loads a pickle, add the classes and functions that it may name. Return whether any is new."""
+        """If the code loads a pickle, add the job's top-level classes and functions. Return True if any is new."""
         has_unpickler = _UNPICKLERS & (self._packages | self._imported)
         if not has_unpickler or not self.names.keys() & {"load", "loads", "Unpickler"}:
             return False
@@ -375,12 +375,12 @@ class _StageSnapshot(JobSnapshot):
         for module in sorted({*self._job.statements, *self._job.snapshot.modules} & sys.modules.keys()):
             for name, value in list(vars(sys.modules[module]).items()):
                 is_defined = isinstance(value, type | FunctionType) and value.__module__ == module
-                if is_defined and id(value) not in self._other_methods:
+                if is_defined and id(value) not in self._other_stage_functions:
                     self._add_value(value, (module, name))
         return len(self._values) > count
 
     def _add_statements(self) -> bool:
-        """Add the top-level statements whose effects no fingerprint covers. Return whether any is new."""
+        """Add top-level statements that have side effects or set up unpicklable objects. Return True if any is new."""
         handles = {
             self._global_of(place) for reached in self._values.values() if reached.handle for place in reached.places
         }
@@ -426,9 +426,10 @@ class _StageSnapshot(JobSnapshot):
     # --- hashing the values ---
 
     def _read_value(self, reached: ReachedValue) -> None:
+        """Fingerprint a value. For a large one, reuse the fingerprint from the whole job's snapshot if possible."""
         job_value = self._job.snapshot._values.get(id(reached.value))
-        classes = self._job.snapshot.class_numbers  # A job-wide fingerprint that has class numbers is unusable here.
-        if job_value is None or job_value.rank[1] < _LARGE_BYTES or any(id(part) in classes for part in job_value.code):
+        classes = self._job.snapshot.class_numbers  # These change with other stages' code, so they must not be hashed.
+        if job_value is None or job_value.size < _LARGE_BYTES or any(id(part) in classes for part in job_value.code):
             super()._read_value(reached)
             return
         reached.fingerprint = job_value.fingerprint
@@ -450,7 +451,7 @@ class _StageSnapshot(JobSnapshot):
             case "pydantic.TypeAdapter":
                 return [value._type, value._config]
             case "pydantic.ValidateCallWrapper" if hasattr(value, "function"):  # It evaluates the annotations.
-                return [*super()._reduce(value), _hints(value.function)]
+                return [*super()._reduce(value), _type_hints(value.function)]
             case "msgspec.Factory":  # It cannot be pickled.
                 return [value.factory]
         return super()._reduce(value)
@@ -468,7 +469,7 @@ class _StageSnapshot(JobSnapshot):
 
     def _represent_function(self, function: FunctionType) -> Any:
         result = super()._represent_function(function)
-        if self.is_named(function):
+        if self.is_library_object(function):
             return result
         annotations = annotations_of(function)
         code = function.__code__
@@ -520,7 +521,7 @@ class _StageSnapshot(JobSnapshot):
         documented = (*self._functions.values(), *self.classes)
         docstrings = {owner.__doc__ for owner in documented if isinstance(owner.__doc__, str)}
         strings: frozenset[str] = frozenset()
-        if may_read_unseen(self._packages, self.names):
+        if may_read_unaudited(self._packages, self.names):
             strings = frozenset(self._texts - docstrings)
         return CodeFingerprint(
             parts=parts,
@@ -555,12 +556,10 @@ class _StageSnapshot(JobSnapshot):
 
         Names may be computed, so any string in the code is a candidate. A string such as "APP_" is treated as a prefix.
         """
-        if LOOKUPS.isdisjoint(self.names) and not self._packages & {"os", "posixpath"}:
+        if ENVIRONMENT_READERS.isdisjoint(self.names) and not self._packages & {"os", "posixpath"}:
             return ("TZ",)
         codes = set(self.codes)
-        variables = {
-            name for function in self._functions.values() if function.__code__ in codes for name in looked_up(function)
-        }
+        variables = {name for function in self.functions() for name in variables_read_by(function)}
         words = self._words_in_strings(codes)
         prefixes = tuple(word for word in words if word.endswith("_") and word.strip("_"))
         named = [name for name in os.environ if name in words or name.startswith(prefixes)]

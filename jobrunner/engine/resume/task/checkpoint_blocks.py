@@ -23,21 +23,21 @@ class CheckpointBlocks:
         This method and the file's `read_at` raise FileNotFoundError, CorruptData, and StorageFailed if the checkpoint
         is inaccessible.
         """
-        with _reading():
+        with _translating_errors():
             record = self._store.find(self._resume.lineage, self._resume.run, token)
         if record is None or not record.block:
             raise FileNotFoundError(f"{self._store} has no output of the attempt with token {token}")
         name = f"{self._resume.lineage}/{record.block}"
 
         def read_at(length: int, offset: int) -> bytes:
-            with _reading():
+            with _translating_errors():
                 return self._store.read(name, offset, length)
 
         return BlockCopy(f"{self._store}/{name}", record.block_bytes, read_at)
 
 
 @contextlib.contextmanager
-def _reading() -> Iterator[None]:
+def _translating_errors() -> Iterator[None]:
     try:
         yield
     except FileNotFoundError:

@@ -31,7 +31,7 @@ import msgspec
 from jobrunner.data.formats.detection import escape_surrogates
 from jobrunner.data.storage.traffic import REQUEST_THREAD
 from jobrunner.engine.shipping.loading import audit
-from jobrunner.engine.shipping.loading.importing import OWN_DIRECTORY, is_installed, package_copy
+from jobrunner.engine.shipping.loading.importing import JOBRUNNER_DIRECTORY, is_installed, package_copy
 from jobrunner.support.system import portability
 
 FILES_MAX = 1_000  # Each record lists its files, so their number must be limited.
@@ -39,14 +39,14 @@ _HASHED_BYTES_MAX = 1 << 16
 _SPECIAL = "special"  # The version of a device, a pipe or a socket.
 
 # Reasons that prevent reuse. Each completes the sentence "the tasks run because ...".
-_TOO_MANY = f"they read more than {FILES_MAX} files, which should be the input instead, with Files()"
+_TOO_MANY_FILES = f"they read more than {FILES_MAX} files, which should be the input instead, with Files()"
 _CHILD_READ = "a child process read files"
 _CHILD_STARTED = "they started another Python interpreter, whose reads cannot be observed"
 _OPENED_DIRECTORY = "they opened a directory with os.open, and reads relative to it cannot be observed"
 _READ_TABLE = "they read a table or a remote output with open_output, which should be an input instead"
 
 # These modules open only input, output and source code, which are either compared elsewhere or irrelevant.
-_OWN_IO_PATHS = (
+_JOBRUNNER_IO_PATHS = (
     "data/",
     "commit/",
     "engine/resume/",
@@ -56,8 +56,8 @@ _OWN_IO_PATHS = (
     "support/system/portability.py",
     "engine/shipping/loading/side_files.py",
 )
-_OWN_IO = tuple(OWN_DIRECTORY + path for path in _OWN_IO_PATHS)
-_OPEN_OUTPUT = (OWN_DIRECTORY + "commit/open_output.py", OWN_DIRECTORY + "commit/reader.py")  # Called by the job.
+_JOBRUNNER_IO = tuple(JOBRUNNER_DIRECTORY + path for path in _JOBRUNNER_IO_PATHS)
+_PUBLIC_READERS = (JOBRUNNER_DIRECTORY + "commit/open_output.py", JOBRUNNER_DIRECTORY + "commit/reader.py")
 _STORE_THREAD = "fsspecIO"  # It reads the credentials and certificates of object stores.
 _NETRC = "/netrc.py"  # aiohttp reads these credentials for Azure, in a thread that has no jobrunner frames.
 # These modules search the directories in sys.path, whose entries change whenever an output is written there.
@@ -114,7 +114,7 @@ class _OpenedFile(msgspec.Struct, frozen=True):
     path: str  # The path under which a later run finds the file.
     real: str  # Without symbolic links.
     version: str  # The file's version just before it was first read.
-    is_input: bool  # Input is covered by this task's key, but not by the keys of later tasks that cache its content.
+    is_input: bool  # Input is compared separately, but a later task that uses a cached copy must record the file.
 
     def is_deleted(self) -> bool:
         return bool(self.version) and not os.path.exists(self.real)
@@ -142,7 +142,7 @@ class ReadObserver:
         self._opens_input = False
         self._idle_thread: int | None = None  # Between tasks, this thread is ignored, since it runs no user code.
         self._pid = 0
-        self._child_flags: list[mmap.mmap] = []  # Shared bytes, which a forked child sets if it reads a file.
+        self._child_flags: list[mmap.mmap] = []  # One byte of shared memory each. A child that reads a file sets it.
 
     @contextlib.contextmanager
     def observing(
@@ -161,7 +161,7 @@ class ReadObserver:
         opens_input: Whether the records are files that functions open. Later tasks are assumed not to cache them.
         """
         _start_listening()
-        if self._pid != os.getpid():  # Earlier flags stay, because processes forked by the import may serve tasks.
+        if self._pid != os.getpid():  # Keep the earlier flags: children forked by the import may still read files.
             self._pid = os.getpid()
             self._child_flags.append(mmap.mmap(-1, 1))
         self._directory = directory
@@ -187,7 +187,7 @@ class ReadObserver:
         if any(flag[0] for flag in self._child_flags):
             reuse_blocker = _CHILD_READ
         if len(files) > FILES_MAX:
-            reuse_blocker = _TOO_MANY
+            reuse_blocker = _TOO_MANY_FILES
         if reuse_blocker:
             return ReadSet(reuse_blocker=reuse_blocker)
         return ReadSet(tuple(sorted(files)))
@@ -253,7 +253,7 @@ class ReadObserver:
                 self._add_reuse_blocker(_CHILD_STARTED)
             return
         path = os.fsdecode(file)
-        if is_installed(path) or not _is_for_job():
+        if is_installed(path) or not _is_caused_by_job():
             return
         if mode is None and self._opens_data_directory(path):
             self._add_reuse_blocker(_OPENED_DIRECTORY)
@@ -286,19 +286,19 @@ class ReadObserver:
             ignored = _MODULE_LISTING
         else:
             ignored = _MODULE_SEARCH
-        if not is_installed(path + os.sep) and _is_for_job(unless=ignored):
+        if not is_installed(path + os.sep) and _is_caused_by_job(unless=ignored):
             self._note_read(path)
 
     def _on_sqlite(self, database: str | bytes) -> None:
         path = os.fsdecode(database)
         if path.startswith("file:"):
             path = unquote(urlsplit(path).path)
-        if path not in ("", ":memory:") and _is_for_job():
+        if path not in ("", ":memory:") and _is_caused_by_job():
             self._note_read(path)
 
     def _on_library(self, name: str | bytes | None) -> None:
         path = os.fsdecode(name or "")
-        if os.sep in path and _is_for_job():  # The loader searches the system for any other name.
+        if os.sep in path and _is_caused_by_job():  # The loader searches the system for any other name.
             self._note_read(path)
 
     def _on_program(self, program: str | bytes | None, arguments: Any = (), *others: object) -> None:
@@ -307,7 +307,7 @@ class ReadObserver:
         else:
             words = list(arguments)
         command = " ".join(map(os.fsdecode, [program or "", *words]))
-        if _is_for_job() and _starts_python(command):
+        if _is_caused_by_job() and _starts_python(command):
             self._add_reuse_blocker(_CHILD_STARTED)
 
     def _on_table(self, url: str) -> None:
@@ -339,7 +339,7 @@ class ReadObserver:
             if file is None or file.is_deleted():
                 self._current_reads.pop(absolute, None)
         if len(self._current_reads) >= FILES_MAX:
-            self._add_reuse_blocker(_TOO_MANY)
+            self._add_reuse_blocker(_TOO_MANY_FILES)
 
     def _identify(self, path: str, absolute: str) -> _OpenedFile | None:
         """Return a file's path and version, or None if the file is ignored."""
@@ -423,7 +423,7 @@ def _callers() -> Iterator[str]:
         yield frame.f_code.co_filename
 
 
-def _is_for_job(unless: re.Pattern[str] | None = None) -> bool:
+def _is_caused_by_job(unless: re.Pattern[str] | None = None) -> bool:
     """Return whether the job caused the current event, rather than jobrunner or a library that matches `unless`.
 
     The job's function may itself come from a library, so events of unknown origin are attributed to the job.
@@ -435,17 +435,17 @@ def _is_for_job(unless: re.Pattern[str] | None = None) -> bool:
     for file in _callers():
         # Libraries call linecache for the source lines of tracebacks and warnings.
         if callee == linecache.__file__ and file != callee:
-            return not _is_library(file) and not file.startswith(OWN_DIRECTORY)
+            return not _is_library(file) and not file.startswith(JOBRUNNER_DIRECTORY)
         if file.endswith(_NETRC) and _is_library(file):
             return False
         callee = file
-        if file.startswith(_OPEN_OUTPUT):
+        if file.startswith(_PUBLIC_READERS):
             return True
-        if file.startswith(_OWN_IO):
+        if file.startswith(_JOBRUNNER_IO):
             if file == __file__:
                 return False
             is_jobrunner_io = True
-        elif file.startswith(OWN_DIRECTORY) or not _is_library(file):
+        elif file.startswith(JOBRUNNER_DIRECTORY) or not _is_library(file):
             return not is_jobrunner_io
         elif unless is not None and unless.search(file):
             return False

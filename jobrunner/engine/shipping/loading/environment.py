@@ -114,16 +114,16 @@ def run_uv(arguments: Sequence[str], directory: Path, locks: Sequence[int] = ())
     """Run uv and return its output. It inherits `locks`, because it may outlive this process. Raises SpecError."""
     command = [find_uv_bin(), "--color=never", *arguments]
     try:
-        done = subprocess.run(
+        process = subprocess.run(
             command, cwd=directory, pass_fds=locks, capture_output=True, text=True, timeout=_TIMEOUT_S, check=False
         )
     except subprocess.TimeoutExpired:
         raise SpecError(f"requirements: uv timed out after {_TIMEOUT_S:g} s") from None
-    if done.returncode:
-        last_lines = done.stderr.splitlines()[-_ERROR_LINES_MAX:]
+    if process.returncode:
+        last_lines = process.stderr.splitlines()[-_ERROR_LINES_MAX:]
         raise SpecError("requirements: uv failed: " + " ".join(map(str.strip, last_lines)))
-    print(done.stderr, end="", file=sys.stderr)
-    return done.stdout
+    print(process.stderr, end="", file=sys.stderr)
+    return process.stdout
 
 
 def _prune(root: Path) -> None:

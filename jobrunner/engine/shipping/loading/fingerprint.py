@@ -26,11 +26,11 @@ from typing import Any
 from jobrunner.engine.functions.random_numbers import global_generator_name, is_generator
 from jobrunner.engine.shipping.bundle import MAIN_ALIAS, REDUCERS, CachedFunction, reduce_validated_call
 
-ATOMS = frozenset({type(None), bool, int, float, complex, str, bytes, type(...)})
+ATOMS = frozenset({type(None), bool, int, float, complex, str, bytes, type(...)})  # Types without components.
 LARGE_ATOM_BYTES = 1024
 MISSING: Any = object()
 _MARSHAL_VERSION = 2  # The last version whose output does not depend on identity or interning.
-_FEW_PARTS = 64
+_FEW_PARTS = 64  # Only a container with fewer items is searched for large strings.
 # A handle is an object with unpicklable state, such as a client. Containers from these modules are never handles.
 CONTAINER_MODULES = frozenset({"argparse", "builtins", "collections", "functools", "types"})
 _FIELD_LISTS = ("__dataclass_fields__", "__pydantic_fields__", "__attrs_attrs__")
@@ -47,8 +47,8 @@ class Fingerprinter:
         self.class_numbers: dict[int, int] = {}  # By id. These classes are identified by number, not by name.
         self.generators: dict[int, object] = {}  # All RNGs seen so far, by id.
         self.size = 0
-        self.has_own_instance = False  # The value contains an instance of one of the job's classes.
-        self.handle: type | None = None  # Type of the last handle in the value. Handles are hashed by type only.
+        self.has_job_instance = False  # The value contains an instance of one of the job's classes.
+        self.handle: type | None = None  # The type of the last handle (unpicklable object). Only its type is hashed.
         self._is_ordered = True
         self._classes_by_name = False
         self._unpicklable_count = 0
@@ -67,7 +67,7 @@ class Fingerprinter:
         A value that is nested too deeply has an empty fingerprint, which callers must never treat as a match.
         """
         self.size = 0
-        self.has_own_instance = False
+        self.has_job_instance = False
         self.handle = None
         self._is_ordered = is_ordered
         try:
@@ -84,7 +84,7 @@ class Fingerprinter:
         if isinstance(cls, EnumType):
             members: Any = cls.__members__
             parts += [(name, member._value_) for name, member in members.items()]
-        elif has_foreign_metaclass(cls):  # For example pydantic's, which compiles field defaults.
+        elif has_custom_metaclass(cls):  # For example pydantic's, which compiles field defaults.
             with contextlib.suppress(Exception):
                 parts += [
                     (parameter.name, parameter.default) for parameter in inspect.signature(cls).parameters.values()
@@ -96,20 +96,20 @@ class Fingerprinter:
                 fields = fields.values()
             for field in fields:
                 parts += [getattr(field, option, None) for option in _FIELD_OPTIONS]
-        self._classes_by_name = True  # The worker has not resolved later classes yet.
+        self._classes_by_name = True  # A worker computes shapes before it has numbered all classes.
         try:
             return self.fingerprint([parts, [self.class_numbers.get(id(base)) for base in cls.__bases__]])
         finally:
             self._classes_by_name = False
 
-    def is_named(self, value: Any) -> bool:
+    def is_library_object(self, value: Any) -> bool:
         """Return whether a function or class can be looked up by name in an installed module."""
         module = getattr(value, "__module__", None)
-        if self.is_job_module(module) or (isinstance(value, FunctionType) and self.has_own_globals(value)):
+        if self.is_job_module(module) or (isinstance(value, FunctionType) and self.has_job_globals(value)):
             return False
         return look_up(sys.modules.get(module or ""), value.__qualname__) is value
 
-    def has_own_globals(self, function: FunctionType) -> bool:
+    def has_job_globals(self, function: FunctionType) -> bool:
         module = module_of_globals(function)
         return module is not None and self.is_job_module(module.__name__)
 
@@ -118,8 +118,8 @@ class Fingerprinter:
         cls = type(value)
         if cls in ATOMS:
             return value
-        if known := self._memo.get(id(value)):
-            _, representation = known
+        if entry := self._memo.get(id(value)):
+            _, representation = entry
             return representation
         self.visit(value)
         self._memo[id(value)] = value, ("cycle",)
@@ -157,9 +157,9 @@ class Fingerprinter:
         if issubclass(cls, type):
             if id(value) in self.class_numbers and not self._classes_by_name:
                 return "class", self.class_numbers[id(value)]
-            return "class", f"{_plain_name(value.__module__)}.{value.__qualname__}"
+            return "class", f"{_without_main_alias(value.__module__)}.{value.__qualname__}"
         if issubclass(cls, ModuleType):
-            return "module", _plain_name(value.__name__)
+            return "module", _without_main_alias(value.__name__)
         if cls is FunctionType:
             return self._represent_function(value)
         if cls is CodeType:
@@ -179,10 +179,10 @@ class Fingerprinter:
         return self._represent_instance(value)
 
     def _represent_function(self, function: FunctionType) -> Any:
-        if self.is_named(function):
+        if self.is_library_object(function):
             return "function", function.__module__, function.__qualname__
         parts: list[object] = [function.__code__, function.__defaults__, function.__kwdefaults__, function.__closure__]
-        parts += [vars(function), _plain_name(function.__globals__.get("__name__"))]
+        parts += [vars(function), _without_main_alias(function.__globals__.get("__name__"))]
         if module_of_globals(function) is None:  # Created by exec, so its globals are pickled with it.
             parts += [function.__globals__.get(name) for name in global_names(function.__code__)]
         return self._hash("function", parts)
@@ -206,16 +206,16 @@ class Fingerprinter:
             is_container = cls in (ContextVar, threading.local)
         result = self._hash("object", parts)
         if id(cls) in self.class_numbers:
-            self.has_own_instance = True
+            self.has_job_instance = True
         elif self._unpicklable_count > unpicklable_before and not is_container:  # Handles differ in each process.
-            if cls.__module__ not in ("_thread", "threading"):  # A lock has no state that is worth a warning.
+            if cls.__module__ not in ("_thread", "threading"):  # Handles cause a warning, but locks need none.
                 self.handle = cls
             return "handle", cls.__qualname__
         return result
 
     def _reduce(self, value: Any) -> list[Any]:
         """Return the components that pickle would save."""
-        if type(value) is CachedFunction and not self.is_named(value):
+        if type(value) is CachedFunction and not self.is_library_object(value):
             return [value.__wrapped__, value.cache_parameters()]
         reduced = _reduce_like_pickler(value)
         if isinstance(reduced, str):  # The name of a global.
@@ -224,11 +224,11 @@ class Fingerprinter:
             attributes = None
             if self.is_job_module(module):
                 attributes = alias_value(value) if is_type_alias(value) else getattr(value, "__dict__", None)
-            return [_plain_name(module), reduced, attributes]
-        make, arguments, state, items, pairs = (*reduced, None, None, None)[:5]
-        if getattr(make, "__name__", "") == "_restore_array" and make.__module__ == "pyarrow.lib":
+            return [_without_main_alias(module), reduced, attributes]
+        constructor, arguments, state, items, pairs = (*reduced, None, None, None)[:5]
+        if getattr(constructor, "__name__", "") == "_restore_array" and constructor.__module__ == "pyarrow.lib":
             arguments = _without_null_counts(reduced[1][0])
-        return [make, arguments, state, items and list(items), pairs and dict(pairs)]
+        return [constructor, arguments, state, items and list(items), pairs and dict(pairs)]
 
 
 def _without_null_counts(array: tuple[Any, ...] | None) -> tuple[object, ...] | None:
@@ -263,7 +263,7 @@ def is_large_atom(value: Any) -> bool:
     return type(value) in (str, bytes) and len(value) >= LARGE_ATOM_BYTES
 
 
-def has_foreign_metaclass(cls: type) -> bool:
+def has_custom_metaclass(cls: type) -> bool:
     return type(cls).__module__ not in ("builtins", "abc", "enum")
 
 
@@ -333,7 +333,7 @@ def global_names(code: CodeType) -> list[str]:
     return [name for operation, name in operations(code) if "GLOBAL" in operation or operation == "LOAD_NAME"]
 
 
-def _plain_name(module: str | None) -> str | None:
+def _without_main_alias(module: str | None) -> str | None:
     if module == MAIN_ALIAS:
         return "__main__"
     return module

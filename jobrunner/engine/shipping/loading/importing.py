@@ -30,7 +30,7 @@ from jobrunner.support.errors import Fatal, SpecError
 from jobrunner.support.spec.notes import TEXT_CHARS_MAX
 from jobrunner.support.system.gc_pause import gc_paused
 
-OWN_DIRECTORY = os.path.dirname(os.path.abspath(jobrunner.__file__)) + os.sep
+JOBRUNNER_DIRECTORY = os.path.dirname(os.path.abspath(jobrunner.__file__)) + os.sep
 _STDLIB_DIRECTORY = os.path.dirname(os.path.abspath(os.__file__)) + os.sep
 _INSTALLED_MARKERS = tuple(part + os.sep for part in ("site-packages", "dist-packages", ".whl", ".egg"))
 _parse_locks: "dict[int, threading.Lock]" = {}  # Keyed by pid, because a forked child may inherit a held lock.
@@ -38,18 +38,19 @@ _parse_locks: "dict[int, threading.Lock]" = {}  # Keyed by pid, because a forked
 
 def is_installed(file: str) -> bool:
     """Return True if the file belongs to the standard library, an installed package or jobrunner."""
-    return file.startswith((OWN_DIRECTORY, _STDLIB_DIRECTORY)) or any(part in file for part in _INSTALLED_MARKERS)
+    return file.startswith((JOBRUNNER_DIRECTORY, _STDLIB_DIRECTORY)) or any(part in file for part in _INSTALLED_MARKERS)
 
 
-# Prevents a worker's import from repeating side effects that must happen only once, in the submitter. At its top level,
+# The guards below keep a worker's import from repeating side effects that belong in the submitter. At its top level,
 # a script may submit a job, delete its output directory or write its input.
 
 _IMPORTING = "JOBRUNNER_IMPORTING"  # An environment variable, so that `jobrunner run` in a subprocess inherits it.
-FIX = 'move this under `if __name__ == "__main__":`'
+MAIN_GUARD_HINT = 'move this under `if __name__ == "__main__":`'
+# For each audit event that can destroy data, the positions of its path arguments.
 _PATH_ARGUMENTS = {"open": (0,), "os.remove": (0,), "os.truncate": (0,), "os.rename": (0, 1), "shutil.rmtree": (0,)}
 _OPEN_FLAGS = 2  # The position of the flags among the arguments of the event `open`.
 _importing_threads: list[int] = []  # Threads whose file operations are checked.
-_created: set[str] = set()  # Paths created by the import, which it may therefore modify.
+_created_paths: set[str] = set()  # Paths created by the import, which it may therefore modify.
 
 
 @contextlib.contextmanager
@@ -68,7 +69,7 @@ def importing() -> Iterator[None]:
 def refuse_during_import() -> None:
     """Raise SpecError if a worker is importing a job's modules. Otherwise every worker would resubmit the job."""
     if _IMPORTING in os.environ:
-        raise SpecError(f"cannot start a job or cluster during a worker's import: {FIX}")
+        raise SpecError(f"cannot start a job or cluster during a worker's import: {MAIN_GUARD_HINT}")
 
 
 @contextlib.contextmanager
@@ -96,7 +97,7 @@ def _audit(event: str, arguments: tuple[Any, ...]) -> None:
     if event in ("os.mkdir", "open") and not isinstance(arguments[0], int):
         creates = event == "os.mkdir" or arguments[_OPEN_FLAGS] & os.O_CREAT
         if creates and not os.path.lexists(arguments[0]):
-            _created.add(os.path.abspath(os.fsdecode(arguments[0])))
+            _created_paths.add(os.path.abspath(os.fsdecode(arguments[0])))
     if event == "open" and not arguments[_OPEN_FLAGS] & os.O_TRUNC:
         return
     if event == "os.remove" and arguments[1] != -1:  # Uses dir_fd, as in shutil.rmtree, which has its own event.
@@ -105,20 +106,20 @@ def _audit(event: str, arguments: tuple[Any, ...]) -> None:
         if isinstance(arguments[index], int):  # A file descriptor.
             continue
         path = os.path.abspath(os.fsdecode(arguments[index]))
-        if _holds_data(path):
+        if _is_existing_data(path):
             raise PermissionError(f"a worker's import must not delete or overwrite {path}")
 
 
-def _holds_data(path: str) -> bool:
+def _is_existing_data(path: str) -> bool:
     try:
         status = os.stat(path)
     except OSError:
         return False
     is_data = stat.S_ISDIR(status.st_mode) or (stat.S_ISREG(status.st_mode) and status.st_size > 0)
-    return is_data and path not in _created and not path.endswith(".pyc")
+    return is_data and path not in _created_paths and not path.endswith(".pyc")
 
 
-_ON_IMPORT = "failed when a worker imported the file"
+_IMPORT_FAILURE_TEXT = "failed when a worker imported the file"
 _WARNINGS_MAX = 3
 import_warnings: set[str] = set()
 
@@ -128,20 +129,20 @@ class PackageCopy:
 
     def __init__(self) -> None:
         self.directory = ""
-        self.roots: dict[str, str] = {}  # As in PackageFiles.
+        self.roots: dict[str, str] = {}  # Maps each package's path on the submitter to its real path there.
         self.redirected_path = ""  # An example of a path in the job's variables that was redirected to the copy.
 
-    def path_of(self, submitted: str) -> str:
+    def path_of(self, submitter_path: str) -> str:
         for root, real in self.roots.items():
-            if submitted == root or submitted.startswith(root + os.sep):
-                return self.directory + real + submitted.removeprefix(root)
-        return submitted
+            if submitter_path == root or submitter_path.startswith(root + os.sep):
+                return self.directory + real + submitter_path.removeprefix(root)
+        return submitter_path
 
 
 package_copy = PackageCopy()
 
 
-def serve_modules(bundle: Bundle) -> None:
+def install_bundle_importer(bundle: Bundle) -> None:
     """Install an import hook that loads modules from the bundle."""
     for module in bundle.modules:
         if module.file:
@@ -201,7 +202,7 @@ class _BundleLoader(SourceFileLoader):
 
     def exec_module(self, module: ModuleType) -> None:
         if not self._module.was_imported:
-            with importing_in_task(module):  # `restore` adopts the RNGs that were reachable at submission.
+            with importing_in_task(module):  # The submitter has not seen this module's random generators.
                 super().exec_module(module)
             return
         tree = parse_module(self._module.source, self._module.file)
@@ -217,12 +218,12 @@ class _BundleLoader(SourceFileLoader):
 
 def _advise_main_guard(error: BaseException, code: CodeType) -> None:
     """Add a note that names the top-level statement which raised the error, unless a nested import has added one."""
-    if isinstance(error, Fatal) or any(_ON_IMPORT in note for note in getattr(error, "__notes__", ())):
+    if isinstance(error, Fatal) or any(_IMPORT_FAILURE_TEXT in note for note in getattr(error, "__notes__", ())):
         return
     for frame, line in traceback.walk_tb(error.__traceback__):
         if frame.f_code is code:
             where = f"{os.path.basename(code.co_filename)}, line {line}"
-            error.add_note(f"{where} {_ON_IMPORT}; if only the submitter needs to run it, {FIX}")
+            error.add_note(f"{where} {_IMPORT_FAILURE_TEXT}; if only the submitter needs to run it, {MAIN_GUARD_HINT}")
 
 
 def warn(message: str) -> None:

@@ -31,17 +31,8 @@ from jobrunner.engine.shipping.loading.fingerprint import ATOMS, global_names, l
 from jobrunner.engine.shuffle import repartition
 
 _IMMUTABLE = ATOMS | {
-    *(
-        range,
-        Decimal,
-        Fraction,
-        re.Pattern,
-        struct.Struct,
-        PosixPath,
-        PurePosixPath,
-        MethodDescriptorType,
-        FunctionTraits,
-    ),
+    *(range, Decimal, Fraction, re.Pattern, struct.Struct),
+    *(PosixPath, PurePosixPath, MethodDescriptorType, FunctionTraits),
     *(datetime.date, datetime.datetime, datetime.time, datetime.timedelta, datetime.timezone),
 }
 _STATELESS_MODULES = frozenset(  # Includes submodules. The global RNGs are reseeded for each task.
@@ -89,7 +80,7 @@ def _is_built_in(function: object) -> bool:
 def _referents(value: Any, names: set[str]) -> Iterable[object] | None:
     """Return the objects reachable from a value, or None if it is stateful. Add the names it uses to `names`."""
     cls = type(value)
-    if cls in _IMMUTABLE or _is_stateless(value):
+    if cls in _IMMUTABLE or _is_stateless_callable(value):
         return ()
     if cls in (tuple, frozenset):
         if ATOMS.issuperset(map(type, value)):  # Avoids visiting each item of a large table of constants.
@@ -124,7 +115,7 @@ def _function_referents(function: FunctionType, names: set[str]) -> list[object]
     return parts + [function.__globals__.get(name, vars(builtins).get(name)) for name in global_names(code)]
 
 
-def _is_stateless(value: object) -> bool:
+def _is_stateless_callable(value: object) -> bool:
     if any(value is function for function in _STATELESS_FUNCTIONS):
         return True
     numpy = sys.modules.get("numpy")
@@ -136,7 +127,7 @@ def _is_stateless(value: object) -> bool:
     name = getattr(value, "__name__", None)
     if not isinstance(module, str) or not isinstance(name, str):
         return False
-    if not _is_stateless_module(module.lstrip("_")) or _UNSAFE_NAMES.fullmatch(name):  # Such as `_functools`.
+    if not _is_stateless_module(module.lstrip("_")) or _UNSAFE_NAMES.fullmatch(name):  # `_functools` is `functools`.
         return False
     return look_up(sys.modules.get(module), name) is value
 

@@ -21,7 +21,7 @@ logger = logging.getLogger(__name__)
 
 _DECIMAL_ATTRIBUTES = ("prec", "rounding", "Emin", "Emax", "capitals", "clamp")
 _LOCALE_CATEGORIES = ("LC_COLLATE", "LC_MONETARY", "LC_NUMERIC", "LC_TIME")
-LOOKUPS = frozenset({"environ", "getenv", "expandvars"})
+ENVIRONMENT_READERS = frozenset({"environ", "getenv", "expandvars"})
 
 
 def _read_decimal(decimal: ModuleType) -> tuple[object, ...]:
@@ -95,12 +95,12 @@ def read_variables(functions: Iterable[FunctionType]) -> dict[bytes, bytes]:
 
     Inherited variables, which often hold credentials, are never returned.
     """
-    lookups = {name for function in functions for name in looked_up(function)}
+    lookups = {name for function in functions for name in variables_read_by(function)}
     if not lookups and "TZ" not in os.environ:
         return {}
     inherited = portability.initial_environment()
     changed = {name: value for name, value in os.environ.items() if inherited.get(name) != value}
-    # setproctitle overwrites the memory from which the initial environment is read.
+    # setproctitle overwrites the initial environment, so trust it only if most of its names still exist.
     is_reliable = 2 * len(inherited.keys() & os.environ.keys()) > len(inherited)
     sent = {name: changed[name] for name in sorted(changed) if is_reliable and name in {*lookups, "TZ"}}
     may_be_read = changed.keys() if None in lookups else changed.keys() & lookups
@@ -126,16 +126,16 @@ def apply_variables(variables: Mapping[bytes, bytes]) -> None:
         time.tzset()
 
 
-def looked_up(function: FunctionType) -> Iterator[str | None]:
+def variables_read_by(function: FunctionType) -> Iterator[str | None]:
     """Yield the name in each lookup such as `os.getenv("NAME")`, or None if the name is computed."""
     for code in nested_code(function.__code__):
-        if LOOKUPS.isdisjoint(code.co_names):
+        if ENVIRONMENT_READERS.isdisjoint(code.co_names):
             continue
         loads = [
             step for step in dis.get_instructions(code) if step.opname.startswith("LOAD_") and step.argval != "get"
         ]
         for load, argument in zip(loads, [*loads[1:], None], strict=True):
-            if load.opcode in dis.hasname and load.argval in LOOKUPS:
+            if load.opcode in dis.hasname and load.argval in ENVIRONMENT_READERS:
                 yield _variable_name(function, load, argument)
 
 

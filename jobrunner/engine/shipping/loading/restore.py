@@ -46,8 +46,8 @@ class SavedClass(msgspec.Struct, frozen=True, array_like=True):
 
     name: str
     place: Place | None
-    shape: bytes
-    skeleton: bytes | None  # None if the class cannot be pickled.
+    shape: bytes  # A fingerprint of its name, bases and fields.
+    skeleton: bytes | None  # A pickle of the class without its attributes, or None if it cannot be pickled.
     internals: dict[str, bytes]  # Attributes set by Python or a metaclass. All others are SavedValues.
 
 
@@ -168,17 +168,17 @@ class _Restorer(Fingerprinter):
         values = self._snapshot.values
         # Compare all values before replacing any, because one may contain another.
         imported = [self._find_equal(value) for value in values]
-        differing = {value.group for value, equal in zip(values, imported, strict=True) if equal is MISSING}
-        unshipped = {value.group for value in values if value.problem}  # Only the import can create these.
-        replaced = differing - unshipped
+        changed_groups = {value.group for value, equal in zip(values, imported, strict=True) if equal is MISSING}
+        unshipped_groups = {value.group for value in values if value.problem}  # Only the import can create these.
+        replaced_groups = changed_groups - unshipped_groups
         for value, equal in zip(values, imported, strict=True):
             chosen = equal
             if not value.problem:
                 shipped = pickles.load()  # Load it even if unused, because the pickles form one stream.
-                if equal is MISSING or value.group in replaced:
+                if equal is MISSING or value.group in replaced_groups:
                     chosen = shipped
             self._values.append(chosen)
-            if differing and type(equal) is CachedFunction:  # Cached results may depend on replaced values.
+            if changed_groups and type(equal) is CachedFunction:  # Cached results may depend on replaced values.
                 equal.cache_clear()
             for place in value.places:
                 self._assign(place, chosen)
@@ -195,10 +195,10 @@ class _Restorer(Fingerprinter):
             return self._class(key)
         if kind == "value":
             return self._values[key]
-        submitted = os.fsdecode(key)
-        path = package_copy.path_of(submitted)
-        if path != submitted:
-            package_copy.redirected_path = submitted
+        submitter_path = os.fsdecode(key)
+        path = package_copy.path_of(submitter_path)
+        if path != submitter_path:
+            package_copy.redirected_path = submitter_path
         return path if kind == "str" else Path(path)
 
     def _owner(self, place: Place) -> ModuleType | type:
@@ -209,7 +209,7 @@ class _Restorer(Fingerprinter):
 
     def _assign(self, place: Place, value: object) -> None:
         _, path = place
-        if "." not in path and self._look_up(place) is not value:  # Dotted paths into a Job are read-only.
+        if "." not in path and self._look_up(place) is not value:  # A dotted path, like `job.map`, is only read.
             setattr(self._owner(place), path, value)
 
     def _class(self, number: int) -> type:
@@ -234,7 +234,7 @@ class _Restorer(Fingerprinter):
         return cls  # type: ignore[no-any-return]
 
     def _set_internals(self, *, is_last_try: bool) -> None:
-        """Set the internals of rebuilt classes. Two passes are needed, as internals may refer to values."""
+        """Set the internal attributes of rebuilt classes. Those that need restored values succeed on the last try."""
         pending = self._pending_internals
         self._pending_internals = []
         for cls, name, data in pending:

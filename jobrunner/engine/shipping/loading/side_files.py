@@ -49,19 +49,19 @@ def enter_packages(packages: PackageFiles, code_file: str) -> None:
 
 
 def _write_packages(packages: PackageFiles, directory: str) -> None:
-    def place(path: str) -> str:
+    def prepare_path(path: str) -> str:
         make_directories(os.path.dirname(directory + path), levels=path.count("/") - 1)
         return directory + path
 
     for file in packages.files:
-        path = place(file.name)
+        path = prepare_path(file.name)
         _write(file, path)
         os.utime(path, ns=(0, packages.modified_ns[file.name]))  # `resume` compares large files by their times.
     for name, text in packages.metadata.items():
-        Path(place(f"/.metadata/{name}/METADATA")).write_text(text, "utf-8")
+        Path(prepare_path(f"/.metadata/{name}/METADATA")).write_text(text, "utf-8")
     for path in packages.left_out:  # On another host the link dangles, so reading the file fails visibly.
         with contextlib.suppress(FileExistsError):
-            os.symlink(path, place(path))
+            os.symlink(path, prepare_path(path))
     for root in set(packages.roots.values()):
         for parent in map(str, Path(root).parents[:_LINKED_LEVELS]):
             if package_copy.path_of(parent) == parent and not os.path.islink(directory + parent):
@@ -78,12 +78,12 @@ def _extract(directory: str, write: Callable[[str], None]) -> None:
             os.rename(temporary, directory)
         except BaseException as error:
             remove_tree(temporary)
-            if not (isinstance(error, OSError) and os.path.isdir(directory)):  # Another process won the race.
+            if not (isinstance(error, OSError) and os.path.isdir(directory)):  # Otherwise another process was first.
                 raise
 
 
 @contextlib.contextmanager
-def files_here(files: Sequence[SideFile]) -> Iterator[None]:
+def temporary_side_files(files: Sequence[SideFile]) -> Iterator[None]:
     """Like `enter_files`, but use a temporary directory for the duration of the block."""
     if not files:
         yield
@@ -117,11 +117,11 @@ def _write_files(files: Sequence[SideFile], directory: str) -> None:
 
 
 def _write(file: SideFile, path: str) -> None:
-    with open(path, "xb") as written:
+    with open(path, "xb") as target:
         if file.is_stored:
-            written.writelines(read_stored(file.data))
+            target.writelines(read_stored(file.data))
         else:
-            written.write(file.data)
+            target.write(file.data)
     os.chmod(path, 0o555 if file.executable else 0o444)  # Read-only, because all tasks share it.
 
 
@@ -129,13 +129,13 @@ def _unpack(archive: SideFile, path: str) -> None:
     packed = f"{path}.packed"
     _write(archive, packed)
     os.mkdir(path)
-    if read_head(packed, 2) == b"PK":
+    if read_head(packed, 2) == b"PK":  # The magic number of zip files.
         shutil.unpack_archive(packed, path, "zip")
     else:
-        with tarfile.open(packed) as opened:
+        with tarfile.open(packed) as tar:
             # Archived virtual environments contain links to outside files. Filters require Python 3.11.4.
-            opened.extraction_filter = getattr(tarfile, "tar_filter", None)
-            opened.extractall(path)
+            tar.extraction_filter = getattr(tarfile, "tar_filter", None)
+            tar.extractall(path)
     os.unlink(packed)
     for directory, _, _ in os.walk(path):
         os.chmod(directory, 0o700)  # Only root could empty a read-only directory.

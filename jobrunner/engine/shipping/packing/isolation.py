@@ -1,7 +1,7 @@
 """The isolation of tasks that run in the user's own process.
 
 On a cluster, each task starts from the state at submission, because it runs in its own fork. Inline tasks share one
-heap, so there is a rule instead: a task must not change a variable or an object that the job's functions can reach.
+heap, so isolation is checked instead: a task must not change a variable or object that the job's functions can reach.
 
     refused after the task    globals, class attributes, closure variables, default arguments, and their contents
     allowed                   random generators, which each task reseeds, and mocks
@@ -59,7 +59,7 @@ class _TrackedObject(msgspec.Struct, frozen=True):
     is_large: bool
 
 
-class _Cache(msgspec.Struct, frozen=True):
+class _CacheState(msgspec.Struct, frozen=True):
     """The state of a functools cache between tasks."""
 
     hits: int
@@ -95,7 +95,7 @@ class Isolation(Fingerprinter):
             fingerprint = self._shallow_fingerprint(value)
             self._tracked.append(_TrackedObject(description, value, fingerprint, is_large=self.size > _LARGE_BYTES))
         self._is_finding_caches = False
-        self._caches = {function: self._cache_of(function) for function in self._cached_functions}
+        self._caches = {function: self._cache_state(function) for function in self._cached_functions}
 
     @contextmanager
     def task(self) -> Iterator[None]:
@@ -104,7 +104,7 @@ class Isolation(Fingerprinter):
             with self.process():
                 yield
             for variable in self._rebound_variables():
-                raise _refusal(_describe(variable))
+                raise _state_change_error(_describe(variable))
             self._check_contents(large=False)
 
     def check_large_objects(self) -> None:
@@ -113,7 +113,7 @@ class Isolation(Fingerprinter):
             self._check_contents(large=True)
 
     def leftover_in(self, snapshot: JobSnapshot) -> str | None:
-        """Describe a change by this run's tasks that is still in effect, and that another job's snapshot reaches."""
+        """Describe a change that this run's tasks left behind and that another job would see, or return None."""
         owners = _owners_of(snapshot)
         for variable in self._rebound:
             is_reached = variable.name in snapshot.names and variable.owner in owners
@@ -165,16 +165,16 @@ class Isolation(Fingerprinter):
         for function, before in self._caches.items():
             if self._has_cache_changed(function, before):
                 function.cache_clear()
-                self._caches[function] = self._cache_of(function)
+                self._caches[function] = self._cache_state(function)
         for attributes, name in self._unset_properties:
             attributes.pop(name, None)
 
-    def _has_cache_changed(self, function: Any, before: _Cache) -> bool:
+    def _has_cache_changed(self, function: Any, before: _CacheState) -> bool:
         """Return whether a task has added a result to a cache, or modified one that was cached before the run."""
         info = function.cache_info()
         if info.misses != before.misses:
             return True
-        return info.hits != before.hits and self._cache_of(function).results != before.results
+        return info.hits != before.hits and self._cache_state(function).results != before.results
 
     def _forget_imports(self) -> None:
         """Unload the job's modules that only tasks have imported, because no snapshot covers their state."""
@@ -187,7 +187,7 @@ class Isolation(Fingerprinter):
     def _check_contents(self, *, large: bool) -> None:
         for tracked in self._tracked:
             if tracked.is_large == large and self._has_changed(tracked):
-                raise _refusal(tracked.description)
+                raise _state_change_error(tracked.description)
 
     def _has_changed(self, tracked: _TrackedObject) -> bool:
         fingerprint = self._shallow_fingerprint(tracked.value)
@@ -202,13 +202,13 @@ class Isolation(Fingerprinter):
         del self._memo[id(value)]
         return self.fingerprint(value)
 
-    def _cache_of(self, function: Any) -> _Cache:
+    def _cache_state(self, function: Any) -> _CacheState:
         info = function.cache_info()
         results = b""
         if info.currsize:
             self._memo = dict(self._references)
             results = self.fingerprint(gc.get_referents(function))  # A cache has no API to list its results.
-        return _Cache(hits=info.hits, misses=info.misses, results=results)
+        return _CacheState(hits=info.hits, misses=info.misses, results=results)
 
     def is_job_module(self, module: str | None) -> bool:
         return self._snapshot.is_job_module(module)
@@ -217,7 +217,7 @@ class Isolation(Fingerprinter):
         if not self._is_finding_caches:
             return
         cls = type(value)
-        if cls is CachedFunction and not self.is_named(value):
+        if cls is CachedFunction and not self.is_library_object(value):
             self._cached_functions.add(value)
         if cls not in self._cached_properties:
             self._cached_properties[cls] = _cached_properties(cls)
@@ -270,7 +270,7 @@ def _describe(variable: _Variable) -> str:
     return f"global {variable.name!r} of {variable.owner.__name__}"
 
 
-def _refusal(description: str) -> SpecError:
+def _state_change_error(description: str) -> SpecError:
     return SpecError(
         f"a task changed {description}, which other tasks would not see on a cluster, and it stays changed here; "
         "keep the state in the instance of a class or in a function with functools.cache, count with counter(), or "

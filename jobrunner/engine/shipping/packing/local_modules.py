@@ -31,7 +31,7 @@ _IMPORT = opmap["IMPORT_NAME"]
 _DYNAMIC_IMPORTS = frozenset({"import_module", "__import__", "iter_modules", "walk_packages"})
 # These functions of importlib, importlib.resources and pkgutil import the module that their first argument names.
 _IMPORTS_BY_NAME = frozenset({"import_module", "__import__", "files", "get_data"})
-_PADDING = frozenset({"EXTENDED_ARG", "PUSH_NULL"})
+_IGNORED_INSTRUCTIONS = frozenset({"EXTENDED_ARG", "PUSH_NULL"})
 # Code that uses one of these names may treat its imports as optional.
 _GUARDS = frozenset({"ImportError", "ModuleNotFoundError", "Exception", "BaseException", "suppress", "TYPE_CHECKING"})
 
@@ -78,7 +78,7 @@ def is_local_module(name: str) -> bool:
     return spec is not None and _is_local(spec)
 
 
-def has_made_up_name(name: str) -> bool:
+def is_loaded_under_alias(name: str) -> bool:
     """Return True if a program has loaded the module's file under another name, as Airflow does with a DAG's file."""
     spec = _loaded_spec(name)
     if spec is None or not spec.has_location or spec.origin is None or spec.origin in _job_files:
@@ -276,7 +276,7 @@ def _has_packages(directory: str) -> bool:
 @lru_cache(maxsize=4 * MODULES_MAX)  # Code objects compare by value, so a modified file misses the cache.
 def _import_statements(code: CodeType) -> list[tuple[int, str, tuple[str, ...]]]:
     """Return the number of leading dots, the module name and the imported names of each import."""
-    instructions = [step for step in dis.get_instructions(code) if step.opname not in _PADDING]
+    instructions = [step for step in dis.get_instructions(code) if step.opname not in _IGNORED_INSTRUCTIONS]
     statements = []
     for number, instruction in enumerate(instructions):
         if instruction.opcode == _IMPORT:
@@ -291,7 +291,7 @@ def _import_statements(code: CodeType) -> list[tuple[int, str, tuple[str, ...]]]
 
 
 def _may_import(code: CodeType) -> bool:
-    return _IMPORT in code.co_code[::2] or not _IMPORTS_BY_NAME.isdisjoint(code.co_names)
+    return _IMPORT in code.co_code[::2] or not _IMPORTS_BY_NAME.isdisjoint(code.co_names)  # Even bytes are opcodes.
 
 
 def _imports(code: CodeType, package: str) -> Iterator[tuple[str, tuple[str, ...]]]:

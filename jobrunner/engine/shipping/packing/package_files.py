@@ -1,4 +1,4 @@
-"""The files of a job's local packages. For a package without data files, `local_modules` finds all that is needed."""
+"""Collection of the data files in a job's local packages. `local_modules` collects their imported source files."""
 
 import logging
 import os
@@ -27,7 +27,7 @@ _TOTAL_BYTES_MAX = 100 << 20
 _FILES_MAX = 10_000
 _SHOWN_MAX = 10
 _HIDDEN = re.compile(r"\..*|__pycache__|.*\.(env|key|token)|.*key\.pem")
-_SKIP = ".jobrunner-skip"
+_SKIP = ".jobrunner-skip"  # A marker file with which users exclude a directory.
 _NON_DATA_MARKERS = (_SKIP, "pyvenv.cfg", "cluster.toml", "_SUCCESS")  # These exclude their directory.
 _USES_FILES = re.compile(rb"__file__|importlib|pkgutil|__import__")
 
@@ -52,7 +52,7 @@ def read_packages(modules: Sequence[ModuleSource], projects: Sequence[Path], spo
         logger.warning(
             "package files that Git ignores do not ship: %s; use files=", first_few(omitted_names, _SHOWN_MAX, ", ")
         )
-    shipped = _small_files([path for path in paths if path not in omitted])
+    shipped = _files_within_limits([path for path in paths if path not in omitted])
     return PackageFiles(
         roots={str(spelling): str(root.resolve()) for root in sorted(roots) for spelling in (root, root.resolve())},
         importable={root.stem: str(root.resolve().parent) for root in sorted(roots) if _is_importable(root)},
@@ -137,13 +137,13 @@ def _walk(path: Path, ignored: set[Path], ancestors: tuple[Path, ...] = ()) -> I
         yield from _walk(child, ignored, (*ancestors, real))
 
 
-def _small_files(paths: Sequence[Path]) -> dict[str, FoundFile]:
+def _files_within_limits(paths: Sequence[Path]) -> dict[str, FoundFile]:
     """Return the files that fit the limits, by path, and warn about the others."""
     files = [FoundFile("package data", str(path), path.stat().st_size) for path in paths if path.is_file()]
     files.sort(key=lambda file: file.size)
     totals = accumulate(file.size for file in files)
-    fitting = sum(total <= _TOTAL_BYTES_MAX for total in totals)
-    small = {file.path: file for file in files[:fitting] if file.size <= _FILE_BYTES_MAX}
+    fitting_count = sum(total <= _TOTAL_BYTES_MAX for total in totals)
+    small = {file.path: file for file in files[:fitting_count] if file.size <= _FILE_BYTES_MAX}
     if large := [file.path for file in files if file.path not in small]:
         limits = f"{_FILE_BYTES_MAX >> 20} MiB each and {_TOTAL_BYTES_MAX >> 20} MiB in total"
         names = ", ".join(large[-_SHOWN_MAX:])

@@ -35,7 +35,7 @@ from jobrunner.engine.shipping.packing.table_writes import refuse_table_writes
 from jobrunner.support.errors import SpecError
 
 _FILES_DIVISOR = 16  # Side files take at most 1/16 of the bundle's limit. Those that do not fit become a large blob.
-_VALUES_BYTES_MIN = 1 << 16  # Minimum budget for values, so that an oversized bundle is blamed on its files.
+_VALUES_BYTES_MIN = 1 << 16  # Values always get this much space, so that a size error names the large files instead.
 
 
 def pack_job(
@@ -94,11 +94,12 @@ def pack_job(
     if used_bytes > bytes_max // 16:  # Compress an extra time only if the exact size may matter.
         used_bytes = len(pack_code(bundle))
     try:
+        # The values get the remaining space, minus a margin of 1/64.
         pickled = snapshot.pickle(max(_VALUES_BYTES_MIN, (bytes_max - used_bytes) * 63 // 64))
     except SpecError:
         raise
     except Exception as error:  # Pickling runs user-defined __reduce__ and __getstate__ methods.
-        raise _unpicklable(job, error) from error
+        raise _unpicklable_job_error(job, error) from error
     packed = pack_code(msgspec.structs.replace(bundle, pickled=pickled))
     if len(packed) > bytes_max and sum(sizes.values()) > len(pickled):
         largest = sorted(sizes, key=lambda name: sizes[name], reverse=True)[:3]
@@ -168,7 +169,7 @@ def _sys_path(job: JobGraph) -> list[str]:
     return [path for path in dict.fromkeys(paths) if path not in installed and os.path.isdir(path)]
 
 
-def _unpicklable(job: JobGraph, error: Exception) -> SpecError:
+def _unpicklable_job_error(job: JobGraph, error: Exception) -> SpecError:
     """Return an error that names the unpicklable function and the variable responsible."""
     called = [(key, function) for key, fused in _functions(job) for function in (*user_functions(fused), fused)]
     for key, function in called:

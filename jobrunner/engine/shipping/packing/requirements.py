@@ -1,6 +1,6 @@
 """Conversion of `Job.requirements` to the file that workers pass to uv.
 
-uv.lock ──uv export──► pylock.toml ──┬─► without jobrunner and source directories, with local wheels attached
+uv.lock ──uv export──► pylock.toml ──┬─► remove jobrunner and source directories ─► attach local wheels
                   requirements.txt ──┘
 """
 
@@ -18,12 +18,12 @@ from packaging.requirements import InvalidRequirement, Requirement
 from jobrunner.data.storage.urls import shown_url
 from jobrunner.engine.graph.stages import JobGraph
 from jobrunner.engine.shipping.bundle import Requirements, SideFile
-from jobrunner.engine.shipping.distributions import normalized, own_requirements
+from jobrunner.engine.shipping.distributions import jobrunner_requirements, normalized
 from jobrunner.engine.shipping.loading.environment import ARROW_FOR_NUMPY_1, run_uv
 from jobrunner.support.errors import SpecError
 from jobrunner.support.extras import NOT_ON_PYPI, REQUIREMENTS, is_jobrunner
 
-_NESTED = re.compile(r"(?:-r|--requirement)[ =]*(.+)")
+_INCLUDE = re.compile(r"(?:-r|--requirement)[ =]*(.+)")
 _LOCAL = re.compile(
     r"(?:(?:-e|--editable)[ =]*)?(?:\S+ *@ *(?=file:))?(?:file://)?"
     r"(?P<path>[./].*?|[^:]+\.(?:whl|tar\.gz|zip))(?P<rest>(?:\[.*\])?(?:\s*;.*|\s+--hash.*)?)"
@@ -77,18 +77,18 @@ class RequirementsReader:
                     self._note_pin(f"{package['name']}=={package['version']};{package.get('marker', '')}".rstrip(";"))
         return tomli_w.dumps(lock | {"packages": packages})
 
-    def _expand_lines(self, lines: Sequence[str], parent: Path, depth: int) -> Iterator[str]:
-        if not depth:
+    def _expand_lines(self, lines: Sequence[str], parent: Path, depth_left: int) -> Iterator[str]:
+        if not depth_left:
             raise SpecError(f"the requirements have more than {_DEPTH_MAX} levels of -r includes in {parent}")
         for line in lines:
             line = re.sub(r"(^|\s+)#.*", "", line).strip()
-            if nested := _NESTED.fullmatch(line):
-                file = parent / nested[1]
+            if include := _INCLUDE.fullmatch(line):
+                file = parent / include[1]
                 included = _read_text(file).replace("\\\n", " ").splitlines()
-                yield from self._expand_lines(included, file.parent, depth - 1)
+                yield from self._expand_lines(included, file.parent, depth_left - 1)
             elif constraints := _CONSTRAINTS.fullmatch(line):
                 pins = dict(self.pins)
-                text = "\n".join(self._expand_lines([f"-r {constraints[1]}"], parent, depth - 1))
+                text = "\n".join(self._expand_lines([f"-r {constraints[1]}"], parent, depth_left - 1))
                 self.pins = pins  # A constraint installs nothing.
                 name = f"constraints-{len(self._packages)}.txt"
                 self._packages[name] = SideFile(name, text.encode())
@@ -144,13 +144,13 @@ class RequirementsReader:
         needed = [line for extra in extras if extra for line in REQUIREMENTS[extra.name]]
         if self.pins.get("numpy", "").startswith("1."):
             needed.append(ARROW_FOR_NUMPY_1)
-        for supported in own_requirements(needed, replaced=self.pins):
+        for supported in jobrunner_requirements(needed, replaced=self.pins):
             version = self.pins.get(supported.name)
             if version and not supported.specifier.contains(version, prereleases=True):
-                wanted = f"{supported.name}{supported.specifier}"
+                required = f"{supported.name}{supported.specifier}"
                 raise SpecError(
-                    f"the requirements pin {supported.name} {version}, but jobrunner needs {wanted} for this job and "
-                    f"its other pins: change it, for example with `uv add '{wanted}'`"
+                    f"the requirements pin {supported.name} {version}, but jobrunner needs {required} for this job and "
+                    f"its other pins: change it, for example with `uv add '{required}'`"
                 )
 
 

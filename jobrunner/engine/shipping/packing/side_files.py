@@ -16,12 +16,12 @@ from jobrunner.engine.shipping.bundle import SideFile
 from jobrunner.support.errors import SpecError
 from jobrunner.support.spelling import option
 
-_PACKAGE = Path(os.path.abspath(__file__)).parents[3]
-_ARCHIVES = (".zip", ".jar", ".tar", ".tgz", ".tar.gz", ".tar.bz2", ".tar.xz")
+_JOBRUNNER_ROOT = Path(os.path.abspath(__file__)).parents[3]
+_SUFFIXES = (".zip", ".jar", ".tar", ".tgz", ".tar.gz", ".tar.bz2", ".tar.xz")  # The supported archive formats.
 
 
 class FoundFile(msgspec.Struct, frozen=True):
-    key: str  # The argument of Job that names it.
+    key: str  # Where the file comes from, such as "files" or "archives". Errors start with it.
     path: str
     size: int
 
@@ -32,14 +32,14 @@ def read_side_files(job: JobGraph, spools: BlobSpools, *, bytes_max: int) -> lis
 
 
 def load_files(files: dict[str, FoundFile], spools: BlobSpools, blob: str, *, bytes_max: int) -> list[SideFile]:
-    """Load files. The smallest, up to `bytes_max` in total, hold their content, and the rest refer to a blob."""
+    """Load files. The smallest ones, up to `bytes_max` in total, are stored inline, and the rest in a large blob."""
     by_size = sorted(files, key=lambda name: files[name].size)
     totals = accumulate(files[name].size for name in by_size)
     large = sorted(name for name, total in zip(by_size, totals, strict=True) if total > bytes_max)
     references = {}
     if large:
         largest = files[by_size[-1]]
-        spools.check_room(f"{largest.key}: {largest.path}", sum(files[name].size for name in large))
+        spools.check_size_limit(f"{largest.key}: {largest.path}", sum(files[name].size for name in large))
         spool = spools.create(blob)
         offsets = {name: spool.append(_chunks(files[name])) for name in large}
         spool.finish()
@@ -62,24 +62,24 @@ def _find_files(job: JobGraph) -> dict[str, FoundFile]:
     files: dict[str, FoundFile] = {}
     for key, paths in (("files", job.files), ("archives", job.archives)):
         for entry in [os.fspath(path) for path in paths]:
-            top, top_name = _parse_file_argument(key, entry, job_directory)
-            if key == "archives" and not (os.path.isfile(top) and top.lower().endswith(_ARCHIVES)):
-                raise SpecError(f"{option(key)} takes a file that ends in one of {', '.join(_ARCHIVES)}, not {entry!r}")
-            for path, name in _tree(top, top_name):
+            root, root_name = _parse_file_argument(key, entry, job_directory)
+            if key == "archives" and not (os.path.isfile(root) and root.lower().endswith(_SUFFIXES)):
+                raise SpecError(f"{option(key)} takes a file that ends in one of {', '.join(_SUFFIXES)}, not {entry!r}")
+            for path, name in _walk(root, root_name):
                 if name in files:
                     raise SpecError(f"{option(key)} has two files named {name!r}; rename one with PATH#NAME")
-                with _read_errors(key, path):
+                with _translating_errors(key, path):
                     files[name] = FoundFile(key, path, os.path.getsize(path))
     return files
 
 
 def _chunks(file: FoundFile) -> Iterator[bytes]:
-    with _read_errors(file.key, file.path), open(file.path, "rb") as opened:
+    with _translating_errors(file.key, file.path), open(file.path, "rb") as opened:
         yield from iter(lambda: opened.read(CHUNK_BYTES), b"")
 
 
 @contextmanager
-def _read_errors(key: str, path: str) -> Iterator[None]:
+def _translating_errors(key: str, path: str) -> Iterator[None]:
     try:
         yield
     except OSError as error:
@@ -108,7 +108,7 @@ def _parse_file_argument(key: str, argument: str, job_directory: str | None) -> 
     return files[0], os.path.normpath(name)
 
 
-def _tree(path: str, name: str) -> Iterator[tuple[str, str]]:
+def _walk(path: str, name: str) -> Iterator[tuple[str, str]]:
     """Yield (path, name in the task) for a file, or for each file under a directory."""
     if not os.path.isdir(path):
         yield path, name
@@ -128,6 +128,6 @@ def directory_of(job: JobGraph) -> str | None:
             file = os.path.abspath(inspect.getfile(definition))
         except (TypeError, OSError):  # The function is a built-in or was defined interactively.
             continue
-        if os.path.isfile(file) and not Path(file).is_relative_to(_PACKAGE):
+        if os.path.isfile(file) and not Path(file).is_relative_to(_JOBRUNNER_ROOT):
             return os.path.dirname(file)
     return None

@@ -45,7 +45,7 @@ from jobrunner.engine.shipping.loading.fingerprint import (
     Fingerprinter,
     alias_value,
     global_names,
-    has_foreign_metaclass,
+    has_custom_metaclass,
     is_large_atom,
     is_lazy_import,
     is_type_alias,
@@ -61,8 +61,8 @@ from jobrunner.engine.shipping.loading.process_settings import read_settings, re
 from jobrunner.engine.shipping.loading.restore import Place
 from jobrunner.engine.shipping.packing.local_modules import (
     code_of_unimported,
-    has_made_up_name,
     imported_names,
+    is_loaded_under_alias,
     is_local_module,
 )
 from jobrunner.support.errors import SpecError
@@ -88,18 +88,19 @@ class ReachedValue(msgspec.Struct, eq=False):
     value: object
     places: list[Place] = msgspec.field(default_factory=list)
     fingerprint: bytes = b""
-    rank: tuple[bool, int] = (False, 0)  # Orders components before containers, and methods before instances.
-    problem: str = ""
+    has_job_instance: bool = False  # It contains an instance of one of the job's classes.
+    size: int = 0  # Approximate, in bytes.
+    problem: str = ""  # Why the value is not pickled, or "" if it is.
     is_too_large: bool = False
-    handle: type | None = None
+    handle: type | None = None  # The type of an unpicklable object in it, such as a client.
     code: list[Any] = []  # The functions, classes and modules in it.
-    linked: "ReachedValue | None" = None  # Union-find parent among values that share an object.
+    parent: "ReachedValue | None" = None  # Union-find parent among values that share an object.
 
     @property
     def group(self) -> "ReachedValue":
         root = self
-        while root.linked is not None:
-            root = root.linked
+        while root.parent is not None:
+            root = root.parent
         return root
 
 
@@ -119,10 +120,10 @@ class JobSnapshot(Fingerprinter):
         self.given_values: Iterable[object] = ()  # The URLs of the job's input files and output, and its parameters.
         self.given_splits: Iterable[OpaqueSplit] = ()  # The job's input other than files, such as items.
         self.package_roots: tuple[str, ...] = ()  # Paths into these are pickled as paths into a worker's copy.
-        self.lookups: list[Iterable[object]] = []  # The reachable dicts, sets and constants of expressions.
+        self.lookups: list[Iterable[object]] = []  # Dicts, sets and expression constants, for `compared_paths`.
         self._current_value: ReachedValue | None = None
         self._holders: dict[int, tuple[object, ReachedValue]] = {}  # Instance id -> first value that contains it.
-        self._scanned: set[str] = set()
+        self._scanned: set[str] = set()  # The unimported modules whose code has been searched.
         self._annotations: list[object] = []  # Pickled with their functions, but not compared.
         self._is_job_module_by_name: dict[str | None, bool] = {}
         self._globals: dict[int, list[Place]] = {}  # Value id -> its locations in `modules`.
@@ -188,8 +189,8 @@ class JobSnapshot(Fingerprinter):
         if self._current_value and self._has_identity(cls):
             _, holder = self._holders.setdefault(id(value), (value, self._current_value))
             if holder.group is not self._current_value.group:
-                self._current_value.group.linked = holder.group
-        if cls is FunctionType and id(value) not in self._functions and not self.is_named(value):
+                self._current_value.group.parent = holder.group
+        if cls is FunctionType and id(value) not in self._functions and not self.is_library_object(value):
             self._add_function(value)
         is_singleton = value is None or (cls is tuple and not value)  # Unrelated globals share such an object.
         if id(value) not in self._values and not is_singleton:
@@ -234,7 +235,8 @@ class JobSnapshot(Fingerprinter):
 
     def _read_value(self, reached: ReachedValue) -> None:
         reached.fingerprint = self.fingerprint(reached.value)
-        reached.rank = (self.has_own_instance, self.size)
+        reached.has_job_instance = self.has_job_instance
+        reached.size = self.size
         reached.handle = self.handle
 
     def _reads_any_global(self, code: CodeType, names: list[str]) -> bool:
@@ -293,7 +295,7 @@ class JobSnapshot(Fingerprinter):
     def _add_globals(self, module: str, names: Iterable[str]) -> None:
         namespace = vars(sys.modules[module])
         for name in names:
-            if name in namespace and (not _is_special(name) or name in ("__getattr__", "__version__")):
+            if name in namespace and (not _is_dunder(name) or name in ("__getattr__", "__version__")):
                 value = resolve_global(namespace, name)
                 if not (is_lazy_import(value) and _is_importable(module)):  # Workers may be able to import it.
                     self._add_value(value, (module, name))
@@ -307,11 +309,11 @@ class JobSnapshot(Fingerprinter):
             reached.places.append(place)
 
     def _add_class(self, cls: type) -> None:
-        if id(cls) in self.class_numbers or self.is_named(cls):
+        if id(cls) in self.class_numbers or self.is_library_object(cls):
             return
         if self.is_job_module(cls.__module__):
             self._add_module(cls.__module__)
-        elif cls.__module__ in sys.modules and cls.__module__ not in ("types", "abc"):  # Made by make_dataclass.
+        elif cls.__module__ in sys.modules and cls.__module__ not in ("types", "abc"):  # make_dataclass uses these.
             return
         for base in (*cls.__bases__, type(cls)):  # Bases get lower numbers, so that workers restore them first.
             self._add_class(base)
@@ -338,7 +340,8 @@ class JobSnapshot(Fingerprinter):
 
         Raises SpecError for a value that can be neither shipped nor imported. Errors from pickling the roots propagate.
         """
-        values = sorted(self._values.values(), key=lambda reached: reached.rank)
+        # Restore methods before the instances that may need them, and components before their containers.
+        values = sorted(self._values.values(), key=lambda reached: (reached.has_job_instance, reached.size))
         try:
             pickles = self._pickle_values(values, _LimitedBuffer(bytes_max))
         except Exception:
@@ -468,13 +471,13 @@ class JobSnapshot(Fingerprinter):
         skeleton = None
         internals = {}
         with contextlib.suppress(Exception):  # Workers report the error if they need these pickles.
-            make, arguments = _reduce_class(cls)[:2]
+            constructor, arguments = _reduce_class(cls)[:2]
             is_plain = type(cls) in (type, ABCMeta) and not issubclass(cls, tuple)
             if is_plain and "__slots__" in vars(cls):  # cloudpickle sets them too late.
                 _, _, _, namespace, *_ = arguments
                 namespace["__slots__"] = vars(cls)["__slots__"]
             internals = {name: pickled(value) for name, value in self._internals(cls).items()}
-            skeleton = pickled(_PickledCall(make, (*arguments[:-2], None, None)))  # Omits cloudpickle's random id.
+            skeleton = pickled(_PickledCall(constructor, (*arguments[:-2], None, None)))  # Omits a random class id.
         name = f"{cls.__module__}.{cls.__qualname__}"
         return restore.SavedClass(
             name=name,
@@ -530,7 +533,7 @@ class _SnapshotPickler(CodePickler):
         refuse_ray_object(value)
         cls = type(value)
         snapshot = self._snapshot
-        if cls is FunctionType and not snapshot.is_named(value):
+        if cls is FunctionType and not snapshot.is_library_object(value):
             module = module_of_globals(value)
             if module is None or module.__name__ not in snapshot.modules:
                 return self._dynamic_function_reduce(value)
@@ -542,7 +545,7 @@ class _SnapshotPickler(CodePickler):
             with contextlib.suppress(ValueError):
                 return restore.make_cell, (), {"cell_contents": value.cell_contents}, None, None, restore.set_attributes
             return restore.make_cell, ()
-        if cls is CachedFunction and not snapshot.is_named(value):
+        if cls is CachedFunction and not snapshot.is_library_object(value):
             return reduce_cached(value)
         is_sentinel = cls is getattr(builtins, "sentinel", None)
         if is_sentinel or is_type_alias(value):  # These pickle by name, but workers cannot import a notebook.
@@ -608,30 +611,30 @@ def annotations_of(function: FunctionType) -> dict[str, object]:
         return {}
 
 
-def _is_special(name: str) -> bool:
+def _is_dunder(name: str) -> bool:
     return name.startswith("__") and name.endswith("__")
 
 
 def _global_names_in(module: ModuleType) -> list[str]:
-    return [name for name in list(vars(module)) if isinstance(name, str) and not _is_special(name)]
+    return [name for name in list(vars(module)) if isinstance(name, str) and not _is_dunder(name)]
 
 
 def _is_ordinary_attribute(cls: type, name: str, value: object) -> bool:
     """Return False for class attributes that are internal to Python or to a metaclass."""
     if isinstance(value, _METHODS):
         return name not in ("__annotate__", "__annotate_func__", "__dict__", "_new_member_", "__new_member__")
-    if _is_special(name) or name == "_abc_impl" or isinstance(value, MemberDescriptorType | GetSetDescriptorType):
+    if _is_dunder(name) or name == "_abc_impl" or isinstance(value, MemberDescriptorType | GetSetDescriptorType):
         return False
     if isinstance(cls, EnumType):
         return not name.startswith("_") and name not in cls.__members__
     is_plain = type(value) in ATOMS or type(value) in (tuple, list, dict, set, frozenset)
-    return not has_foreign_metaclass(cls) or (is_plain and not name.startswith("_"))
+    return not has_custom_metaclass(cls) or (is_plain and not name.startswith("_"))
 
 
 def _is_importable(name: str) -> bool:
     """Return whether a worker can import the module without executing the line that submits this job."""
     namespace = vars(sys.modules[name])
-    if has_made_up_name(name) and any(frame.f_globals is namespace for frame in _running_frames()):
+    if is_loaded_under_alias(name) and any(frame.f_globals is namespace for frame in _running_frames()):
         return False  # The module's top level may work only inside the program that loaded it.
     if name != "__main__" and not getattr(namespace["__spec__"], "_initializing", False):
         return True

@@ -11,7 +11,7 @@ from functools import lru_cache
 from itertools import accumulate
 
 from jobrunner.engine.shipping.bundle import MAIN_ALIAS, ModuleSource
-from jobrunner.engine.shipping.loading.importing import FIX, is_main_guard, parse_module
+from jobrunner.engine.shipping.loading.importing import MAIN_GUARD_HINT, is_main_guard, parse_module
 from jobrunner.engine.shipping.packing.local_modules import imported_names
 from jobrunner.support.errors import SpecError
 
@@ -19,7 +19,7 @@ _FORMATS = (
     "avro|csv|database|dataset|delta|deltalake|excel|feather|iceberg|ipc|json|ndjson|orc|parquet|sql|table|to_dataset"
 )
 _WRITE = f"(write|sink|to)_({_FORMATS})"
-# These calls write even if their result is used. Others, such as `to_json(...)`, then only convert a value.
+# These calls write a file even if their result is used. Others, such as `text = to_json(...)`, only convert a value.
 _WRITING_FUNCTION = f"(write|sink)_({_FORMATS})"
 _WRITING_METHOD = f"{_WRITING_FUNCTION}|to_(csv|feather|parquet|sql)"
 # These methods have common names, so they are matched only on the result of a function in _OPENS_TABLE.
@@ -48,12 +48,12 @@ def refuse_table_writes(modules: Sequence[ModuleSource], roots: Iterable[str]) -
 @lru_cache(maxsize=32)  # Each run of a program ships the same modules.
 def _top_level_of(source: bytes, file: str) -> list[ast.AST]:
     try:
-        return list(_run_on_import(parse_module(source, file)))
+        return list(_nodes_run_on_import(parse_module(source, file)))
     except (SyntaxError, ValueError):  # The file was edited after its import. Workers report the error.
         return []
 
 
-def _run_on_import(tree: ast.Module) -> Iterator[ast.AST]:
+def _nodes_run_on_import(tree: ast.Module) -> Iterator[ast.AST]:
     """Yield the nodes that a worker's import may run, in the order of the source."""
     pending: list[ast.AST] = [tree]
     while pending:
@@ -84,7 +84,7 @@ def _refuse_writes(nodes: Sequence[ast.AST], file: str) -> None:
         if _writes_file(node, is_statement=node in statements) or _changes_table(node, tables):
             raise SpecError(
                 f"{file}, line {node.lineno}: {_called_name(node)}() writes a table at the top level, and would run "
-                f"again on every worker that imports the file: {FIX}"
+                f"again on every worker that imports the file: {MAIN_GUARD_HINT}"
             )
 
 

@@ -1,7 +1,7 @@
 """Blocks that hold record batches of any schema, in the order in which they were written.
 
-Each batch is a frame (see `frames.py`), whose layout is the position of its schema in the block file's list of schemas.
-If a column is not flat, such as a list or a dictionary, the body is an Arrow IPC stream without its schema.
+Each batch is a frame (see `frames.py`), whose `layout` field is an index into the block file's list of schemas. If a
+column is not flat (a fixed-width, string or binary type), the body is an Arrow IPC stream without its schema.
 """
 
 from collections.abc import Callable, Iterator, Sequence

@@ -30,7 +30,7 @@ from jobrunner.support.errors import CorruptData
 from jobrunner.support.failpoints import failpoint
 from jobrunner.support.ids import AttemptId, Token
 from jobrunner.support.spec.notes import AttemptNotes, TallyFunction, empty_tally
-from jobrunner.support.system.files import open_named
+from jobrunner.support.system.files import open_with_named_errors
 
 SUFFIX = ".jrb"
 CHUNK_BYTES = 1 << 18  # Read size.
@@ -38,10 +38,10 @@ CHUNK_BYTES = 1 << 18  # Read size.
 ROWS_VERSION: Final = 3  # The version of the row encoding and the key hash. Different versions must never mix.
 
 _MAGIC = b"JRBLOCK%d" % ROWS_VERSION
-_ENTRY = struct.Struct("<QI")  # The offset of a block's end, and the crc32 of its bytes.
+_INDEX_ENTRY = struct.Struct("<QI")  # The offset of a block's end, and the crc32 of its bytes.
 _FIELDS = struct.Struct("<QQIIII")  # The fields of `_Trailer` before `schemas`, and the length of the schemas.
-_END = struct.Struct("<I8s")  # The crc32 of the schemas and the fields, and the magic.
-_TRAILER_BYTES = _FIELDS.size + _END.size
+_TRAILER_END = struct.Struct("<I8s")  # The crc32 of the schemas and the fields, and the magic.
+_TRAILER_BYTES = _FIELDS.size + _TRAILER_END.size
 
 ReadAt = Callable[[int, int], bytes]  # Takes a length and an offset, like `os.pread`.
 
@@ -61,7 +61,7 @@ class BlockDescription(msgspec.Struct, frozen=True, array_like=True):
     attempt: AttemptId
     token: Token
     rows: int
-    weights: Weights
+    weights: Weights  # The sizes of the largest partitions and keys.
     counters: dict[str, int]
     notes: AttemptNotes
     input_digest: int  # The digest of the map outputs that the attempt read.
@@ -86,7 +86,6 @@ def block_file(root: str, attempt: AttemptId, token: Token) -> str:
 
 
 def block_path(root: Path, attempt: AttemptId, token: Token) -> Path:
-    """Return `block_file` as a Path."""
     return Path(block_file(str(root), attempt, token))
 
 
@@ -102,7 +101,7 @@ class PartitionFile:
         self.lengths: list[int] = []
         self.rows: list[int] = []
         self.checksums: list[int] = []
-        self._file: BinaryIO = open_named(path)
+        self._file: BinaryIO = open_with_named_errors(path)
         self.position = self._file.write(_MAGIC)
         self._start = self.position  # The offset of the current partition.
         self._checksum = 0
@@ -178,12 +177,12 @@ class PartitionFile:
 def _encode_tail(index: BlockIndex, description: BlockDescription) -> bytes:
     """Encode the index, description, schemas and trailer, which follow the last block of a file."""
     ends = map(add, index.offsets, index.lengths)
-    entries = b"".join(map(_ENTRY.pack, ends, index.checksums))
+    entries = b"".join(map(_INDEX_ENTRY.pack, ends, index.checksums))
     encoded = msgspec.msgpack.encode(description)
     fields = _FIELDS.pack(
         index.digest, _blocks_end(index), len(index.lengths), len(encoded), crc32(encoded), len(index.schemas)
     )
-    end = _END.pack(crc32(index.schemas + fields), _MAGIC)
+    end = _TRAILER_END.pack(crc32(index.schemas + fields), _MAGIC)
     return b"".join([entries, encoded, index.schemas, fields, end])
 
 
@@ -202,7 +201,7 @@ def adopt_block(copy: Path, path: Path, report: MapResult) -> int:
         # Verify every block now. Once the copy is accepted, a draining worker may leave with the intact original.
         for partition in range(len(index.lengths)):
             reader.check(index, partition)
-    if index.digest != report.digest or description.rows < report.rows:  # A report does not count header rows.
+    if index.digest != report.digest or description.rows < report.rows:  # A report omits rows sent to all reducers.
         raise CorruptData(f"{copy}: not the recorded output", path=str(copy))
     # After a restart, `scan_blocks` deletes a file whose description and path name different attempts.
     description = msgspec.structs.replace(
@@ -227,9 +226,9 @@ def locate_blocks(read_at: ReadAt, size: int, partitions: range | None, name: st
     if partitions.stop > trailer.partitions:
         raise CorruptData(f"{name}: has {trailer.partitions} partitions, not {partitions.stop}", path=name)
     first = max(partitions.start - 1, 0)  # A block starts where the previous one ends.
-    length = (partitions.stop - first) * _ENTRY.size
-    data = _read_exactly(read_at, length, trailer.index_offset + first * _ENTRY.size, name)
-    entries = _ENTRY.iter_unpack(data)
+    length = (partitions.stop - first) * _INDEX_ENTRY.size
+    data = _read_exactly(read_at, length, trailer.index_offset + first * _INDEX_ENTRY.size, name)
+    entries = _INDEX_ENTRY.iter_unpack(data)
     start = len(_MAGIC)
     if partitions.start:
         start, _ = next(entries)
@@ -249,8 +248,8 @@ def _read_trailer(read_at: ReadAt, size: int, name: str) -> _Trailer:
         raise CorruptData(f"{name}: {size} bytes is too short for a block file", path=name)
     data = _read_exactly(read_at, _TRAILER_BYTES, size - _TRAILER_BYTES, name)
     digest, index_offset, partitions, description_length, description_crc, schemas_length = _FIELDS.unpack_from(data)
-    checksum, magic = _END.unpack_from(data, _FIELDS.size)
-    schemas_offset = index_offset + partitions * _ENTRY.size + description_length
+    checksum, magic = _TRAILER_END.unpack_from(data, _FIELDS.size)
+    schemas_offset = index_offset + partitions * _INDEX_ENTRY.size + description_length
     if magic != _MAGIC or schemas_offset + schemas_length + _TRAILER_BYTES != size:
         raise CorruptData(f"{name}: not a block file, or torn", path=name)
     schemas = _read_exactly(read_at, schemas_length, schemas_offset, name)
@@ -292,7 +291,7 @@ class BlockReader:
 
     def description(self) -> BlockDescription:
         trailer = _read_trailer(self._read_at, self._size(), self.name)
-        data = self.read(trailer.index_offset + trailer.partitions * _ENTRY.size, trailer.description_length)
+        data = self.read(trailer.index_offset + trailer.partitions * _INDEX_ENTRY.size, trailer.description_length)
         if crc32(data) != trailer.description_checksum:
             raise CorruptData(f"{self.name}: the description is damaged", path=self.name)
         try:
@@ -348,7 +347,7 @@ def scan_blocks(root: Path) -> list[BlockOffer]:
             path = Path(directory, name)
             offer = None
             if name.endswith(SUFFIX):
-                offer = _offer(root, path)
+                offer = _read_offer(root, path)
             if offer is None:
                 path.unlink(missing_ok=True)
             else:
@@ -363,7 +362,7 @@ def delete_blocks(root: Path, blocks: Iterable[BlockOffer]) -> None:
             block_path(root, block.attempt, block.token).unlink(missing_ok=True)
 
 
-def _offer(root: Path, path: Path) -> BlockOffer | None:
+def _read_offer(root: Path, path: Path) -> BlockOffer | None:
     try:
         with BlockReader(path) as file:
             digest = file.index(range(0)).digest
@@ -379,13 +378,13 @@ def _offer(root: Path, path: Path) -> BlockOffer | None:
 #
 #     request:   BlocksRequest as msgpack
 #     response:  for each map, in request order, a HEADER, and if its status is OK:
-#                the schemas, unless they equal the previous ones │ a PLACE for each block │ the blocks
+#                the schemas, unless they equal the previous ones │ a BLOCK_ENTRY for each block │ the blocks
 #
 # If a response is truncated, the reducer keeps the blocks of the complete maps and requests the rest again.
 
 PATH = "/blocks"
 MAPS_MAX = 2_000  # Keeps requests well below the server's size limit.
-BLOCKS_MAX = 100_000  # In a request for more than one map. The server holds their index entries.
+BLOCKS_MAX = 100_000  # The limit for a request with several maps. It bounds the server's memory for index entries.
 
 
 class BlocksRequest(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
@@ -407,4 +406,4 @@ class BlockStatus(IntEnum):
 
 # Map partition, status, digest of the whole output, whether schemas follow, their length, their crc32.
 HEADER = struct.Struct("<IBQ?II")
-PLACE = struct.Struct("<QI")  # The length and the crc32 of a block.
+BLOCK_ENTRY = struct.Struct("<QI")  # The length and the crc32 of a block.

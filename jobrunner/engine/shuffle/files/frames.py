@@ -1,4 +1,4 @@
-"""Frames: rows in columnar form, without a schema, padding or metadata for each column. A block is a series of frames.
+"""Frames: a compact columnar encoding of rows, with no schema or padding. A block is a series of frames.
 
     header (16 bytes) │ body, which may be compressed as a whole
 
@@ -84,7 +84,7 @@ def is_flat(data_type: pa.DataType) -> bool:
 
 
 class ColumnEncoder:
-    """The frame bodies of consecutive ranges of rows. `bounds` ascends from 0 to the length of the flat `columns`."""
+    """Encodes flat columns as frame bodies. Body i has the rows from `bounds[i]` up to `bounds[i + 1]`."""
 
     def __init__(self, columns: Sequence[pa.Array], bounds: list[int]) -> None:
         self.has_nulls = any(column.null_count for column in columns)
@@ -102,7 +102,7 @@ class ColumnEncoder:
         if data_type.id in _OFFSET_TYPES:
             all_offsets = np.frombuffer(buffers[1], _OFFSET_TYPES[data_type.id], column.offset + len(column) + 1)
             offsets: Integers = all_offsets[column.offset :]
-            lengths = (offsets[1:] - offsets[:-1]).astype(np.int32, copy=False)  # Wraps around to the same u32.
+            lengths = (offsets[1:] - offsets[:-1]).astype(np.int32, copy=False)  # Read as u32, so overflow is safe.
             self._add_fixed(lengths.view(np.uint8).data, width=_LENGTH_BYTES)
             self._sections.append((memoryview(buffers[2] or b""), offsets[self._bounds].tolist()))
         elif pa.types.is_boolean(data_type):
@@ -145,10 +145,10 @@ def write_frame(
         raise TaskError(f"cannot shuffle a batch of {size} bytes whose {rows} rows cannot be divided: 4 GiB at most")
     codec = _CODEC_NUMBERS[compression]
     if codec and _is_worth_compressing(pieces, size, codec):
-        packed = _codec(codec).compress(b"".join(pieces))
-        if len(packed) < size:
-            file.write(HEADER.pack(codec, has_nulls, layout, rows, len(packed), size))
-            file.write(memoryview(packed))
+        compressed = _codec(codec).compress(b"".join(pieces))
+        if len(compressed) < size:
+            file.write(HEADER.pack(codec, has_nulls, layout, rows, len(compressed), size))
+            file.write(memoryview(compressed))
             return size
     header = HEADER.pack(0, has_nulls, layout, rows, size, size)
     if size < _LARGE_BODY_BYTES:
@@ -187,16 +187,16 @@ def frames_in(data: memoryview, source: str) -> Iterator[Frame]:
     position = 0
     while position < len(data):
         start = position + HEADER.size
-        header = parse_header(data[position:start], left=len(data) - position, source=source)
+        header = parse_header(data[position:start], bytes_left=len(data) - position, source=source)
         position = start + header.stored_bytes
         yield Frame(header, data[start:position])
 
 
-def parse_header(data: bytes | memoryview, *, left: int, source: str) -> FrameHeader:
-    """Parse the header of a frame that must end within `left` bytes. Raises CorruptData."""
+def parse_header(data: bytes | memoryview, *, bytes_left: int, source: str) -> FrameHeader:
+    """Parse the header of a frame that must end within `bytes_left` bytes. Raises CorruptData."""
     if len(data) == HEADER.size:
         header = FrameHeader._make(HEADER.unpack(data))
-        if HEADER.size + header.stored_bytes <= left:
+        if HEADER.size + header.stored_bytes <= bytes_left:
             return header
     raise CorruptData(f"{source}: a frame of rows is incomplete", path=source)
 
@@ -247,12 +247,12 @@ class _SectionReader:
         if data_type.id in _OFFSET_TYPES:
             return self._binary_buffers(_OFFSET_TYPES[data_type.id])
         if pa.types.is_boolean(data_type):
-            values = np.frombuffer(self._fixed(1), np.uint8)
+            values = np.frombuffer(self._read_fixed_width(1), np.uint8)
             return [pa.py_buffer(np.packbits(values, bitorder="little"))]
-        return [pa.py_buffer(self._fixed(data_type.byte_width))]
+        return [pa.py_buffer(self._read_fixed_width(data_type.byte_width))]
 
     def _binary_buffers(self, offset_type: _OffsetType) -> list[pa.Buffer]:
-        lengths = np.frombuffer(self._fixed(_LENGTH_BYTES), np.uint32)
+        lengths = np.frombuffer(self._read_fixed_width(_LENGTH_BYTES), np.uint32)
         offsets: Integers = np.empty(self.rows + 1, offset_type)
         offsets[0] = 0
         offsets[1:] = lengths
@@ -264,7 +264,7 @@ class _SectionReader:
             return [pa.py_buffer(offsets), pa.py_buffer(pieces[0])]
         return [pa.py_buffer(offsets), pa.py_buffer(b"".join(pieces))]
 
-    def _fixed(self, width: int) -> bytes:
+    def _read_fixed_width(self, width: int) -> bytes:
         """Read `width` bytes for each row. The copy is aligned, unlike the section."""
         return b"".join(self._take([count * width for count in self._counts]))
 

@@ -22,7 +22,7 @@ from jobrunner.engine.shuffle.files.blocks import PartitionFile
 from jobrunner.engine.shuffle.files.runs import FileRun, RowsRun, SortedRun, write_partition
 from jobrunner.engine.shuffle.kernels.columns import ENCODED, concat_rows, make_rows, rows_bytes, values_list
 from jobrunner.engine.shuffle.kernels.fold import fold_sorted
-from jobrunner.engine.shuffle.kernels.groups import sorted_values, value_ranks
+from jobrunner.engine.shuffle.kernels.groups import sorted_values, value_sort_keys
 from jobrunner.engine.shuffle.kernels.sorting import first_word, first_words, sort_order, sorted_chunks
 from jobrunner.support.spec.plan_values import ShufflePlan
 from jobrunner.support.system.files import make_directories
@@ -64,27 +64,25 @@ class _RunCursor:
             self._words = first_words(self._keys)
             self.last_key: bytes = self._keys[len(self._keys) - 1].as_py()
 
-    def count_before(self, bound: bytes, word: np.uint64, *, equal: bool) -> int:
-        """Count the remaining rows less than `bound`, or less than or equal to it if `equal`.
+    def count_before(self, bound: bytes, word: np.uint64, *, inclusive: bool) -> int:
+        """Count the remaining rows less than `bound`, or less than or equal to it if `inclusive`.
 
-        `word` is the first word of `bound`. Only rows with the same first word are converted to Python objects.
+        `word` is the first 8 bytes of `bound`. Only keys that start with these bytes are converted to Python objects.
         """
         start = self._row + int(self._words[self._row :].searchsorted(word))
         if start == len(self._words) or self._words[start] != word:
             return start - self._row
         stop = start + int(self._words[start:].searchsorted(word, "right"))
-        if equal:
+        if inclusive:
             return bisect_right(self._keys, bound, start, stop, key=pa.BinaryScalar.as_py) - self._row
         return bisect_left(self._keys, bound, start, stop, key=pa.BinaryScalar.as_py) - self._row
 
     def take(self, count: int) -> pa.RecordBatch:
-        """Return the next `count` rows."""
         first = self._row
         self._row += count
         return self.batch.slice(first, count)
 
-    def rest(self) -> pa.RecordBatch:
-        """Return the remaining rows of this batch."""
+    def take_rest(self) -> pa.RecordBatch:
         return self.take(len(self._words) - self._row)
 
     def refill(self) -> bool:
@@ -105,12 +103,12 @@ def _take_next_rows(cursors: list[_RunCursor]) -> list[pa.RecordBatch]:
     """
     unfinished = [(cursor.last_key, number) for number, cursor in enumerate(cursors) if cursor.lookahead is not None]
     if not unfinished:
-        return [cursor.rest() for cursor in cursors]
-    bound, last_run = min(unfinished)
+        return [cursor.take_rest() for cursor in cursors]
+    bound, bounding_run = min(unfinished)
     word = first_word(bound)
     slices = []
     for number, cursor in enumerate(cursors):
-        count = cursor.count_before(bound, word, equal=number <= last_run)
+        count = cursor.count_before(bound, word, inclusive=number <= bounding_run)
         if count:
             slices.append(cursor.take(count))
     return slices
@@ -148,21 +146,18 @@ def _merge_and_fold(runs: Sequence[SortedRun], fold: BuiltinReducer | None) -> I
 
 
 def _groups(runs: Sequence[SortedRun], limits: ShufflePlan) -> Iterator[Sequence[SortedRun]]:
-    """Yield groups of adjacent runs to merge together.
-
-    The grouping depends only on the runs, so merges are reproducible.
-    """
+    """Yield groups of adjacent runs to merge together. They depend only on the runs, so merges are reproducible."""
     start = 0
     size = 0
     for end, run in enumerate(runs):
-        peak = run.peak or limits.batch_bytes
-        size += peak
+        peak_bytes = run.peak_bytes or limits.batch_bytes
+        size += peak_bytes
         count = end - start
         # A group takes two runs however large their batches are. With only one, the passes would never end.
         if count >= limits.merge_runs_max or (count >= 2 and size > limits.merge_bytes):
             yield runs[start:end]
             start = end
-            size = peak
+            size = peak_bytes
     yield runs[start:]
 
 
@@ -217,7 +212,7 @@ def sort_group(
     make_directories(scratch, levels=2)
     with TemporaryDirectory(dir=scratch, ignore_cleanup_errors=True) as directory:
         merged = _sort_externally(until_zones_are_mixed(), limits, Path(directory, "first"))
-        if zones.are_mixed:  # The order has changed, so the values that were read already are sorted again.
+        if zones.are_mixed:  # Mixed time zones need a different order (see `Zones`), so sort everything again.
             keyed = (_keyed_by_value(key, rows.column("value"), zones) for rows in chain(merged, batches))
             merged = _sort_externally(keyed, limits, Path(directory, "second"))
         for rows in merged:
@@ -254,4 +249,4 @@ def _keyed_by_value(key: object, values: pa.Array, zones: Zones) -> pa.RecordBat
         return make_rows(values, values)
     if pa.types.is_int64(values.type):
         return make_rows(encode_ints(numbers_of(values)), values)
-    return make_rows(value_ranks(key, values_list(values), zones), values)
+    return make_rows(value_sort_keys(key, values_list(values), zones), values)

@@ -1,7 +1,7 @@
 """Runs: sorted rows for one reducer, held in memory, in a fetched buffer or in a file.
 
 A run keeps its file open only while a merge is reading it, so thousands of runs do not need thousands of file
-descriptors. Stored runs are series of frames (see `frames.py`), whose layout is a position in `_LAYOUTS`.
+descriptors. A stored run is a series of frames (see `frames.py`), whose `layout` field is an index into `_LAYOUTS`.
 """
 
 import os
@@ -67,7 +67,7 @@ class SortedRun(Protocol):
     """A re-iterable sequence of sorted rows for one reducer."""
 
     @property
-    def peak(self) -> int:
+    def peak_bytes(self) -> int:
         """The size of the largest batch in bytes. 0 means unknown, in which case the default size is assumed."""
         ...
 
@@ -84,10 +84,10 @@ class RowsRun:
     order: Integers = field(repr=False)
     limits: ShufflePlan
     key_order: Integers | None = field(default=None, repr=False)
-    peak: int = 0  # The rows are already in memory.
+    peak_bytes: int = 0  # The rows are already in memory.
 
     def batches(self) -> Iterator[pa.RecordBatch]:
-        return even_batches(self.chunks(), self.limits)
+        return resize_batches(self.chunks(), self.limits)
 
     def chunks(self) -> Iterator[pa.RecordBatch]:
         """Yield the rows in batches whose sizes are only approximately limited."""
@@ -108,7 +108,7 @@ class StoredRun(msgspec.Struct, frozen=True, kw_only=True):
         raise NotImplementedError
 
     @property
-    def peak(self) -> int:
+    def peak_bytes(self) -> int:
         return max((header.size for header in self.headers()), default=0)
 
     def batches(self) -> Iterator[pa.RecordBatch]:
@@ -159,7 +159,7 @@ class FileRun(StoredRun, frozen=True):
         end = self.offset + self.length
         while position < end:
             data = os.pread(descriptor, HEADER.size, position)
-            header = parse_header(data, left=end - position, source=str(self.path))
+            header = parse_header(data, bytes_left=end - position, source=str(self.path))
             yield header, position + HEADER.size
             position += HEADER.size + header.stored_bytes
 
@@ -168,7 +168,7 @@ class JoinedRun(msgspec.Struct, frozen=True):
     """Adjacent small runs, which are decoded together and sorted once. Equal keys stay in the order of the runs."""
 
     runs: list[StoredRun]
-    peak: int
+    peak_bytes: int
 
     def batches(self) -> Iterator[pa.RecordBatch]:
         rows = read_rows(self.runs)
@@ -199,7 +199,7 @@ def join_small_runs(runs: Iterable[StoredRun], limits: ShufflePlan) -> list[Sort
         if len(group) == 1:
             joined.append(group[0])
         else:
-            joined.append(JoinedRun(group, peak=2 * size))  # Memory for the rows and their sort order.
+            joined.append(JoinedRun(group, peak_bytes=2 * size))  # Memory for the rows and their sort order.
     return joined
 
 
@@ -221,7 +221,7 @@ def _decode_frames(*frames: Frame) -> pa.RecordBatch:
     return make_rows(keys, others[0], originals)
 
 
-class _RowFrames:
+class _PairFrameWriter:
     """A writer of consecutive ranges of a batch of pairs, each as a frame. `bounds` is as for `ColumnEncoder`."""
 
     def __init__(self, rows: pa.RecordBatch, bounds: list[int], limits: ShufflePlan) -> None:
@@ -253,8 +253,8 @@ def write_partition(file: PartitionFile, batches: Iterable[pa.RecordBatch], limi
     Small batches are coalesced and large ones split, to bound a reader's memory use.
     """
     count = 0
-    for batch in even_batches(batches, limits):
-        _RowFrames(batch, [0, len(batch)], limits).write(file, 0)
+    for batch in resize_batches(batches, limits):
+        _PairFrameWriter(batch, [0, len(batch)], limits).write(file, 0)
         count += len(batch)
     file.end(count)
 
@@ -271,10 +271,10 @@ def write_span(
     sizes = [0] * len(counts)
     partition = 0  # The first partition that is not complete.
     position = 0
-    for batch in even_batches(batches, limits):
+    for batch in resize_batches(batches, limits):
         last = int(ends.searchsorted(position + len(batch)))  # The partition of the batch's last row.
         bounds = [0, *(ends[partition:last] - position).tolist(), len(batch)]
-        frames = _RowFrames(batch, bounds, limits)
+        frames = _PairFrameWriter(batch, bounds, limits)
         for number in range(last - partition + 1):
             if number:
                 file.end(counts[partition])
@@ -286,7 +286,7 @@ def write_span(
     return sizes
 
 
-def even_batches(batches: Iterable[pa.RecordBatch], limits: ShufflePlan) -> Iterator[pa.RecordBatch]:
+def resize_batches(batches: Iterable[pa.RecordBatch], limits: ShufflePlan) -> Iterator[pa.RecordBatch]:
     """Rebatch rows into batches of batch_rows_max, or fewer if rows are large or their type changes."""
     rows_max = limits.batch_rows_max
     bytes_max = limits.batch_bytes
@@ -295,9 +295,9 @@ def even_batches(batches: Iterable[pa.RecordBatch], limits: ShufflePlan) -> Iter
     size = 0
     for batch in batches:
         batch_size = rows_bytes(batch)
-        overfull = count + len(batch) > rows_max or size + batch_size > bytes_max
-        half_full = 2 * count >= rows_max or 2 * size >= bytes_max  # If so, topping up is not worth a copy.
-        if pending and (pending[-1].schema != batch.schema or (overfull and half_full)):
+        would_overflow = count + len(batch) > rows_max or size + batch_size > bytes_max
+        is_half_full = 2 * count >= rows_max or 2 * size >= bytes_max  # If so, filling the batch is not worth a copy.
+        if pending and (pending[-1].schema != batch.schema or (would_overflow and is_half_full)):
             yield from cut_rows(concat_rows(pending), rows_max=rows_max, bytes_max=bytes_max)
             pending = []
             count = 0

@@ -94,9 +94,9 @@ class BatchDigest:
             self._rows.child(number).add(column)
 
     def digest(self) -> bytes:
-        whole = self._earlier.copy()
-        whole.update(self._current_state())
-        return whole.digest()
+        combined = self._earlier.copy()
+        combined.update(self._current_state())
+        return combined.digest()
 
     def _current_state(self) -> bytes:
         return repr((self._types, self._rows.state())).encode()

@@ -54,7 +54,6 @@ _concat_batches = getattr(pa, "concat_batches", None)  # New in pyarrow 19.
 
 
 def make_rows(keys: pa.Array, values: pa.Array, originals: pa.Array | None = None) -> pa.RecordBatch:
-    """Build rows from columns of equal length."""
     if originals is None or not column_bytes(originals):
         return pa.RecordBatch.from_arrays([keys, values], names=["key", "value"])
     return pa.RecordBatch.from_arrays([keys, values, originals], names=["key", "value", "original"])
@@ -83,13 +82,11 @@ class KeyColumns(msgspec.Struct, frozen=True):
         return np.diff(offsets)
 
     def take(self, indices: pa.Array) -> "KeyColumns":
-        """Return the keys at the given indices."""
         if self.originals is None:
             return KeyColumns(self.encoded.take(indices))
         return KeyColumns(self.encoded.take(indices), self.originals.take(indices))
 
     def with_values(self, values: pa.Array) -> pa.RecordBatch:
-        """Return rows with these keys."""
         return make_rows(self.encoded, values, self.originals)
 
     def to_list(self) -> list[Any]:
@@ -126,14 +123,12 @@ def _pickle_key(pickler: RowPickler, key: object) -> bytes:
 
 
 def keys_of(rows: pa.RecordBatch) -> KeyColumns:
-    """Return the key columns of rows."""
     if rows.num_columns == 3:
         return KeyColumns(rows.column(0), rows.column(2))
     return KeyColumns(rows.column(0))
 
 
 def concat_keys(parts: Sequence[KeyColumns]) -> KeyColumns:
-    """Concatenate one or more key columns."""
     if len(parts) == 1:
         return parts[0]
     encoded = pa.concat_arrays([part.encoded for part in parts])
@@ -264,7 +259,6 @@ def is_mean(values: pa.Array) -> bool:
 
 
 def values_list(values: pa.Array) -> list[Any]:
-    """Return a value column as a list of Python values."""
     if values.type == ENCODED:
         return decode_keys(values)
     if is_mean(values):
@@ -329,7 +323,7 @@ def _all_offsets(column: pa.Array) -> Integers:
     return np.frombuffer(column.buffers()[1], np.int32)
 
 
-def cells_of(column: pa.Array) -> Bytes | None:
+def as_byte_matrix(column: pa.Array) -> Bytes | None:
     """View a pa.binary() column as a byte matrix. Return None unless all rows have the same non-zero length."""
     count = len(column)
     if not pa.types.is_binary(column.type) or count == 0:
@@ -363,9 +357,9 @@ def _fixed_bytes(column: pa.Array) -> int:
     return 8
 
 
-_NONE = 0x01
-_STR = 0x06
-_BYTES = 0x07
+_NONE_TAG = 0x01
+_STR_TAG = 0x06
+_BYTES_TAG = 0x07
 
 
 def plain_columns(rows: pa.RecordBatch) -> tuple[pa.Array, pa.Array] | None:
@@ -393,12 +387,12 @@ def _decode_uniform(column: pa.Array) -> pa.Array | None:
     offsets = column_offsets(column)
     tags = np.frombuffer(column.buffers()[2], np.uint8)[offsets[:-1]]
     tag = int(tags[0])
-    if not (tags == tag).all() or tag not in (_NONE, _STR, _BYTES):
+    if not (tags == tag).all() or tag not in (_NONE_TAG, _STR_TAG, _BYTES_TAG):
         return None
-    if tag == _NONE:
+    if tag == _NONE_TAG:
         return pa.nulls(len(column))
     body = without_tags(column)
-    if tag == _BYTES:
+    if tag == _BYTES_TAG:
         return body
     try:
         return body.cast(pa.string())
@@ -413,13 +407,13 @@ def _decode_uniform(column: pa.Array) -> pa.Array | None:
 # Sorting, spilling and merging need no special handling; only partitioning and grouping use the key alone. Each key
 # also has a header row with an empty value. It sorts before the key's other rows, and holds the original key.
 
-_END = b"\x00"
+_KEY_TERMINATOR = b"\x00"
 
 
-def encode_values(keys: Iterable[object], values: Sequence[object], *, why: str) -> pa.Array:
+def encode_values(keys: Iterable[object], values: Sequence[object], *, required_by: str) -> pa.Array:
     """Encode values with the key encoding, as a pa.BinaryArray.
 
-    Raises BadValue naming the key, the value and `why`, the option that requires this encoding.
+    Raises BadValue naming the key, the value and `required_by`, the option that requires this encoding.
     """
     try:
         return encode_keys(values)
@@ -429,8 +423,8 @@ def encode_values(keys: Iterable[object], values: Sequence[object], *, why: str)
                 encode_key(value)
             except UnsupportedKey:
                 shown = f"{value!r:.200} of type {type(value).__name__}"
-                message = f"{why} cannot take value {shown} of key {key!r:.200}: it has no canonical order"
-                raise BadValue(message, reducer=why, key=repr(key)) from error
+                message = f"{required_by} cannot take value {shown} of key {key!r:.200}: it has no canonical order"
+                raise BadValue(message, reducer=required_by, key=repr(key)) from error
         raise
 
 
@@ -438,8 +432,8 @@ def compose(keys: pa.Array, values: pa.Array | pa.Scalar) -> pa.Array:
     """Combine encoded keys and encoded values, a column or a scalar, into a column of composite keys."""
     if len(keys) == 0:
         return keys
-    nested = pc.replace_substring(keys, _END, b"\x00\xff")
-    return pc.binary_join_element_wise(nested, values, binary_scalar(_END))
+    escaped_keys = pc.replace_substring(keys, _KEY_TERMINATOR, b"\x00\xff")
+    return pc.binary_join_element_wise(escaped_keys, values, binary_scalar(_KEY_TERMINATOR))
 
 
 def key_prefixes(column: pa.Array) -> pa.Array:
@@ -452,5 +446,5 @@ def key_prefixes(column: pa.Array) -> pa.Array:
     # A zero byte within the key is followed by ff. The terminating zero is followed by a tag, which is less than ff.
     zeros = zeros[raw[np.minimum(zeros + 1, len(raw) - 1)] != 0xFF]
     starts = offsets[:-1]
-    nested = binary_spans(raw, starts, zeros[np.searchsorted(zeros, starts)])
-    return pc.replace_substring(nested, b"\x00\xff", _END)
+    escaped_keys = binary_spans(raw, starts, zeros[np.searchsorted(zeros, starts)])
+    return pc.replace_substring(escaped_keys, b"\x00\xff", _KEY_TERMINATOR)

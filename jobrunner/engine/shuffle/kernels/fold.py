@@ -20,7 +20,7 @@ from jobrunner.engine.functions.reducers import (
     Min,
     Sum,
     TopK,
-    first_refused,
+    first_rejected_value,
 )
 from jobrunner.engine.shuffle.kernels.columns import (
     KeyColumns,
@@ -45,7 +45,7 @@ def fold_rows(rows: pa.RecordBatch, reducer: BuiltinReducer) -> pa.RecordBatch:
     """Fold partial results into one row per key, in no particular order. Raises BadValue naming key and value."""
     if len(rows) == 0:
         return rows
-    if isinstance(reducer, First) or not vectorises(rows.column("value"), reducer):
+    if isinstance(reducer, First) or not can_vectorize(rows.column("value"), reducer):
         return fold_sorted(sort_rows(rows), reducer)
     return with_first_originals(_fold_by_hash(rows, reducer), keys_of(rows))
 
@@ -55,7 +55,7 @@ def _fold_by_hash(rows: pa.RecordBatch, reducer: BuiltinReducer) -> pa.RecordBat
         keys, totals, counts = aggregate("sum", rows.column("key"), *rows.column("value").flatten())
         return make_rows(keys, mean_column(totals, counts))
     if isinstance(reducer, Sum | Count):
-        shared_value = constant(rows.column("value"))
+        shared_value = constant_value(rows.column("value"))
         if shared_value is not None:  # Counting keys is faster than summing values.
             counted = count_rows(rows.column("key"))
             totals = numbers_of(counted.column("value")) * shared_value
@@ -64,28 +64,28 @@ def _fold_by_hash(rows: pa.RecordBatch, reducer: BuiltinReducer) -> pa.RecordBat
 
 
 def with_first_originals(folded: pa.RecordBatch, keys: KeyColumns) -> pa.RecordBatch:
-    """Give each folded row the original of the first equal key in `keys`."""
+    """Add the `original` column to folded rows, taking each key's original form from its first row in `keys`."""
     if keys.originals is None:
         return folded
-    firsts = pc.index_in(folded.column("key"), value_set=keys.encoded)
-    return make_rows(folded.column("key"), folded.column("value"), keys.originals.take(firsts))
+    first_rows = pc.index_in(folded.column("key"), value_set=keys.encoded)
+    return make_rows(folded.column("key"), folded.column("value"), keys.originals.take(first_rows))
 
 
 def fold_sorted(rows: pa.RecordBatch, reducer: BuiltinReducer) -> pa.RecordBatch:
     """Fold non-empty rows that are sorted by key, as `fold_rows` does, keeping the result sorted."""
-    firsts = group_starts(rows.column("key"))
+    first_rows = group_starts(rows.column("key"))
     values = rows.column("value")
-    if len(firsts) == len(rows):
+    if len(first_rows) == len(rows):
         return rows
     if isinstance(reducer, First):
-        return rows.take(number_column(firsts))
-    if not vectorises(values, reducer):
-        return _fold_in_python(rows, firsts, reducer, reducer._fold)
+        return rows.take(number_column(first_rows))
+    if not can_vectorize(values, reducer):
+        return _fold_in_python(rows, first_rows, reducer, reducer._fold)
     if is_mean(values) or (pa.types.is_float64(values.type) and isinstance(reducer, Sum)):
         # numpy does not add in row order. Arrow does, but does not preserve key order.
         return sort_rows(fold_rows(rows, reducer))
-    folded = _UFUNCS[_KERNELS[type(reducer)]].reduceat(numbers_of(values), firsts)
-    return keys_of(rows).take(number_column(firsts)).with_values(number_column(folded))
+    folded = _UFUNCS[_KERNELS[type(reducer)]].reduceat(numbers_of(values), first_rows)
+    return keys_of(rows).take(number_column(first_rows)).with_values(number_column(folded))
 
 
 def gather_rows(rows: pa.RecordBatch, reducer: TopK) -> pa.RecordBatch:
@@ -97,33 +97,33 @@ def gather_rows(rows: pa.RecordBatch, reducer: TopK) -> pa.RecordBatch:
 
 
 def _fold_in_python(
-    rows: pa.RecordBatch, firsts: Integers, reducer: BuiltinReducer, fold: Callable[[list[object]], object]
+    rows: pa.RecordBatch, first_rows: Integers, reducer: BuiltinReducer, fold: Callable[[list[object]], object]
 ) -> pa.RecordBatch:
-    """Apply `fold` to the values of each key of sorted rows. `firsts` holds the first row of each key."""
-    keys = keys_of(rows).take(number_column(firsts))
+    """Apply `fold` to the values of each key of sorted rows. `first_rows` holds the first row of each key."""
+    keys = keys_of(rows).take(number_column(first_rows))
     column = rows.column("value")
     folded: list[object] = []
     values: list[object] = []
-    base = 0  # The row of the first of `values`.
-    for start, end in pairwise([*firsts.tolist(), len(rows)]):
-        if end > base + len(values):  # Python objects are much larger than rows, so decode only a few at a time.
-            base = start
+    decoded_start = 0  # The row of the first of `values`.
+    for start, end in pairwise([*first_rows.tolist(), len(rows)]):
+        if end > decoded_start + len(values):  # Python objects are much larger than rows, so decode a few at a time.
+            decoded_start = start
             values = values_list(column.slice(start, max(end - start, _DECODED_ROWS)))
-        group = values[start - base : end - base]
+        group = values[start - decoded_start : end - decoded_start]
         try:
             folded.append(fold(group))
         except TypeError as error:
             (key,) = keys.take(number_column(np.array([len(folded)]))).to_list()
-            raise reducer._refuse(key, first_refused(group, fold), error) from error
+            raise reducer._refuse(key, first_rejected_value(group, fold), error) from error
     return keys.with_values(value_column(folded))
 
 
 def count_distinct(rows: pa.RecordBatch) -> pa.RecordBatch:
     """Return a (key, number of values) row for each key of sorted rows with distinct composite keys."""
     keys = key_prefixes(rows.column("key"))
-    firsts = group_starts(keys)
-    counts = number_column(np.add.reduceat(numbers_of(rows.column("value")), firsts))
-    return KeyColumns(keys, keys_of(rows).originals).take(number_column(firsts)).with_values(counts)
+    first_rows = group_starts(keys)
+    counts = number_column(np.add.reduceat(numbers_of(rows.column("value")), first_rows))
+    return KeyColumns(keys, keys_of(rows).originals).take(number_column(first_rows)).with_values(counts)
 
 
 def group_starts(keys: pa.Array) -> Integers:
@@ -133,7 +133,7 @@ def group_starts(keys: pa.Array) -> Integers:
     return np.concatenate(([0], np.flatnonzero(changes) + 1))
 
 
-def vectorises(values: pa.Array, reducer: BuiltinReducer) -> bool:
+def can_vectorize(values: pa.Array, reducer: BuiltinReducer) -> bool:
     """Return True if vectorized kernels produce exactly the same results as Python for these partial results."""
     if isinstance(reducer, First):
         return True
@@ -151,7 +151,7 @@ def vectorises(values: pa.Array, reducer: BuiltinReducer) -> bool:
     return isinstance(reducer, Min | Max | Distinct) or _sums_fit(values)
 
 
-def constant(values: pa.Array) -> int | None:
+def constant_value(values: pa.Array) -> int | None:
     """Return the value of a constant int64 column, or None for any other column."""
     if not pa.types.is_int64(values.type):
         return None

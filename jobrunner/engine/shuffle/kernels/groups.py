@@ -18,7 +18,7 @@ import pyarrow as pa
 
 from jobrunner.data.columns.arrow import Integers, number_column
 from jobrunner.engine.functions.keys import Zones, by_instant, has_native_order
-from jobrunner.engine.functions.timing import as_input
+from jobrunner.engine.functions.timing import timed_as_input
 from jobrunner.engine.functions.user_function import TimedCalls, UserFunction, items_of
 from jobrunner.engine.shuffle.kernels.columns import concat_keys, encode_values, keys_of, make_rows, values_list
 from jobrunner.engine.shuffle.kernels.fold import group_starts
@@ -27,7 +27,7 @@ from jobrunner.support.errors import TaskError
 
 NO_KEY = object()
 _EXPIRED = object()
-_STREAMED = 1 << 62  # The size of a group whose end has not been read yet.
+_STREAMED = 1 << 62  # A placeholder for the size of a group that may continue in later batches.
 
 # Takes a key and its rows in batches, and yields its values in sorted order, in lists.
 GroupSorter = Callable[[object, Iterator[pa.RecordBatch]], Iterator[list[object]]]
@@ -92,7 +92,7 @@ class ValueIterator:
         """Return a list with the item that a loop is processing, or an empty list if there is none."""
         if self.items is None or self.items is _EXPIRED or self._is_exhausted():
             return []
-        part, rest = self.source.place if isinstance(self.source, ItemStream) else (self.source, self.items)
+        part, rest = self.source.current_part if isinstance(self.source, ItemStream) else (self.source, self.items)
         if not isinstance(part, list):
             return []
         return part[: len(part) - length_hint(rest)][-1:]
@@ -107,7 +107,7 @@ class ValueIterator:
 class ItemStream:
     """Items that are produced in parts. It can be iterated once."""
 
-    place: tuple[Iterable[object], Iterable[object]] = ((), ())  # The latest part, and its iterator.
+    current_part: tuple[Iterable[object], Iterable[object]] = ((), ())  # The latest part, and its iterator.
 
     def __init__(self, parts: Iterable[Iterable[object]]) -> None:
         self.is_exhausted = False
@@ -119,7 +119,7 @@ class ItemStream:
     def _until_end(self) -> Iterator[Iterable[object]]:
         for part in self._parts:
             rest = iter(part)
-            self.place = part, rest
+            self.current_part = part, rest
             yield rest
         self.is_exhausted = True
 
@@ -142,7 +142,7 @@ class GroupIterator:
         self.key = NO_KEY  # The key of the latest call.
         self._next_step = next_step or (lambda size: size)
         if next_step is None:
-            self._step = _STREAMED - 1  # Only streamed groups are larger.
+            self._step = _STREAMED - 1  # In effect unlimited, so only streamed groups are passed in steps.
         else:
             self._step = 1
         self._rest: pa.RecordBatch | None = None  # The rows that follow the streamed group in its last batch.
@@ -166,8 +166,8 @@ class GroupIterator:
         return chain.from_iterable(self._results(function, iter([groups])))
 
     def _results(self, function: UserFunction, all_groups: Iterator[Any]) -> Iterator[Iterable[object]]:
-        calls = TimedCalls(function.call, function.label, gives_many=True)
-        is_checked = function.always_iterable
+        calls = TimedCalls(function.call, function.label, returns_iterable=True)
+        skips_validation = function.is_plain_generator
         values_left = self._step  # Until the current step ends.
         for call, groups in calls.runs(chain.from_iterable(all_groups)):
             for key, source, size in groups:
@@ -177,16 +177,16 @@ class GroupIterator:
                     values_left = self._step - size
                 values = ValueIterator()
                 self.key = values.key = key
-                if values_left >= 0:
+                if values_left >= 0:  # The whole group fits in the current step.
                     values.source = source
-                    if is_checked:
+                    if skips_validation:
                         yield call(key, values)
                     else:
                         yield items_of(call(key, values))
                 else:
                     if size < _STREAMED:
                         source = iter([source])
-                    ended: list[bool] = []
+                    ended: list[bool] = []  # A mutable flag that is shared with `_in_steps`.
                     values.source = ItemStream(self._in_steps(key, source, ended))
                     yield items_of(call(key, values))
                     ended.append(True)
@@ -213,7 +213,7 @@ class GroupIterator:
                 lists = sorter(last_key, streamed)
             else:
                 lists = (values_list(batch.column(1)) for batch in streamed)
-            yield [(last_key, as_input(lists), _STREAMED)]
+            yield [(last_key, timed_as_input(lists), _STREAMED)]
             deque(streamed, 0)  # Skips the rows that the function has not read.
             rows = self._rest
 
@@ -265,16 +265,16 @@ def sorted_values(key: object, values: list[Any], is_native: bool = False) -> li
             return sorted(values)
         except TypeError:  # Values of different types, such as None and numbers.
             pass
-    order = sort_order(value_ranks(key, values, Zones()))
+    order = sort_order(value_sort_keys(key, values, Zones()))
     return list(map(values.__getitem__, order.tolist()))
 
 
-def value_ranks(key: object, values: list[object], zones: Zones) -> pa.Array:
+def value_sort_keys(key: object, values: list[object], zones: Zones) -> pa.Array:
     """Return a binary sort key for each of a key's values, after adding their zones to `zones`. Raises BadValue."""
     zones.add_keys(values)
     if zones.are_mixed:
         values = list(map(by_instant, values))
-    return encode_values(repeat(key), values, why="sort_values")
+    return encode_values(repeat(key), values, required_by="sort_values")
 
 
 def with_first_keys(batches: Iterable[pa.RecordBatch]) -> Iterator[pa.RecordBatch]:
@@ -286,8 +286,8 @@ def with_first_keys(batches: Iterable[pa.RecordBatch]) -> Iterator[pa.RecordBatc
             keys = concat_keys(parts)
             starts = group_starts(keys.encoded)
             sizes = np.diff(starts, append=len(keys))
-            firsts = np.repeat(starts, sizes)[-len(rows) :]
+            first_rows = np.repeat(starts, sizes)[-len(rows) :]
             assert keys.originals is not None
-            rows = make_rows(rows.column(0), rows.column(1), keys.originals.take(number_column(firsts)))
+            rows = make_rows(rows.column(0), rows.column(1), keys.originals.take(number_column(first_rows)))
         last = rows.slice(len(rows) - 1)
         yield rows

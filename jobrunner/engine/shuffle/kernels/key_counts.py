@@ -5,8 +5,8 @@ Short strings are counted as integers, because sorting integers is faster than g
     strings ─┬─► up to 8 bytes: one integer ───► sort, count runs ─┬─► rows (key, count)
              └─► longer: unchanged ────────────► group ────────────┘
 
-A string's integer consists of its zero-padded bytes. That is unambiguous only for strings without zero bytes, so all
-others are grouped unchanged. The integer 0 marks strings that are empty or too long.
+A string's integer, or *word*, consists of its zero-padded bytes. That is unambiguous only for strings without zero
+bytes, so all others are grouped unchanged. The word 0 marks strings that are empty or too long.
 
 `TextCounter` handles more strings than fit in memory by periodically emitting rows, at points that depend only on the
 data.
@@ -32,10 +32,10 @@ from jobrunner.engine.functions.keys import without_tags
 from jobrunner.engine.shuffle.kernels.columns import concat_rows, make_rows
 from jobrunner.support.system.imports import pc
 
-SHORT = 8  # Longest string, in bytes, that fits in one integer.
+WORD_BYTES = 8  # Longest string, in bytes, that fits in one integer.
 
 _CHUNK_ROWS = 1 << 14  # Strings are converted in chunks that fit in the CPU cache.
-_ONES = np.uint64(0x0101010101010101)
+_ONES = np.uint64(0x0101010101010101)  # Multiplying a word by this adds up its 8 bytes in the top byte.
 
 
 def common_first_byte(column: pa.Array) -> bytes:
@@ -46,26 +46,27 @@ def common_first_byte(column: pa.Array) -> bytes:
     return b""
 
 
-def load_strings(raw: Bytes, offsets: Integers, out: Words, skip: int) -> Integers:
+def strings_to_words(raw: Bytes, offsets: Integers, out: Words, skip: int) -> Integers:
     """Convert strings without zero bytes to integers, ignoring their first `skip` bytes.
 
     Writes short strings to `out`, and 0 for the others. Returns the indices of longer ones.
     """
-    loads = every_eight_bytes(np.concatenate((raw, np.zeros(SHORT, np.uint8))))
+    windows = sliding_words(np.concatenate((raw, np.zeros(WORD_BYTES, np.uint8))))
     chunks = []
     for first in range(0, len(out), _CHUNK_ROWS):
-        cuts = offsets[first : first + _CHUNK_ROWS + 1].astype(np.int64)
-        starts = cuts[:-1] + skip
-        unused_bits = SHORT - (cuts[1:] - starts)
+        bounds = offsets[first : first + _CHUNK_ROWS + 1].astype(np.int64)
+        starts = bounds[:-1] + skip
+        unused_bits = WORD_BYTES - (bounds[1:] - starts)
         unused_bits *= 8  # The loaded bits past the end of the string. numpy returns 0 for shifts of 64 or more.
-        np.left_shift(loads[starts], unused_bits.view(np.uint64), out=out[first : first + _CHUNK_ROWS])
+        np.left_shift(windows[starts], unused_bits.view(np.uint64), out=out[first : first + _CHUNK_ROWS])
         chunks.append(first + np.flatnonzero(unused_bits < 0))
     return np.concatenate(chunks)
 
 
-def every_eight_bytes(codes: Bytes) -> Words:
+def sliding_words(raw: Bytes) -> Words:
     """Return a view of a byte array whose element i is the 64-bit integer that starts at byte i."""
-    return np.lib.stride_tricks.as_strided(codes[:SHORT].view("<u8"), shape=(len(codes) - SHORT + 1,), strides=(1,))
+    count = len(raw) - WORD_BYTES + 1
+    return np.lib.stride_tricks.as_strided(raw[:WORD_BYTES].view("<u8"), shape=(count,), strides=(1,))
 
 
 def count_runs(words: Words) -> tuple[Words, Integers]:
@@ -89,52 +90,51 @@ def sum_runs(runs: Sequence[tuple[Words, Integers]]) -> tuple[Words, Integers]:
     return words[starts], np.add.reduceat(counts[order], starts)
 
 
-def decode_strings(words: Words, head: bytes) -> pa.Array:
-    """Convert integers back to a pa.binary() column, prefixing each string with `head`."""
+def words_to_strings(words: Words, prefix: bytes) -> pa.Array:
+    """Convert integers back to a pa.binary() column, adding `prefix` to each string."""
     count = len(words)
-    letters = words.astype("<u8", copy=False).view(np.uint8)
-    cells = np.empty((count, len(head) + SHORT), np.uint8)
-    cells[:, : len(head)] = np.frombuffer(head, np.uint8)
-    cells[:, len(head) :] = letters.reshape(-1, SHORT)
-    cuts = np.zeros(count + 1, np.int32)
-    cuts[1:] = (letters != 0).view(np.uint64) * _ONES >> np.uint64(56)  # Sums eight flags.
-    cuts[1:] += len(head)
-    np.cumsum(cuts, out=cuts)
-    letters = cells.reshape(-1)
-    data = letters.compress(letters != 0)
-    return wrap_binary(data, cuts)
+    raw_bytes = words.astype("<u8", copy=False).view(np.uint8)
+    cells = np.empty((count, len(prefix) + WORD_BYTES), np.uint8)
+    cells[:, : len(prefix)] = np.frombuffer(prefix, np.uint8)
+    cells[:, len(prefix) :] = raw_bytes.reshape(-1, WORD_BYTES)
+    bounds = np.zeros(count + 1, np.int32)
+    bounds[1:] = (raw_bytes != 0).view(np.uint64) * _ONES >> np.uint64(56)  # Counts nonzero bytes.
+    bounds[1:] += len(prefix)
+    np.cumsum(bounds, out=bounds)
+    raw_bytes = cells.reshape(-1)
+    data = raw_bytes.compress(raw_bytes != 0)
+    return wrap_binary(data, bounds)
 
 
-def add_prefix(column: pa.Array, head: bytes) -> pa.Array:
-    """Prefix each string of a pa.BinaryArray with `head`."""
-    if not head:
+def add_prefix(column: pa.Array, prefix: bytes) -> pa.Array:
+    if not prefix:
         return column
-    return pc.binary_join_element_wise(binary_scalar(head), column, binary_scalar(b""))
+    return pc.binary_join_element_wise(binary_scalar(prefix), column, binary_scalar(b""))
 
 
 _LONG_BYTES_MAX = 1 << 23  # Pending long strings are grouped once they reach this size.
-_FEW_ROWS = 8_000  # Up to this size, Arrow's hash table is faster than converting to integers.
+_HASHED_ROWS_MAX = 8_000  # Up to this size, Arrow's hash table is faster than converting to integers.
 
 
 def count_rows(keys: pa.Array) -> pa.RecordBatch:
     """Return unordered (key, count) rows for an encoded key column."""
-    if len(keys) <= _FEW_ROWS:
+    if len(keys) <= _HASHED_ROWS_MAX:
         return make_rows(*pc.value_counts(keys).flatten())
     counter = TextCounter(len(keys))
-    head = common_first_byte(keys)
-    if counter.add_short(keys, len(head)):
-        return counter.take(head)
+    prefix = common_first_byte(keys)
+    if counter.add_short(keys, len(prefix)):
+        return counter.take(prefix)
     return make_rows(*aggregate("count_all", keys))
 
 
 class TextCounter:
-    """A bounded-memory string counter: up to `short_max` short strings, and proportional amounts of longer ones.
+    """A bounded-memory string counter, which buffers up to `short_keys_max` short strings before it counts them.
 
-    Call `add` with string columns, and `take` once `full` returns True.
+    Call `add` with string columns, and `take` once `is_full` returns True.
     """
 
-    def __init__(self, short_max: int) -> None:
-        self._short_max = short_max
+    def __init__(self, short_keys_max: int) -> None:
+        self._short_keys_max = short_keys_max
         self._pending_short: Words | None = None  # As integers; 0 marks other strings.
         self._filled = 0  # Number of entries used in `_pending_short`.
         self._pending_long: list[pa.Array] = []
@@ -159,22 +159,22 @@ class TextCounter:
         """
         raw, offsets = binary_contents(strings)
         sizes = np.diff(offsets)
-        are_mostly_long = np.count_nonzero(sizes > skip + SHORT) * 2 > len(sizes)
+        are_mostly_long = np.count_nonzero(sizes > skip + WORD_BYTES) * 2 > len(sizes)
         if are_mostly_long or not raw.all():  # Integers cannot represent zero bytes.
             return False
         self._empty_strings += int(np.count_nonzero(sizes == skip))
-        long = load_strings(raw, offsets, self._reserve(len(sizes)), skip)
-        if len(long):
-            others = strings.take(number_column(long))
+        long_indices = strings_to_words(raw, offsets, self._reserve(len(sizes)), skip)
+        if len(long_indices):
+            long_strings = strings.take(number_column(long_indices))
             if skip:
-                others = without_tags(others)
-            self._add_long(others)
+                long_strings = without_tags(long_strings)
+            self._add_long(long_strings)
         return True
 
     def _reserve(self, count: int) -> Words:
         """Reserve an array for `count` short strings as integers. The caller fills it; zeros are not counted."""
         if self._pending_short is None:
-            self._pending_short = np.empty(self._short_max, np.uint64)
+            self._pending_short = np.empty(self._short_keys_max, np.uint64)
         if self._filled + count > len(self._pending_short):
             self._count_pending_short()
             if count > len(self._pending_short):
@@ -189,22 +189,22 @@ class TextCounter:
         if self._pending_long_bytes >= _LONG_BYTES_MAX:
             self._count_pending_long()
 
-    def full(self) -> bool:
+    def is_full(self) -> bool:
         """Return True if there are so many distinct strings that the caller should call `take`."""
-        if self._rows < self._short_max // 2:
+        if self._rows < self._short_keys_max // 2:
             return False
         self._merge_counts()
-        return self._rows > self._short_max // 4
+        return self._rows > self._short_keys_max // 4
 
-    def take(self, head: bytes = b"") -> pa.RecordBatch:
-        """Return and reset the counts, as unordered (string, count) rows with distinct strings prefixed by `head`."""
+    def take(self, tag: bytes = b"") -> pa.RecordBatch:
+        """Return and reset the counts, as unordered (string, count) rows with distinct strings prefixed by `tag`."""
         self._count_pending_short()
         self._count_pending_long()
         self._merge_counts()
-        rows = [make_rows(decode_strings(words, head), number_column(counts)) for words, counts in self._short_counts]
-        rows += [make_rows(add_prefix(batch.column("key"), head), batch.column("value")) for batch in self._long_counts]
+        rows = [make_rows(words_to_strings(words, tag), number_column(counts)) for words, counts in self._short_counts]
+        rows += [make_rows(add_prefix(batch.column("key"), tag), batch.column("value")) for batch in self._long_counts]
         if self._empty_strings:
-            rows.append(make_rows(binary_column([head]), number_column(np.array([self._empty_strings], np.int64))))
+            rows.append(make_rows(binary_column([tag]), number_column(np.array([self._empty_strings], np.int64))))
         are_disjoint = self._are_disjoint
         self._are_disjoint = True
         self._short_counts = []

@@ -26,7 +26,7 @@ from jobrunner.engine.functions.keys import encode_key, normalize_key, without_t
 from jobrunner.engine.functions.timing import FunctionTimer
 from jobrunner.engine.functions.user_function import prepare_function
 from jobrunner.engine.shuffle.kernels.columns import KeyColumns, column_offsets, concat_keys, is_mean
-from jobrunner.engine.shuffle.kernels.key_counts import every_eight_bytes
+from jobrunner.engine.shuffle.kernels.key_counts import sliding_words
 from jobrunner.protocol.values import KEYS_MAX, KeyWeight
 from jobrunner.support.errors import TaskError
 
@@ -34,23 +34,23 @@ ReducerNumbers = np.ndarray[Any, np.dtype[np.uint32]]
 
 
 # The constants of splitmix64: its two multipliers and its increment.
-_M1 = np.uint64(0xBF58476D1CE4E5B9)
-_M2 = np.uint64(0x94D049BB133111EB)
-_G = np.uint64(0x9E3779B97F4A7C15)
-_MASK = np.array([(1 << (8 * i)) - 1 for i in range(8)] + [(1 << 64) - 1], dtype=np.uint64)
+_MULTIPLIER_1 = np.uint64(0xBF58476D1CE4E5B9)
+_MULTIPLIER_2 = np.uint64(0x94D049BB133111EB)
+_GAMMA = np.uint64(0x9E3779B97F4A7C15)
+_MASK = np.array([(1 << (8 * i)) - 1 for i in range(8)] + [(1 << 64) - 1], dtype=np.uint64)  # Keeps the low i bytes.
 _NAN = np.uint64(0x7FF8000000000000)
 _LONG_ROW_BYTES = 256  # Longer rows are hashed individually, because every 8 bytes would cost a vectorized pass.
 
 
 def mix(x: Words) -> Words:
     """Apply the splitmix64 finalizer (Steele, Lea, Flood, OOPSLA 2014)."""
-    x = (x ^ (x >> np.uint64(30))) * _M1
-    x = (x ^ (x >> np.uint64(27))) * _M2
+    x = (x ^ (x >> np.uint64(30))) * _MULTIPLIER_1
+    x = (x ^ (x >> np.uint64(27))) * _MULTIPLIER_2
     return x ^ (x >> np.uint64(31))
 
 
 # Pseudorandom odd constants, one per word of a row.
-_FACTORS: Words = mix(np.arange(1, _LONG_ROW_BYTES // 8 + 1, dtype=np.uint64) * _G) | np.uint64(1)
+_FACTORS: Words = mix(np.arange(1, _LONG_ROW_BYTES // 8 + 1, dtype=np.uint64) * _GAMMA) | np.uint64(1)
 
 
 def hash_column(column: pa.Array) -> Words:
@@ -58,19 +58,19 @@ def hash_column(column: pa.Array) -> Words:
     if len(column) == 0:
         return np.empty(0, np.uint64)
     starts, lengths, padded, words = row_words(column)
-    hashes = mix((lengths.astype(np.uint64) + np.uint64(1)) * _G)
+    hashes = mix((lengths.astype(np.uint64) + np.uint64(1)) * _GAMMA)
     offset = 0
     while offset < lengths.min() <= _LONG_ROW_BYTES:  # Every row still has bytes at this offset.
         word = words[starts + offset] & _MASK[np.minimum(lengths - offset, 8)]
-        hashes = mix((hashes ^ word) * _G)
+        hashes = mix((hashes ^ word) * _GAMMA)
         offset += 8
     rows = np.flatnonzero((offset < lengths) & (lengths <= _LONG_ROW_BYTES))
     while len(rows):
         word = words[starts[rows] + offset] & _MASK[np.minimum(lengths[rows] - offset, 8)]
-        hashes[rows] = mix((hashes[rows] ^ word) * _G)
+        hashes[rows] = mix((hashes[rows] ^ word) * _GAMMA)
         offset += 8
         rows = rows[lengths[rows] > offset]
-    _hash_long(hashes, starts, lengths, padded)
+    _hash_long_rows(hashes, starts, lengths, padded)
     return hashes
 
 
@@ -87,10 +87,10 @@ def row_words(column: pa.Array) -> tuple[Integers, Integers, Bytes, Words]:
     padded = np.zeros(size + 8, np.uint8)  # The padding allows an 8-byte read in the last row.
     if size:
         padded[:size] = np.frombuffer(column.buffers()[2], dtype=np.uint8)[start : start + size]
-    return offsets[:-1] - start, lengths, padded, every_eight_bytes(padded)
+    return offsets[:-1] - start, lengths, padded, sliding_words(padded)
 
 
-def _hash_long(hashes: Words, starts: Integers, lengths: Integers, padded: Bytes) -> None:
+def _hash_long_rows(hashes: Words, starts: Integers, lengths: Integers, padded: Bytes) -> None:
     for row in np.flatnonzero(lengths > _LONG_ROW_BYTES).tolist():
         body = padded[starts[row] : starts[row] + lengths[row]]
         digest = hashlib.blake2b(body.data, digest_size=8).digest()
@@ -109,7 +109,7 @@ class PartitionFunction:
         self._function = prepare_function(function, "partition")
         self._timer = FunctionTimer(self._function.label)
         self._reducers = reducers
-        self._refuse_pairs("setup()", self._function.opening())
+        self._refuse_pairs("setup()", self._function.run_setup())
 
     def numbers(self, keys: KeyColumns) -> ReducerNumbers:
         """Return the reducer of each key. Raises TaskError."""
@@ -141,7 +141,7 @@ class PartitionFunction:
 
     def close(self) -> None:
         """Call close() on the user's function. Call this once, after the last key."""
-        self._refuse_pairs("close()", self._function.closing())
+        self._refuse_pairs("close()", self._function.run_close())
 
     def _checked_number(self, result: Any, key: object) -> int:
         with suppress(TypeError):
@@ -194,58 +194,55 @@ def _row_sums(column: pa.Array) -> Words:
     offsets = column_offsets(column)
     width = int(offsets[1] - offsets[0])
     if 8 <= width <= _LONG_ROW_BYTES and bool((np.diff(offsets) == width).all()):
-        return _sums_of_one_width(column, int(offsets[0]), width)
+        return _fixed_width_row_sums(column, int(offsets[0]), width)
     starts, lengths, padded, words = row_words(column)
-    sums: Words = (lengths.astype(np.uint64) + np.uint64(1)) * _G
-    sums += _weigh(words[starts] & _MASK.take(lengths, mode="clip"), 0)
+    sums: Words = (lengths.astype(np.uint64) + np.uint64(1)) * _GAMMA
+    sums += _apply_weight(words[starts] & _MASK.take(lengths, mode="clip"), 0)
     rows = np.flatnonzero((lengths > 8) & (lengths <= _LONG_ROW_BYTES))
     offset = 8
     while len(rows):
-        sums[rows] += _weigh(words[starts[rows] + np.minimum(offset, lengths[rows] - 8)], offset)
+        sums[rows] += _apply_weight(words[starts[rows] + np.minimum(offset, lengths[rows] - 8)], offset)
         offset += 8
         rows = rows[lengths[rows] > offset]
-    _hash_long(sums, starts, lengths, padded)
+    _hash_long_rows(sums, starts, lengths, padded)
     return sums
 
 
-def _sums_of_one_width(column: pa.Array, start: int, width: int) -> Words:
+def _fixed_width_row_sums(column: pa.Array, start: int, width: int) -> Words:
     """Compute `_row_sums` for fixed-width rows, one column of words at a time and without copying rows."""
     count = len(column)
     data = column.buffers()[2]
-    initial = (width + 1) * int(_G) % (1 << 64)
+    initial = (width + 1) * int(_GAMMA) % (1 << 64)
     sums: Words = np.full(count, np.uint64(initial))
     words = np.empty(count, np.uint64)
-    spare = np.empty(count, np.uint64)
+    scratch = np.empty(count, np.uint64)
     for offset in range(0, width, 8):
         words[:] = np.ndarray((count,), "<u8", data, start + min(offset, width - 8), (width,))
-        sums += _weigh(words, offset, spare)
+        sums += _apply_weight(words, offset, scratch)
     return sums
 
 
-def _weigh(words: Words, offset: int, spare: Words | None = None) -> Words:
-    """Multiply the words at byte `offset` of their rows by the constant for that position.
-
-    Overwrites `words` and `spare`.
-    """
-    words ^= np.right_shift(words, np.uint64(32), out=spare)
+def _apply_weight(words: Words, offset: int, scratch: Words | None = None) -> Words:
+    """Multiply the words at byte `offset` of their rows by that position's constant. Overwrites both arrays."""
+    words ^= np.right_shift(words, np.uint64(32), out=scratch)
     words *= _FACTORS[offset // 8]
     return words
 
 
 def _hash_values(values: pa.Array) -> Words:
     if pa.types.is_large_binary(values.type):
-        return _row_sums(values) * _M2
+        return _row_sums(values) * _MULTIPLIER_2
     if pa.types.is_binary(values.type):
-        return _row_sums(values) * _M1
+        return _row_sums(values) * _MULTIPLIER_1
     if is_mean(values):
-        return mix(_hash_values(values.field(0)) ^ _hash_values(values.field(1)) * _M2)
+        return mix(_hash_values(values.field(0)) ^ _hash_values(values.field(1)) * _MULTIPLIER_2)
     bits: Words = stored(values, np.uint64)
     if pa.types.is_int64(values.type):
-        return mix(bits + _G)
+        return mix(bits + _GAMMA)
     nans = np.isnan(bits.view(np.float64))  # A sum may produce any NaN bit pattern, so normalize them.
     if nans.any():
         bits = np.where(nans, _NAN, bits)
-    return mix(bits + _M1)
+    return mix(bits + _MULTIPLIER_1)
 
 
 # The most frequent keys are estimated by sampling, and `status` reports them when a partition is skewed.
@@ -305,7 +302,7 @@ class HeavyHitters:
         frequent = [(-rows, encoded[index], index) for index, rows in enumerate(counts) if rows > rows_min]
         indices = [index for _, _, index in nsmallest(KEYS_MAX, frequent)]
         heaviest = keys.take(number_column(np.array(indices, np.int64))).to_list()
-        return tuple(KeyWeight(_shown(key), round(counts[index])) for key, index in zip(heaviest, indices, strict=True))
+        return tuple(KeyWeight(_label(key), round(counts[index])) for key, index in zip(heaviest, indices, strict=True))
 
     def _add_sample(self, keys: KeyColumns, weights: np.ndarray) -> None:
         self._keys.append(keys)
@@ -321,10 +318,11 @@ class HeavyHitters:
         groups = numbers_of(keys.encoded.dictionary_encode().indices)
         weights = np.bincount(groups, np.concatenate(self._weights))
         heaviest = np.argsort(-weights, kind="stable")[:_TRACKED_KEYS_MAX]
-        firsts = np.flatnonzero(np.diff(np.maximum.accumulate(groups), prepend=-1))  # Groups are numbered in order.
-        bytes_so_far = np.cumsum(keys.sizes()[firsts[heaviest]])
+        # Groups are numbered in order of appearance, so the running maximum rises at the first row of each.
+        first_rows = np.flatnonzero(np.diff(np.maximum.accumulate(groups), prepend=-1))
+        bytes_so_far = np.cumsum(keys.sizes()[first_rows[heaviest]])
         heaviest = heaviest[: 1 + np.searchsorted(bytes_so_far, _TRACKED_BYTES_MAX)]
-        self._keys = [keys.take(number_column(firsts[heaviest]))]
+        self._keys = [keys.take(number_column(first_rows[heaviest]))]
         self._weights = [weights[heaviest]]
         self._pending_rows = 0  # Only pending samples count towards the limits.
         self._pending_bytes = 0
@@ -333,11 +331,11 @@ class HeavyHitters:
 def _sample_rows(rows: int, size: int) -> Integers:
     """Choose `size` of `rows` row indices: one from each of `size` equal intervals, with deterministic jitter."""
     steps = np.arange(size, dtype=np.int64)
-    jitter = (steps * 2_654_435_761 >> 7) % (rows // size)
+    jitter = (steps * 2_654_435_761 >> 7) % (rows // size)  # Knuth's multiplicative hash.
     return steps * rows // size + jitter
 
 
-def _shown(key: object) -> str:
+def _label(key: object) -> str:
     try:
         text = repr(key)
     except ValueError:  # Python refuses to print an int with thousands of digits.

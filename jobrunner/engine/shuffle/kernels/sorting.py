@@ -15,7 +15,7 @@ import pyarrow as pa
 
 from jobrunner.data.columns.arrow import Bytes, Integers, Words, binary_column, number_column, numbers_of
 from jobrunner.engine.functions.keys import fixed_width
-from jobrunner.engine.shuffle.kernels.columns import cells_of, make_rows, rows_bytes
+from jobrunner.engine.shuffle.kernels.columns import as_byte_matrix, make_rows, rows_bytes
 from jobrunner.engine.shuffle.kernels.partition import row_words
 from jobrunner.support.encoding.integers import divide_up
 from jobrunner.support.system.imports import pc
@@ -26,7 +26,7 @@ _ARROW_SORT_ROWS_MAX = 2_000  # Up to this size, Arrow sorts whole keys faster t
 _SAMPLED_ROWS_MIN = 1 << 12  # Minimum size at which to check for repeated keys.
 _SPARSE_RATIO = 8  # If fewer than 1 in 8 rows differ from their predecessor, only the affected groups are sorted.
 _SAMPLE_ROWS_MIN, _SAMPLE_ROWS_MAX = 256, 2_048  # Sample size for detecting repeated keys.
-_HEAD_ROWS = 8  # Sample size for the initial estimate of the common prefix.
+_PREFIX_SAMPLE_ROWS = 8  # Sample size for the initial estimate of the common prefix.
 _GATHER_ROWS = 16_384  # Rows are copied in chunks that fit in the CPU cache.
 _GATHER_BYTES = 1 << 20
 
@@ -85,16 +85,16 @@ def _sort_ties(keys: "_KeyWords | _FixedKeyWords", order: Integers, ties: _Ties,
     words = keys.words(rows, offset)
     unequal = np.flatnonzero((words[1:] != words[:-1]) & same_group)
     if len(unequal) * _SPARSE_RATIO > len(rows):
-        moved, remaining, bytes_compared = _sort_words(words, groups)
-        order[positions] = rows[moved]
+        permutation, remaining, bytes_compared = _sort_words(words, groups)
+        order[positions] = rows[permutation]
         return _Ties(positions[remaining.positions], remaining.groups), bytes_compared
     if len(unequal):  # Most rows are still tied, so sort only the groups that contain differences.
         is_unsorted = np.zeros(int(groups[-1]) + 1, np.bool_)
         is_unsorted[groups[unequal]] = True
         unsorted = np.flatnonzero(is_unsorted[groups])
-        moved = unsorted[np.lexsort((words[unsorted], groups[unsorted]))]
-        order[positions[unsorted]] = rows[moved]
-        words[unsorted] = words[moved]
+        permutation = unsorted[np.lexsort((words[unsorted], groups[unsorted]))]
+        order[positions[unsorted]] = rows[permutation]
+        words[unsorted] = words[permutation]
     remaining = _find_ties((words[1:] != words[:-1]) | ~same_group)
     return _Ties(positions[remaining.positions], remaining.groups), 8
 
@@ -216,7 +216,7 @@ def sorted_chunks(
 
 def _gather_function(column: pa.Array) -> Callable[[Integers], pa.Array]:
     """Return a function that gathers rows of a column. For fixed-width rows, numpy is faster than Arrow's take."""
-    cells = cells_of(column)
+    cells = as_byte_matrix(column)
     if cells is None:
         return lambda indices: column.take(number_column(indices))
     return lambda indices: fixed_width(cells.take(indices, axis=0, mode="clip"))
@@ -230,19 +230,19 @@ def sort_rows(rows: pa.RecordBatch) -> pa.RecordBatch:
     return make_rows(*(_gather_function(column)(order) for column in rows.columns))
 
 
-def cut_order(keys: pa.Array, order: Integers, cuts: Sequence[bytes], *, composite: bool) -> Integers:
-    """Return the number of rows before each cut. `order` holds the indices that sort the column `keys`."""
+def cut_positions(keys: pa.Array, order: Integers, cuts: Sequence[bytes], *, composite: bool) -> Integers:
+    """Return the number of rows before each cut point. `order` holds the indices that sort the column `keys`."""
     if composite:  # Cuts must be escaped like the elements of composite keys.
         cuts = [cut.replace(b"\x00", b"\x00\xff") + b"\x00" for cut in cuts]
     column = binary_column(cuts)
-    longest = max(map(len, cuts), default=0)
+    length_max = max(map(len, cuts), default=0)
     counts = np.zeros(len(cuts), np.int64)
     for bit in reversed(range(len(order).bit_length())):  # A binary search for all cuts at once.
-        tried = np.minimum(counts + (1 << bit), len(order))
-        rows, positions = np.unique(order[tried - 1], return_inverse=True)
-        heads = pc.binary_slice(keys.take(number_column(rows)), 0, longest)  # Truncate long keys before copying.
+        candidates = np.minimum(counts + (1 << bit), len(order))
+        rows, positions = np.unique(order[candidates - 1], return_inverse=True)
+        heads = pc.binary_slice(keys.take(number_column(rows)), 0, length_max)  # Truncate long keys before copying.
         is_before = numbers_of(pc.less(heads.take(number_column(positions)), column))
-        counts = np.where(is_before, tried, counts)
+        counts = np.where(is_before, candidates, counts)
     return counts
 
 
@@ -257,7 +257,7 @@ def first_word(key: bytes) -> np.uint64:
 
 
 def _key_words(column: pa.Array) -> "_KeyWords | _FixedKeyWords":
-    cells = cells_of(column)
+    cells = as_byte_matrix(column)
     if cells is None:
         return _KeyWords(column)
     return _FixedKeyWords(cells)
@@ -271,29 +271,26 @@ class _KeyWords:
 
     def common_prefix_bytes(self) -> int:
         """Return the length of the prefix common to all rows."""
-        sampled = slice(None, None, divide_up(len(self._starts), _HEAD_ROWS))
+        sampled = slice(None, None, divide_up(len(self._starts), _PREFIX_SAMPLE_ROWS))
         heads = [
             self._raw[start : start + size].tobytes()
             for start, size in zip(self._starts[sampled], self._lengths[sampled], strict=True)
         ]
         smallest = min(heads)
         largest = max(heads)
-        longest = next((i for i in range(len(smallest)) if smallest[i] != largest[i]), len(smallest))
-        longest = min(longest, int(self._lengths.min()))
+        length_max = next((i for i in range(len(smallest)) if smallest[i] != largest[i]), len(smallest))
+        length_max = min(length_max, int(self._lengths.min()))
         offset = 0
-        while offset < longest:
+        while offset < length_max:
             words = self.words(None, offset)
             equal_bytes = (64 - int(words.min() ^ words.max()).bit_length()) // 8
             offset += equal_bytes
             if equal_bytes < 8:
                 break
-        return min(offset, longest)
+        return min(offset, length_max)
 
     def words(self, rows: Integers | None, offset: int) -> Words:
-        """Return bytes [offset, offset + 8) of the given rows (all if None) as order-preserving integers.
-
-        Bytes past the end of a row are zero.
-        """
+        """Return 8 bytes from `offset` of the given rows (all if None), zero-padded, as order-preserving integers."""
         if rows is None:
             starts = self._starts
             lengths = self._lengths
@@ -319,13 +316,13 @@ class _FixedKeyWords:
 
     def common_prefix_bytes(self) -> int:
         first = self._cells[0]
-        sample = self._cells[:: divide_up(len(self._cells), _HEAD_ROWS)]
+        sample = self._cells[:: divide_up(len(self._cells), _PREFIX_SAMPLE_ROWS)]
         differs = (sample != first).any(axis=0)
         if differs.any():
-            longest = int(differs.argmax())
+            length_max = int(differs.argmax())
         else:
-            longest = self._width
-        return next((i for i in range(longest) if (self._cells[:, i] != first[i]).any()), longest)
+            length_max = self._width
+        return next((i for i in range(length_max) if (self._cells[:, i] != first[i]).any()), length_max)
 
     def words(self, rows: Integers | None, offset: int) -> Words:
         cells = self._cells

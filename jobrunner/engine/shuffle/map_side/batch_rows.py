@@ -15,7 +15,7 @@ from jobrunner.engine.functions.keys import encode_ints, fixed_width
 from jobrunner.engine.functions.reducers import BuiltinReducer, Mean, Std, Sum, TopK
 from jobrunner.engine.functions.user_function import BadPair
 from jobrunner.engine.shuffle.kernels.columns import KeyColumns, encode_values, key_columns, make_rows
-from jobrunner.engine.shuffle.kernels.fold import fold_rows, gather_rows, vectorises, with_first_originals
+from jobrunner.engine.shuffle.kernels.fold import can_vectorize, fold_rows, gather_rows, with_first_originals
 from jobrunner.engine.shuffle.kernels.key_counts import TextCounter, add_prefix, common_first_byte, count_rows
 from jobrunner.engine.shuffle.map_side.buffer import partial_column, partial_numbers
 
@@ -29,15 +29,15 @@ def table_chunks(table: object, *, bytes_max: int, keys_only: bool) -> Iterator[
     Raises BadPair if the columns are not `key` and `value`.
     """
     if not isinstance(table, pa.RecordBatch | pa.Table):
-        wanted = "a pa.RecordBatch or pa.Table with columns key and value"
-        raise BadPair(f"expected {wanted}, got {table!r:.200} of type {type(table).__name__}")
+        expected = "a pa.RecordBatch or pa.Table with columns key and value"
+        raise BadPair(f"expected {expected}, got {table!r:.200} of type {type(table).__name__}")
     names = list(table.schema.names)
-    wanted_names = [["key", "value"], ["value", "key"]]
+    allowed_names = [["key", "value"], ["value", "key"]]
     allowed = "key and value"
     if keys_only:
-        wanted_names.append(["key"])
+        allowed_names.append(["key"])
         allowed = "key and optionally value"
-    if names not in wanted_names:
+    if names not in allowed_names:
         raise BadPair(f"expected a table with columns {allowed}, got columns {', '.join(names) or 'none'}")
     chunks = [table]
     if isinstance(table, pa.Table):
@@ -67,7 +67,7 @@ def rows_of(keys: pa.Array, values: pa.Array, reducer: BuiltinReducer | None) ->
     if isinstance(reducer, TopK):
         return gather_rows(column_keys(keys).with_values(column), reducer)
     tag, raw = _raw_text(keys)
-    if tag and vectorises(column, reducer):
+    if tag and can_vectorize(column, reducer):
         rows = fold_rows(make_rows(raw, column), reducer)
         return make_rows(add_prefix(rows.column("key"), tag), rows.column("value"))
     return fold_rows(column_keys(keys).with_values(column), reducer)
@@ -76,8 +76,8 @@ def rows_of(keys: pa.Array, values: pa.Array, reducer: BuiltinReducer | None) ->
 class CountedKeys:
     """A key counter for Count() that accumulates across columns. User code may reuse a column's memory after `add`."""
 
-    def __init__(self, short_max: int) -> None:
-        self._counter = TextCounter(short_max)
+    def __init__(self, short_keys_max: int) -> None:
+        self._counter = TextCounter(short_keys_max)
         self._tag = b""  # First byte of the encoded keys in the counter.
 
     def add(self, keys: pa.Array) -> Iterator[pa.RecordBatch]:
@@ -107,11 +107,10 @@ class CountedKeys:
             self._tag = tag
 
     def _take_if_full(self) -> Iterator[pa.RecordBatch]:
-        if self._counter.full():
+        if self._counter.is_full():
             yield self._counter.take(self._tag)
 
     def take(self) -> Iterator[pa.RecordBatch]:
-        """Yield the remaining rows."""
         if self._tag:
             yield self._counter.take(self._tag)
             self._tag = b""
@@ -135,7 +134,7 @@ def _encode_natively(column: pa.Array) -> pa.Array | None:
     if tag:
         return add_prefix(raw, tag)
     if pa.types.is_null(column.type):
-        return fixed_width(np.full((len(column), 1), 1, np.uint8))
+        return fixed_width(np.full((len(column), 1), 1, np.uint8))  # None is encoded as the byte 1.
     if column.null_count == 0 and pa.types.is_integer(column.type) and column.type != pa.uint64():
         return encode_ints(numbers_of(column.cast(pa.int64())))
     return None
@@ -157,7 +156,7 @@ def _normalize_layout(column: pa.Array) -> pa.Array:
 
 
 def _raw_text(keys: pa.Array) -> tuple[bytes, pa.Array | None]:
-    """Return the tag and raw bytes of a string or binary column without nulls. The tag is empty for other columns."""
+    """Return the key encoding's type tag and the bytes of a string or binary column without nulls, or (b"", None)."""
     if keys.null_count == 0 and pa.types.is_string(keys.type):
         return _STR_TAG, keys.view(pa.binary())
     if keys.null_count == 0 and pa.types.is_binary(keys.type):
@@ -185,7 +184,7 @@ def distinct_values(keys: pa.Array, values: pa.Array) -> pa.Array:
     """Encode a table's values like keys, for Distinct(). Raises BadValue."""
     encoded = _encode_natively(values)
     if encoded is None:
-        return encode_values(_values(keys), _values(values), why="Distinct()")
+        return encode_values(_values(keys), _values(values), required_by="Distinct()")
     return encoded
 
 

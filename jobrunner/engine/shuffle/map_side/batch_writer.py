@@ -1,7 +1,7 @@
 """The writer of a block file whose partitions hold record batches, which a stage function has partitioned itself.
 
-    (partition, batch) ─► held batches ─┬─► spill file ─► block file
-                                        └──────────────► block file   (the rest, or all of a single partition)
+    (partition, batch) ─► buffer ─┬─► spill file ─► block file
+                                  └──────────────► block file   (at the end, or if there is only one partition)
 
 Nothing is sorted or merged. A batch is encoded once, and only small batches are copied, to join them.
 """
@@ -27,16 +27,16 @@ from jobrunner.support.spec.notes import TallyFunction, empty_tally
 from jobrunner.support.spec.plan_values import ShufflePlan
 from jobrunner.support.system.files import make_directories
 
-# Sizes are measured in units of the plan's `batch_rows_max` or `batch_bytes`, whichever is reached first.
+# A batch of one *unit* has the plan's `batch_rows_max` rows or `batch_bytes` bytes, whichever is reached first.
 _JOINED_UNITS = 4  # Batches smaller than one unit are joined up to this size.
 _BATCH_UNITS_MAX = 8  # Larger batches are cut.
-_COLUMN_BYTES = 512  # The memory of the objects that describe a held column.
+_COLUMN_BYTES = 512  # The memory of the objects that describe a buffered column.
 
-_Sized = tuple[pa.RecordBatch, int]  # A batch and its `batch_bytes`.
+_SizedBatch = tuple[pa.RecordBatch, int]  # A batch and its `batch_bytes`.
 
 
 class _Partition(msgspec.Struct):
-    held: list[_Sized] = []
+    buffered: list[_SizedBatch] = []
     spilled: list[tuple[int, int]] = []  # Offsets and lengths in the spill file.
     digest: BatchDigest = msgspec.field(default_factory=BatchDigest)
     rows: int = 0  # The number of rows that have been encoded.
@@ -68,10 +68,10 @@ class BatchWriter:
         self._progress = progress
         self._encoder = BatchEncoder(plan.compression)
         self._partitions: dict[int, _Partition] = {}  # Only the partitions that have rows.
-        self._held_rows = 0
-        self._held_bytes = 0  # The size of the held values.
-        self._memory_bytes = 0  # The size of all buffers that the held batches keep alive.
-        self._shared_buffers: set[tuple[int, int]] = set()  # The address and size of each buffer of the held slices.
+        self._buffered_rows = 0
+        self._buffered_bytes = 0  # The size of the values alone.
+        self._memory_bytes = 0  # The size of all Arrow buffers that the batches keep alive.
+        self._shared_buffers: set[tuple[int, int]] = set()  # The address and size of each buffer behind a slice.
         self._files = ExitStack()
         self._block: PartitionFile | None = None
         self._spill: PartitionFile | None = None
@@ -99,28 +99,28 @@ class BatchWriter:
         rows_max = _BATCH_UNITS_MAX * self._plan.batch_rows_max
         bytes_max = _BATCH_UNITS_MAX * self._plan.batch_bytes
         for piece, size in cut_batch(batch, rows_max=rows_max, bytes_max=bytes_max):
-            self._hold(self._partitions[partition], piece, size)
-            has_full_batch = self._has_units(self._held_rows, self._held_bytes, _JOINED_UNITS)
+            self._buffer_batch(self._partitions[partition], piece, size)
+            has_full_batch = self._reaches_size(self._buffered_rows, self._buffered_bytes, _JOINED_UNITS)
             is_streamed = self._partition_count == 1 and has_full_batch
             if is_streamed or self._memory_bytes >= self._plan.buffer_bytes:
                 with phase("write"):
-                    self._write_held()
+                    self._write_buffered()
         self._progress()
         return len(batch)
 
-    def _hold(self, partition: _Partition, batch: pa.RecordBatch, size: int) -> None:
+    def _buffer_batch(self, partition: _Partition, batch: pa.RecordBatch, size: int) -> None:
         memory = batch.get_total_buffer_size()
-        is_slice = memory > size + size // 4
-        is_written_now = self._partition_count == 1 and self._has_units(len(batch), size, 1)
+        is_slice = memory > size + size // 4  # Its buffers are much larger than its values.
+        is_written_now = self._partition_count == 1 and self._reaches_size(len(batch), size, 1)
         if is_slice and 2 * memory > self._plan.buffer_bytes and not is_written_now:
             with suppress(pa.ArrowInvalid, pa.ArrowNotImplementedError):
-                batch = copy_if_table(batch)  # Otherwise every slice of this parent would cause a spill.
+                batch = copy_if_table(batch)  # A slice keeps its large parent alive, so each would cause a spill.
             memory = batch.get_total_buffer_size()
         elif is_slice:
             memory -= self._already_counted_bytes(batch)
-        partition.held.append((batch, size))
-        self._held_rows += len(batch)
-        self._held_bytes += size
+        partition.buffered.append((batch, size))
+        self._buffered_rows += len(batch)
+        self._buffered_bytes += size
         self._memory_bytes += memory + _COLUMN_BYTES * (1 + batch.num_columns)
 
     def _already_counted_bytes(self, batch: pa.RecordBatch) -> int:
@@ -135,11 +135,11 @@ class BatchWriter:
         self._shared_buffers |= buffers
         return counted
 
-    def _has_units(self, rows: int, size: int, units: int) -> bool:
+    def _reaches_size(self, rows: int, size: int, units: int) -> bool:
         return rows >= units * self._plan.batch_rows_max or size >= units * self._plan.batch_bytes
 
-    def _write_held(self) -> None:
-        """Write all held batches to the spill file, or to the block file if it has only one partition."""
+    def _write_buffered(self) -> None:
+        """Write all buffered batches to the spill file, or to the block file if it has only one partition."""
         if self._partition_count == 1:
             self._encode(self._partitions[0], self._block_file())
         else:
@@ -152,8 +152,8 @@ class BatchWriter:
                 self._encode(partition, self._spill)
                 if self._spill.position > start:
                     partition.spilled.append((start, self._spill.position - start))
-        self._held_rows = 0
-        self._held_bytes = 0
+        self._buffered_rows = 0
+        self._buffered_bytes = 0
         self._memory_bytes = 0
         self._shared_buffers.clear()
 
@@ -164,21 +164,21 @@ class BatchWriter:
         return self._block
 
     def _encode(self, partition: _Partition, file: PartitionFile) -> None:
-        for batch in self._joined(partition.held):
+        for batch in self._join_small_batches(partition.buffered):
             partition.digest.add(batch)
             self._encoder.write(file, batch)
             partition.rows += len(batch)
             self._progress()
-        partition.held = []
+        partition.buffered = []
 
-    def _joined(self, held: list[_Sized]) -> Iterator[pa.RecordBatch]:
+    def _join_small_batches(self, buffered: list[_SizedBatch]) -> Iterator[pa.RecordBatch]:
         """Yield the batches, concatenating consecutive small batches that have the same schema."""
         small: list[pa.RecordBatch] = []
         small_rows = 0
         small_bytes = 0
-        for batch, size in held:
-            is_large = self._has_units(len(batch), size, 1)
-            is_full = self._has_units(small_rows, small_bytes, _JOINED_UNITS)
+        for batch, size in buffered:
+            is_large = self._reaches_size(len(batch), size, 1)
+            is_full = self._reaches_size(small_rows, small_bytes, _JOINED_UNITS)
             if small and (is_large or is_full or not batch.schema.equals(small[0].schema, check_metadata=True)):
                 yield from join_batches(small)
                 small = []

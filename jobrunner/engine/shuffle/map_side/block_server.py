@@ -19,10 +19,10 @@ from aiohttp import web
 
 from jobrunner.engine.functions.event_loop import in_thread
 from jobrunner.engine.shuffle.files.blocks import (
+    BLOCK_ENTRY,
     BLOCKS_MAX,
     CHUNK_BYTES,
     HEADER,
-    PLACE,
     BlockReader,
     BlocksRequest,
     BlockStatus,
@@ -56,16 +56,16 @@ def blocks_handler(
             return web.Response(status=400, text="no such stage or partitions\n")
         if len(query.maps) > 1 and len(query.maps) * (query.end - query.first) > BLOCKS_MAX:
             return web.Response(status=400, text=f"more than {BLOCKS_MAX} blocks\n")
-        answers = await in_thread(lambda: list(_answers(str(root), query)))
-        size = sum(len(answer.head) + answer.length for answer in answers)
-        if not any(answer.length for answer in answers):
+        parts = await in_thread(lambda: list(_response_parts(str(root), query)))
+        size = sum(len(part.head) + part.length for part in parts)
+        if not any(part.length for part in parts):
             on_sent(size)
-            return web.Response(body=b"".join(answer.head for answer in answers))
+            return web.Response(body=b"".join(part.head for part in parts))
         response = web.StreamResponse(headers={"Content-Type": "application/octet-stream"})
         response.content_length = size
         with contextlib.suppress(ConnectionError):  # The reducer has received everything, or was killed.
             await response.prepare(request)
-            await _send(request, response, answers)
+            await _send(request, response, parts)
             on_sent(size)
             await response.write_eof()
         return response
@@ -82,7 +82,7 @@ class _BlockResponse(msgspec.Struct, frozen=True):
     length: int = 0
 
 
-def _answers(root: str, query: BlocksRequest) -> Iterator[_BlockResponse]:
+def _response_parts(root: str, query: BlocksRequest) -> Iterator[_BlockResponse]:
     job = parse_job_id(query.job)
     partitions = range(query.first, query.end)
     preloaded_bytes = 0
@@ -110,20 +110,20 @@ def _answers(root: str, query: BlocksRequest) -> Iterator[_BlockResponse]:
         if has_schemas:
             pieces.append(index.schemas)
             sent_schemas = index.schemas
-        pieces += map(PLACE.pack, index.lengths, index.checksums)
+        pieces += map(BLOCK_ENTRY.pack, index.lengths, index.checksums)
         pieces.append(data)
         yield _BlockResponse(b"".join(pieces), path, index.offsets[0], length - len(data))
 
 
-async def _send(request: web.Request, response: web.StreamResponse, answers: list[_BlockResponse]) -> None:
-    """Send the answers. Raises CorruptData for a truncated file, which closes the connection to alert the reducer."""
+async def _send(request: web.Request, response: web.StreamResponse, parts: list[_BlockResponse]) -> None:
+    """Send the response. Raises CorruptData for a truncated file, which closes the connection to alert the reducer."""
     transport = request.transport
     if transport is None:
         raise ConnectionResetError("the reducer hung up")
     read_bytes_max = None
     if transport.get_extra_info("sslcontext") is None:  # sendfile cannot encrypt.
         read_bytes_max = _READ_BYTES_MAX
-    chunks = _chunks(answers, read_bytes_max=read_bytes_max)
+    chunks = _chunks(parts, read_bytes_max=read_bytes_max)
     while chunk := await in_thread(next, chunks, b""):
         if isinstance(chunk, bytes):
             await response.write(chunk)
@@ -134,16 +134,16 @@ async def _send(request: web.Request, response: web.StreamResponse, answers: lis
             await _send_range(transport, chunk)
 
 
-def _chunks(answers: Iterable[_BlockResponse], *, read_bytes_max: int | None) -> Iterator[bytes | _BlockResponse]:
+def _chunks(parts: Iterable[_BlockResponse], *, read_bytes_max: int | None) -> Iterator[bytes | _BlockResponse]:
     """Yield chunks of about CHUNK_BYTES. A range above `read_bytes_max` is yielded unread, for sendfile."""
     pending: list[bytes] = []
     size = 0
-    for answer in answers:
-        is_large = read_bytes_max is not None and answer.length > read_bytes_max
+    for part in parts:
+        is_large = read_bytes_max is not None and part.length > read_bytes_max
         body: Iterable[bytes] = ()
         if not is_large:
-            body = read_range(answer.path, answer.offset, answer.length)
-        for data in chain((answer.head,), body):
+            body = read_range(part.path, part.offset, part.length)
+        for data in chain((part.head,), body):
             pending.append(data)
             size += len(data)
             if size >= CHUNK_BYTES or is_large:
@@ -151,33 +151,33 @@ def _chunks(answers: Iterable[_BlockResponse], *, read_bytes_max: int | None) ->
                 pending = []
                 size = 0
         if is_large:
-            yield answer
+            yield part
     if pending:
         yield b"".join(pending)
 
 
-async def _send_range(transport: asyncio.Transport, answer: _BlockResponse) -> None:
+async def _send_range(transport: asyncio.Transport, part: _BlockResponse) -> None:
     """Send a file range to a non-TLS socket whose transport has been drained. uvloop has no sendfile."""
-    offset = answer.offset
-    end = answer.offset + answer.length
-    file = await in_thread(open, answer.path, "rb", 0)
+    offset = part.offset
+    end = part.offset + part.length
+    file = await in_thread(open, part.path, "rb", 0)
     socket = os.dup(transport.get_extra_info("socket").fileno())  # asyncio refuses to watch a transport's fd.
     try:
         while offset < end:
             try:
                 sent = await in_thread(os.sendfile, socket, file.fileno(), offset, end - offset)
             except BlockingIOError:
-                await _writable(socket)
+                await _wait_until_writable(socket)
                 continue
             if not sent:
-                raise CorruptData(f"{answer.path}: ends {end - offset} bytes early", path=answer.path)
+                raise CorruptData(f"{part.path}: ends {end - offset} bytes early", path=part.path)
             offset += sent
     finally:
         os.close(socket)
         file.close()
 
 
-async def _writable(socket: int) -> None:
+async def _wait_until_writable(socket: int) -> None:
     loop = asyncio.get_running_loop()
     ready = asyncio.Event()
     loop.add_writer(socket, ready.set)

@@ -24,7 +24,7 @@ from jobrunner.data.columns.arrow import Integers, number_column
 from jobrunner.data.columns.object_reuse import (
     IMMUTABLE,
     SIZE_CHECK_PAIRS,
-    check_lists,
+    check_no_reused_lists,
     copy_container,
     describe_non_pair,
     is_large,
@@ -36,12 +36,12 @@ from jobrunner.engine.functions.keys import (
     NAN,
     encode_joined,
     encode_keys,
-    joined_keys,
     levels,
     normalize_key,
+    split_joined_keys,
 )
 from jobrunner.engine.functions.pickling import NO_LAYOUT, ObjectLayout, RowPickler, layouts, load_rows
-from jobrunner.engine.functions.reducers import BuiltinReducer, Count, Mean, Std, Sum, holds_nan
+from jobrunner.engine.functions.reducers import BuiltinReducer, Count, Mean, Std, Sum, contains_nan
 from jobrunner.engine.functions.user_function import BadPair
 from jobrunner.engine.shuffle.kernels.columns import (
     CapturedValues,
@@ -110,8 +110,8 @@ def take_chunk(source: Iterator[object], count: int) -> list[Any]:
 def counted_keys(items: list[Any]) -> list[Any]:
     """Return the keys for Count(): the key of a (key, 1) pair, or any other item itself.
 
-    Raises BadPair for other two-element tuples and lists, which could be either a key or a (key, value) pair, and
-    RefilledList.
+    Raises BadPair for other two-element tuples and lists, which could be either a key or a (key, value) pair. Raises
+    RefilledList if user code has yielded the same list again.
     """
     types = set(map(type, items))
     unit_count = 1  # An identity test excludes True and 1.0.
@@ -122,7 +122,7 @@ def counted_keys(items: list[Any]) -> list[Any]:
             keys = [key for key, value in items if value is unit_count]
             if len(keys) == len(items):
                 return keys
-    check_lists(items, types)
+    check_no_reused_lists(items, types)
     return list(map(_counted_key, items))
 
 
@@ -141,7 +141,7 @@ def _counted_key(item: object) -> object:
 def unzip(pairs: list[Any]) -> tuple[list[object], list[object]]:
     """Split pairs into keys and values. Raises RefilledList, or BadPair naming the first item that is not a pair."""
     types = set(map(type, pairs))
-    check_lists(pairs, types)
+    check_no_reused_lists(pairs, types)
     if types <= _PAIR_TYPES:
         try:
             return [key for key, _ in pairs], list(map(itemgetter(1), pairs))  # Unpacking checks the length.
@@ -228,7 +228,7 @@ class _PairChunk:
             self._captured = CapturedValues()
         self._reducer = reducer
         self._bytes_max = bytes_max
-        self._estimate = 0
+        self._estimated_bytes = 0
 
     def read(self, pairs: Iterator[Any]) -> None:
         """Add pairs, or fewer if the chunk becomes large. Raises BadPair, BadValue."""
@@ -298,15 +298,15 @@ class _PairChunk:
         """True if the pickles have reached their limit, or if the last pair suggests that more would be too large."""
         if self._captured is not None and self._captured.bytes > self._bytes_max:
             return True
-        return is_large(self._last)
+        return is_large(self._last_pair)
 
     def has_room(self, count: int) -> bool:
-        """Account for the last `count` pairs as if all were like the last one. Return True if more of them fit."""
-        self._estimate += count * item_bytes(self._last)
-        return self._estimate <= max(self._bytes_max, _CHUNK_BYTES_MIN) and not self.is_large
+        """Add `count` pairs to the size estimate, assuming the size of the last pair. Return True if more fit."""
+        self._estimated_bytes += count * item_bytes(self._last_pair)
+        return self._estimated_bytes <= max(self._bytes_max, _CHUNK_BYTES_MIN) and not self.is_large
 
     @property
-    def _last(self) -> object:
+    def _last_pair(self) -> object:
         if self._captured is not None:
             return self.keys[-1], self._captured.snapshots[-1]
         if self.are_counts:
@@ -355,11 +355,11 @@ class PairBuffer:
         rows, is_cut_short = self._read_chunk(source)
         self.rows += rows
         # A chunk is limited to a quarter of the buffer. The first one is a single pair, to estimate the size.
-        fitting = self._bytes_max // 4 * rows // (self.bytes - bytes_before + 1)
+        rows_that_fit = self._bytes_max // 4 * rows // (self.bytes - bytes_before + 1)
         if is_cut_short:
             self._chunk_rows = 1
         else:
-            self._chunk_rows = max(1, min(CHUNK, fitting, self._chunk_rows * 8))
+            self._chunk_rows = max(1, min(CHUNK, rows_that_fit, self._chunk_rows * 8))
         return rows
 
     def _read_chunk(self, source: Iterator[object]) -> tuple[int, bool]:
@@ -369,11 +369,11 @@ class PairBuffer:
             return 0, False
         chunk = _PairChunk(first[0], self._reducer, self._bytes_max // 4)
         chunk.read(iter(first))
-        wanted = 1  # The chunk has fewer pairs if the source is exhausted, or if its pickles have reached their limit.
+        requested = 1  # The chunk has fewer pairs if the source is exhausted, or if its pickles reach their limit.
         step = 1
-        while len(chunk.keys) == wanted < self._chunk_rows and chunk.has_room(step):
-            step = min(chunk.step, self._chunk_rows - wanted)
-            wanted += step
+        while len(chunk.keys) == requested < self._chunk_rows and chunk.has_room(step):
+            step = min(chunk.step, self._chunk_rows - requested)
+            requested += step
             chunk.read(islice(source, step))
         self._keys.add(chunk.keys, are_strings=chunk.are_counts)
         self._add_values(chunk.values())
@@ -418,7 +418,7 @@ class DistinctBuffer(PairBuffer):
             return 0, False
         keys, values = unzip(pairs)
         self._keys.add(keys)
-        self._add_values(encode_values(keys, values, why="Distinct()"))
+        self._add_values(encode_values(keys, values, required_by="Distinct()"))
         return len(pairs), is_large(pairs[-1])
 
 
@@ -431,7 +431,7 @@ class GroupBuffer:
 
     def __init__(self, bytes_max: int) -> None:
         self.rows = 0
-        self._uncounted_keys: KeyBuffer | None = KeyBuffer(0)  # Of (str, 1) pairs. None after any other pair.
+        self._uncounted_keys: KeyBuffer | None = KeyBuffer(0)  # Keys of (str, 1) pairs. None after any other pair.
         self._uncounted = 0
         self._counts: list[pa.RecordBatch] = []  # At most one batch of (key, count) rows.
         self._bytes = 0
@@ -440,7 +440,7 @@ class GroupBuffer:
         self._nan_groups: dict[bytes, list[object]] = {}  # The groups whose key may hold a NaN, by encoded key.
         self._originals: list[tuple[list[object], object]] = []  # Each normalized key's values and original key.
         self._pickler = RowPickler()
-        # Sets are copied in one step.
+        # Copy sets directly, because their usual layout would convert them to a tuple and back.
         self._layouts = {**layouts(), set: ObjectLayout(set.copy), frozenset: ObjectLayout(frozenset)}
         self._pickles: list[bytes] = []  # Values of the current chunk that are copied by loading them again.
         self._pickle_targets: list[tuple[list[object], int]] = []  # The list and index for each of those values.
@@ -453,11 +453,11 @@ class GroupBuffer:
         """Consume the next chunk of pairs, as `PairBuffer.fill` does."""
         count = 0
         while count < CHUNK and not self.is_full:
-            wanted = min(self.rows + count + 1, _LONG_STEP_PAIRS)
-            taken = self._read_step(islice(source, wanted))
-            self._bytes += 8 * taken
+            requested = min(self.rows + count + 1, _LONG_STEP_PAIRS)
+            taken = self._read_step(islice(source, requested))
+            self._bytes += 8 * taken  # A list stores one pointer per value.
             count += taken
-            if taken < wanted:
+            if taken < requested:
                 break
         self._load_pickles()
         self.rows += count
@@ -479,10 +479,10 @@ class GroupBuffer:
                 self._uncounted_keys.add(keys, are_strings=True)
                 self._uncounted += len(keys)
             if self._uncounted * _GROUP_BYTES + self._uncounted_keys.bytes >= self._bytes_max:
-                self._count_ones()
+                self._update_counts()
             if rest is None:
                 return len(keys)
-            self._group_ones()
+            self._convert_counts_to_groups()
             pairs = rest
             self._uncounted_keys = None
         known_keys = len(self._groups)
@@ -490,7 +490,7 @@ class GroupBuffer:
         new_keys = _keys_after(self._groups, known_keys)
         size, may_hold_nan = _measure_keys(new_keys)
         self._bytes += size
-        if may_hold_nan and holds_nan(new_keys):
+        if may_hold_nan and contains_nan(new_keys):
             self._merge_nan_groups(new_keys, targets)
         return len(keys) + len(targets)
 
@@ -513,7 +513,7 @@ class GroupBuffer:
         for first, value in reversed(moved):
             first.append(value)
 
-    def _count_ones(self) -> None:
+    def _update_counts(self) -> None:
         """Add the uncounted keys to the counts, and reserve memory for the groups that new keys will become."""
         if self._uncounted_keys is None or not self._uncounted:
             return
@@ -523,8 +523,8 @@ class GroupBuffer:
         self._counts = [counts]
         self._uncounted = 0
 
-    def _group_ones(self) -> None:
-        self._count_ones()
+    def _convert_counts_to_groups(self) -> None:
+        self._update_counts()
         for rows in map(sort_rows, self._counts):  # Sorted, because the order of Arrow's groups is unspecified.
             counts = values_list(rows.column("value"))
             single_count: list[object] = [1]
@@ -594,7 +594,7 @@ class GroupBuffer:
                 self._pickles.append(self._pickler.dump(value))
                 self._pickle_targets.append((values, len(values)))
                 values.append(None)
-                return 4 * _OBJECT_BYTES + 4 * len(self._pickles[-1])
+                return 4 * _OBJECT_BYTES + 4 * len(self._pickles[-1])  # A rough estimate of the unpickled size.
         if restore is None:
             values.append(copy)
         else:
@@ -603,7 +603,7 @@ class GroupBuffer:
 
     def take(self) -> tuple[list[object], list[list[object]]]:
         """Return the keys and the values of each, and clear the buffer."""
-        self._group_ones()
+        self._convert_counts_to_groups()
         groups = self._groups
         self._groups = defaultdict(list)
         self._bytes = 0
@@ -618,9 +618,9 @@ class GroupBuffer:
         return keys, lists
 
 
-def _keys_after(table: dict[object, Any], known: int) -> list[object]:
-    """Return the keys after the first `known`, in insertion order, without iterating over the earlier ones."""
-    return list(islice(reversed(table), len(table) - known))[::-1]
+def _keys_after(table: dict[object, Any], known_count: int) -> list[object]:
+    """Return the keys after the first `known_count`, in insertion order, without iterating over the earlier ones."""
+    return list(islice(reversed(table), len(table) - known_count))[::-1]
 
 
 def _counts_bytes(counts: pa.RecordBatch) -> int:
@@ -655,7 +655,7 @@ class KeyBuffer:
         """`cache_bytes` limits the memory of the cache; 0 disables it."""
         self.bytes = 0  # Size of the encoded keys and their originals.
         self._joined: list[bytes] = []
-        self._joined_keys = 0
+        self._joined_count = 0
         self._parts: list[KeyColumns | Integers] = []  # An array holds indices into the cache.
         self._cache_bytes = cache_bytes
         self._cache = _KeyCache()
@@ -669,7 +669,7 @@ class KeyBuffer:
             types = set(map(type, keys))
         if types == {str} and (joined := encode_joined(keys)) is not None:
             self._joined.append(joined)
-            self._joined_keys += len(keys)
+            self._joined_count += len(keys)
             self.bytes += len(joined)
             return
         self._flush_joined_strings()
@@ -704,10 +704,10 @@ class KeyBuffer:
 
     def _flush_joined_strings(self) -> None:
         if self._joined:
-            encoded = joined_keys(b"".join(self._joined), self._joined_keys)
+            encoded = split_joined_keys(b"".join(self._joined), self._joined_count)
             self._parts.append(KeyColumns(encoded))
             self._joined = []
-            self._joined_keys = 0
+            self._joined_count = 0
 
     def take(self) -> KeyColumns:
         """Return all keys, and clear the buffer."""
@@ -751,6 +751,5 @@ class _KeyCache:
         return int(np.frombuffer(self._sizes, np.int64)[indices].sum())
 
     def take(self, indices: Integers) -> KeyColumns:
-        """Return the keys with these indices."""
         self._columns = [concat_keys(self._columns)]
         return self._columns[0].take(number_column(indices))

@@ -36,8 +36,8 @@ from jobrunner.support.errors import TaskError
 
 Combine = BuiltinReducer | Callable[[Any, Iterator[Any]], Any]
 
-_TRIAL_ROWS = 100_000  # After this many rows, a combine function is bypassed unless it has halved their number.
-_SINGLES_MAX = 10_000  # If more keys than this have only one value, those keys bypass the combine function.
+_EVALUATION_ROWS = 100_000  # After this many rows, a combine function is bypassed unless it has halved their number.
+_SINGLE_VALUE_KEYS_MAX = 10_000  # If more keys than this have only one value, those keys bypass the combine function.
 
 
 def combiner_for(
@@ -81,7 +81,7 @@ class NullCombiner:
         sample(keys)
         return self.combine(keys, values)
 
-    def opening(self) -> Iterable[pa.RecordBatch]:
+    def run_setup(self) -> Iterable[pa.RecordBatch]:
         """Call the combine function's setup() and yield the rows that it emits."""
         return ()
 
@@ -93,7 +93,7 @@ class NullCombiner:
         """Return the combined rows of two unencoded table columns. Raises UnsupportedKey, BadValue."""
         return [rows_of(keys, values, None)]
 
-    def closing(self) -> Iterable[pa.RecordBatch]:
+    def run_close(self) -> Iterable[pa.RecordBatch]:
         """Return the last rows: those that were held back, or that the combine function's close() emits."""
         return ()
 
@@ -115,12 +115,12 @@ class FoldCombiner(NullCombiner):
 
 
 class DistinctCombiner(FoldCombiner):
-    """A combiner that drops repeated values. Its rows have composite keys, and the value 1, or 0 for a header."""
+    """Drops repeated values. It emits a row (key + value, 1) for each distinct pair, and (key, 0) for each key."""
 
     def combine(self, keys: KeyColumns, values: pa.Array) -> Iterable[pa.RecordBatch]:
         zeros = number_column(np.zeros(len(keys), np.int64))
-        firsts = keys_of(fold_rows(keys.with_values(zeros), self.reducer))
-        headers = make_rows(compose(firsts.encoded, binary_scalar(b"")), zeros[: len(firsts)], firsts.originals)
+        unique = keys_of(fold_rows(keys.with_values(zeros), self.reducer))
+        headers = make_rows(compose(unique.encoded, binary_scalar(b"")), zeros[: len(unique)], unique.originals)
         distinct = compose(keys.encoded, values).unique()
         ones = number_column(np.ones(len(distinct), np.int64))
         return [concat_rows([headers, make_rows(distinct, ones)])]
@@ -130,8 +130,6 @@ class DistinctCombiner(FoldCombiner):
 
 
 class TopCombiner(FoldCombiner):
-    """A combiner that keeps the largest values of each key."""
-
     reducer: TopK
 
     def combine(self, keys: KeyColumns, values: pa.Array) -> Iterable[pa.RecordBatch]:
@@ -139,22 +137,22 @@ class TopCombiner(FoldCombiner):
 
 
 class CountCombiner(FoldCombiner):
-    """A combiner that counts keys. It accumulates the counts of tables, with up to `short_max` pending short keys."""
+    """A combiner that counts keys. For tables, it accumulates the counts across calls (see `TextCounter`)."""
 
-    def __init__(self, buffer: PairBuffer, reducer: BuiltinReducer, short_max: int) -> None:
+    def __init__(self, buffer: PairBuffer, reducer: BuiltinReducer, short_keys_max: int) -> None:
         super().__init__(buffer, reducer)
-        self._counted = CountedKeys(short_max)
+        self._key_counter = CountedKeys(short_keys_max)
 
     def combine(self, keys: KeyColumns, values: pa.Array) -> Iterable[pa.RecordBatch]:
-        # Rows that were held back come first, because they have the earlier keys.
-        return [*self._counted.take(), with_first_originals(count_rows(keys.encoded), keys)]
+        # The accumulated counts come first, so that the earliest of several equal keys represents them.
+        return [*self._key_counter.take(), with_first_originals(count_rows(keys.encoded), keys)]
 
     def combine_table(self, keys: pa.Array, values: pa.Array) -> Iterable[pa.RecordBatch]:
-        return self._counted.add(keys)
+        return self._key_counter.add(keys)
 
-    def closing(self) -> Iterable[pa.RecordBatch]:
+    def run_close(self) -> Iterable[pa.RecordBatch]:
         with phase("combine"):
-            return list(self._counted.take())
+            return list(self._key_counter.take())
 
 
 class FunctionCombiner(NullCombiner):
@@ -167,8 +165,8 @@ class FunctionCombiner(NullCombiner):
         self, buffer: PairBuffer, function: object, bytes_max: int, caller: GroupIterator, *, sorts_values: bool
     ) -> None:
         super().__init__(buffer)  # For the function's output, and for all pairs once the function is bypassed.
-        self._groups = GroupBuffer(bytes_max * 3 // 2)  # Combined rows need less memory.
-        self._caller = caller
+        self._groups = GroupBuffer(bytes_max * 3 // 2)  # Use some of the memory meant for combined rows, which are few.
+        self._group_iterator = caller
         self._function = prepare_function(function, "combine")
         self._sorts_values = sorts_values
         self._rows_in = 0
@@ -178,13 +176,13 @@ class FunctionCombiner(NullCombiner):
     def buffer(self) -> PairBuffer | GroupBuffer:
         # Count rows instead of timing the function. A rerun on a slower host must stop combining at the same pair, or
         # its output would differ from the one that some reducers have already read.
-        is_effective = self._rows_in < _TRIAL_ROWS or self._rows_out * 2 <= self._rows_in
+        is_effective = self._rows_in < _EVALUATION_ROWS or self._rows_out * 2 <= self._rows_in
         if is_effective:
             return self._groups
         return self._buffer
 
-    def opening(self) -> Iterable[pa.RecordBatch]:
-        return self._rows_from(self._function.opening)
+    def run_setup(self) -> Iterable[pa.RecordBatch]:
+        return self._rows_from(self._function.run_setup)
 
     def flush(self, sample: Callable[[KeyColumns], None]) -> Iterable[pa.RecordBatch]:
         if not self._groups.rows:
@@ -198,23 +196,23 @@ class FunctionCombiner(NullCombiner):
 
     def _combine_groups(self) -> Iterator[object]:
         keys, lists = self._groups.take()
-        singles: Iterable[tuple[object, object]] = ()
+        uncombined_pairs: Iterable[tuple[object, object]] = ()
         is_single = [len(values) == 1 for values in lists]
-        if is_single.count(True) > _SINGLES_MAX:
+        if is_single.count(True) > _SINGLE_VALUE_KEYS_MAX:
             single_values = map(itemgetter(0), compress(lists, is_single))
-            singles = zip(compress(keys, is_single), single_values, strict=True)
+            uncombined_pairs = zip(compress(keys, is_single), single_values, strict=True)
             keys = list(compress(keys, map(not_, is_single)))
             lists = list(compress(lists, map(not_, is_single)))
         if self._sorts_values:
             lists = list(map(sorted_values, keys, lists))
-        return chain(singles, self._caller.apply_to_lists(self._function, keys, lists))
+        return chain(uncombined_pairs, self._group_iterator.apply_to_lists(self._function, keys, lists))
 
-    def closing(self) -> Iterable[pa.RecordBatch]:
-        return self._rows_from(self._function.closing)
+    def run_close(self) -> Iterable[pa.RecordBatch]:
+        return self._rows_from(self._function.run_close)
 
     def _rows_from(self, emit: Callable[[], Iterable[object]]) -> Iterator[pa.RecordBatch]:
         assert not self._buffer.rows
-        with self._naming_function():
+        with self._attributing_errors():
             pairs = iter(emit())
             output = self._buffer
             while (count := output.fill(pairs)) or output.rows:
@@ -223,14 +221,14 @@ class FunctionCombiner(NullCombiner):
                     yield keys.with_values(values)
 
     @contextmanager
-    def _naming_function(self) -> Iterator[None]:
+    def _attributing_errors(self) -> Iterator[None]:
         """Attribute errors to the combine function rather than to the map function that is running at the time."""
-        self._caller.key = NO_KEY
+        self._group_iterator.key = NO_KEY
         try:
             yield
         except (BadPair, BadValue, UnsupportedKey) as error:
             raise TaskError(f"combine function {self._function.name}: {error}") from error
         except Exception as error:
-            if self._caller.key is not NO_KEY:
-                error.add_note(f"(in combine function {self._function.name}, at key {self._caller.key!r:.200})")
+            if self._group_iterator.key is not NO_KEY:
+                error.add_note(f"(in combine function {self._function.name}, at key {self._group_iterator.key!r:.200})")
             raise

@@ -1,6 +1,6 @@
 """The map output writer, which turns an attempt's pairs or tables into one block file.
 
-pairs ─► PairBuffer ─► combiner ─┬─► held rows ─► sorted spills ─► merge ─► block file
+pairs ─► PairBuffer ─► combiner ─┬─► pending rows ─► sorted spills ─► merge ─► block file
 tables ──────────────► combiner ─┘   (half of the memory)
 """
 
@@ -50,7 +50,7 @@ from jobrunner.engine.shuffle.kernels.partition import (
     row_hashes,
 )
 from jobrunner.engine.shuffle.kernels.sorting import (
-    cut_order,
+    cut_positions,
     has_repeated_keys,
     sort_groups,
     sort_order,
@@ -163,9 +163,9 @@ class MapOutputWriter:
         self._cuts = cuts
         self._has_headers = has_headers
         self._partitioner: PartitionFunction | None = None  # Created lazily from `partition_fn`.
-        self._half_buffer = plan.buffer_bytes // 2  # One half is for the pair buffer, and the other for held rows.
-        self._held_bytes_max = self._half_buffer
-        self._is_composite = isinstance(combine, Distinct)
+        self._half_buffer = plan.buffer_bytes // 2  # One half is for the pair buffer, and the other for pending rows.
+        self._pending_bytes_max = self._half_buffer
+        self._is_composite = isinstance(combine, Distinct)  # Each key includes its value. See kernels/columns.py.
         self._sorts_values = plan.sort_values and is_reduced
         groups = groups or GroupIterator()
         self._combiner = combiner_for(
@@ -173,12 +173,12 @@ class MapOutputWriter:
         )
         self._flush_phase = "map" if combine is None else "combine"  # Only jobs that combine report that phase.
         self._is_ended = False
-        self._held: list[pa.RecordBatch] = []  # Combined but unsorted.
-        self._held_bytes = 0
+        self._pending: list[pa.RecordBatch] = []  # Combined but unsorted.
+        self._pending_bytes = 0
         self.headers: list[pa.RecordBatch] = []  # Rows that start every partition. Complete after `end`.
         self._spills: list[_Spill] = []
         self._heavy_hitters = HeavyHitters()
-        self._hold_all(self._combiner.opening())
+        self._accumulate(self._combiner.run_setup())
 
     def add(self, pairs: Iterable[object], progress: Callable[[], None] = lambda: None) -> int:
         """Add (key, value) pairs, as tuples or lists, and return their count. Calls `progress` after every chunk.
@@ -211,20 +211,20 @@ class MapOutputWriter:
         if isinstance(self._buffer, GroupBuffer):
             return self.add(table_pairs(table))
         if self._combiner.reducer is None:
-            self._held_bytes_max = self._half_buffer * 3 // 2  # Held rows can use the memory of the empty pair buffer.
+            self._pending_bytes_max = self._half_buffer * 3 // 2  # Tables leave the pair buffer's memory free.
         keys_only = isinstance(self._buffer, KeyOnlyBuffer)
         for keys, values in table_chunks(table, bytes_max=self._half_buffer // 2, keys_only=keys_only):
             # Pairs that were added earlier go first, so that the values of a key stay in the order of their emission.
             self._flush()
             self._heavy_hitters.add(keys, column_keys)
-            self._hold_all(self._combiner.combine_table(keys, values))
+            self._accumulate(self._combiner.combine_table(keys, values))
         return len(table)
 
     def add_rows(self, rows: pa.RecordBatch) -> int:
         """Add a batch of shuffle rows that another task has already combined, and return its row count."""
         if not self._is_composite:
             self._heavy_hitters.add(keys_of(rows))
-        self._hold_all([rows])
+        self._accumulate([rows])
         return len(rows)
 
     def _flush(self) -> None:
@@ -232,26 +232,26 @@ class MapOutputWriter:
             return
         with phase(self._flush_phase):
             combined = list(self._combiner.flush(self._heavy_hitters.add))
-        self._hold_all(combined)
+        self._accumulate(combined)
 
-    def _hold_all(self, batches: Iterable[pa.RecordBatch]) -> None:
-        """Hold combined rows, folding or spilling all held rows when they exceed their memory budget."""
+    def _accumulate(self, batches: Iterable[pa.RecordBatch]) -> None:
+        """Add combined rows to the pending ones, and fold or spill these when they exceed their memory budget."""
         for rows in batches:
-            self._hold(rows)
+            self._add_pending(rows)
             # Only the rows decide when to fold or spill, never the clock or the free memory. A rerun would otherwise
             # group its float additions differently, get a different digest, and appear nondeterministic.
-            if self._held_bytes < self._held_bytes_max:
+            if self._pending_bytes < self._pending_bytes_max:
                 continue
             reducer = self._combiner.reducer
-            if reducer is not None and len(self._held) > 1:
-                folded = fold_rows(concat_rows(self._held), reducer)
-                self._held = []
-                self._held_bytes = 0
-                self._hold(folded)
-            if self._held_bytes >= self._half_buffer // 2:  # Folding did not help enough.
+            if reducer is not None and len(self._pending) > 1:
+                folded = fold_rows(concat_rows(self._pending), reducer)
+                self._pending = []
+                self._pending_bytes = 0
+                self._add_pending(folded)
+            if self._pending_bytes >= self._half_buffer // 2:  # Folding did not help enough.
                 self._spill()
 
-    def _hold(self, rows: pa.RecordBatch) -> None:
+    def _add_pending(self, rows: pa.RecordBatch) -> None:
         if self._has_headers:
             is_header = pc.equal(rows.column("key"), binary_scalar(encode_key(None)))
             if is_header.true_count:
@@ -261,21 +261,21 @@ class MapOutputWriter:
                 return
         size = rows_bytes(rows)
         if size > self._plan.record_bytes_max:
-            self._check_largest(rows)
-        if self._sorts_values and not self._held:  # Reducers sort the values. This reports most mistakes early.
+            self._check_row_sizes(rows)
+        if self._sorts_values and not self._pending:  # Fail early if reducers cannot sort this value.
             first = rows.slice(0, 1)
-            encode_values(keys_of(first).to_list(), values_list(first.column("value")), why="sort_values")
-        self._held.append(rows)
-        self._held_bytes += size
+            encode_values(keys_of(first).to_list(), values_list(first.column("value")), required_by="sort_values")
+        self._pending.append(rows)
+        self._pending_bytes += size
 
-    def _check_largest(self, rows: pa.RecordBatch) -> None:
+    def _check_row_sizes(self, rows: pa.RecordBatch) -> None:
         """Raise BadPair if any row is larger than the plan's `record_bytes_max`."""
         sizes = row_sizes(rows)
         row = int(sizes.argmax())
         size = sizes[row]
         if size > self._plan.record_bytes_max:
             keys = keys_of(rows)
-            if self._is_composite:  # The key's header row, which comes first, has its original.
+            if self._is_composite:  # Only the first row of each key stores the key's original form.
                 keys = KeyColumns(key_prefixes(keys.encoded), keys.originals)
                 row = keys.encoded.index(keys.encoded[row]).as_py()
             (key,) = keys.take(number_column(np.array([row]))).to_list()
@@ -291,17 +291,17 @@ class MapOutputWriter:
     @property
     def empty(self) -> bool:
         """True if there are no rows, and hence no file to write. Valid after `end`."""
-        return not (self._held or self.headers or self._spills)
+        return not (self._pending or self.headers or self._spills)
 
     def _spill(self) -> None:
-        """Spill the held rows to the scratch directory, as one sorted run per reducer."""
+        """Spill the pending rows to the scratch directory, as one sorted run per reducer."""
         make_directories(self._scratch, levels=3)  # <job>/<slot>, or a directory in it.
         path = self._scratch / f"spill-{len(self._spills)}.run"
         with phase("write"), PartitionFile(path) as file:
-            held = concat_rows(self._held)
-            self._held = []
-            self._held_bytes = 0
-            span = self._partitioned(held).span(range(self._reducers), self._plan)
+            pending = concat_rows(self._pending)
+            self._pending = []
+            self._pending_bytes = 0
+            span = self._partitioned(pending).span(range(self._reducers), self._plan)
             sizes = write_span(file, span.batches, span.counts, self._plan)
             file.finish()
         bounds = np.array([*file.offsets, file.position])
@@ -320,7 +320,7 @@ class MapOutputWriter:
             bounds: Integers = np.full(self._reducers + 1, len(order))
             bounds[0] = 0
             if self._cuts is not None:
-                bounds[1:-1] = cut_order(rows.column("key"), order, self._cuts, composite=self._is_composite)
+                bounds[1:-1] = cut_positions(rows.column("key"), order, self._cuts, composite=self._is_composite)
             elif is_hashed:
                 numbers = partition_of(hash_column(keys), self._reducers)[order]
                 by_reducer, bounds = self._by_reducer(numbers)
@@ -335,8 +335,8 @@ class MapOutputWriter:
         else:
             order, sizes = sort_groups(keys)
         starts = np.cumsum(sizes) - sizes
-        firsts = order[starts]
-        distinct = KeyColumns(keys, keys_of(rows).originals).take(number_column(firsts))
+        first_rows = order[starts]
+        distinct = KeyColumns(keys, keys_of(rows).originals).take(number_column(first_rows))
         groups, group_bounds = self._by_reducer(self._partition_keys(distinct))
         counts = sizes[groups]
         new_starts = offsets_of(counts)
@@ -346,7 +346,7 @@ class MapOutputWriter:
         del positions
         key_order = None
         if not self._is_composite:
-            key_order = np.repeat(firsts[groups], counts)
+            key_order = np.repeat(first_rows[groups], counts)
         return _PartitionedRows(rows=rows, order=order, key_order=key_order, bounds=new_starts[group_bounds])
 
     def _by_reducer(self, numbers: np.ndarray) -> tuple[Integers, Integers]:
@@ -369,7 +369,7 @@ class MapOutputWriter:
             return
         self._flush()
         self._is_ended = True
-        self._hold_all(self._combiner.closing())
+        self._accumulate(self._combiner.run_close())
 
     def finish(
         self,
@@ -384,9 +384,9 @@ class MapOutputWriter:
         """
         self.end()
         reducer = self._combiner.reducer
-        if reducer is not None and len(self._held) > 1:
+        if reducer is not None and len(self._pending) > 1:
             with phase("combine"):
-                self._held = [fold_rows(concat_rows(self._held), reducer)]
+                self._pending = [fold_rows(concat_rows(self._pending), reducer)]
         with phase("write"):
             return self._write(tally, input_digest, side_partitions)
 
@@ -396,12 +396,12 @@ class MapOutputWriter:
         input_digest: int,
         side_partitions: Sequence[Iterable[pa.RecordBatch]],
     ) -> BlockSummary:
-        if self._held:
-            held = concat_rows(self._held)
+        if self._pending:
+            pending = concat_rows(self._pending)
         else:
-            held = key_columns([]).with_values(value_column([]))
-        self._held = []
-        partitioned = self._partitioned(held)
+            pending = key_columns([]).with_values(value_column([]))
+        self._pending = []
+        partitioned = self._partitioned(pending)
         # The user's close() must run before the file has its final name. A worker that restarts offers that file as the
         # task's result, which would lack the counters of close(), and hide its failure.
         if self._partitioner is not None:
@@ -422,46 +422,46 @@ class MapOutputWriter:
         rows = summary.rows - self._reducers * sum(map(len, self.headers))
         return msgspec.structs.replace(summary, rows=rows, spills=len(self._spills))
 
-    def _final_partitions(self, held: _PartitionedRows) -> Iterator[PartitionSpan | Iterable[pa.RecordBatch]]:
+    def _final_partitions(self, pending: _PartitionedRows) -> Iterator[PartitionSpan | Iterable[pa.RecordBatch]]:
         """Yield the sorted batches of each reducer, or of several at once."""
         if not (self._spills or self.headers):
-            yield held.span(range(self._reducers), self._plan)
+            yield pending.span(range(self._reducers), self._plan)
             return
-        for reducers in self._merged_ranges(held):
+        for reducers in self._merged_ranges(pending):
             if len(reducers) > 1:
                 with phase("merge"):
-                    span = self._merged_span(held, reducers)
+                    span = self._merged_span(pending, reducers)
                 yield span
                 continue
-            last = held.run(reducers, self._plan)
-            batches = last.chunks()
+            newest = pending.run(reducers, self._plan)
+            batches = newest.chunks()
             if self._spills:
                 runs = join_small_runs([spill.run(reducers) for spill in self._spills], self._plan)
-                batches = phased("merge", merge_all([*runs, last], self._plan, self._scratch, self._combiner.reducer))
+                batches = phased("merge", merge_all([*runs, newest], self._plan, self._scratch, self._combiner.reducer))
             yield chain(self.headers, batches)
 
-    def _merged_ranges(self, held: _PartitionedRows) -> Iterator[range]:
+    def _merged_ranges(self, pending: _PartitionedRows) -> Iterator[range]:
         """Divide the reducers into ranges of up to about one batch of rows. A larger reducer gets its own range."""
         if self.headers:
             yield from (range(reducer, reducer + 1) for reducer in range(self._reducers))
             return
-        row_bytes = rows_bytes(held.rows) // max(len(held.rows), 1)
-        sizes = np.diff(held.bounds) * row_bytes
+        row_bytes = rows_bytes(pending.rows) // max(len(pending.rows), 1)
+        sizes = np.diff(pending.bounds) * row_bytes
         for spill in self._spills:
             sizes += spill.sizes
         for piece in pieces(sizes, self._plan.batch_bytes):
             yield range(piece.start, piece.stop)
 
-    def _merged_span(self, held: _PartitionedRows, reducers: range) -> PartitionSpan:
-        """Merge the spilled and the held rows of several reducers with one sort."""
-        last = held.span(reducers, self._plan)
+    def _merged_span(self, pending: _PartitionedRows, reducers: range) -> PartitionSpan:
+        """Merge the spilled and the pending rows of several reducers with one sort."""
+        newest = pending.span(reducers, self._plan)
         parts = [read_rows([run]) for spill in self._spills if (run := spill.run(reducers)).length]
-        parts += last.batches
+        parts += newest.batches
         if not parts:
-            return PartitionSpan([], last.counts)
+            return PartitionSpan([], newest.counts)
         rows = concat_rows(parts)
         counts = [spill.counts[reducers.start : reducers.stop] for spill in self._spills]
-        counts.append(np.array(last.counts))
+        counts.append(np.array(newest.counts))
         numbers = np.concatenate([np.repeat(np.arange(len(reducers)), run_counts) for run_counts in counts])
         order = sort_order(rows.column("key"))
         numbers = numbers[order]

@@ -11,7 +11,7 @@ from jobrunner.protocol.rpc.tls import Certificates, client_context
 if TYPE_CHECKING:
     import http.client
 
-IDLE_MAX = 64  # The limit for each slot. An agent therefore holds about this many connections for each of its slots.
+IDLE_MAX = 64  # Per slot. In a uniform cluster, an agent thus accepts about this many for each of its own slots.
 
 
 class BlockServerAddress(msgspec.Struct, frozen=True):

@@ -27,12 +27,12 @@ import msgspec
 import pyarrow as pa
 
 from jobrunner.engine.shuffle.files.blocks import (
+    BLOCK_ENTRY,
     BLOCKS_MAX,
     CHUNK_BYTES,
     HEADER,
     MAPS_MAX,
     PATH,
-    PLACE,
     ROWS_VERSION,
     BlockIndex,
     BlockReader,
@@ -52,7 +52,7 @@ from jobrunner.support.encoding.checksum import crc32
 from jobrunner.support.errors import CorruptData, Denied, JobrunnerError, StorageFailed
 from jobrunner.support.ids import AttemptId, JobId, SessionId, StageName, Token
 from jobrunner.support.spec.plan_values import ShufflePlan
-from jobrunner.support.system.files import make_directories, open_named
+from jobrunner.support.system.files import make_directories, open_with_named_errors
 
 if TYPE_CHECKING:
     import http.client
@@ -111,7 +111,7 @@ class BlockCopy(msgspec.Struct, frozen=True):
     read_at: ReadAt
 
 
-OpenCopy = Callable[[Token], BlockCopy]  # It and `read_at` raise FileNotFoundError, CorruptData and StorageFailed.
+OpenCopy = Callable[[Token], BlockCopy]  # Opens an attempt's block file in the checkpoint. See `CheckpointBlocks`.
 
 
 class _MemoryBudget:
@@ -137,7 +137,7 @@ class PartitionFetch(msgspec.Struct, kw_only=True, dict=True):
     job: JobId
     stage: StageName
     limits: ShufflePlan
-    own_directory: str
+    own_directory: str  # The id of this worker's directory, which identifies local output.
     blocks_root: Path
     scratch: Path  # Runs may be stored here, so keep it until they have been read.
     cluster_token: str
@@ -174,7 +174,7 @@ def fetch_runs(fetch: PartitionFetch, numbers: range | None = None) -> FetchedRu
         missing = [number for number in missing if fetch.runs[number] is None]
         if not missing:
             break
-        _wait_for_more(fetch, missing)
+        _wait_for_locations(fetch, missing)
         # A map that is not deterministic may have been rerun while we waited. The blocks that we hold and the digest
         # that we report are those of the old outputs, so they must not be combined with the new ones.
         if replaced := replaced_outputs(outputs, fetch.outputs, numbers):
@@ -210,7 +210,7 @@ def _fetch_from_workers(fetch: PartitionFetch, numbers: list[int]) -> None:
         fetch_remote(fetch, remote)
 
 
-def _wait_for_more(fetch: PartitionFetch, missing: list[int]) -> None:
+def _wait_for_locations(fetch: PartitionFetch, missing: list[int]) -> None:
     """Report the outputs that could not be read, and wait for newer locations. Without a tracker, raise LostOutput.
 
     Missing outputs are reported before corrupt ones, and those before unreachable ones.
@@ -230,14 +230,14 @@ def _wait_for_more(fetch: PartitionFetch, missing: list[int]) -> None:
 def _fetch_from_checkpoint(fetch: PartitionFetch, numbers: list[int], open_copy: OpenCopy) -> None:
     """Fetch the outputs whose worker is lost, or has failed to serve them."""
     outputs = fetch.outputs
-    wanted = []
+    maps_to_fetch = []
     for number in numbers:
         place = outputs.owners[outputs.owner[number]].place
         if fetch.runs[number] is None and (place is OutputPlace.CHECKPOINT or number in fetch.lost):
-            wanted.append(number)
-    if wanted:
-        with ThreadPoolExecutor(min(_STREAMS_MAX, len(wanted)), "fetch") as pool:
-            list(pool.map(partial(_fetch_copy, fetch, open_copy), wanted))
+            maps_to_fetch.append(number)
+    if maps_to_fetch:
+        with ThreadPoolExecutor(min(_STREAMS_MAX, len(maps_to_fetch)), "fetch") as pool:
+            list(pool.map(partial(_fetch_copy, fetch, open_copy), maps_to_fetch))
 
 
 def _fetch_copy(fetch: PartitionFetch, open_copy: OpenCopy, number: int) -> None:
@@ -269,14 +269,14 @@ def _copy_block(
     pieces = _verified_pieces(copy, index, position, fetch.progress)
     if fetch.budget.take(length):
         return BytesRun(b"".join(pieces), copy.name, schemas=index.schemas)
-    _on_disk(lambda: make_directories(spill.parent, levels=2))  # <job>/<slot>
-    file = _on_disk(open_named, spill, "a")
+    _run_disk_io(lambda: make_directories(spill.parent, levels=2))  # <job>/<slot>
+    file = _run_disk_io(open_with_named_errors, spill, "a")
     try:
         offset = file.tell()
         for piece in pieces:
-            _on_disk(file.write, piece)
+            _run_disk_io(file.write, piece)
     finally:
-        _on_disk(file.close)
+        _run_disk_io(file.close)
     return FileRun(spill, offset, length, schemas=index.schemas)
 
 
@@ -327,7 +327,7 @@ def local_runs(path: Path | str, partitions: range, digest: int, budget: _Memory
 T = TypeVar("T")
 _STREAMS_MAX = 4  # Workers fetched from concurrently.
 _BACKOFF = Backoff(first_s=0.05, max_s=1.0)
-_SILENT_S = 0.5  # After this long without data from a worker, a reducer asks whether the outputs have moved.
+_UNRESPONSIVE_S = 0.5  # After this long without data from a worker, a reducer asks whether the outputs have moved.
 _CONNECT_FRACTION = 0.4  # The part of shuffle.fetch_timeout_ms after which connecting times out.
 _MISMATCHES_MAX = 2  # Checksum mismatches per map. One may be a network error; two indicate a corrupt file.
 
@@ -335,32 +335,32 @@ _MISMATCHES_MAX = 2  # Checksum mismatches per map. One may be a network error; 
 def fetch_remote(fetch: PartitionFetch, numbers: dict[int, list[int]]) -> None:
     """Fetch from other workers into `fetch.runs` and `fetch.lost`. Raises Denied.
 
-    `numbers` lists the maps of each owner. The maps of an abandoned owner are neither fetched nor lost.
+    `numbers` lists the maps to fetch from each worker. If a worker is abandoned, its remaining maps are in neither.
     """
-    sources = [_WorkerFetcher(fetch, owner, numbers[owner]) for owner in _visiting_order(fetch, list(numbers))]
-    with ThreadPoolExecutor(min(_STREAMS_MAX, len(sources)), "fetch") as pool:
-        unfinished = {pool.submit(source.fetch): source for source in sources}
+    fetchers = [_WorkerFetcher(fetch, owner, numbers[owner]) for owner in _visiting_order(fetch, list(numbers))]
+    with ThreadPoolExecutor(min(_STREAMS_MAX, len(fetchers)), "fetch") as pool:
+        unfinished = {pool.submit(fetcher.fetch): fetcher for fetcher in fetchers}
         try:
             while unfinished:
-                finished, _ = wait(unfinished, _SILENT_S, FIRST_EXCEPTION)
+                finished, _ = wait(unfinished, _UNRESPONSIVE_S, FIRST_EXCEPTION)
                 for future in finished:
                     del unfinished[future]
                     future.result()
                 _abandon_lost(fetch, list(unfinished.values()))
         finally:
             # After an error, leaving the pool would otherwise wait until every silent worker has timed out.
-            for source in unfinished.values():
-                source.abandon()
+            for fetcher in unfinished.values():
+                fetcher.abandon()
 
 
-def _abandon_lost(fetch: PartitionFetch, sources: list["_WorkerFetcher"]) -> None:
+def _abandon_lost(fetch: PartitionFetch, fetchers: list["_WorkerFetcher"]) -> None:
     """If a worker does not respond, abandon each worker whose next map output has moved elsewhere."""
-    if fetch.tracker is None or not any(source.is_silent for source in sources):
+    if fetch.tracker is None or not any(fetcher.is_unresponsive for fetcher in fetchers):
         return
-    # A host that loses power resets no connection. Without asking the masters, the reducer would sit through all its
-    # timeouts, even if the output has long been recomputed elsewhere.
-    by_next_map = {todo[0]: source for source in sources if (todo := source.todo)}
-    owners = {number: source.session for number, source in by_next_map.items()}
+    # A host that loses power does not close its connections. Without asking the masters, the reducer would wait for
+    # all its timeouts, even if the output has long been recomputed elsewhere.
+    by_next_map = {pending_maps[0]: fetcher for fetcher in fetchers if (pending_maps := fetcher.pending_maps)}
+    owners = {number: fetcher.session for number, fetcher in by_next_map.items()}
     for number in fetch.tracker.moved(ExpectedOwners(fetch.stage, fetch.outputs.version, owners)):
         by_next_map[number].abandon()
 
@@ -386,7 +386,7 @@ class _WorkerFetcher:
 
     def __init__(self, fetch: PartitionFetch, owner: int, numbers: list[int]) -> None:
         self.session: SessionId = fetch.outputs.owners[owner].session
-        self.todo = numbers  # Replaced after each request, and never changed in place.
+        self.pending_maps = numbers  # Replaced after each request, and never changed in place.
         self._fetch = fetch
         self._peer = _peer_of(fetch, owner)
         self._address = self._peer.address
@@ -400,8 +400,8 @@ class _WorkerFetcher:
         self._lock = threading.Lock()  # Guards `_is_abandoned` and `_socket`.
 
     @property
-    def is_silent(self) -> bool:
-        return self._last_data_at is not None and time.monotonic() - self._last_data_at >= _SILENT_S
+    def is_unresponsive(self) -> bool:
+        return self._last_data_at is not None and time.monotonic() - self._last_data_at >= _UNRESPONSIVE_S
 
     def abandon(self) -> None:
         """Make `fetch` return without blaming the worker. A connection attempt is not interrupted."""
@@ -418,26 +418,26 @@ class _WorkerFetcher:
         reason = ""
         self._last_data_at = time.monotonic()
         maps_max = min(MAPS_MAX, max(BLOCKS_MAX // len(self._fetch.partitions), 1))
-        while self.todo and not self._is_abandoned:
+        while self.pending_maps and not self._is_abandoned:
             if tries >= self._fetch.limits.fetch_retries_max:
-                for number in self.todo:
+                for number in self.pending_maps:
                     self._fetch.lost[number] = LossReason(LossKind.UNREACHABLE, f"{self._address}: {reason}")
                 return
             if tries:
                 time.sleep(_BACKOFF.pause_s(tries - 1))
             tries += 1
             try:
-                self._request(self.todo[:maps_max])
+                self._request(self.pending_maps[:maps_max])
             except (OSError, http.client.HTTPException) as error:
                 reason = f"{type(error).__name__}: {error}"
             finally:
                 self._set_abandonable_socket(None)
-            unread = (number for number in self.todo if self._fetch.runs[number] is None)
+            unread = (number for number in self.pending_maps if self._fetch.runs[number] is None)
             remaining = [number for number in unread if number not in self._fetch.lost]
-            if len(remaining) < len(self.todo):
+            if len(remaining) < len(self.pending_maps):
                 # A worker that delivers something on each try is not unreachable, however often the connection breaks.
                 tries = 0
-            self.todo = remaining
+            self.pending_maps = remaining
 
     def _progress(self) -> None:
         self._last_data_at = time.monotonic()
@@ -458,8 +458,8 @@ class _WorkerFetcher:
 
     def _request(self, numbers: list[int]) -> None:
         """Send one request and process the response. Raises OSError, HTTPException."""
-        with ExitStack() as closing:
-            connection, response = self._send(self._query(numbers), closing)
+        with ExitStack() as cleanup:
+            connection, response = self._send(self._query(numbers), cleanup)
             if response.status in (401, 403):
                 raise Denied(f"{self._address}: {response.status} {response.reason}", address=self._address)
             if response.status != 200:
@@ -471,7 +471,7 @@ class _WorkerFetcher:
             finally:
                 self._close_spill()
             if response.isclosed() and not response.will_close:  # All of the response has been read.
-                closing.pop_all()
+                cleanup.pop_all()
                 idle_connections.put(self._peer, connection)
 
     def _query(self, numbers: list[int]) -> bytes:
@@ -486,12 +486,12 @@ class _WorkerFetcher:
         )
         return msgspec.msgpack.encode(query)
 
-    def _send(self, body: bytes, closing: ExitStack) -> tuple["http.client.HTTPConnection", "http.client.HTTPResponse"]:
-        """Send a request on an idle connection, or else on a new one. `closing` closes it."""
+    def _send(self, body: bytes, cleanup: ExitStack) -> tuple["http.client.HTTPConnection", "http.client.HTTPResponse"]:
+        """Send a request on an idle connection, or else on a new one. `cleanup` closes it."""
         connection = idle_connections.take(self._peer)
         if connection is not None:
             try:
-                return connection, self._post(connection, body, closing)
+                return connection, self._post(connection, body, cleanup)
             except TimeoutError:
                 raise
             except OSError:  # The worker may have closed the connection while it was idle, which is no failure.
@@ -499,16 +499,16 @@ class _WorkerFetcher:
                     raise
                 connection.close()
         connection = self._peer.connect(timeout_s=_CONNECT_FRACTION * self._fetch.limits.fetch_timeout_ms / 1000)
-        return connection, self._post(connection, body, closing)
+        return connection, self._post(connection, body, cleanup)
 
     def _post(
-        self, connection: "http.client.HTTPConnection", body: bytes, closing: ExitStack
+        self, connection: "http.client.HTTPConnection", body: bytes, cleanup: ExitStack
     ) -> "http.client.HTTPResponse":
-        closing.callback(connection.close)
+        cleanup.callback(connection.close)
         self._set_abandonable_socket(connection.sock)
         connection.sock.settimeout(self._fetch.limits.fetch_timeout_ms / 1000)
         connection.request("POST", PATH, body, {"Authorization": f"Bearer {self._fetch.cluster_token}"})
-        return closing.enter_context(connection.getresponse())
+        return cleanup.enter_context(connection.getresponse())
 
     def _read_map_output(self, response: "http.client.HTTPResponse", number: int) -> None:
         header = HEADER.unpack(_read(response, HEADER.size))
@@ -526,10 +526,10 @@ class _WorkerFetcher:
         if has_schemas:
             self._schemas = _read(response, schemas_length)
         is_intact = crc32(self._schemas) == schemas_checksum
-        places = PLACE.iter_unpack(_read(response, PLACE.size * len(fetch.partitions)))
+        entries = BLOCK_ENTRY.iter_unpack(_read(response, BLOCK_ENTRY.size * len(fetch.partitions)))
         runs: MapRuns = {}
         # Read on after a mismatch, because the next map's header follows these blocks in the same response.
-        for partition, (length, checksum) in zip(fetch.partitions, places, strict=True):
+        for partition, (length, checksum) in zip(fetch.partitions, entries, strict=True):
             received_checksum = 0
             if length:
                 runs[partition], received_checksum = self._read_block(response, length)
@@ -559,23 +559,23 @@ class _WorkerFetcher:
         data = memoryview(pa.allocate_buffer(length))  # A bytearray would be zero-filled first.
         for start in range(0, length, CHUNK_BYTES):
             chunk = data[start : start + CHUNK_BYTES]
-            _fill(response, chunk)
+            _read_into(response, chunk)
             checksum = crc32(chunk, checksum)
             self._progress()
         return BytesRun(data, self._address, schemas=self._schemas), checksum
 
     def _read_block_to_disk(self, response: "http.client.HTTPResponse", length: int) -> tuple[FileRun, int]:
         if self._spill_file is None:
-            _on_disk(lambda: make_directories(self._spill.parent, levels=2))  # <job>/<slot>
-            self._spill_file = _on_disk(open_named, self._spill, "a")
+            _run_disk_io(lambda: make_directories(self._spill.parent, levels=2))  # <job>/<slot>
+            self._spill_file = _run_disk_io(open_with_named_errors, self._spill, "a")
         offset = self._spill_file.tell()
         checksum = 0
         buffer = memoryview(bytearray(min(length, CHUNK_BYTES)))
         for start in range(0, length, CHUNK_BYTES):
             chunk = buffer[: length - start]
-            _fill(response, chunk)
+            _read_into(response, chunk)
             checksum = crc32(chunk, checksum)
-            _on_disk(self._spill_file.write, chunk)
+            _run_disk_io(self._spill_file.write, chunk)
             self._progress()
         return FileRun(self._spill, offset, length, schemas=self._schemas), checksum
 
@@ -583,10 +583,10 @@ class _WorkerFetcher:
         file = self._spill_file
         self._spill_file = None
         if file is not None:
-            _on_disk(file.close)
+            _run_disk_io(file.close)
 
 
-def _on_disk(action: Callable[..., T], *arguments: object) -> T:
+def _run_disk_io(action: Callable[..., T], *arguments: object) -> T:
     """Run a local disk operation, converting OSError to StorageFailed so that the remote worker is not blamed."""
     try:
         return action(*arguments)
@@ -597,11 +597,11 @@ def _on_disk(action: Callable[..., T], *arguments: object) -> T:
 def _read(response: "http.client.HTTPResponse", length: int) -> bytes:
     """Read exactly `length` bytes. Raises IncompleteRead if the response is truncated."""
     data = bytearray(length)
-    _fill(response, memoryview(data))
+    _read_into(response, memoryview(data))
     return bytes(data)
 
 
-def _fill(response: "http.client.HTTPResponse", buffer: memoryview) -> None:
+def _read_into(response: "http.client.HTTPResponse", buffer: memoryview) -> None:
     """Fill `buffer` from the response. Raises IncompleteRead if the response is truncated."""
     while buffer:
         count = response.readinto(buffer)

@@ -20,12 +20,12 @@ from jobrunner.engine.shuffle.kernels.columns import (
     rows_bytes,
     values_list,
 )
-from jobrunner.engine.shuffle.kernels.fold import count_distinct, fold_rows, fold_sorted, vectorises
+from jobrunner.engine.shuffle.kernels.fold import can_vectorize, count_distinct, fold_rows, fold_sorted
 from jobrunner.engine.shuffle.kernels.groups import GroupIterator, with_first_keys
 from jobrunner.engine.shuffle.kernels.sorting import sort_order, sorted_chunks
 from jobrunner.support.spec.plan_values import ShufflePlan
 
-_EACH_GROUP = UserFunction("groups", lambda key, values: ((key, values),), always_iterable=True)
+_EACH_GROUP = UserFunction("groups", lambda key, values: ((key, values),), is_plain_generator=True)
 
 
 def reduce_partition(
@@ -55,7 +55,7 @@ def reduce_partition(
         results = function.call(map(_as_columns, batches))
     else:
         results = function.call(groups.apply(_EACH_GROUP, batches, sorter))
-    return function.around(results)
+    return function.with_setup_and_close(results)
 
 
 def reduce_rows(
@@ -81,7 +81,6 @@ def gives_rows(reducer: object) -> bool:
 
 
 def pairs_of(rows: pa.RecordBatch) -> Iterator[tuple[Any, Any]]:
-    """Return rows as pairs of Python values."""
     return zip(keys_of(rows).to_list(), values_list(rows.column("value")), strict=True)
 
 
@@ -94,7 +93,7 @@ def _folded_runs(
     folded in the order of `runs`, so the result is the same.
     """
     rows = _rows_that_fit(runs, limits)
-    if rows is None or not vectorises(rows.column("value"), reducer):
+    if rows is None or not can_vectorize(rows.column("value"), reducer):
         yield from merge_all(runs, limits, scratch, reducer)
         return
     if len(runs) == 1:

@@ -14,8 +14,10 @@ import jobrunner as jr
 from jobrunner.client.submission.input_check import StoredFiles
 from jobrunner.client.submission.preparation import make_request, prepare
 from jobrunner.data.formats.inputs import ScanWork, open_file_range
-from jobrunner.engine.planner import splits
-from jobrunner.engine.planner.splits import SplitRequest, Workload, plan_splits
+from jobrunner.engine.planner import file_cuts, task_goals
+from jobrunner.engine.planner.splits import plan_splits
+from jobrunner.engine.planner.task_goals import SplitRequest
+from jobrunner.engine.planner.workloads import Workload
 from jobrunner.support.settings.structs import InputSection, Settings
 from jobrunner.support.spec.plan_values import InputFile
 
@@ -69,9 +71,11 @@ def test_compressed_file_for_each_slot_causes_no_warning(tmp_path: Path, caplog:
 @pytest.fixture
 def _small_tasks(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.chdir(tmp_path)
-    for name in ("_SCAN_BYTES_MIN", "_TINY_FILE_BYTES", "_PYTHON_ROWS_MIN"):
-        monkeypatch.setattr(splits, name, 100)
-    monkeypatch.setattr(splits, "_ZSTD_RATIO_MAX", 1 << 30)
+    for name in ("TASK_BYTES_MIN", "_PYTHON_ROWS_MIN"):
+        monkeypatch.setattr(task_goals, name, 100)
+    for name in ("TASK_BYTES_MIN", "_TINY_FILE_BYTES"):
+        monkeypatch.setattr(file_cuts, name, 100)
+    monkeypatch.setattr(file_cuts, "_ZSTD_RATIO_MAX", 1 << 30)
 
 
 def rows_by_task(dataset: Any) -> list[list[Any]]:

@@ -33,7 +33,8 @@ from jobrunner import (
 from jobrunner.client.submission.preparation import make_request, prepare
 from jobrunner.data.formats.inputs import open_file_range
 from jobrunner.data.storage.filesystem import InputChanged, stat_input
-from jobrunner.engine.planner.splits import _even_splits
+from jobrunner.engine.planner.packing import FileToSplit, _balanced_splits
+from jobrunner.engine.planner.task_goals import RequiredTasks
 from jobrunner.support.errors import StorageFailed
 from jobrunner.support.settings.loader import checked_settings
 from jobrunner.support.settings.structs import InputSection
@@ -192,9 +193,10 @@ def test_divided_file_reports_each_bad_record_once() -> None:
     st.booleans(),
 )
 def test_even_splits_cover_each_byte_once(files: list[tuple[int, bool]], tasks: int, are_records: bool) -> None:
-    listed = {number: InputFile("f", size, 0) for number, (size, _) in enumerate(files)}
     uncut = {number for number, (_, is_whole) in enumerate(files) if is_whole or are_records}
-    splits = list(_even_splits(listed, uncut, tasks, InputSection(split_files_max=100), are_records=are_records))
+    entries = [FileToSplit(index, InputFile("f", size, 0), index not in uncut) for index, (size, _) in enumerate(files)]
+    section = InputSection(split_files_max=100)
+    splits = list(_balanced_splits(entries, RequiredTasks(tasks), section, is_file_a_record=are_records))
     ranges, ends = list(chain.from_iterable(splits)), dict[int, int]()
     for one in ranges:
         assert one.start == ends.get(one.file, 0) and (one.file not in uncut or one.length == files[one.file][0])

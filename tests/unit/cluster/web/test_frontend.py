@@ -13,7 +13,7 @@ import pytest
 from aiohttp import web
 
 from jobrunner.cluster.certificates import make_certificates
-from jobrunner.cluster.web.access.authorization import COOKIE_S, Caller
+from jobrunner.cluster.web.access.authorization import COOKIE_TTL_S, Caller
 from jobrunner.cluster.web.api.rest import TABLE
 from jobrunner.cluster.web.servers.frontend import HEADERS, HealthCheck, HttpFrontEnd, UiServer, _load_certificate
 from jobrunner.cluster.web.static_files import read_static_files
@@ -91,7 +91,7 @@ def test_ticket_is_single_use() -> None:
             assert (status, view) == (200, asked)
             cookie = cookies["jobrunner-251c504d"]
             assert (cookie["httponly"], cookie["samesite"], cookie["path"]) == (True, "Strict", "/")
-            assert (cookie["max-age"], cookie["secure"]) == (str(COOKIE_S), "")
+            assert (cookie["max-age"], cookie["secure"]) == (str(COOKIE_TTL_S), "")
             sent = f"{cookie.key}={cookie.coded_value}"
             assert (await visitor.ask("GET", "/x", Cookie=sent))[1] == "SUBMIT ann@example.com"
             assert (await visitor.ask("GET", "/login", Cookie=sent))[1] == asked
@@ -137,7 +137,7 @@ def test_probes_name_failed_checks_and_only_critical_ones_affect_liveness() -> N
     """Restarting a master does not restore a lost quorum."""
 
     async def main() -> None:
-        async with visiting(checks=[CHECKS[0], HealthCheck("leader", ok=False)], has_page=False) as visitor:
+        async with visiting(checks=[CHECKS[0], HealthCheck("leader", ok=False)], serves_ui=False) as visitor:
             assert (await visitor.ask("GET", "/livez"))[:2] == (200, "ok\n")
             assert (await visitor.ask("GET", "/readyz"))[:2] == (503, "failed\n")
             assert (await visitor.ask("GET", "/readyz?verbose"))[1] == "disk: ok\nleader: failed\n"

@@ -33,7 +33,7 @@ UNITS = ("_seconds", "_bytes", "_info", "_index", "_total", "_count", "_sum", "_
 def parts_of(cluster: FakeCluster, *, leads: bool = True) -> Any:
     """Return a stand-in for the parts of a master that the metrics read."""
 
-    def leading() -> Any:
+    def require_leader() -> Any:
         if not leads:
             raise NotLeader("another leads", leader="")
         return cluster.leader
@@ -47,7 +47,9 @@ def parts_of(cluster: FakeCluster, *, leads: bool = True) -> Any:
         driver=SimpleNamespace(status=lambda: status, usage=lambda: ConsensusUsage(3, 4096, times)),
         roster=SimpleNamespace(connected=lambda: {1: True, 2: False}),
         config=SimpleNamespace(settings=Settings()),
-        master=SimpleNamespace(state=cluster.state, leading=leading, wall_ms=lambda: 10_000_000, suspects=set),
+        master=SimpleNamespace(
+            state=cluster.state, require_leader=require_leader, wall_ms=lambda: 10_000_000, suspects=set
+        ),
     )
 
 

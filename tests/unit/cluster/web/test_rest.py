@@ -12,7 +12,7 @@ from aiohttp import StreamReader
 from aiohttp.test_utils import make_mocked_request
 
 from jobrunner.cluster.web.access.authorization import Caller
-from jobrunner.cluster.web.api.app import BUSY_MAX, App
+from jobrunner.cluster.web.api.app import CONCURRENT_REQUESTS_MAX, App
 from jobrunner.cluster.web.api.events import events_of
 from jobrunner.cluster.web.api.openapi import document
 from jobrunner.cluster.web.api.rest import TABLE
@@ -143,7 +143,7 @@ def test_events_report_changes_and_end_with_resume_id() -> None:
 
 def test_overload_asks_client_to_retry(monkeypatch: pytest.MonkeyPatch) -> None:
     """The limit protects the master's other work. Requests waiting for a worker's log do not count towards it."""
-    monkeypatch.setattr("jobrunner.cluster.web.api.app._BUSY_S", 0.01)
+    monkeypatch.setattr("jobrunner.cluster.web.api.app._PERMIT_TIMEOUT_S", 0.01)
 
     async def main() -> None:
         source, release = with_job(), asyncio.Event()
@@ -160,7 +160,7 @@ def test_overload_asks_client_to_retry(monkeypatch: pytest.MonkeyPatch) -> None:
                 app.handle(make_mocked_request("GET", f"/api/v1/{path}"), Caller(AccessRole.VIEW))
             )
 
-        waiting, served = [respond("cluster")], [respond("jobs") for _ in range(BUSY_MAX)]
+        waiting, served = [respond("cluster")], [respond("jobs") for _ in range(CONCURRENT_REQUESTS_MAX)]
         refused = await respond("jobs")
         assert (refused.status, refused.headers["Retry-After"]) == (503, "1")
         release.set()

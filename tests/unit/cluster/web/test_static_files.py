@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from jobrunner.cluster.web.static_files import STATIC, join_files, read_static_files
+from jobrunner.cluster.web.static_files import STATIC, bundle_files, read_static_files
 
 OWN = sorted(path for path in STATIC.iterdir() if path.suffix in (".js", ".html", ".css"))
 
@@ -38,7 +38,7 @@ def test_web_ui_uses_only_relative_urls(path) -> None:  # type: ignore[no-untype
 
 
 def test_bundle_has_all_modules() -> None:
-    joined = join_files()["page.js"]
+    joined = bundle_files()["page.js"]
     assert not re.search(r"""\b(import|export)\s*["'{]""", joined)
     lines = {line for path in OWN if path.suffix == ".js" for line in path.read_text().splitlines()}
     assert {line for line in lines if not re.match("(im|ex)port ", line)} <= set(joined.splitlines())

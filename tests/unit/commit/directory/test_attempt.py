@@ -163,4 +163,4 @@ def test_setup_does_not_list_all_siblings_of_output(tmp_path: Path, monkeypatch:
     with monkeypatch.context() as patch:
         patch.delattr(os, "listdir")
         PosixDisk().make_parents(str(tmp_path / "new"))
-    assert (tmp_path / "new").is_dir() and len(PosixDisk().list_two(str(tmp_path))) == 2
+    assert (tmp_path / "new").is_dir() and len(PosixDisk().list_up_to_two(str(tmp_path))) == 2

@@ -106,7 +106,7 @@ def test_replaced_output_is_set_aside_if_its_path_is_occupied(output: Path) -> N
     assert commit.retract() == "withdrawn"
     commit.clean_up()
     assert contents(output) == {"foreign": ""}
-    assert contents(commit.paths.set_aside) == before
+    assert contents(commit.paths.fallback_output) == before
 
 
 def test_retraction_after_successful_rename_reports_published(output: Path) -> None:

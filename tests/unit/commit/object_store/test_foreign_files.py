@@ -5,7 +5,7 @@ import uuid
 import msgspec
 import pytest
 
-from jobrunner.commit.object_store.attempt import read_sealed, withdraw_begun
+from jobrunner.commit.object_store.attempt import read_sealed, withdraw_uploads
 from jobrunner.commit.object_store.paths import StorePaths
 from jobrunner.commit.object_store.staging import Marker, withdraw_all
 from jobrunner.data.storage.capabilities import open_store
@@ -23,7 +23,7 @@ def test_staging_files_cannot_name_a_file_outside(outside: str) -> None:
     store.put(f"{root}/beside", b"kept")
     staged = StagedObject(paths.part("part-00000.txt"), outside.format(root=root))
     store.put(f"{paths.attempts}/a.begun", msgspec.json.encode([staged]))
-    withdraw_begun(paths, store, [f"{paths.attempts}/a.begun"])
+    withdraw_uploads(paths, store, [f"{paths.attempts}/a.begun"])
     store.put(paths.sealed(partition=0, attempt=0, token=1), msgspec.json.encode({"part-00000.txt": staged}))
     with pytest.raises(CorruptData, match="outside the output"):
         read_sealed(paths, store, partition=0, attempt=0, token=1)

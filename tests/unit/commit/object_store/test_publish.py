@@ -197,10 +197,10 @@ def test_published_job_that_died_in_its_cleanup_is_deleted(store: FakeStore, poi
         commit.clean_up()
     location = StoreLocation(f"s3://{OUTPUT}", OUTPUT, store)
     if point == "commit.cleanup.trash":
-        assert not location.delete_if_over(commit.paths.job)
+        assert not location.delete_if_ended(commit.paths.job)
         location.discard(commit.paths.job)
     else:
-        assert location.delete_if_over(commit.paths.job)
+        assert location.delete_if_ended(commit.paths.job)
     assert seen_by_readers(store) == expected(commit) and len(files(store)) == 3
 
 
@@ -209,6 +209,6 @@ def test_files_of_a_stale_setup_are_deleted_once_the_sentinel_is_gone(store: Fak
     commit.write_sentinel()
     commit.set_up()
     location = StoreLocation(f"s3://{OUTPUT}", OUTPUT, store)
-    assert not location.delete_if_over(commit.paths.job)
+    assert not location.delete_if_ended(commit.paths.job)
     commit.delete_sentinel()
-    assert location.delete_if_over(commit.paths.job) and files(store) == []
+    assert location.delete_if_ended(commit.paths.job) and files(store) == []

@@ -11,8 +11,8 @@ from jobrunner.consensus.core.interfaces import ConsensusSettings
 from jobrunner.consensus.core.messages import Entry, EntryKind, Member
 from jobrunner.consensus.core.ready import HardState, SaveRequest
 from jobrunner.consensus.storage.log_writer import (
-    LOOP_BYTES_MAX,
-    SLOW_SECONDS,
+    LOOP_SAVE_BYTES_MAX,
+    SLOW_SYNC_S,
     THREAD_SAVES_MAX,
     DurableSave,
     LogWriter,
@@ -97,14 +97,14 @@ def test_inline_syncs_back_off_on_slow_disk(tmp_path: Path) -> None:
     """A 10 ms disk would otherwise delay heartbeats, reads and responses on every save."""
 
     async def body(rig: Rig) -> None:
-        rig.sync_s = SLOW_SECONDS
+        rig.sync_s = SLOW_SYNC_S
         for between in (1, 2, 4, 8, 16, 32, THREAD_SAVES_MAX, THREAD_SAVES_MAX):
             assert rig.save()
             for _ in range(between):
                 await rig.save_there()
         rig.sync_s = 0.0
         assert rig.save() and rig.save()
-        rig.sync_s = SLOW_SECONDS
+        rig.sync_s = SLOW_SYNC_S
         assert rig.save()
         await rig.save_there()  # One slow sync sends one save to the thread.
         assert rig.save()
@@ -128,7 +128,7 @@ def test_large_saves_and_saves_during_snapshot_use_thread(tmp_path: Path) -> Non
     """Both would block the event loop for too long."""
 
     async def body(rig: Rig) -> None:
-        await rig.save_there(LOOP_BYTES_MAX)
+        await rig.save_there(LOOP_SAVE_BYTES_MAX)
         rig.writer.writing_snapshot = True
         await rig.save_there()
         rig.writer.writing_snapshot = False

@@ -117,16 +117,16 @@ def test_trailing_entries_are_limited_by_count_and_bytes() -> None:
     log = load_log([Entry(index, 1, EntryKind.DATA, bytes(100)) for index in range(1, 21)])
     size = log.slice(1, 1, 1)[0].size
     log.compact(4)
-    assert log.index_before_last(15, entries_max=3, bytes_max=100 * size) == 12
-    assert log.index_before_last(15, entries_max=8, bytes_max=5 * size) == 10
-    assert log.index_before_last(15, entries_max=8, bytes_max=size - 1) == 15
-    assert log.index_before_last(15, entries_max=99, bytes_max=100 * size) == 4
+    assert log.index_before_tail(15, entries_max=3, bytes_max=100 * size) == 12
+    assert log.index_before_tail(15, entries_max=8, bytes_max=5 * size) == 10
+    assert log.index_before_tail(15, entries_max=8, bytes_max=size - 1) == 15
+    assert log.index_before_tail(15, entries_max=99, bytes_max=100 * size) == 4
     log.truncate(11)
     log.append(Entry(11, 2, EntryKind.DATA, bytes(500)))
-    assert log.index_before_last(11, entries_max=8, bytes_max=5 * size) == 10
+    assert log.index_before_tail(11, entries_max=8, bytes_max=5 * size) == 10
     log.reset(40, 2)
     log.append(Entry(41, 2, EntryKind.DATA, b""))
-    assert log.index_before_last(41, entries_max=8, bytes_max=5 * size) == 40
+    assert log.index_before_tail(41, entries_max=8, bytes_max=5 * size) == 40
 
 
 def test_crash_at_any_step_of_snapshot_is_recoverable() -> None:

@@ -23,7 +23,9 @@ from jobrunner.data.formats.detection import estimate_text_bytes
 from jobrunner.data.formats.inputs import open_file_range
 from jobrunner.data.storage.compression import BadCompression
 from jobrunner.data.storage.filesystem import stat_input
-from jobrunner.engine.planner.splits import SplitRequest, Workload, plan_splits
+from jobrunner.engine.planner.splits import plan_splits
+from jobrunner.engine.planner.task_goals import SplitRequest
+from jobrunner.engine.planner.workloads import Workload
 from jobrunner.support.errors import BadInput
 from jobrunner.support.settings.structs import InputSection
 from jobrunner.support.spec.plan_values import (

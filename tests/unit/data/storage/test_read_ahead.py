@@ -11,7 +11,7 @@ from hypothesis import strategies as st
 
 from jobrunner.data.storage import read_ahead
 from jobrunner.data.storage.filesystem import read_exactly
-from jobrunner.data.storage.read_ahead import FileQueue, RemoteFile, take_opened
+from jobrunner.data.storage.read_ahead import FileQueue, RemoteFile, take_prefetched
 from jobrunner.data.storage.traffic import REQUESTS_MAX, BackgroundCall, map_in_background
 from jobrunner.support.spec.plan_values import InputFile
 
@@ -92,7 +92,7 @@ def test_queue_fetches_little_of_what_is_skipped(taken: range, requests_max: int
     files = [InputFile(f"s3://lake/{number}", 5, -1) for number in range(1_000)]
     with FileQueue(dict.fromkeys(files, RemoteFile.expect_start), lambda file: opened(fetched, file.bytes)):
         for number in taken:
-            assert take_opened(files[number]).read() == DATA[:5]
+            assert take_prefetched(files[number]).read() == DATA[:5]
     assert len(fetched) <= requests_max
 
 

@@ -11,7 +11,13 @@ from uuid import UUID
 import numpy as np
 import pytest
 
-from jobrunner.engine.functions.pickling import RowPickler, load_rows, order_classes, pickle_by_value, register_classes
+from jobrunner.engine.functions.pickling import (
+    RowPickler,
+    load_rows,
+    order_classes,
+    register_classes,
+    set_pickling_by_value,
+)
 from jobrunner.engine.functions.reducers import BadValue
 
 
@@ -25,9 +31,9 @@ VALUES = ["town", b"town", ("town", 1), date(2026, 1, 2), Decimal("1.0"), frozen
 
 @pytest.fixture(autouse=True)
 def by_value() -> Iterator[None]:
-    pickle_by_value(is_on=True)
+    set_pickling_by_value(is_on=True)
     yield
-    pickle_by_value(is_on=False)
+    set_pickling_by_value(is_on=False)
 
 
 @pytest.mark.parametrize("value", [*VALUES, Place("town")], ids=repr)

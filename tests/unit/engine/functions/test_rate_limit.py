@@ -7,7 +7,7 @@ from bisect import bisect_left
 
 import pytest
 
-from jobrunner.engine.functions.rate_limit import LATE_S, MISSES_MAX, RateLimiter, Reservation
+from jobrunner.engine.functions.rate_limit import MISSES_MAX, PERMIT_VALID_S, RateLimiter, Reservation
 from jobrunner.master.leader.rate_limits import RateLimits
 from jobrunner.protocol.worker import ReserveCalls
 from jobrunner.support.ids import job_id_from_number
@@ -56,7 +56,7 @@ class World:
 
 @pytest.mark.parametrize("rate", [0.5, 30, 700])
 @pytest.mark.parametrize("attempts", [1, 3, 60])
-@pytest.mark.parametrize("late_s", [0, LATE_S, 0.2])
+@pytest.mark.parametrize("late_s", [0, PERMIT_VALID_S, 0.2])
 def test_limit_holds_while_attempts_and_leaders_change(rate: float, attempts: int, late_s: float) -> None:
     world = World(rate)
     world.late_s = late_s

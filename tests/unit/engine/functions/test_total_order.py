@@ -28,7 +28,7 @@ from jobrunner.client.submission.preparation import make_request, prepare
 from jobrunner.engine.functions.keys import encode_key, encode_keys
 from jobrunner.engine.functions.total_order import cut_points
 from jobrunner.engine.shuffle.kernels.columns import compose
-from jobrunner.engine.shuffle.kernels.sorting import cut_order, sort_order
+from jobrunner.engine.shuffle.kernels.sorting import cut_positions, sort_order
 from jobrunner.support.settings.loader import checked_settings
 from jobrunner.testing import run_inline
 
@@ -43,7 +43,7 @@ def test_keys_are_partitioned_by_range(sample: list[bytes], given_keys: list[byt
     column = encode_keys(given_keys)
     rows = compose(column, encode_keys([1] * len(given_keys))) if both else column
     order = sort_order(rows)
-    ends = cut_order(rows, order, cuts, composite=both)
+    ends = cut_positions(rows, order, cuts, composite=both)
     assert len(ends) == reducers - 1
     for cut, end in zip(cuts, ends, strict=True):
         ordered = [encode_key(given_keys[row]) for row in order.tolist()]

@@ -27,7 +27,7 @@ def sizes(path: Path) -> list[int]:
 
 @pytest.fixture(autouse=True)
 def roomy_disk(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(retention, "is_disk_short", lambda path: False)
+    monkeypatch.setattr(retention, "is_disk_nearly_full", lambda path: False)
 
 
 def test_size_limit_deletes_oldest_work_first_and_no_more_than_needed(tmp_path: Path) -> None:
@@ -47,7 +47,7 @@ def test_work_expires(tmp_path: Path, delete: object) -> None:
 def test_short_disk_deletes_all_but_the_files_of_running_jobs(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     failed, running = lineage(tmp_path, 1, 10), lineage(tmp_path, 2, 10, 20)
     os.link(running / "run.1.0", tmp_path / "block")
-    monkeypatch.setattr(retention, "is_disk_short", lambda path: True)
+    monkeypatch.setattr(retention, "is_disk_nearly_full", lambda path: True)
     retention.prune(str(tmp_path), ResumeSection())
     assert (failed.exists(), sizes(running)) == (False, [10])
 

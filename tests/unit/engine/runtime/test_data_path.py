@@ -186,7 +186,7 @@ def play(seed: int, home: Path) -> None:
     with ExitStack() as stack:
         small = {"map_side.buffer.ROWS_MAX": 7, "map_side.buffer.CHUNK": 3}
         if seed % 3:  # Other seeds use the code paths for small inputs.
-            small |= {"kernels.key_counts._FEW_ROWS": 0, "kernels.sorting._ARROW_SORT_ROWS_MAX": 0}
+            small |= {"kernels.key_counts._HASHED_ROWS_MAX": 0, "kernels.sorting._ARROW_SORT_ROWS_MAX": 0}
         for name, value in small.items():
             stack.enter_context(patch(f"jobrunner.engine.shuffle.{name}", value))
         stack.enter_context(patch("jobrunner.engine.runtime.outputs.committer_for", lambda plan: case))

@@ -11,7 +11,7 @@ import pyarrow.parquet as pq
 import pytest
 
 import jobrunner as jr
-from jobrunner.engine.functions.timing import as_input, function_times
+from jobrunner.engine.functions.timing import function_times, timed_as_input
 from jobrunner.engine.functions.user_function import TimedCalls
 from jobrunner.support.spec.notes import FunctionLabel
 from tests.support.fakes import fake_time
@@ -160,12 +160,12 @@ def test_async_function_reports_how_long_tasks_waited(tmp_path: Path, monkeypatc
     assert function.is_async and function.is_rate_limited and function.seconds > 0
 
 
-def consume(calls: TimedCalls, count: int, *, gives_many: bool = False) -> int:
+def consume(calls: TimedCalls, count: int, *, returns_iterable: bool = False) -> int:
     """Make `count` calls, with 1 microsecond of other work after each result. Return the number of results."""
     results = 0
     for call, run in calls.runs(number for number in range(count)):
         for number in run:
-            for _ in call(number) if gives_many else [call(number)]:
+            for _ in call(number) if returns_iterable else [call(number)]:
                 spend(1e-6)
                 results += 1
     return results
@@ -173,7 +173,7 @@ def consume(calls: TimedCalls, count: int, *, gives_many: bool = False) -> int:
 
 def test_cheap_calls_are_estimated_from_few_readings_of_the_clock() -> None:
     readings = fake_time.readings()
-    assert consume(TimedCalls(lambda _: spend(1e-5), LABEL, gives_many=False), 100_000) == 100_000
+    assert consume(TimedCalls(lambda _: spend(1e-5), LABEL, returns_iterable=False), 100_000) == 100_000
     assert fake_time.readings() - readings < 3_000
     assert function_times.notes()[0].us == pytest.approx(1_000_000, rel=0.02)
 
@@ -184,13 +184,13 @@ def test_long_generator_is_sampled_too() -> None:
             yield spend(1e-5)
 
     readings = fake_time.readings()
-    assert consume(TimedCalls(many, LABEL, gives_many=True), 1, gives_many=True) == 100_000
+    assert consume(TimedCalls(many, LABEL, returns_iterable=True), 1, returns_iterable=True) == 100_000
     assert fake_time.readings() - readings < 3_000
     assert function_times.notes()[0].us == pytest.approx(1_000_000, rel=0.02)
 
 
 def test_rare_slow_calls_are_all_timed() -> None:
-    consume(TimedCalls(lambda number: spend(number % 200 == 199), LABEL, gives_many=False), 5_000)
+    consume(TimedCalls(lambda number: spend(number % 200 == 199), LABEL, returns_iterable=False), 5_000)
     assert function_times.notes()[0].us == 25_000_000
 
 
@@ -199,5 +199,5 @@ def test_producing_the_input_is_not_the_time_of_its_reader() -> None:
         for _ in parts:
             spend(1)
 
-    TimedCalls(read, LABEL, gives_many=False).call(as_input(as_input(spend(10) for _ in range(3))))
+    TimedCalls(read, LABEL, returns_iterable=False).call(timed_as_input(timed_as_input(spend(10) for _ in range(3))))
     assert function_times.notes()[0].us == 3_000_000

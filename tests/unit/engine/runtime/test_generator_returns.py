@@ -75,7 +75,7 @@ def test_generator_that_only_yields_is_not_wrapped() -> None:
         for word in line.split():
             yield word, 1
 
-    assert prepare_function(plain, "map").always_iterable
+    assert prepare_function(plain, "map").is_plain_generator
     for generator in (plain("a"), ((word, 1) for word in "ab")):
         assert items_of(generator) is generator
 

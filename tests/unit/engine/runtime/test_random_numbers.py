@@ -7,7 +7,7 @@ import sys
 import numpy as np
 import pytest
 
-from jobrunner.engine.functions.random_numbers import drawn_generators, seed_task
+from jobrunner.engine.functions.random_numbers import seed_task, used_generators
 from jobrunner.support.ids import JobId, StageName, TaskId
 
 _TASK = "TaskId(JobId('j-1'), StageName('map'), {}), (1, 2)"
@@ -55,4 +55,4 @@ def test_each_task_gets_distinct_random_numbers() -> None:
 def test_draws_from_random_are_detected(task: str, has_drawn: bool) -> None:
     seed_task(TaskId(JobId("j-1"), StageName("map"), 0), (1, 2))
     exec(task, {"random": random})
-    assert drawn_generators()[0] is has_drawn
+    assert used_generators()[0] is has_drawn

@@ -89,8 +89,8 @@ def test_chunks_shrink_when_large_values_follow_small_ones() -> None:
 
 def test_block_file_records_peak_batch_size(tmp_path: Path) -> None:
     """A reducer needs this before it opens a run, and the compressed length does not reveal it."""
-    assert run_of(tmp_path, 0, [("a", 1), ("b", 2)]).peak < 100
-    assert run_of(tmp_path, 1, [("a", SMALL), ("b", LARGE)]).peak > len(LARGE)
+    assert run_of(tmp_path, 0, [("a", 1), ("b", 2)]).peak_bytes < 100
+    assert run_of(tmp_path, 1, [("a", SMALL), ("b", LARGE)]).peak_bytes > len(LARGE)
 
 
 @pytest.mark.parametrize(("value", "at_once"), [(SMALL, 8), (LARGE, 2)])

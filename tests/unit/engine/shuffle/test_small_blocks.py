@@ -90,4 +90,4 @@ def test_joined_runs_fit_into_the_buffer(tmp_path: Path) -> None:
     plan = msgspec.structs.replace(PLAN, buffer_bytes_max=65_536)
     joined = join_small_runs([run] * 5_000, plan)
     assert 1 < len(joined) < 20
-    assert max(run.peak for run in joined) <= plan.buffer_bytes // 2
+    assert max(run.peak_bytes for run in joined) <= plan.buffer_bytes // 2

@@ -25,7 +25,7 @@ def test_phases_partition_elapsed_time() -> None:
     clock.now = 7_000_000
     watch.switch(before)
     clock.now = 8_000_000
-    watch.moved("read", 100)
+    watch.add_bytes("read", 100)
     assert watch.spent_us() == {"map": 6_000, "read": 2_000}
     assert watch.moved_bytes() == {"read": 100}
     watch.begin("fetch")

@@ -94,7 +94,7 @@ class Hosts(FakeCluster):
         submit = SubmitJob(
             job, "wc", output, code, code, stages, 4, 1, resources=resources, rules=HostRules(inputs, **rules)
         )
-        self.propose(Submit(submit.located(blob_hash(locations)) if located else submit))
+        self.propose(Submit(submit.with_locations(blob_hash(locations)) if located else submit))
 
     @property
     def record(self) -> JobRecord:
@@ -145,7 +145,7 @@ class Hosts(FakeCluster):
             self.ran.append((number, task))
             self.finish(session, start)
             if start.kind is TaskKind.MAP:
-                self.leader.reported(session, [MapResult(task, start.token, 0, 0, 0, {})], 10**6, self.now)
+                self.leader.on_report(session, [MapResult(task, start.token, 0, 0, 0, {})], 10**6, self.now)
 
     def _unreachable(self, reader: int, job: JobRecord) -> list[AttemptId]:
         maps = job.stages[MAP]
@@ -315,7 +315,7 @@ def test_avoided_worker_gets_tasks_that_no_other_worker_can_run() -> None:
     cluster = Hosts(3)
     cluster.lacks = {1: ["/out"], 2: ["/out"]}
     cluster.step()
-    cluster.leader.health.overtaken(cluster.sessions[0], "a task", cluster.now)
+    cluster.leader.health.record_overtaken(cluster.sessions[0], "a task", cluster.now)
     cluster.begin()
     assert cluster.to_end().state is JobState.COMMITTED and cluster.now < 10
 

@@ -24,7 +24,7 @@ from jobrunner.consensus.storage.store import LogStore, init_store
 from jobrunner.engine.planner.plan import blob_hash
 from jobrunner.master.config import consensus_settings
 from jobrunner.master.leader.controller import LOST_WORKERS_KEPT_MAX, ORPHAN_BLOB_S
-from jobrunner.master.service.server import pass_failpoints
+from jobrunner.master.service.server import trigger_failpoints
 from jobrunner.master.state.commands import EndAttempts, EndSession, Offer, PutChunk
 from jobrunner.protocol.client import JobState, WaitJob
 from jobrunner.protocol.messages import Ack
@@ -52,7 +52,7 @@ from tests.support.masters.lock_cluster import LockCluster, MasterStub, run
 def test_report_for_dropped_job_does_not_crash_leader() -> None:
     """The worker would resend the report and crash each new leader in turn."""
     item = AttemptFailure(AttemptId(JOB, MAP, 0, 0), Token(5), EndCause.EXITED, "")
-    pass_failpoints(EndAttempts(SessionId(1), [item]), [Verdict.GONE], FakeCluster().state)
+    trigger_failpoints(EndAttempts(SessionId(1), [item]), [Verdict.GONE], FakeCluster().state)
 
 
 class DeposedLeader(MasterStub):
@@ -213,7 +213,7 @@ def test_queried_blob_is_retained_for_its_job(cluster: FakeCluster) -> None:  # 
     cluster.leader.touch_blobs([code], cluster.now)
     cluster.now += 2
     cluster.tick()
-    assert code in cluster.state.blobs.whole
+    assert code in cluster.state.blobs.complete
     cluster.now += ORPHAN_BLOB_S
     cluster.tick()
     assert not cluster.state.blobs.names()

@@ -7,7 +7,7 @@ import pytest
 
 from jobrunner.master.state.commands import EndSession, Kill, LoseOutput, Offer, Submit
 from jobrunner.master.state.snapshot import decode_state, encode_state
-from jobrunner.master.views.jobs import job_list, job_status, jobs_found, winners
+from jobrunner.master.views.jobs import find_jobs, job_list, job_status, winners
 from jobrunner.master.views.tasks import attempt_list
 from jobrunner.protocol.client import GetAttempts, JobState, ListJobs, StageSpec, SubmitJob
 from jobrunner.protocol.run_report import RunOutcome, RunReport
@@ -218,8 +218,8 @@ def test_job_list_is_filtered_on_masters(cluster: FakeCluster, monkeypatch: pyte
         assert found(name="*-[12]") == [2, 1] and found(name="etl") == []
         assert found(states=(JobState.KILLED,)) == [1] and found(states=(JobState.KILLED, JobState.QUEUED)) == found()
         assert found(since_ms=2, until_ms=4) == [3, 2]
-    assert jobs_found(cluster.state, ids[0][:-1]).count == 6
-    assert jobs_found(cluster.state, ids[3]).jobs == [ids[3]]
+    assert find_jobs(cluster.state, ids[0][:-1]).count == 6
+    assert find_jobs(cluster.state, ids[3]).jobs == [ids[3]]
 
 
 def test_late_request_for_lost_map_output_is_rejected(cluster: FakeCluster) -> None:

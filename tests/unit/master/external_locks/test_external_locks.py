@@ -276,7 +276,7 @@ class FakeLockSession:
     def end(self) -> None:
         self._guard.live.discard(self.id)
 
-    def leave(self) -> None:
+    def disconnect(self) -> None:
         pass
 
 

@@ -13,7 +13,7 @@ from jobrunner.consensus.core.interfaces import FollowerStatus, MemberList
 from jobrunner.consensus.core.membership import AddLearner, Change, Promote
 from jobrunner.consensus.core.messages import Member
 from jobrunner.master.config import MasterConfig
-from jobrunner.master.group.membership import GroupMembership, replaceable, when_replaced
+from jobrunner.master.group.membership import GroupMembership, describe_replacement_time, find_replacement
 from jobrunner.master.group.peers import Roster
 from jobrunner.protocol.cluster import AddMaster, MasterList, MasterMember
 from jobrunner.protocol.rpc.connection import Peer
@@ -88,7 +88,7 @@ def play(scene: Callable[[GroupMembership, FakeDriver], Awaitable[None]]) -> Non
         changes = GroupMembership(
             config(),
             driver,
-            leading=lambda: None,
+            require_leader=lambda: None,
             addresses=list,
             info_of=driver.info_of,
             on_fatal=lambda error: None,  # type: ignore[arg-type]
@@ -113,7 +113,7 @@ def test_joining_master_reports_how_it_will_replace_lost_one(address: str, after
     config = MasterConfig(
         "c", "t", Path("/d/master-0"), 0, A, {A: (0, "a:1")}, Settings(raft=RaftSection(replace_after_ms=after_ms))
     )
-    assert said in when_replaced(MasterMember(0, B, address, True), config)
+    assert said in describe_replacement_time(MasterMember(0, B, address, True), config)
 
 
 def test_membership_change_is_idempotent() -> None:
@@ -188,7 +188,7 @@ def test_only_unresponsive_voter_is_replaced_and_only_by_caught_up_learner() -> 
     driver.members = with_parts(driver.members, learners=(member(D, 2),))
 
     def found(led_s: float = 9.0) -> Any:
-        return replaceable(driver, RaftSection(replace_after_ms=2000), led_s=led_s)  # type: ignore[arg-type]
+        return find_replacement(driver, RaftSection(replace_after_ms=2000), led_s=led_s)  # type: ignore[arg-type]
 
     assert found() is None
     driver.silent = {C}

@@ -7,7 +7,7 @@ import msgspec
 from jobrunner.master.group.backup import TOKEN_MAX
 from jobrunner.master.leader.controller import Controller, LeaderLimits
 from jobrunner.master.leader.leases import Leases, heartbeat_ms_of
-from jobrunner.master.scheduling.scheduler import JOBS_AHEAD, FailureTracker
+from jobrunner.master.scheduling.scheduler import STARTING_JOBS_MAX, FailureTracker
 from jobrunner.master.state.tasks import StageRecord, TaskState
 from jobrunner.master.views.jobs import job_status, worker_page
 from jobrunner.protocol.client import StageSpec
@@ -38,7 +38,7 @@ def report(cluster: FakeCluster, session: SessionId, item: Any, run_us: int = 0)
     """Deliver a worker's report as a master would."""
     cluster.held[session].pop(item.token, None)
     cluster.report(session, item)
-    cluster.leader.reported(session, [item], run_us, cluster.now)
+    cluster.leader.on_report(session, [item], run_us, cluster.now)
 
 
 def test_failed_task_avoids_worker_it_failed_on(cluster: FakeCluster) -> None:  # noqa: F811
@@ -281,17 +281,17 @@ def test_job_reports_waiting_for_module_imports(cluster: FakeCluster) -> None:  
 def test_only_next_queued_jobs_are_set_up_in_order(cluster: FakeCluster) -> None:  # noqa: F811
     """Each job that is set up has processes on a worker, and a few hundred would crash it."""
     cluster.register(0, slots=1)
-    jobs = queue_jobs(cluster, 3 * JOBS_AHEAD)
+    jobs = queue_jobs(cluster, 3 * STARTING_JOBS_MAX)
     for _ in range(3):
         cluster.tick()
-    assert [start.attempt.job for _, start in cluster.running("setup")] == jobs[:JOBS_AHEAD]
+    assert [start.attempt.job for _, start in cluster.running("setup")] == jobs[:STARTING_JOBS_MAX]
     assert waiting_for(cluster.state, cluster.state.jobs[jobs[0]]) == "setup of the output's staging directory"
     assert "its turn" in str(waiting_for(cluster.state, cluster.state.jobs[jobs[-1]]))
     cluster.finish_all("setup")
     for _ in range(3):
         cluster.tick()
     assert [start.attempt.job for _, start in cluster.running("map")] == jobs[:1]
-    assert [start.attempt.job for _, start in cluster.running("setup")] == [jobs[JOBS_AHEAD]], (
+    assert [start.attempt.job for _, start in cluster.running("setup")] == [jobs[STARTING_JOBS_MAX]], (
         "expected exactly one running setup"
     )
     cluster.run()
@@ -301,7 +301,7 @@ def test_only_next_queued_jobs_are_set_up_in_order(cluster: FakeCluster) -> None
 def test_failing_setup_does_not_block_other_jobs(cluster: FakeCluster) -> None:  # noqa: F811
     """One unwritable output must not stall the whole queue."""
     cluster.register(0)
-    jobs = queue_jobs(cluster, 2 * JOBS_AHEAD)
+    jobs = queue_jobs(cluster, 2 * STARTING_JOBS_MAX)
     for _ in range(2):  # The second consecutive failure starts the backoff.
         cluster.tick()
         cluster.tick()
@@ -310,7 +310,7 @@ def test_failing_setup_does_not_block_other_jobs(cluster: FakeCluster) -> None: 
             report(cluster, session, AttemptFailure(start.attempt, start.token, EndCause.STORAGE, "no"))
     cluster.tick()
     cluster.tick()
-    assert [start.attempt.job for _, start in cluster.running("setup")] == jobs[JOBS_AHEAD:]
+    assert [start.attempt.job for _, start in cluster.running("setup")] == jobs[STARTING_JOBS_MAX:]
 
 
 def test_finished_commit_task_frees_no_slot(cluster: FakeCluster) -> None:  # noqa: F811
@@ -356,7 +356,7 @@ def test_short_task_is_not_queued_behind_long_ones(cluster: FakeCluster) -> None
         cluster.tick()
     ((session, start),) = (one for one in cluster.running("map") if one[1].attempt.job == JOB)
     cluster.finish(session, start)
-    cluster.leader.reported(session, [MapResult(start.attempt, start.token, 10, 1, 1, {})], 10_000, cluster.now)
+    cluster.leader.on_report(session, [MapResult(start.attempt, start.token, 10, 1, 1, {})], 10_000, cluster.now)
     cluster.tick()
     assert [one.session for one in cluster.state.jobs[JOB].stages[MAP].attempts()] == [session] * 5
 
@@ -368,9 +368,9 @@ def test_fast_failures_do_not_make_healthy_workers_look_slow(cluster: FakeCluste
     for task in range(500):
         attempt, token = AttemptId(JOB, MAP, task, 0), Token(task + 1)
         if task % 10 < 9:
-            cluster.leader.reported(
+            cluster.leader.on_report(
                 broken, [AttemptFailure(attempt, token, EndCause.STORAGE, "bad disk")], 0, cluster.now
             )
         else:
-            cluster.leader.reported(healthy, [MapResult(attempt, token, 1, 1, 1, {})], 300_000, cluster.now)
+            cluster.leader.on_report(healthy, [MapResult(attempt, token, 1, 1, 1, {})], 300_000, cluster.now)
     assert not cluster.leader.health.is_avoided(healthy)

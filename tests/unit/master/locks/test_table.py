@@ -103,7 +103,7 @@ def test_leader_pause_extends_every_lease() -> None:
     """Otherwise a paused leader would expire every worker on resuming."""
     leases = Leases(5.0)
     leases.track_only([SessionId(1)], 0.0)
-    leases.add_gap(60.0)
+    leases.extend_all(60.0)
     assert leases.lost(64.0) == []
     assert leases.lost(65.0)
 

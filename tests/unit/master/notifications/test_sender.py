@@ -82,9 +82,9 @@ async def sending(world: World, **sinks: SinkSection) -> AsyncIterator[str]:
         )
         for name, sink in sinks.items()
     }
-    world.outbox.set_wanted({name: sink.events for name, sink in sinks.items()})
+    world.outbox.set_subscriptions({name: sink.events for name, sink in sinks.items()})
     running = asyncio.create_task(
-        NotificationSender(sinks, outbox=lambda: world.outbox, leads=lambda: world.leads, execute=world.execute,
+        NotificationSender(sinks, outbox=lambda: world.outbox, is_leader=lambda: world.leads, execute=world.execute,
         record=world.record,
                      now=lambda: world.time).run()
     )  # fmt: skip
@@ -99,7 +99,7 @@ async def sending(world: World, **sinks: SinkSection) -> AsyncIterator[str]:
 @pytest.fixture(autouse=True)
 def _quick(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(sender, "_POLL_S", 0.001)
-    monkeypatch.setattr(sender, "_RECORD_S", 0.001)
+    monkeypatch.setattr(sender, "_RECORD_RETRY_S", 0.001)
 
 
 def test_webhook_is_signed_and_includes_failure_reason(tmp_path: Path) -> None:

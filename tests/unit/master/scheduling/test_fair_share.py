@@ -152,7 +152,7 @@ def test_priority_can_change_while_job_is_queued_or_running() -> None:
     late = [cluster.add(number, 1) for number in range(3, 20)]
     cluster.propose(Prioritize(late[-1], Priority.HIGH))
     cluster.tick()
-    assert late[-1] in cluster.state.assigned.set_ups, "priority also determines the setup order"
+    assert late[-1] in cluster.state.assigned.setup_attempts, "priority also determines the setup order"
     cluster.propose(Kill(late[-1], "no longer needed"))
     cluster.propose(Prioritize(late[-1], Priority.LOW))
     assert cluster.state.jobs[late[-1]].submit.priority == Priority.HIGH, "the priority of a finished job cannot change"
@@ -164,10 +164,10 @@ def test_user_with_one_job_is_set_up_before_another_users_backlog() -> None:
     cluster.register(0, slots=1)
     many = [cluster.add(number, 10, user="a") for number in range(1, 30)]
     cluster.settle()
-    assert len(cluster.state.begun) < len(many)
+    assert len(cluster.state.started) < len(many)
     one = cluster.add(100, 1, user="b")
     cluster.settle()
-    assert one in cluster.state.begun
+    assert one in cluster.state.started
     cluster.end_one(many[0])
     cluster.settle()
     assert cluster.slots_of(one) == [1]
@@ -198,7 +198,7 @@ def test_full_entry_of_short_tasks_targets_few_workers(maps: int, counts: list[i
     proposals, _ = cluster.leader.tick(cluster.state, cluster.now)
     for proposal in proposals:
         cluster.propose(proposal.command)
-    assert [cluster.state.assigned.tasks[id] for id in workers] == counts
+    assert [cluster.state.assigned.load[id] for id in workers] == counts
 
 
 def test_leader_schedules_after_an_idle_week() -> None:
@@ -218,6 +218,6 @@ def test_usage_decays_across_a_rescale_and_is_kept_only_for_active_jobs() -> Non
     for now in range(0, 300_000, 300):  # In half-lives.
         history.add_run(active.submit, 1.0, now)
         history.add_run(ended.submit, 1.0, now)
-        assert history.used[active.submit.job] / history.factor(now) == pytest.approx(2 - 0.5 ** (now / 300))
+        assert history.used[active.submit.job] / history.decay_factor(now) == pytest.approx(2 - 0.5 ** (now / 300))
     history.keep_only({active.submit.job: active})
     assert history.used.keys() == {active.submit.job, ("default", "a"), "default"}

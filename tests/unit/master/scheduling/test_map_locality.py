@@ -51,7 +51,7 @@ class Hosts(FakeCluster):
         stages = [StageSpec(MAP, TaskKind.MAP, len(splits), final=True)]
         stages = [replace(stage, resources=resources) for stage in stages]
         submit = SubmitJob(job, "wc", f"/{job}", code, code, stages, 4, 1, resources=resources)
-        self.propose(Submit(submit.located(blob_hash(blob)) if blob else submit))
+        self.propose(Submit(submit.with_locations(blob_hash(blob)) if blob else submit))
 
     def settle(self) -> dict[int, SessionId]:
         """Start all runnable maps and return the worker of each."""
@@ -63,7 +63,7 @@ class Hosts(FakeCluster):
     def fail_at(self, worker: SessionId, cause: EndCause) -> None:
         for start in list(self.held[worker].values()):
             self.fail(worker, start, cause)
-            self.leader.reported(worker, [AttemptFailure(start.attempt, start.token, cause, "")], 10**6, self.now)
+            self.leader.on_report(worker, [AttemptFailure(start.attempt, start.token, cause, "")], 10**6, self.now)
 
 
 @settings(max_examples=40)

@@ -3,7 +3,7 @@
 import pytest
 
 from jobrunner.master.scheduling import speculation
-from jobrunner.master.scheduling.speculation import DONE_MIN
+from jobrunner.master.scheduling.speculation import FINISHED_TASKS_MIN
 from jobrunner.master.scheduling.worker_health import WorkerHealth
 from jobrunner.master.state.commands import DrainWorkers, EndSession, Placement, Speculate
 from jobrunner.master.state.snapshot import decode_state, encode_state
@@ -28,7 +28,7 @@ def report(cluster: FakeCluster, session: SessionId, start: Start, run_ms: int, 
     )
     cluster.held[session].pop(start.token, None)
     verdict = cluster.report(session, item)
-    cluster.leader.reported(session, [item], run_ms * 1000, cluster.now)
+    cluster.leader.on_report(session, [item], run_ms * 1000, cluster.now)
     return verdict
 
 
@@ -195,7 +195,7 @@ def test_straggler_detection_requires_enough_finished_tasks(
         if session == fast and cluster.state.jobs[JOB].stages[MAP].done < done:
             report(cluster, fast, start, 2_000 if run_ms > 1_000 else 100)
     run_slowly(cluster, slow, run_ms)
-    assert done < DONE_MIN
+    assert done < FINISHED_TASKS_MIN
     assert cluster.state.jobs[JOB].stages[MAP].speculative_started == extras
 
 
@@ -227,7 +227,7 @@ def test_large_partition_is_not_straggler(cluster: FakeCluster) -> None:  # noqa
     for session, start in cluster.running("reduce"):
         if start.attempt.partition:
             assert cluster.finish(session, start) == Verdict.WON
-            cluster.leader.reported(session, [OutputResult(start.attempt, start.token, [], 0, {})], 2_000_000, 0)
+            cluster.leader.on_report(session, [OutputResult(start.attempt, start.token, [], 0, {})], 2_000_000, 0)
     ((large, start),) = cluster.running("reduce")
     run_slowly(cluster, large, 11_000)
     assert cluster.running("reduce") == [(large, start)]
@@ -255,7 +255,7 @@ def test_median_is_computed_once_for_all_heartbeats(monkeypatch: pytest.MonkeyPa
     finder = speculation.StragglerFinder()
     for session, start in masters.running("map")[:2]:
         masters.finish(session, start)
-        finder.record(JOB, MAP, 5_000)
+        finder.record_run_time(JOB, MAP, 5_000)
     medians = []
     monkeypatch.setattr(speculation, "median", lambda times: medians.append(list(times)) or max(times))
     for run_ms in (6_000, 7_000, 11_000):
@@ -264,7 +264,7 @@ def test_median_is_computed_once_for_all_heartbeats(monkeypatch: pytest.MonkeyPa
             finder.on_heartbeat(session, [HeldAttempt(token, True, run_ms=run_ms) for token in masters.held[session]])
             finder.find_stragglers(masters.state, session, 1.0)
     assert finder and len(medians) == 1
-    finder.record(JOB, MAP, 20_000)
+    finder.record_run_time(JOB, MAP, 20_000)
     for session in sessions:
         finder.find_stragglers(masters.state, session, 1.0)
     assert not finder and len(medians) == 2
@@ -277,5 +277,5 @@ def test_worker_whose_tasks_succeed_elsewhere_is_avoided_for_longer_each_time() 
         health.changes(now)
         for _ in range(3):
             assert not health.is_avoided(faulty)
-            health.failed(faulty, "map/0", now)
+            health.record_failure(faulty, "map/0", now)
         assert health.reasons(now)[faulty].endswith(f"for {avoided_s} s")

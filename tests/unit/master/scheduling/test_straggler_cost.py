@@ -63,7 +63,7 @@ class TimedCluster(FakeCluster):
         )
         if start.kind in SECONDS:
             item = MapResult(start.attempt, start.token, 0, 0, 0, {})
-        self.leader.reported(session, [item], int(ran_s * 1e6) if start.kind in SECONDS else 0, self.now)
+        self.leader.on_report(session, [item], int(ran_s * 1e6) if start.kind in SECONDS else 0, self.now)
 
 
 @pytest.mark.parametrize("maps", [8, 15, 16, 17, 40])

@@ -5,13 +5,13 @@ from unittest.mock import Mock
 
 import pytest
 
-from jobrunner.master.service.clones import CloneWatch
+from jobrunner.master.service.clones import CloneDetector
 from jobrunner.support.errors import DirectoryCopied
 from tests.support.masters.fake_cluster import FakeCluster
 
 
 async def register_again(*, is_heard: bool, is_closed: bool = False) -> None:
-    cluster, watch = FakeCluster(), CloneWatch()
+    cluster, watch = FakeCluster(), CloneDetector()
     session = cluster.register(3)
     connection = Mock()
     connection.closed.is_set.return_value = is_closed

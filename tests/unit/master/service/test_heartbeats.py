@@ -39,6 +39,6 @@ def test_heartbeats_wait_for_the_same_moment(
 def test_heartbeat_of_an_earlier_epoch_is_not_acknowledged() -> None:
     """The new epoch's controller has not renewed the lease."""
     master = leader_of(2_000)
-    master.leading.side_effect = [Mock(), Mock()]
+    master.require_leader.side_effect = [Mock(), Mock()]
     with pytest.raises(NotLeader):
         asyncio.run(RequestDispatcher(master)._heartbeat(HEARTBEAT))

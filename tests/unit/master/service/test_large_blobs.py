@@ -128,7 +128,7 @@ async def test_backlog_lasts_until_copied_and_ignores_later_jobs(masters: Master
     assert settled.has_backlog(is_log_current=False)
     assert not settled.has_backlog(is_log_current=True)
     masters.submit()
-    assert settled.awaited() == {BLOB} and not settled.has_backlog(is_log_current=True)
+    assert settled.blobs_to_copy() == {BLOB} and not settled.has_backlog(is_log_current=True)
     assert new.has_backlog(is_log_current=True)
     await new.sweep(time.monotonic())
     await until(lambda: not new.has_backlog(is_log_current=True))

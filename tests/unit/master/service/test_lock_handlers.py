@@ -9,7 +9,7 @@ import pytest
 from jobrunner.master.leader.controller import Controller, LeaderLimits
 from jobrunner.master.locks.limits import LockLimits
 from jobrunner.master.locks.named_locks import OWNERS_SHOWN_MAX
-from jobrunner.master.service.lock_handlers import begin
+from jobrunner.master.service.lock_handlers import try_fast_path
 from jobrunner.master.state.commands import EndAttempts, EndClient, Kill, RunOperation
 from jobrunner.protocol.locks import (
     Acquire,
@@ -252,7 +252,7 @@ def test_unsuccessful_waiter_gets_response(cluster: LockCluster, front: MasterSt
         cluster.acquire(c)
         second = asyncio.ensure_future(front.send(AwaitGrant(c, "x", 1, 4_000)))
         await asyncio.sleep(0)
-        front.requests.not_leading()
+        front.requests.on_leadership_lost()
         with pytest.raises(NotLeader):
             await second
 
@@ -369,7 +369,7 @@ def test_transaction_with_oversized_response_is_rejected_before_applying(front: 
     found = send(101, *(Delete(key) for key in keys[:16]))
     assert len(msgspec.msgpack.encode(found)) < FRAME_BYTES_MAX
     assert list(front.state.service.keys.items) == keys[16:]
-    assert not begin(
+    assert not try_fast_path(
         OperationRequest(client, 102, 102, Transact([], [Get("a"), Get("b")], [])), pytest.fail, pytest.fail
     )
 

@@ -34,7 +34,7 @@ from jobrunner.protocol.client import (
 )
 from jobrunner.protocol.cluster import DrainWorker, GetSlots
 from jobrunner.protocol.rpc.channel import FRAME_BYTES_MAX
-from jobrunner.protocol.status import ClusterInfo, whole_cluster
+from jobrunner.protocol.status import ClusterInfo, fetch_cluster_info
 from jobrunner.protocol.worker import GetMapOutputs, GetWinners
 from jobrunner.support.errors import Refused, Unavailable
 from jobrunner.support.ids import Epoch, StageName, TaskId
@@ -89,7 +89,7 @@ class LeadingMaster:
         self.state = state
         self._controller = Controller(Epoch(1), 0.0, LeaderLimits(ttl_s=5, queue_max=4, jobs_kept_max=3))
 
-    def leading(self) -> Controller:
+    def require_leader(self) -> Controller:
         return self._controller
 
     def now(self) -> float:
@@ -173,7 +173,7 @@ def test_cluster_status_comes_in_pages_that_fit_a_frame() -> None:
         sizes.append(len(msgspec.msgpack.encode(workers)))
         return ClusterInfo("c", 0, 1, [], workers, {}, consensus_info(ClusterSection(), voters=1), next)
 
-    whole = asyncio.run(whole_cluster(call))
+    whole = asyncio.run(fetch_cluster_info(call))
     assert [worker.id for worker in whole.workers] == list(range(700)) and whole.next is None
     assert whole.workers[0].state == "lost"
     assert len(sizes) > 1 and max(sizes) <= 16_384
@@ -260,4 +260,4 @@ def test_median_partition_is_computed_without_listing_all(known: int) -> None:
     sizes = PartitionSizes(bytes={number: 10 + number for number in range(known)})
     for partitions in range(max(1, known), 16):
         every = [*sizes.bytes.values(), *[0] * (partitions - known)]
-        assert sizes.usual_bytes(partitions) == median_low(every)
+        assert sizes.median_partition_bytes(partitions) == median_low(every)

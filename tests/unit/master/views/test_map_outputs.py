@@ -173,7 +173,7 @@ class FakeMaster:
 def test_follower_sends_the_rest_of_a_large_table(state: MasterState, case: str, leader_parts: int) -> None:
     copy = decode_state(encode_state(state))
     if case == "ahead":
-        maps_of(copy).note_change(0)
+        maps_of(copy).record_change(0)
     follower = FakeMaster(copy, parts_max={"fails": 2}.get(case, 100))
     leader = FakeMaster(state, follower=follower)
     reader = MapOutputsReader(LARGE_JOB, MAPS)

@@ -72,8 +72,8 @@ def test_idle_slot_of_another_job_is_evicted() -> None:
 def test_prestarted_slots_run_first_attempts() -> None:
     """Otherwise a small job would wait for forks after its setup."""
     worker, item = Worker(slots=3), start(1)
-    assert worker.core.expect(JOB, 2) == [todo.StartSlot(1, JOB), todo.StartSlot(2, JOB)]
-    assert worker.core.expect(JOB, 2) == [], "the slots are already started"
+    assert worker.core.prestart_slots(JOB, 2) == [todo.StartSlot(1, JOB), todo.StartSlot(2, JOB)]
+    assert worker.core.prestart_slots(JOB, 2) == [], "the slots are already started"
     assert worker.run(item) == [todo.RunAttempt(1, item)]
 
 
@@ -81,14 +81,14 @@ def test_no_slot_is_prestarted_between_sessions() -> None:
     """An import may finish after the session has expired. An idle slot would then block registration forever."""
     worker = Worker()
     worker.core.session_ended()
-    assert worker.core.expect(JOB, 2) == []
+    assert worker.core.prestart_slots(JOB, 2) == []
 
 
 def test_prestarting_slots_does_not_evict_other_jobs() -> None:
     """It is unknown when the expected attempts will arrive."""
     worker = Worker(slots=2)
     worker.run(start(1, job=OTHER))
-    assert worker.core.expect(JOB, 5) == [todo.StartSlot(2, JOB)]
+    assert worker.core.prestart_slots(JOB, 5) == [todo.StartSlot(2, JOB)]
     assert kinds(worker.run(start(2, job=OTHER))) == ["KillSlot", "StartSlot", "RunAttempt"]
 
 

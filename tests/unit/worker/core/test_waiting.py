@@ -53,6 +53,6 @@ def test_stopped_attempt_does_not_resume() -> None:
 
 def test_attempt_that_is_being_killed_does_not_resume() -> None:
     worker, reducer = waiting_reducer()
-    assert kinds(worker.core.exceeded(1, reducer.token, "too much memory")) == ["KillSlot"]
-    assert worker.core.exceeded(1, reducer.token, "too much memory") == []
+    assert kinds(worker.core.memory_exceeded(1, reducer.token, "too much memory")) == ["KillSlot"]
+    assert worker.core.memory_exceeded(1, reducer.token, "too much memory") == []
     assert worker.core.wake(reducer.token) == []

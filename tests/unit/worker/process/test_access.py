@@ -78,7 +78,7 @@ def test_hung_mount_causes_temporary_denial(
     monkeypatch.setattr(mounts, "MOUNTS", tmp_path / "mounts")
     mounts.MOUNTS.write_text(f"/dev/sda / ext4 rw 0 0\nfiles:/ {point} nfs rw 0 0\n")
     responses = threading.Event()
-    monkeypatch.setattr(commit_task, "HANG_S", 0.01)
+    monkeypatch.setattr(commit_task, "MOUNT_TIMEOUT_S", 0.01)
     monkeypatch.setattr(commit_task, "check_unchanged", lambda file: responses.wait())
     (denial,) = commit_task.check_paths(start_of(plan, check=0b010), plan)
     responses.set()

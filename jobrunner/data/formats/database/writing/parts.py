@@ -35,7 +35,7 @@ class DatabaseTarget(msgspec.Struct, frozen=True):
     merge: MergeRule | None = None
 
     def stores(self, name: str) -> bool:
-        """Return False for the field that only marks the rows to delete."""
+        """Return whether the table stores a field. It stores all fields except a merge's `delete_if`."""
         return self.merge is None or name != self.merge.delete_if
 
 

@@ -20,7 +20,7 @@ from jobrunner.support.system.imports import pc
 
 NAME_BYTES_MAX = 63  # The server truncates longer names.
 
-_NEW_TYPES = {  # The type of a new table's column, by Arrow type.
+_NEW_COLUMN_TYPES = {  # The type of a new table's column, by Arrow type.
     "null": "text", "bool": "boolean", "int8": "smallint", "uint8": "smallint", "int16": "smallint",
     "uint16": "integer", "int32": "integer", "uint32": "bigint", "int64": "bigint", "uint64": "numeric(20,0)",
     "halffloat": "real", "float": "real", "double": "double precision", "text": "text", "bytes": "bytea",
@@ -47,21 +47,20 @@ _SYSTEM_COLUMNS = ("tableoid", "xmin", "cmin", "xmax", "cmax", "ctid")
 _FRACTION = re.compile(r"\.(\d*[1-9])")
 
 
-def new_type(data_type: pa.DataType, name: str) -> str:
-    """Return the type of a new table's column."""
+def new_column_type(data_type: pa.DataType, name: str) -> str:
     if name in _SYSTEM_COLUMNS:
         raise field_error(name, "PostgreSQL has a system column of this name; rename the field")
     if pa.types.is_dictionary(data_type):
-        return new_type(data_type.value_type, name)
+        return new_column_type(data_type.value_type, name)
     # Nested lists become jsonb, because an array of several dimensions must be rectangular.
     if is_list(data_type) and not is_nested(data_type.value_type):
-        return f"{new_type(data_type.value_type, name)}[]"
+        return f"{new_column_type(data_type.value_type, name)}[]"
     if pa.types.is_decimal(data_type):
         return f"numeric({data_type.precision - min(data_type.scale, 0)},{max(data_type.scale, 0)})"
     type_name = texts.type_name(data_type)
-    if type_name not in _NEW_TYPES:
+    if type_name not in _NEW_COLUMN_TYPES:
         raise field_error(name, f"PostgreSQL has no type for {data_type}")
-    return _NEW_TYPES[type_name]
+    return _NEW_COLUMN_TYPES[type_name]
 
 
 def source_type(column: TargetColumn) -> pa.DataType | None:
@@ -73,14 +72,14 @@ def source_type(column: TargetColumn) -> pa.DataType | None:
     return _TYPES_FOR_PARSING.get(_MODIFIERS.sub("", column.type), pa.string())
 
 
-def converted(values: pa.Array, column: TargetColumn) -> pa.Array:
+def convert_column(values: pa.Array, column: TargetColumn) -> pa.Array:
     """Return an array that Arrow's CSV writer formats as the server expects it."""
-    values = texts.plain(values)
+    values = texts.to_plain_values(values)
     name = column.name
     if pa.types.is_null(values.type):
         return pa.nulls(len(values), pa.string())
     if column.type.endswith("[]"):
-        return _array_texts(values, TargetColumn(name, column.type.removesuffix("[]")))
+        return _format_arrays(values, TargetColumn(name, column.type.removesuffix("[]")))
     type_name = _MODIFIERS.sub("", column.type)
     modifiers = []
     if match := _MODIFIERS.search(column.type):
@@ -88,9 +87,9 @@ def converted(values: pa.Array, column: TargetColumn) -> pa.Array:
     if type_name in _ARROW_TYPES:
         return conform(values, _ARROW_TYPES[type_name], name)
     if type_name in _SERVER_PARSED_TYPES:
-        return _strings(values, name)
+        return _convert_strings(values, name)
     if type_name.rpartition(".")[2] in ("vector", "halfvec"):  # pgvector's schema may not be on the search path.
-        return _vectors(values, name, *modifiers)
+        return _format_vectors(values, name, *modifiers)
     if type_name not in _CONVERTERS:
         raise field_error(name, "jobrunner cannot write this type of column")
     return _CONVERTERS[type_name](values, name, *modifiers)
@@ -104,20 +103,20 @@ def encode(columns: Sequence[pa.Array]) -> memoryview:
     return memoryview(sink.getvalue())
 
 
-def _reals(values: pa.Array, name: str) -> pa.Array:
+def _convert_reals(values: pa.Array, name: str) -> pa.Array:
     """Convert to float32. A double is accepted if it is exact, or prints with the same digits, as 0.1 does."""
-    singles = conform(values, pa.float32(), name)
+    float32_values = conform(values, pa.float32(), name)
     if values.type == pa.float64():
-        is_exact = pc.equal(singles.cast(pa.float64()), values)
-        prints_same = pc.equal(singles.cast(pa.string()).cast(pa.float64()), values)
+        is_exact = pc.equal(float32_values.cast(pa.float64()), values)
+        prints_same = pc.equal(float32_values.cast(pa.string()).cast(pa.float64()), values)
         is_acceptable = pc.or_(pc.or_(is_exact, prints_same), pc.is_nan(values))
         rounded = values.filter(pc.invert(is_acceptable))
         if len(rounded):
             raise field_error(name, f"{rounded[0].as_py()} would be rounded; cast the field to float32 to allow that")
-    return singles
+    return float32_values
 
 
-def _numerics(values: pa.Array, name: str, precision: int | None = None, scale: int | None = None) -> pa.Array:
+def _convert_numerics(values: pa.Array, name: str, precision: int | None = None, scale: int | None = None) -> pa.Array:
     data_type = values.type
     if pa.types.is_decimal(data_type):
         fits_scale = scale is None or data_type.scale <= scale
@@ -131,13 +130,13 @@ def _numerics(values: pa.Array, name: str, precision: int | None = None, scale: 
     if not fits_scale:
         assert scale is not None
         for text in python_values(digits.drop_null().unique()):
-            texts.check_places(text, name, scale=scale)
+            texts.check_scale(text, name, scale=scale)
     return digits
 
 
-def _strings(values: pa.Array, name: str, characters_max: int | None = None) -> pa.Array:
+def _convert_strings(values: pa.Array, name: str, characters_max: int | None = None) -> pa.Array:
     strings = conform(values, pa.string(), name)
-    codes = np.frombuffer(strings.buffers()[2] or b"", np.uint8)  # This is much faster than searching each value.
+    codes = np.frombuffer(strings.buffers()[2] or b"", np.uint8)  # One scan for NUL is faster than one per value.
     if codes.min(initial=1) == 0 and pc.any(pc.match_substring(strings, "\0")).as_py():
         raise field_error(name, "a value has the character NUL, which PostgreSQL cannot store")
     if characters_max is not None:  # The server would drop spaces beyond the limit.
@@ -147,15 +146,15 @@ def _strings(values: pa.Array, name: str, characters_max: int | None = None) -> 
     return strings
 
 
-def _bytes_texts(values: pa.Array, name: str) -> pa.Array:
-    return texts.each_text(conform(values, pa.binary(), name), _hexadecimal)
+def _format_bytes(values: pa.Array, name: str) -> pa.Array:
+    return texts.format_each(conform(values, pa.binary(), name), _hexadecimal)
 
 
 def _hexadecimal(data: bytes) -> str:
     return f"\\x{data.hex()}"
 
 
-def _zoned_times(values: pa.Array, name: str, digits: int = 6) -> pa.Array:
+def _convert_zoned_times(values: pa.Array, name: str, digits: int = 6) -> pa.Array:
     """Validate times of day with a UTC offset. They are strings, because Arrow has no such type."""
     strings = conform(values, pa.string(), name)
     for text in python_values(strings.drop_null().unique()):
@@ -166,13 +165,13 @@ def _zoned_times(values: pa.Array, name: str, digits: int = 6) -> pa.Array:
     return strings
 
 
-def _instants(values: pa.Array, name: str, digits: int = 6) -> pa.Array:
+def _format_zoned_timestamps(values: pa.Array, name: str, digits: int = 6) -> pa.Array:
     naive = texts.timestamp_texts(values, name, has_zone=True, digits=digits)
     offset, separator = text_column(["+00", ""])
     return pc.binary_join_element_wise(naive, offset, separator)
 
 
-def _intervals(values: pa.Array, name: str, digits: int = 6) -> pa.Array:
+def _format_intervals(values: pa.Array, name: str, digits: int = 6) -> pa.Array:
     def text_of_parts(parts: tuple[int, int, int]) -> str:
         months, days, nanoseconds = parts
         if nanoseconds % 10 ** (9 - digits):
@@ -189,16 +188,16 @@ def _intervals(values: pa.Array, name: str, digits: int = 6) -> pa.Array:
         return text_of_parts((0, sign * days, sign * rest * 1_000))
 
     if values.type == pa.month_day_nano_interval():
-        return texts.each_text(values, text_of_parts)
-    return texts.each_text(conform(values, pa.duration("us"), name).view(pa.int64()), text_of_duration)
+        return texts.format_each(values, text_of_parts)
+    return texts.format_each(conform(values, pa.duration("us"), name).view(pa.int64()), text_of_duration)
 
 
-def _vectors(values: pa.Array, name: str, dimensions: int | None = None) -> pa.Array:
+def _format_vectors(values: pa.Array, name: str, dimensions: int | None = None) -> pa.Array:
     """Format vectors for pgvector. Unlike other numbers, their items may be rounded to the column's precision."""
     if isinstance(values.type, pa.FixedShapeTensorType) and len(values.type.shape) == 1:
         values = values.storage
     if family(values.type) is Family.TEXT:
-        return _strings(values, name)
+        return _convert_strings(values, name)
     lists = conform(values, pa.list_(pa.float32()), name)
     items = lists.flatten()
     if pc.is_finite(items).true_count < len(items):
@@ -211,22 +210,22 @@ def _vectors(values: pa.Array, name: str, dimensions: int | None = None) -> pa.A
     return pc.binary_join_element_wise(opening, numbers, closing, no_separator)
 
 
-def _array_texts(values: pa.Array, item: TargetColumn) -> pa.Array:
+def _format_arrays(values: pa.Array, item: TargetColumn) -> pa.Array:
     if not is_list(values.type):
         raise field_error(item.name, f"the values must be lists, not {values.type}")
     items = values.flatten()
     if is_list(items.type) and item.type not in ("json", "jsonb"):
-        literals = python_values(_array_texts(items, item))
+        literals = python_values(_format_arrays(items, item))
         if None in literals or "{}" in literals:
             raise field_error(item.name, "an array cannot hold a list that is empty or None")
     else:
-        literals = list(map(_array_item, python_values(converted(items, item).cast(pa.string()))))
-    unread = iter(literals)
+        literals = list(map(_format_array_item, python_values(convert_column(items, item).cast(pa.string()))))
+    rest = iter(literals)
     lengths = python_values(pc.list_value_length(values))
-    return text_column([None if length is None else "{" + ",".join(islice(unread, length)) + "}" for length in lengths])
+    return text_column([None if length is None else "{" + ",".join(islice(rest, length)) + "}" for length in lengths])
 
 
-def _array_item(text: str | None) -> str:
+def _format_array_item(text: str | None) -> str:
     if text is None:
         return "NULL"
     escaped = text.replace("\\", "\\\\").replace('"', '\\"')
@@ -235,17 +234,17 @@ def _array_item(text: str | None) -> str:
 
 # Each converter takes the values, the column's name, and the type modifiers, such as 10 and 2 for numeric(10,2).
 _CONVERTERS: dict[str, Callable[..., pa.Array]] = {
-    "real": _reals,
-    "numeric": _numerics,
-    "character": _strings,
-    "character varying": _strings,
-    "bytea": _bytes_texts,
+    "real": _convert_reals,
+    "numeric": _convert_numerics,
+    "character": _convert_strings,
+    "character varying": _convert_strings,
+    "bytea": _format_bytes,
     "json": texts.json_texts,
     "jsonb": texts.json_texts,
     "date": texts.date_texts,
     "time without time zone": texts.time_texts,
-    "time with time zone": _zoned_times,
+    "time with time zone": _convert_zoned_times,
     "timestamp without time zone": texts.timestamp_texts,
-    "timestamp with time zone": _instants,
-    "interval": _intervals,
+    "timestamp with time zone": _format_zoned_timestamps,
+    "interval": _format_intervals,
 }

@@ -22,7 +22,7 @@ from jobrunner.support.system.imports import pc
 NAME_BYTES_MAX = 1_000_000
 
 # The declared types of a new table's columns. The word TEXT in a type gives the column text affinity.
-_NEW_TYPES = {
+_NEW_COLUMN_TYPES = {
     "null": "", "bool": "BOOLEAN", "halffloat": "REAL", "float": "REAL", "double": "REAL", "date": "DATE",
     "time": "TIME", "datetime": "TIMESTAMP", "instant": "TIMESTAMPTZ", "duration": "INTERVAL", "text": "TEXT",
     "bytes": "BLOB", "nested": "JSON TEXT", "extension<arrow.uuid>": "UUID TEXT", "extension<arrow.json>": "JSON TEXT",
@@ -34,18 +34,17 @@ _NUMBER_PATTERN = r"^\s*[+-]?(\d+\.?\d*|\.\d+)([eE][+-]?\d+)?\s*$"
 _EXACT_INTEGER_MAX = 1 << 53  # A double represents every integer up to this value exactly.
 
 
-def new_type(data_type: pa.DataType, name: str) -> str:
-    """Return the declared type of a new table's column."""
+def new_column_type(data_type: pa.DataType, name: str) -> str:
     if pa.types.is_dictionary(data_type):
-        return new_type(data_type.value_type, name)
+        return new_column_type(data_type.value_type, name)
     if pa.types.is_integer(data_type):
         return "INTEGER"
     if pa.types.is_decimal(data_type):
         return f"DECIMAL TEXT({data_type.precision - min(data_type.scale, 0)},{max(data_type.scale, 0)})"
     type_name = texts.type_name(data_type)
-    if type_name not in _NEW_TYPES:
+    if type_name not in _NEW_COLUMN_TYPES:
         raise field_error(name, f"SQLite has no type for {data_type}")
-    return _NEW_TYPES[type_name]
+    return _NEW_COLUMN_TYPES[type_name]
 
 
 def source_type(column: TargetColumn) -> pa.DataType | None:
@@ -59,9 +58,9 @@ def _affinity(declared: str) -> str:
     return next((affinity for words, affinity in _AFFINITIES if re.search(words, declared)), "NUMERIC")
 
 
-def converted(values: pa.Array, column: TargetColumn) -> pa.Array:
+def convert_column(values: pa.Array, column: TargetColumn) -> pa.Array:
     """Convert values to integers, doubles, strings or bytes that the column stores unchanged."""
-    values = texts.plain(values)
+    values = texts.to_plain_values(values)
     name = column.name
     declared = column.type.upper()
     affinity = _affinity(declared)
@@ -70,9 +69,9 @@ def converted(values: pa.Array, column: TargetColumn) -> pa.Array:
     if declared.startswith("JSON"):
         stored = texts.json_texts(values, name)
     elif match := _DECIMAL_TEXT.fullmatch(declared):
-        stored = _decimal_texts(values, name, precision=int(match[1]), scale=int(match[2]))
+        stored = _format_decimals(values, name, precision=int(match[1]), scale=int(match[2]))
     elif pa.types.is_decimal(values.type) and affinity in ("TEXT", "BLOB"):
-        stored = texts.each_text(values, "{:f}".format)
+        stored = texts.format_each(values, "{:f}".format)
     else:
         stored = _to_storage_class(values, name)
     if affinity == "TEXT" and stored.type != pa.binary():
@@ -91,46 +90,46 @@ def encode(columns: Sequence[pa.Array]) -> memoryview:
 
 
 def _to_storage_class(values: pa.Array, name: str) -> pa.Array:
-    kind = values.type
-    if pa.types.is_boolean(kind):
+    data_type = values.type
+    if pa.types.is_boolean(data_type):
         return values.cast(pa.int64())
-    if pa.types.is_integer(kind):
+    if pa.types.is_integer(data_type):
         return conform(values, pa.int64(), name)
-    if pa.types.is_floating(kind):
+    if pa.types.is_floating(data_type):
         doubles = conform(values, pa.float64(), name)
         if pc.any(pc.is_nan(doubles)).as_py():
             raise field_error(name, "SQLite would store NaN as a null; replace it with None")
         return doubles
-    if pa.types.is_decimal(kind):
-        return _decimal_numbers(values, name)
-    if family(kind) is Family.TEXT:
+    if pa.types.is_decimal(data_type):
+        return _decimals_to_numbers(values, name)
+    if family(data_type) is Family.TEXT:
         return conform(values, pa.string(), name)
-    if family(kind) is Family.BYTES:
+    if family(data_type) is Family.BYTES:
         return conform(values, pa.binary(), name)
-    if is_nested(kind):
+    if is_nested(data_type):
         return texts.json_texts(values, name)
-    if pa.types.is_duration(kind):
+    if pa.types.is_duration(data_type):
         return conform(values, pa.duration("us"), name).view(pa.int64())
-    return _temporal_texts(values, name)
+    return _format_temporals(values, name)
 
 
-def _temporal_texts(values: pa.Array, name: str) -> pa.Array:
+def _format_temporals(values: pa.Array, name: str) -> pa.Array:
     """Format dates and times like Python's `isoformat(" ")` and SQLite's functions, so that equality tests work."""
-    kind = values.type
-    if pa.types.is_date(kind):
+    data_type = values.type
+    if pa.types.is_date(data_type):
         return texts.date_texts(values, name)
-    if pa.types.is_time(kind):
+    if pa.types.is_time(data_type):
         return pc.replace_substring(texts.time_texts(values, name), ".000000", "")
-    if not pa.types.is_timestamp(kind):
-        raise field_error(name, f"SQLite has no type for {kind}")
-    naive = pc.replace_substring(texts.timestamp_texts(values, name, has_zone=bool(kind.tz)), ".000000", "")
-    if not kind.tz:
+    if not pa.types.is_timestamp(data_type):
+        raise field_error(name, f"SQLite has no type for {data_type}")
+    naive = pc.replace_substring(texts.timestamp_texts(values, name, has_zone=bool(data_type.tz)), ".000000", "")
+    if not data_type.tz:
         return naive
     offset, separator = text_column(["+00:00", ""])
     return pc.binary_join_element_wise(naive, offset, separator)
 
 
-def _decimal_numbers(values: pa.Array, name: str) -> pa.Array:
+def _decimals_to_numbers(values: pa.Array, name: str) -> pa.Array:
     """Convert decimals to integers if their scale allows it, and otherwise to doubles that print the same digits."""
     if values.type.scale <= 0:
         return conform(values, pa.int64(), name)
@@ -142,14 +141,14 @@ def _decimal_numbers(values: pa.Array, name: str) -> pa.Array:
     return pc.if_else(values.is_valid(), doubles, pa.nulls(len(values), pa.float64()))
 
 
-def _decimal_texts(values: pa.Array, name: str, *, precision: int, scale: int) -> pa.Array:
+def _format_decimals(values: pa.Array, name: str, *, precision: int, scale: int) -> pa.Array:
     """Format numbers with exactly `scale` decimal places, so that equal numbers become equal strings."""
 
     def text_of(value: object) -> str:
-        texts.check_places(str(value), name, scale=scale)
+        texts.check_scale(str(value), name, scale=scale)
         number = Decimal(str(value))
         if not number.is_finite() or (number and number.adjusted() >= precision - scale):
             raise field_error(name, f"{value} does not fit")
         return f"{number:.{scale}f}"
 
-    return texts.each_text(values, text_of)
+    return texts.format_each(values, text_of)

@@ -15,25 +15,25 @@ from jobrunner.data.columns.conversion import conform
 from jobrunner.data.columns.types import Family, family, field_error, is_list, is_nested
 from jobrunner.support.system.imports import pc
 
-_DAYS = range(-719_162, 2_932_897)  # The years 1 to 9999, in days since 1970.
+_SUPPORTED_DAYS = range(-719_162, 2_932_897)  # The years 1 to 9999, in days since 1970.
 _DAY_MICROSECONDS = 86_400_000_000
 _json_encoder = msgspec.json.Encoder(decimal_format="number")
 
 
-def plain(values: pa.Array) -> pa.Array:
+def to_plain_values(values: pa.Array) -> pa.Array:
     """Decode a dictionary, and convert UUIDs and JSON to strings."""
     if pa.types.is_dictionary(values.type):
-        return plain(values.dictionary_decode())
+        return to_plain_values(values.dictionary_decode())
     extension = getattr(values.type, "extension_name", "")
     if extension == "arrow.json":
         return values.storage
     if extension == "arrow.uuid":
-        return each_text(values.storage, lambda data: str(UUID(bytes=data)))
+        return format_each(values.storage, lambda data: str(UUID(bytes=data)))
     return values
 
 
 def type_name(data_type: pa.DataType) -> str:
-    """Return the key of an Arrow type in each database's `_NEW_TYPES`, such as "int32" or "text"."""
+    """Return the key of an Arrow type in each database's `_NEW_COLUMN_TYPES`, such as "int32" or "text"."""
     if is_nested(data_type):
         return "nested"
     if family(data_type) in (Family.INTEGER, Family.FLOAT, Family.OTHER):
@@ -41,7 +41,7 @@ def type_name(data_type: pa.DataType) -> str:
     return family(data_type).name.lower()
 
 
-def each_text(values: pa.Array, to_text: Callable[[Any], str]) -> pa.Array:
+def format_each(values: pa.Array, to_text: Callable[[Any], str]) -> pa.Array:
     """Return a string column with the result of a function for each Python value other than None."""
     return text_column([None if value is None else to_text(value) for value in python_values(values)])
 
@@ -52,13 +52,12 @@ def json_texts(values: pa.Array, name: str) -> pa.Array:
         return conform(values, pa.string(), name)
     kind = values.type
     try:
-        return each_text(values, lambda value: json_text(_maps_to_dicts(value, kind), name))
+        return format_each(values, lambda value: json_text(_maps_to_dicts(value, kind), name))
     except NoPythonValue as error:
         raise field_error(name, str(error)) from None
 
 
 def json_text(value: object, name: str) -> str:
-    """Convert a captured Python value to JSON."""
     try:
         return _json_encoder.encode(_json_compatible(value)).decode()
     except (TypeError, ValueError) as error:
@@ -94,7 +93,7 @@ def _maps_to_dicts(value: object, data_type: pa.DataType) -> object:
 
 def date_texts(values: pa.Array, name: str) -> pa.Array:
     dates = _conform_or_parse(values, pa.date32(), name)
-    _check_years(dates.view(pa.int32()), name, per_day=1)
+    _check_years(dates.view(pa.int32()), name, units_per_day=1)
     return dates.cast(pa.string())
 
 
@@ -110,7 +109,7 @@ def timestamp_texts(values: pa.Array, name: str, digits: int = 6, *, has_zone: b
     if has_zone:
         kind = pa.timestamp("us", "UTC")
     microseconds = _conform_or_parse(values, kind, name).view(pa.int64())
-    _check_years(microseconds, name, per_day=_DAY_MICROSECONDS)
+    _check_years(microseconds, name, units_per_day=_DAY_MICROSECONDS)
     _check_digits(microseconds, name, digits=digits)
     return microseconds.view(pa.timestamp("us")).cast(pa.string())
 
@@ -134,7 +133,7 @@ def _check_digits(microseconds: pa.Array, name: str, *, digits: int) -> None:
         raise field_error(name, f"a value would be rounded to {digits} decimal places of a second")
 
 
-def check_places(text: str, name: str, *, scale: int) -> None:
+def check_scale(text: str, name: str, *, scale: int) -> None:
     """Raise ColumnTypeError unless `text` is a number with at most `scale` decimal places."""
     try:
         _, digits, exponent = Decimal(text).as_tuple()
@@ -146,7 +145,7 @@ def check_places(text: str, name: str, *, scale: int) -> None:
         raise field_error(name, f"{text} would be rounded to {scale} decimal places")
 
 
-def _check_years(numbers: pa.Array, name: str, *, per_day: int) -> None:
+def _check_years(numbers: pa.Array, name: str, *, units_per_day: int) -> None:
     for number in pc.min_max(numbers).as_py().values():
-        if number is not None and number // per_day not in _DAYS:
+        if number is not None and number // units_per_day not in _SUPPORTED_DAYS:
             raise field_error(name, "a value is outside the years 1 to 9999")

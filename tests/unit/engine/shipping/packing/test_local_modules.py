@@ -13,7 +13,7 @@ from msgspec.structs import replace
 from jobrunner.cli.target import load_target
 from jobrunner.engine.runtime import job_code
 from jobrunner.engine.shipping.bundle import Bundle, open_code
-from jobrunner.engine.shipping.loading.importing import serve_modules
+from jobrunner.engine.shipping.loading.importing import install_bundle_importer
 from jobrunner.engine.shipping.packing import local_modules, package_files
 from jobrunner.engine.shipping.packing.pickling import pack_job
 from jobrunner.support.errors import Fatal, SpecError
@@ -59,7 +59,7 @@ def test_file_with_a_made_up_name_is_not_imported(name: str, is_imported: bool, 
     spec.loader.exec_module(module)
     bundle = open_code(module.submit(pack_job))
     del sys.modules[name]
-    serve_modules(bundle)
+    install_bundle_importer(bundle)
     assert bundle.load().stages["map"].map(3) == [(3, 6)]
     assert Path("imports").read_text() == "x" + "x" * is_imported
 
@@ -82,7 +82,7 @@ def test_file_that_the_job_loads_by_its_path_exists_once(is_submitter: bool, tmp
     else:
         bundle = open_code(pack_job(loader.job._graph))
     del sys.modules["loader"], sys.modules["rules"]
-    serve_modules(bundle)
+    install_bundle_importer(bundle)
     assert bundle.load().stages["map"].map(1) == [(5, 5)]
 
 
@@ -145,7 +145,7 @@ def test_worker_imports_and_reports_submitted_source() -> None:
     for name in ("wrong", "the_job"):
         Path(f"{name}.py").write_text("# new")
         del sys.modules[name]
-    serve_modules(found)
+    install_bundle_importer(found)
     step = found.load().stages["map"]
     with pytest.raises(ZeroDivisionError) as caught:
         step.map("a")

@@ -9,7 +9,7 @@ import pytest
 from jobrunner import Job, task
 from jobrunner.data.storage.blobs import BlobSpools
 from jobrunner.engine.shipping.bundle import open_code
-from jobrunner.engine.shipping.loading.side_files import files_here
+from jobrunner.engine.shipping.loading.side_files import temporary_side_files
 from jobrunner.engine.shipping.packing.pickling import pack_job
 from jobrunner.engine.shipping.packing.side_files import read_side_files
 from jobrunner.support.errors import SpecError
@@ -64,7 +64,7 @@ def test_large_files_and_archives_stay_out_of_bundle() -> None:
         Job(map=str.split, files=["data", "noise"], archives=["packed.zip"])._graph, spools, bytes_max=65_536
     )
     os.unlink("noise")
-    with files_here(open_code(bundle).files):
+    with temporary_side_files(open_code(bundle).files):
         assert Path("noise").read_bytes() == Path("packed.zip/noise").read_bytes() == noise
         assert Path("data/a.txt").read_text() == "a" and len(bundle) < 10_000
 

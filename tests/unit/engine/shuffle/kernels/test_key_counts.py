@@ -39,7 +39,7 @@ def counted(rows: Any) -> dict[bytes, Any]:
 
 
 def small(keys: Any) -> Any:
-    with patch.object(key_counts, "_CHUNK_ROWS", 3), patch.object(key_counts, "_FEW_ROWS", 0):
+    with patch.object(key_counts, "_CHUNK_ROWS", 3), patch.object(key_counts, "_HASHED_ROWS_MAX", 0):
         return count_rows(keys)
 
 

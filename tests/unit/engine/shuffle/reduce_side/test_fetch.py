@@ -421,7 +421,7 @@ def test_silent_worker_is_abandoned_only_if_the_masters_have_lost_it(
     outputs: MapOutputs, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, is_lost: bool, has_begun: bool
 ) -> None:
     """The worker falls silent before or during its first response. The timeout is longer than any test may take."""
-    monkeypatch.setattr("jobrunner.engine.shuffle.reduce_side.fetch._SILENT_S", 0.01)
+    monkeypatch.setattr("jobrunner.engine.shuffle.reduce_side.fetch._UNRESPONSIVE_S", 0.01)
     send = block_server._send
     inner = blocks_handler(tmp_path / "blocks-1")
     is_silent = threading.Event()
