@@ -323,15 +323,21 @@ class TablePlanner:
 
     # --- groups ------------------------------------------------------------------------------------------------------
 
-    def _grouped(self, table: TypedBranches, merge: MergeGroups, call: nodes.CallSite, types: Types) -> TypedBranches:
+    def _grouped(
+        self, node: Node, table: TypedBranches, merge: MergeGroups, types: Types, *, is_ordered: bool
+    ) -> TypedBranches:
         keys = merge.grouping.keys
-        folded = table.then(FoldRows(merge.grouping), call)
-        if keys:
-            branch = Branch(parents=self._by_hash(folded, keys, call), shuffle=ShuffleOptions())
+        folded = table.then(FoldRows(merge.grouping), node.call)
+        sorts_in_one_task = is_ordered and self._estimates.is_small_final_aggregate(node)
+        if keys and not sorts_in_one_task:
+            branch = Branch(parents=self._by_hash(folded, keys, node.call), shuffle=ShuffleOptions())
         else:
             parents = self._stages.close_all(self._stages.limit_fan_in(folded.branches), StoreBatches())
             branch = Branch(parents=parents, shuffle=ShuffleOptions(tasks=1))
-        return TypedBranches([branch.then(merge, call)], types)
+        groups = TypedBranches([branch.then(merge, node.call)], types)
+        if is_ordered:
+            return groups.ordered_by(list(map(SortKey, keys)), node.call)
+        return groups
 
     def _result_columns(self, node: nodes.AggregateNode, *, inputs: dict[str, Expression]) -> list[ResultColumn]:
         """Return how to compute each reducer, and add the columns that they read to `inputs`."""
@@ -355,10 +361,8 @@ class TablePlanner:
         results = self._result_columns(node, inputs=inputs)
         states = {state.name: state for result in results for state in result.states}
         merge = MergeGroups(GroupingSpec(keys, tuple(states.values())), tuple(results))
-        grouped = self._grouped(self._project(self.in_order(table), inputs), merge, node.call, types_of(schema))
-        if is_ordered:
-            return grouped.ordered_by(list(map(SortKey, keys)), node.call)
-        return grouped
+        projected = self._project(self.in_order(table), inputs)
+        return self._grouped(node, projected, merge, types_of(schema), is_ordered=is_ordered)
 
     def _distinct(self, node: nodes.DistinctNode, table: TypedBranches, *, is_ordered: bool) -> TypedBranches:
         key = node.key
@@ -375,10 +379,7 @@ class TablePlanner:
         table = _encode_columns(self._project(table, outputs), list(key_copies.values()))
         names = [key_copies.get(name, name) for name in names]
         table = self._keep(table, list(dict.fromkeys([*self._plan.columns(node), *names])))
-        distinct = self._grouped(table, MergeGroups(GroupingSpec(tuple(names))), node.call, table.types)
-        if is_ordered:
-            return distinct.ordered_by(list(map(SortKey, names)), node.call)
-        return distinct
+        return self._grouped(node, table, MergeGroups(GroupingSpec(tuple(names))), table.types, is_ordered=is_ordered)
 
     def _map_groups(self, node: nodes.MapGroupsNode, table: TypedBranches, *, is_ordered: bool) -> Sequence[Branch]:
         columns = tuple(table.types)

@@ -48,6 +48,12 @@ def test_small_collected_aggregate_needs_no_sample_for_its_order() -> None:
     assert counts.explain().count("wrote") == 2
 
 
+def test_small_aggregate_of_a_table_is_sorted_where_it_is_merged() -> None:
+    counts = jr.from_arrow(pa.table({"key": ["b", None, "a", "b"]})).groupby("key").aggregate(n=jr.Count())
+    assert collect(counts, mappers=3) == [{"key": None, "n": 1}, {"key": "a", "n": 1}, {"key": "b", "n": 2}]
+    assert counts.explain().count("wrote") == 2
+
+
 def test_stages_grow_linearly_with_rounds_of_split_and_union() -> None:
     rows = jr.from_arrow(pa.table({"n": range(6)}))
     for round in range(30):
