@@ -15,7 +15,7 @@ import msgspec
 import numpy as np
 import pyarrow as pa
 
-from jobrunner.data.columns.arrow import Integers, Mask, Words, batch_of, number_column, numbers_of
+from jobrunner.data.columns.arrow import Bytes, Integers, Mask, Words, batch_of, number_column, numbers_of
 from jobrunner.data.columns.conversion import conform
 from jobrunner.data.formats.tabular.value_ranges import KeyRange, bounds_of
 from jobrunner.dataset.expressions.arrays import is_true
@@ -25,6 +25,7 @@ from jobrunner.dataset.tables.exchange import EdgeBatches, broadcast
 from jobrunner.dataset.tables.keys import fingerprints, multiplicative_hash
 from jobrunner.engine.functions.context import StoredBatches, task
 from jobrunner.engine.shuffle.kernels.partition import mix
+from jobrunner.support.encoding.integers import divide_up
 from jobrunner.support.spec.file_counts import FILTERED
 from jobrunner.support.system.imports import pc
 
@@ -57,36 +58,48 @@ def _bit_patterns() -> Words:
 _PATTERNS = _bit_patterns()
 
 
-class _BitSet(msgspec.Struct, frozen=True):
-    """A Bloom filter of 2**N words or, if `start` is set, a bitmap of the fingerprints from `start` on.
-
-    The last bit of a bitmap stays clear, because all fingerprints outside its range are mapped to that bit.
-    """
+class _BloomFilter(msgspec.Struct, frozen=True):
+    """An approximate set of fingerprints. The number of words is a power of two."""
 
     words: Words
-    start: int | None = None
 
     def _locate(self, keys: Integers) -> tuple[Integers, Words]:
         """Return the word index and the bit mask of each fingerprint."""
-        if self.start is None:
-            word_bits = len(self.words).bit_length() - 1
-            hashes = (multiplicative_hash(keys) >> np.uint64(64 - word_bits - _PATTERN_BITS)).view(np.int64)
-            return hashes >> _PATTERN_BITS, _PATTERNS.take(hashes & (len(_PATTERNS) - 1), mode="wrap")
-        offsets = (keys - self.start).view(np.uint64)  # Keys below `start` wrap around to large offsets.
-        np.minimum(offsets, np.uint64(64 * len(self.words) - 1), out=offsets)
-        return offsets.view(np.int64) >> 6, np.uint64(1) << (offsets & np.uint64(63))
+        word_bits = len(self.words).bit_length() - 1
+        hashes = (multiplicative_hash(keys) >> np.uint64(64 - word_bits - _PATTERN_BITS)).view(np.int64)
+        return hashes >> _PATTERN_BITS, _PATTERNS.take(hashes & (len(_PATTERNS) - 1), mode="wrap")
 
     def add(self, keys: Integers) -> None:
         word_indexes, bits = self._locate(keys)
         np.bitwise_or.at(self.words, word_indexes, bits)
 
     def may_contain(self, keys: Integers) -> Mask:
-        may_match = np.empty(len(keys), np.bool_)
-        for start in range(0, len(keys), _SLICE_ROWS):
-            rows = slice(start, start + _SLICE_ROWS)
-            word_indexes, bits = self._locate(keys[rows])
-            may_match[rows] = self.words.take(word_indexes, mode="wrap") & bits == bits
+        word_indexes, bits = self._locate(keys)
+        may_match: Mask = self.words.take(word_indexes, mode="wrap") & bits == bits
         return may_match
+
+
+class _Bitmap(msgspec.Struct, frozen=True):
+    """An exact set of fingerprints from `start` on. Its last word stays empty, and stands for all that are outside."""
+
+    words: Words
+    start: int
+
+    def _locate(self, keys: Integers) -> tuple[Integers, Bytes]:
+        """Return the byte index and the bit index of each fingerprint. Bytes are twice as fast to test as words."""
+        offsets = (keys - self.start).view(np.uint64)  # Keys below `start` wrap around to large offsets.
+        bit_indexes = offsets.astype(np.uint8) & np.uint8(7)
+        offsets >>= np.uint64(3)
+        return offsets.view(np.int64), bit_indexes
+
+    def add(self, keys: Integers) -> None:
+        byte_indexes, bit_indexes = self._locate(keys)
+        np.bitwise_or.at(self.words.view(np.uint8), byte_indexes, np.uint8(1) << bit_indexes)
+
+    def may_contain(self, keys: Integers) -> Mask:
+        byte_indexes, bit_indexes = self._locate(keys)
+        shifted_bytes = self.words.view(np.uint8).take(byte_indexes, mode="clip") >> bit_indexes
+        return (shifted_bytes & np.uint8(1)).view(np.bool_)
 
 
 def _single_column_batch(name: str, column: pa.Array) -> pa.RecordBatch:
@@ -157,21 +170,21 @@ class BuildKeyFilter(Operator, frozen=True):
             return
         for keys in _columns_named(_FINGERPRINTS, stored):
             bits.add(numbers_of(keys))
-        if bits.start is not None:
+        if isinstance(bits, _Bitmap):
             yield _single_column_batch(_BITMAP_START, number_column(np.array([bits.start], np.int64)))
         yield _single_column_batch(_WORDS, number_column(bits.words.view(np.int64)))
 
 
-def _empty_set(count: int, *, low: int, high: int) -> _BitSet | None:
+def _empty_set(count: int, *, low: int, high: int) -> _Bitmap | _BloomFilter | None:
     """Return a set with room for `count` fingerprints between two bounds, or None if it would be too large."""
     bits_max = 8 * min(_FILTER_BYTES_MAX, task().buffer_bytes // 2)
-    span = high - low + 1
-    if span < min(bits_max, max(_SMALL_BITMAP_BITS, _BITMAP_BITS_PER_KEY * count)):
-        return _BitSet(np.zeros(span // 64 + 1, np.uint64), start=low)
+    bitmap_words = divide_up(high - low + 1, 64) + 1
+    if 64 * bitmap_words <= min(bits_max, max(_SMALL_BITMAP_BITS, _BITMAP_BITS_PER_KEY * count)):
+        return _Bitmap(np.zeros(bitmap_words, np.uint64), start=low)
     words = 1 << (count * _BLOOM_BITS_PER_KEY // 64).bit_length()
     if 64 * words > bits_max:
         return None
-    return _BitSet(np.zeros(words, np.uint64))
+    return _BloomFilter(np.zeros(words, np.uint64))
 
 
 class _KeyFilter:
@@ -180,20 +193,22 @@ class _KeyFilter:
     def __init__(self, stored: StoredBatches, width: int) -> None:
         batches = list(stored)
         self.bounds: dict[int, pa.Array] = {}  # By key column.
-        self._bits = None
+        self._bits: _Bitmap | _BloomFilter | None = None
         for position in range(width):
             if parts := list(_columns_named(str(position), batches)):
                 self.bounds[position] = pa.concat_arrays(parts)
         if parts := list(_columns_named(_WORDS, batches)):
-            starts = (column[0].as_py() for column in _columns_named(_BITMAP_START, batches))
-            self._bits = _BitSet(numbers_of(pa.concat_arrays(parts)).view(np.uint64), next(starts, None))
+            words = numbers_of(pa.concat_arrays(parts)).view(np.uint64)
+            start = next(_columns_named(_BITMAP_START, batches), None)
+            self._bits = _BloomFilter(words) if start is None else _Bitmap(words, start[0].as_py())
         self.is_empty = self._bits is not None and not self._bits.words.any()
 
     def may_contain(self, keys: Sequence[pa.Array], *, checks_bounds: bool) -> Mask:
-        if self._bits is None:
-            may_match = np.ones(len(keys[0]), np.bool_)
-        else:
-            may_match = self._bits.may_contain(fingerprints(keys))
+        may_match = np.ones(len(keys[0]), np.bool_)
+        if self._bits is not None:
+            for start in range(0, len(may_match), _SLICE_ROWS):
+                rows = slice(start, start + _SLICE_ROWS)
+                may_match[rows] = self._bits.may_contain(fingerprints([column[rows] for column in keys]))
         if checks_bounds or self._bits is None:
             for position, (low, high) in self.bounds.items():
                 may_match &= is_true(

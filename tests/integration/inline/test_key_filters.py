@@ -15,6 +15,7 @@ import pytest
 import jobrunner as jr
 from jobrunner.dataset.planning import estimates
 from jobrunner.dataset.tables import joins, key_filters
+from jobrunner.protocol.operations import by_operation
 
 c = jr.col
 Rows = jr.Dataset[Any]
@@ -48,6 +49,8 @@ def items() -> Rows:
 
 def run(rows: Rows, **options: Any) -> tuple[pa.Table, dict[str, int]]:
     result = rows.write_parquet("out", inline=True, slots=2, mode="overwrite", **options)
+    shown_rows = sum(operation.filtered_rows for operation in by_operation(result.status).stages)
+    assert shown_rows == result.counters.get("join.filtered_rows", 0)
     return pq.read_table("out"), result.counters
 
 
@@ -79,6 +82,17 @@ def test_joins_agree_with_duckdb(keys: str, how: Any, left: str) -> None:
     assert counted_rows(found) == counted_rows(expected)
     discards_large = how in ("inner", "semi") or (how != "outer" and right == "large")
     assert ("join.filtered_rows" in counters) == discards_large
+
+
+@pytest.mark.parametrize(("low", "span"), [(-5, 64), (-(2**63), 63), (2**63 - 65, 65)])
+def test_bitmap_is_exact_at_and_beyond_its_ends(low: int, span: int, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(key_filters, "_SLICE_ROWS", 100)
+    wanted = [low, low + 9, low + span - 1]
+    nearby = np.arange(-200, 200) + np.int64(low)  # These wrap around at the ends of int64.
+    large = jr.from_arrow(pa.table({"id": nearby}))
+    found, counters = run(large.join(jr.from_arrow(pa.table({"id": wanted})), "id", broadcast=False))
+    assert sorted(found["id"].to_pylist()) == wanted
+    assert counters["join.filtered_rows"] == len(nearby) - len(wanted)
 
 
 def test_filter_reaches_the_scan_below_an_aggregate(items: Rows) -> None:
