@@ -185,7 +185,7 @@ def pytest_runtest_protocol(item: pytest.Item) -> Any:
 def pytest_runtest_teardown() -> None:
     """Stop the cluster that a test's `Job.run` has kept, whose threads and processes the next test would see."""
     if idle := sys.modules.get("jobrunner.cluster.idle_cluster"):
-        idle.keeper.stop()
+        idle.cluster_cache.stop()
 
 
 @pytest.fixture(scope="session")

@@ -39,9 +39,9 @@ def main() -> None:
     with ExitStack() as stack:
         if is_program and _looks_like_embedded_run(sys.argv[1:]):
             with gc_paused():
-                from jobrunner.cluster.prefork import head_start
+                from jobrunner.cluster.prefork import early_fork_server
 
-            stack.enter_context(head_start(forks_tasks=has_hash_seed()))
+            stack.enter_context(early_fork_server(shares_hash_seed=has_hash_seed()))
         with gc_paused():
             from jobrunner.cli.app import run_app
 

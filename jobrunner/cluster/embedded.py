@@ -36,7 +36,7 @@ import msgspec
 from jobrunner.cluster import run_directory
 from jobrunner.cluster.addresses import BindAddress
 from jobrunner.cluster.directory import CLUSTER_FILE, ClusterDir, create_cluster_dir
-from jobrunner.cluster.prefork import import_for_all, take_fork_server
+from jobrunner.cluster.prefork import import_shared_modules, take_fork_server
 from jobrunner.cluster.web.access.run_link import run_link
 from jobrunner.engine.resume.retention import cache_store, expire
 from jobrunner.protocol.rpc.address import split_address
@@ -304,24 +304,24 @@ def _delete_killed_runs(limits: ResumeSection) -> None:
     expire(cache_store().url, limits)
 
 
-def prefork_embedded(*, forks_tasks: bool, has_workers: bool = True) -> EmbeddedLauncher:
+def prefork_embedded(*, shares_hash_seed: bool, has_workers: bool = True) -> EmbeddedLauncher:
     """Fork the fork server and the supervisor. Call this before the process has an event loop.
 
     Each module is imported just before the first fork that shares it, so that imports run once and in parallel.
     If the process has other threads, as a notebook does, both children are fresh interpreters, which start more slowly.
-    With `forks_tasks`, tasks share this process's hash seed and the modules that it has imported, where that is safe.
+    With `shares_hash_seed`, tasks are forks of this process if that is safe, and so inherit its modules too.
     """
-    fork_server = take_fork_server(forks_tasks=forks_tasks) if has_workers else None
-    may_fork = forks_tasks or portability.private_bytes(os.getpid()) < _FORKED_BYTES_MAX
+    fork_server = take_fork_server(shares_hash_seed=shares_hash_seed) if has_workers else None
+    may_fork = shares_hash_seed or portability.private_bytes(os.getpid()) < _FORKED_BYTES_MAX
     if may_fork and portability.can_fork():
         with fast_imports():
-            import_for_all()
+            import_shared_modules()
             _import_for_rpc()
             # From the second cluster on, import here so that later supervisors inherit the modules.
             if next(_launch_counter):
                 _import_for_daemons()
     command_end, supervisor_end = socket.socketpair()
-    main = partial(run_child, partial(_supervisor_main, supervisor_end, fork_server, forks_tasks, os.getpid()))
+    main = partial(run_child, partial(_supervisor_main, supervisor_end, fork_server, shares_hash_seed, os.getpid()))
     pid = portability.start_process(main, close=[command_end], may_fork=may_fork)
     supervisor_end.close()
     if fork_server is None:
@@ -331,7 +331,7 @@ def prefork_embedded(*, forks_tasks: bool, has_workers: bool = True) -> Embedded
 
 
 def _supervisor_main(
-    command: socket.socket, fork_server: ForkServerHandle | None, forks_tasks: bool, owner_pid: int
+    command: socket.socket, fork_server: ForkServerHandle | None, shares_hash_seed: bool, owner_pid: int
 ) -> int:
     for number in (signal.SIGINT, signal.SIGHUP, signal.SIGTERM):
         signal.signal(number, signal.SIG_IGN)  # The supervisor exits only when the command does.
@@ -341,7 +341,7 @@ def _supervisor_main(
     with gc_paused():
         _import_for_rpc()
         _import_for_daemons(has_workers=fork_server is not None)
-    return _Supervisor(command, fork_server, forks_tasks).run(owner_pid)
+    return _Supervisor(command, fork_server, shares_hash_seed).run(owner_pid)
 
 
 def _stop_supervisor(supervisor: socket.socket, pids: list[int]) -> None:
@@ -379,9 +379,9 @@ class _Child(msgspec.Struct):
 class _Supervisor:
     """The parent of the cluster's processes. It has no event loop or threads, so it can fork at any time."""
 
-    def __init__(self, command: socket.socket, fork_server: ForkServerHandle | None, forks_tasks: bool) -> None:
+    def __init__(self, command: socket.socket, fork_server: ForkServerHandle | None, shares_hash_seed: bool) -> None:
         self._command = command
-        self._forks_tasks = forks_tasks
+        self._shares_hash_seed = shares_hash_seed
         self._children: list[_Child] = []
         self._fork_server: ForkServerHandle | None = fork_server
         self._path = Path()
@@ -452,7 +452,7 @@ class _Supervisor:
     def _run_worker(self, directory: ClusterDir, number: int) -> int:
         from jobrunner.cluster.daemons import run_logged, serve_worker_of
 
-        fork_server = self._fork_server or start_fork_server(one_job=True, may_fork=self._forks_tasks)
+        fork_server = self._fork_server or start_fork_server(one_job=True, may_fork=self._shares_hash_seed)
         address = BindAddress(*directory.file.workers[number].bound)
 
         def serve() -> int:

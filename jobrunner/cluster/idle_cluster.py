@@ -21,10 +21,10 @@ if TYPE_CHECKING:
     from jobrunner.cluster.embedded import EmbeddedCluster
 
 
-class ClusterRecipe(msgspec.Struct, frozen=True, kw_only=True):
+class EmbeddedSpec(msgspec.Struct, frozen=True, kw_only=True):
     """The configuration of an embedded cluster. A cluster is reused only by a run with an equal configuration."""
 
-    inheritance: InheritedState | None  # None for a cluster that must be new, and that serves one run.
+    inherited_state: InheritedState | None  # None for a cluster that must be new, and that serves one run.
     settings: Settings
     masters: int | None
     workers: int
@@ -34,16 +34,16 @@ class ClusterRecipe(msgspec.Struct, frozen=True, kw_only=True):
     @property
     def may_be_kept(self) -> bool:
         has_fixed_port = bool(self.settings.web.listen)  # Another program may need the port.
-        return self.inheritance is not None and self.settings.cluster.idle_ms > 0 and not has_fixed_port
+        return self.inherited_state is not None and self.settings.cluster.idle_ms > 0 and not has_fixed_port
 
 
 class _IdleCluster(msgspec.Struct, frozen=True):
     cluster: "EmbeddedCluster"
-    recipe: ClusterRecipe
+    spec: EmbeddedSpec
     timer: threading.Timer
 
 
-class ClusterKeeper:
+class ClusterCache:
     """The owner of at most one idle cluster. It is thread-safe."""
 
     def __init__(self) -> None:
@@ -54,8 +54,8 @@ class ClusterKeeper:
     def has_cluster(self) -> bool:
         return self._idle is not None
 
-    def keep(self, cluster: "EmbeddedCluster", recipe: ClusterRecipe) -> None:
-        timer = threading.Timer(recipe.settings.cluster.idle_ms / 1000, cluster.stop)
+    def keep(self, cluster: "EmbeddedCluster", spec: EmbeddedSpec) -> None:
+        timer = threading.Timer(spec.settings.cluster.idle_ms / 1000, cluster.stop)
         timer.daemon = True
         with self._lock:
             self.stop()
@@ -64,10 +64,10 @@ class ClusterKeeper:
             except RuntimeError:  # The interpreter is exiting.
                 cluster.stop()
             else:
-                self._idle = _IdleCluster(cluster, recipe, timer)
+                self._idle = _IdleCluster(cluster, spec, timer)
 
-    def take(self, recipe: ClusterRecipe | None) -> "EmbeddedCluster | None":
-        """Return the idle cluster if it has this recipe and still works. Stop it otherwise."""
+    def take(self, spec: EmbeddedSpec | None) -> "EmbeddedCluster | None":
+        """Return the idle cluster if it has this spec and still works. Stop it otherwise."""
         with self._lock:
             idle = self._idle
             self._idle = None
@@ -75,7 +75,7 @@ class ClusterKeeper:
             return None
         idle.timer.cancel()
         idle.timer.join()  # It may be stopping the cluster.
-        if idle.recipe == recipe and idle.cluster.is_reusable:
+        if idle.spec == spec and idle.cluster.is_reusable:
             return idle.cluster
         idle.cluster.stop()
         return None
@@ -87,7 +87,7 @@ class ClusterKeeper:
         """Stop a cluster that no run can use, whatever its options."""
         with self._lock:
             idle = self._idle
-            if idle and not (idle.cluster.is_reusable and idle.recipe.inheritance == InheritedState.read()):
+            if idle and not (idle.cluster.is_reusable and idle.spec.inherited_state == InheritedState.read()):
                 self.stop()
 
     def reset_after_fork(self) -> None:
@@ -98,6 +98,6 @@ class ClusterKeeper:
             self._idle = None
 
 
-keeper = ClusterKeeper()
-atexit.register(keeper.stop)
-os.register_at_fork(after_in_child=keeper.reset_after_fork)
+cluster_cache = ClusterCache()
+atexit.register(cluster_cache.stop)
+os.register_at_fork(after_in_child=cluster_cache.reset_after_fork)

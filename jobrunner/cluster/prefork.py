@@ -59,54 +59,54 @@ def _installed_in(path: str) -> dict[str, int] | None:
 
 class _PreforkedServer(msgspec.Struct, frozen=True):
     fork_server: ForkServerHandle
-    forks_tasks: bool
-    inheritance: InheritedState | None
+    shares_hash_seed: bool
+    inherited_state: InheritedState | None
 
 
 _preforked: ContextVar[_PreforkedServer | None] = ContextVar("waiting_fork_server", default=None)
 
 
 @contextlib.contextmanager
-def head_start(
-    *, forks_tasks: bool, preload: Sequence[str] = (), inheritance: InheritedState | None = None
+def early_fork_server(
+    *, shares_hash_seed: bool, preload: Sequence[str] = (), inherited_state: InheritedState | None = None
 ) -> Iterator[None]:
     """Start the fork server for a run that is expected in the block. It is killed at the end if no run has taken it."""
     if _preforked.get() is None:
         with contextlib.suppress(SpecError):  # A run that needs a fork server raises this again.
-            _preforked.set(_PreforkedServer(_start(forks_tasks, preload), forks_tasks, inheritance))
+            _preforked.set(_PreforkedServer(_start(shares_hash_seed, preload), shares_hash_seed, inherited_state))
     try:
         yield
     finally:
         _discard()
 
 
-def next_inheritance() -> InheritedState:
+def next_inherited_state() -> InheritedState:
     """Return the state that the pre-forked server inherited, or the current state if there is no such server."""
     preforked = _preforked.get()
-    if preforked is None or preforked.inheritance is None:
+    if preforked is None or preforked.inherited_state is None:
         return InheritedState.read()
-    return preforked.inheritance
+    return preforked.inherited_state
 
 
-def take_fork_server(*, forks_tasks: bool) -> ForkServerHandle:
-    """Return the fork server that `head_start` has started with the same option, or a new one. Raises SpecError.
+def take_fork_server(*, shares_hash_seed: bool) -> ForkServerHandle:
+    """Return the fork server that `early_fork_server` has started with the same option, or a new one. Raises SpecError.
 
-    With `forks_tasks`, tasks share this process's hash seed and the modules that it has imported, where that is safe.
+    With `shares_hash_seed`, tasks are forks of this process if that is safe, and so inherit its modules too.
     """
     preforked = _preforked.get()
-    if preforked is not None and preforked.forks_tasks == forks_tasks:
+    if preforked is not None and preforked.shares_hash_seed == shares_hash_seed:
         _preforked.set(None)
         return preforked.fork_server
     _discard()
-    return _start(forks_tasks)
+    return _start(shares_hash_seed)
 
 
-def _start(forks_tasks: bool, preload: Sequence[str] = ()) -> ForkServerHandle:
+def _start(shares_hash_seed: bool, preload: Sequence[str] = ()) -> ForkServerHandle:
     refuse_during_import()
-    if forks_tasks and portability.can_fork():
+    if shares_hash_seed and portability.can_fork():
         with fast_imports():
-            import_for_all()
-    return start_fork_server(one_job=True, may_fork=forks_tasks, preload=preload)
+            import_shared_modules()
+    return start_fork_server(one_job=True, may_fork=shares_hash_seed, preload=preload)
 
 
 def _discard() -> None:
@@ -120,7 +120,7 @@ def _discard() -> None:
         os.waitpid(preforked.fork_server.pid, 0)
 
 
-def import_for_all() -> None:
+def import_shared_modules() -> None:
     """Import the modules shared by the fork server and the other processes. None imports numpy or Arrow."""
     import jobrunner.commit.registry
     import jobrunner.engine.functions.pickling

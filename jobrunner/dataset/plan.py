@@ -178,7 +178,7 @@ class JoinSpec(msgspec.Struct, frozen=True):
         return self.left.method.partition(",")[0]
 
     @property
-    def filters(self) -> bool:
+    def is_semi_or_anti(self) -> bool:
         """True for a semi or an anti join, which only filters the left records."""
         return self.how in ("semi", "anti")
 
@@ -192,7 +192,7 @@ class JoinSpec(msgspec.Struct, frozen=True):
 
     def right_names(self, left: "pa.Schema", right: "pa.Schema") -> dict[str, str]:
         """Map the result name of each column that the right side adds to its name on the right side."""
-        if self.filters:
+        if self.is_semi_or_anti:
             return {}
         added = [name for name in right.names if name not in self.shared_keys]
         left_names = set(left.names)
@@ -519,7 +519,7 @@ def depends_on_order(node: Node, *, is_ordered: bool) -> list[bool]:
             return [False]
         case KeyedNode() | LimitNode() | SampleNode() | ShuffleNode():
             return [True]
-        case JoinNode(spec=JoinSpec(filters=True)) | KeyFilterNode():
+        case JoinNode(spec=JoinSpec(is_semi_or_anti=True)) | KeyFilterNode():
             return [is_ordered, False]
     return [is_ordered] * len(node.inputs)
 

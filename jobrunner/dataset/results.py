@@ -18,7 +18,7 @@ from typing import TYPE_CHECKING, Any, TypeVar
 
 from jobrunner.client.configuration import configured_options, with_defaults
 from jobrunner.client.job import Job, job_from_graph
-from jobrunner.client.submission.planning_lock import exclusive
+from jobrunner.client.submission.planning_lock import planning_lock
 from jobrunner.data.columns.fields import as_row
 from jobrunner.data.formats.lazy_imports import pa
 from jobrunner.data.formats.outputs import OutputFormat
@@ -303,7 +303,7 @@ def _scan_in_process(plan: ResolvedPlan) -> pa.Table:
     return pa.Table.from_batches(batches, plan.schemas[limit])
 
 
-@exclusive()
+@planning_lock()
 def _unpickle(job: Job, writer_job_id: str | None, lines: list[str]) -> list[Any]:
     """Decode the lines of `ToPickles`. If a resumed job has reused parts, its own header applies to those too."""
     from jobrunner.engine.shipping.packing.pickling import snapshot_of

@@ -10,7 +10,7 @@ from collections.abc import Iterable, Iterator
 from contextlib import suppress
 
 from jobrunner.client.job import Job
-from jobrunner.client.submission.planning_lock import exclusive
+from jobrunner.client.submission.planning_lock import planning_lock
 from jobrunner.data.formats.registry import input_format, is_built_in, is_database
 from jobrunner.data.formats.values.arrow_data import ArrowData
 from jobrunner.data.formats.values.items import Items
@@ -36,7 +36,7 @@ _LOCAL_OPTIONS = {"settings", "mappers", "reducers", "limit", "params", "max_err
 _CLUSTER_SECTIONS = ("cluster", "worker", "attempt", "web", "notify")  # Sections of the settings.
 
 
-@exclusive()  # Wait for inline tasks in other threads, which also set IN_TASK.
+@planning_lock()  # Wait for inline tasks in other threads, which also set IN_TASK.
 def needs_cluster(root: Node, options: CollectOptions) -> bool:
     """Return whether a query's options, functions or sources prevent running it as a small query. Raises SpecError."""
     option_names = {name for name, value in options.items() if value is not None}

@@ -12,7 +12,7 @@ import msgspec
 
 from jobrunner.client.job import Job, changed_job
 from jobrunner.client.launch.inline import LocalJob, plan_in_process
-from jobrunner.client.submission.planning_lock import exclusive
+from jobrunner.client.submission.planning_lock import planning_lock
 from jobrunner.client.submission.preparation import make_request
 from jobrunner.cluster.run_directory import locked_temporary_directory
 from jobrunner.commit.registry import committer_for
@@ -45,7 +45,7 @@ _URL = "<records>"
 _SETTINGS = Settings(output=OutputSection(regroup_bytes=0))
 
 
-@exclusive()
+@planning_lock()
 def run_inline(
     job: Job,
     records: Iterable[Any],

@@ -98,7 +98,7 @@ def run(
             load_settings=partial(settings_of, where, config=config, sets=sets or []),
             connect=connect,
             load_job=partial(_load_request, arguments, output=output, prints=prints),
-            forks_tasks=has_hash_seed,
+            shares_hash_seed=has_hash_seed,
             handles_signals=True,
         )
         outcome = run_job(launch, progress)

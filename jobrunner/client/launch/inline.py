@@ -14,7 +14,7 @@ from contextlib import contextmanager, nullcontext
 
 import msgspec
 
-from jobrunner.client.submission.planning_lock import exclusive
+from jobrunner.client.submission.planning_lock import planning_lock
 from jobrunner.client.submission.preparation import prepare, sentinel
 from jobrunner.client.submission.repeats import unless_repeated
 from jobrunner.cluster.run_directory import locked_temporary_directory
@@ -64,9 +64,10 @@ class LocalJob:
 
     def __init__(self, built: BuiltJob) -> None:
         self._job = built.graph
-        self._snapshot = snapshot_of(built.graph)
         self._code = built.blobs[built.plan.code]
-        self._isolation = Isolation(self._snapshot)
+        if not built.plan.is_small_query:  # Such a query has no user code to isolate.
+            self._snapshot = snapshot_of(built.graph)
+            self._isolation = Isolation(self._snapshot)
         self.tally = JobTally()
         self.sealed: dict[AttemptId, OutputResult] = {}
         self.done: Counter[str] = Counter()  # Finished tasks, by stage.
@@ -164,7 +165,7 @@ def _parents(plan: JobPlan) -> dict[str, list[StageName]]:
     return {stage.name: [edge.source for edge in stage.edges] for stage in plan.stages}
 
 
-@exclusive()
+@planning_lock()
 def run_in_process(request: JobRequest, settings: Settings, *, slots: int) -> JobStatus:
     """Run a job to completion for the option `inline`, and return its final status.
 
@@ -190,7 +191,7 @@ def plan_in_process(
         return prepare(request, settings, slots=lambda: slots, one_host=True, in_place=True, target=target)
 
 
-@exclusive()
+@planning_lock()
 def run_planned(built: BuiltJob, settings: Settings) -> JobStatus:
     """Run a job that keeps no finished work, and return its final status. Raises the errors of a commit."""
     local = LocalJob(built)

@@ -27,7 +27,7 @@ import msgspec
 from jobrunner.client.launch.progress import OnStatus, Outcome, Progress, RunStart
 from jobrunner.client.launch.progress_lines import PlainDisplay
 from jobrunner.client.submission.idle_runs import IdleRun
-from jobrunner.client.submission.planning_lock import exclusive
+from jobrunner.client.submission.planning_lock import planning_lock
 from jobrunner.data.storage.traffic import traffic
 from jobrunner.engine.functions.context import IN_TASK
 from jobrunner.protocol.host import default_slots
@@ -53,7 +53,7 @@ if TYPE_CHECKING:
     from jobrunner.client.remote.client import Client
     from jobrunner.client.remote.handle import JobHandle, JobResult
     from jobrunner.cluster.embedded import EmbeddedCluster
-    from jobrunner.cluster.idle_cluster import ClusterRecipe
+    from jobrunner.cluster.idle_cluster import EmbeddedSpec
     from jobrunner.engine.graph.stages import JobDefinition, JobGraph
     from jobrunner.engine.planner.build import BuiltJob
     from jobrunner.engine.planner.request import JobRequest
@@ -73,7 +73,7 @@ class Launch(msgspec.Struct, frozen=True, kw_only=True):
     load_settings: Callable[[], Settings]
     connect: "Callable[[], AbstractContextManager[Client]] | None"  # Set to use a running cluster and its settings.
     load_job: "Callable[[], JobRequest]"
-    forks_tasks: Callable[[], bool]  # Whether the tasks of an embedded cluster are forks of this process.
+    shares_hash_seed: Callable[[], bool]  # If so, the tasks of an embedded cluster are forks of this process.
     handles_signals: bool = False  # SIGTERM and SIGHUP act like Ctrl-C, unless the job's cluster outlives this process.
     keeps_cluster: bool = False  # An embedded cluster may serve later runs of this process.
 
@@ -143,14 +143,16 @@ def expecting_run(
     with ExitStack() as stack:
         if not any(options.get(name) for name in EXCLUDED_OPTIONS):
             with fast_imports():
-                from jobrunner.cluster.idle_cluster import keeper
-                from jobrunner.cluster.prefork import InheritedState, head_start
+                from jobrunner.cluster.idle_cluster import cluster_cache
+                from jobrunner.cluster.prefork import InheritedState, early_fork_server
 
-            with exclusive():  # The workers inherit the working directory.
-                keeper.stop_if_stale()
-                if not keeper.has_cluster:
+            with planning_lock():  # The workers inherit the working directory.
+                cluster_cache.stop_if_stale()
+                if not cluster_cache.has_cluster:
                     stack.enter_context(
-                        head_start(forks_tasks=False, preload=preload, inheritance=InheritedState.read())
+                        early_fork_server(
+                            shares_hash_seed=False, preload=preload, inherited_state=InheritedState.read()
+                        )
                     )
         yield
 
@@ -181,7 +183,7 @@ def _python_launch(job: "JobDefinition", options: RunOptions) -> Launch:
         load_settings=partial(checked_settings, options.get("settings")),
         connect=connect,
         load_job=lambda: make_request(job, **select_options(SubmitOptions, options)),
-        forks_tasks=partial(_needs_own_hash_seed, job._graph),
+        shares_hash_seed=partial(_tasks_need_this_hash_seed, job._graph),
         keeps_cluster=True,
     )
 
@@ -252,10 +254,10 @@ def _run_on_ray(launch: Launch, options: LaunchOptions, progress: Progress) -> O
 
     limited = with_limits(launch.load_settings(), workers=launch.options.get("workers"), slots=options["slots"])
     request = launch.load_job()  # The job's module may call `ray.init()`.
-    with exclusive():  # Threads must not connect at the same time.
+    with planning_lock():  # Threads must not connect at the same time.
         settings = join_ray(_ray_address(options) or "", limited)
     launch = msgspec.structs.replace(
-        launch, load_settings=lambda: settings, load_job=lambda: request, forks_tasks=lambda: False
+        launch, load_settings=lambda: settings, load_job=lambda: request, shares_hash_seed=lambda: False
     )
     return _run_embedded(launch, options, progress)
 
@@ -270,38 +272,38 @@ def _ray_address(options: LaunchOptions) -> str | None:
 def _run_embedded(
     launch: Launch, options: LaunchOptions, progress: Progress, built: "BuiltJob | None" = None
 ) -> Outcome:
-    with _signals_as_interrupts(launch), _embedded_cluster(launch, options) as (cluster, recipe):
+    with _signals_as_interrupts(launch), _embedded_cluster(launch, options) as (cluster, spec):
         request = launch.load_job()
         with fast_imports():
-            from jobrunner.client.launch.job_cluster import prepare_embedded, prepare_on_ray, run_built
+            from jobrunner.client.launch.job_cluster import prepare_embedded, prepare_on_ray, run_planned_job
 
         if cluster.ray_workers is not None:
-            built = prepare_on_ray(request, recipe.settings, cluster.ray_workers)
+            built = prepare_on_ray(request, spec.settings, cluster.ray_workers)
         elif built is None:
-            built = prepare_embedded(request, recipe.settings, workers=recipe.workers, slots=recipe.slots)
+            built = prepare_embedded(request, spec.settings, workers=spec.workers, slots=spec.slots)
         cluster.begin_job(request.job, built.plan.output.url)
         cluster.wait_for_masters()
         with progress(RunStart(request, cluster)) as on_status:
-            return run_built(cluster, built, on_status)
+            return run_planned_job(cluster, built, on_status)
 
 
 @contextmanager
-def _embedded_cluster(launch: Launch, options: LaunchOptions) -> "Iterator[tuple[EmbeddedCluster, ClusterRecipe]]":
+def _embedded_cluster(launch: Launch, options: LaunchOptions) -> "Iterator[tuple[EmbeddedCluster, EmbeddedSpec]]":
     """Yield the idle cluster if its configuration matches, or else a new cluster. On exit, keep it idle or stop it."""
     with fast_imports():
         from jobrunner.cluster.embedded import prefork_embedded
-    from jobrunner.cluster.idle_cluster import ClusterRecipe, keeper
-    from jobrunner.cluster.prefork import next_inheritance
+    from jobrunner.cluster.idle_cluster import EmbeddedSpec, cluster_cache
+    from jobrunner.cluster.prefork import next_inherited_state
 
     ray = _ray_address(options)
 
     @cache  # Lazy, so that a first cluster is forked before the validator of the settings is imported.
-    def load_recipe() -> ClusterRecipe:
+    def load_spec() -> EmbeddedSpec:
         settings = launch.load_settings()
         workers = options["workers"] if ray is None else 0
         slots = default_slots(settings, workers=workers, slots=options["slots"])
-        return ClusterRecipe(
-            inheritance=inheritance,
+        return EmbeddedSpec(
+            inherited_state=inherited_state,
             settings=settings,
             masters=options["masters"],
             workers=workers,
@@ -309,35 +311,33 @@ def _embedded_cluster(launch: Launch, options: LaunchOptions) -> "Iterator[tuple
             ray=ray,
         )
 
-    with exclusive():  # The workers inherit the working directory.
-        forks_tasks = launch.forks_tasks()
-        inheritance = None
-        if launch.keeps_cluster and not forks_tasks and IN_TASK not in os.environ:
-            inheritance = next_inheritance()
-        cluster = keeper.take(load_recipe()) if keeper.has_cluster else None
+    with planning_lock():  # The workers inherit the working directory.
+        shares_hash_seed = launch.shares_hash_seed()
+        inherited_state = None
+        if launch.keeps_cluster and not shares_hash_seed and IN_TASK not in os.environ:
+            inherited_state = next_inherited_state()
+        cluster = cluster_cache.take(load_spec()) if cluster_cache.has_cluster else None
         if cluster is None:
-            launcher = prefork_embedded(forks_tasks=forks_tasks, has_workers=ray is None)
+            launcher = prefork_embedded(shares_hash_seed=shares_hash_seed, has_workers=ray is None)
     try:
-        recipe = load_recipe()
+        spec = load_spec()
     except BaseException:
         launcher.discard()
         raise
     if cluster is None:
-        cluster = launcher.start(
-            recipe.settings, masters=recipe.masters, workers=recipe.workers, slots=recipe.slots, ray=ray
-        )
+        cluster = launcher.start(spec.settings, masters=spec.masters, workers=spec.workers, slots=spec.slots, ray=ray)
     with ExitStack() as stopping:
         stopping.enter_context(cluster)
         try:
-            yield cluster, recipe
+            yield cluster, spec
         finally:
-            if recipe.may_be_kept and cluster.is_reusable:
+            if spec.may_be_kept and cluster.is_reusable:
                 cluster.end_job()
-                keeper.keep(cluster, recipe)
+                cluster_cache.keep(cluster, spec)
                 stopping.pop_all()
 
 
-def _needs_own_hash_seed(job: "JobGraph") -> bool:
+def _tasks_need_this_hash_seed(job: "JobGraph") -> bool:
     """Return whether tasks must be forks of this program, so that `hash()` returns the same values in both.
 
     Otherwise they start from a fresh interpreter, as on any cluster, so that their work can be resumed.

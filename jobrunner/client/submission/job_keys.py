@@ -5,7 +5,7 @@ from collections.abc import Sequence
 
 import msgspec
 
-from jobrunner.client.submission.planning_lock import exclusive
+from jobrunner.client.submission.planning_lock import planning_lock
 from jobrunner.data.formats.database.format import Database, input_relations
 from jobrunner.data.formats.inputs import InputFormat
 from jobrunner.engine.graph.stages import JobGraph
@@ -30,7 +30,7 @@ def _input_names(urls: Sequence[str], format: InputFormat) -> Sequence[str]:
     return urls
 
 
-@exclusive()
+@planning_lock()
 def _code_digest(graph: JobGraph) -> str:
     """Hash the user's code and the values that it can reach."""
     functions = list(graph.user_functions())

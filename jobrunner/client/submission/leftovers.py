@@ -5,7 +5,7 @@ import shlex
 from collections.abc import Callable
 from typing import cast
 
-from jobrunner.client.submission.planning_lock import exclusive
+from jobrunner.client.submission.planning_lock import planning_lock
 from jobrunner.cluster.run_directory import forget_job, killed_runs_of
 from jobrunner.commit.directory.checks import canonical_output
 from jobrunner.commit.object_store.paths import PROBE
@@ -24,7 +24,7 @@ logger = logging.getLogger(__name__)
 _SHOWN_LEFTOVERS_MAX = 5
 
 
-@exclusive()
+@planning_lock()
 def clean_up_leftovers(
     url: str,
     job: JobId,

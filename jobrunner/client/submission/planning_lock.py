@@ -18,7 +18,7 @@ _locks: "dict[int, threading.RLock]" = {}
 
 
 @contextmanager
-def exclusive() -> Iterator[None]:
+def planning_lock() -> Iterator[None]:
     """Hold the process-wide planning lock. It is reentrant, and can be used as a decorator."""
     lock = _locks.setdefault(os.getpid(), threading.RLock())
     if not lock.acquire(timeout=_WARN_AFTER_S):

@@ -27,7 +27,7 @@ import msgspec
 
 from jobrunner.client.submission.job_keys import make_key
 from jobrunner.client.submission.pipes import pipe_name, store_pipe
-from jobrunner.client.submission.planning_lock import exclusive
+from jobrunner.client.submission.planning_lock import planning_lock
 from jobrunner.client.submission.trial import check_trial_output, trial_division
 from jobrunner.commit.committer import OutputCommitter, OutputRequest
 from jobrunner.commit.directory.paths import SUCCESS
@@ -115,7 +115,7 @@ def make_request(job: JobDefinition, *, command: str | None = None, **arguments:
     return msgspec.structs.replace(request, key=make_key(options["job_id"], request))
 
 
-@exclusive()
+@planning_lock()
 @traffic.planning()
 @storage_errors("cannot plan the job")
 def prepare(

@@ -12,7 +12,7 @@ from contextlib import ExitStack, contextmanager
 from functools import partial
 
 from jobrunner.client.submission.idle_runs import IdleRun
-from jobrunner.client.submission.planning_lock import exclusive
+from jobrunner.client.submission.planning_lock import planning_lock
 from jobrunner.client.submission.preparation import choose_output
 from jobrunner.data.formats.inputs import FileInputFormat
 from jobrunner.data.storage.filesystem import preload, storage_errors
@@ -72,7 +72,7 @@ def locate_output(request: JobRequest, settings: Settings) -> str:
     return committer.locate(output_request)
 
 
-@exclusive()
+@planning_lock()
 def _find_commit(request: JobRequest, settings: Settings) -> Commit | None:
     if request.key is None:
         return None

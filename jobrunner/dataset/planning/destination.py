@@ -306,7 +306,7 @@ def _referenced_in_input(node: Node, position: int, later_names: set[str], setti
 
 def _from_join_side(node: nodes.JoinNode, position: int, names: set[str], settings: Settings | None) -> set[str]:
     """Return those of a join's result columns `names` that can come only from the input at `position`."""
-    if node.spec.filters:
+    if node.spec.is_semi_or_anti:
         return names if position == 0 else set()
     other_side = node.inputs[1 - position]
     if names:
@@ -362,7 +362,7 @@ def _input_targets(node: Node, position: int, targets: Targets) -> Iterable[tupl
         case nodes.ProjectNode(projection=projection):
             sources = [(projection.copied_column(name), target) for name, target in targets.items()]
             return [(source, target) for source, target in sources if source is not None]
-        case nodes.JoinNode(spec=spec) if position > 0 and spec.filters:
+        case nodes.JoinNode(spec=spec) if position > 0 and spec.is_semi_or_anti:
             return []
         case nodes.JoinNode(spec=spec) if position > 0 and spec.suffix:
             renamed = {name.removesuffix(spec.suffix): targets[name] for name in targets if name.endswith(spec.suffix)}

@@ -118,7 +118,7 @@ def _derived_size(node: Node, inputs: Sequence[TableSize]) -> TableSize | None:
             return TableSize(count, size * count // rows)
         case nodes.UnionNode():
             return TableSize(sum(part.rows for part in inputs), sum(part.bytes for part in inputs))
-        case nodes.JoinNode(spec=nodes.JoinSpec(filters=False)):
+        case nodes.JoinNode(spec=nodes.JoinSpec(is_semi_or_anti=False)):
             right = inputs[1]  # At worst, all pairs match. Adding 1 allows for unmatched rows.
             return TableSize((rows + 1) * (right.rows + 1), size * (right.rows + 1) + right.bytes * (rows + 1))
         case nodes.AggregateNode(is_global=True):

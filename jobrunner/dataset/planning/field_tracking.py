@@ -81,7 +81,7 @@ def _needed_fields(plan: ResolvedPlan) -> dict[Node, set[str | None]]:
         for position, source in enumerate(node.inputs):
             if not isinstance(node, nodes.JoinNode):
                 needed[source].update(named_fields(node))
-            elif node.spec.filters:
+            elif node.spec.is_semi_or_anti:
                 needed[source].update(node.keys[position].columns or ())
             else:  # An unmatched row gets None for each field of the other side.
                 needed[source].add(_ALL_FIELDS)

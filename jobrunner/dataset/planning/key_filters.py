@@ -132,7 +132,7 @@ class _FilterPlanner:
             case UnionNode():
                 return _RowEstimate(sum(estimate.rows for estimate in inputs))
             case JoinNode(spec=spec):  # Assume a join of a foreign key with its primary key.
-                if not spec.filters:
+                if not spec.is_semi_or_anti:
                     rows = max(rows, inputs[1].source_rows)
                 if spec.how in ("inner", "semi"):
                     selectivity *= inputs[1].selectivity

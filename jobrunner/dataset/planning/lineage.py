@@ -56,7 +56,7 @@ def _derived_metadata(schemas: _Schemas, node: nodes.Node, inputs: list[_Columns
     match node:
         case nodes.UnionNode():
             return {name: common(name) for name in names}
-        case nodes.JoinNode(spec=spec) if not spec.filters:
+        case nodes.JoinNode(spec=spec) if not spec.is_semi_or_anti:
             right_names = spec.right_names(*(schemas[source] for source in node.inputs))
             merged = [
                 name for name in spec.shared_keys if spec.how == "outer" or all(side.get(name) for side in inputs)

@@ -237,7 +237,7 @@ class RecordPlanner:
         stages = self._stages
         right_stages = [stages.stored_records(branch).parents[0] for branch in stages.limit_fan_in(right)]
         summary_stages = []
-        if spec.suffix and not spec.filters:  # A name clashes if any left row has it.
+        if spec.suffix and not spec.is_semi_or_anti:  # A name clashes if any left row has it.
             left = stages.shared(left)
             summaries = [branch.then(Summarize(branch.steps), node.call) for branch in left]
             summary_stages = [stages.close(branch.then(Store())) for branch in summaries]

@@ -479,7 +479,7 @@ class TablePlanner:
     def _broadcast_join(self, node: nodes.JoinNode, *, probe: "_Side", build: "_Side") -> TypedBranches:
         stages = self._stages
         rows = build.table
-        if rows.order and not node.spec.filters:  # The matches of a row are in the order of the broadcast side.
+        if rows.order and not node.spec.is_semi_or_anti:  # The matches of a row are in the order of the broadcast side.
             gathered = stages.gather(stages.limit_fan_in(rows.branches), tasks=1)
             rows = TypedBranches([gathered.then(Sort(rows.order), rows.order_call)], rows.types)
         sources = [stages.stored(branch).parents[0] for branch in stages.limit_fan_in(rows.branches)]
@@ -499,9 +499,9 @@ class TablePlanner:
         how = node.spec.how
         left = self._shuffled_side(left, is_ordered=is_ordered, keeps_unmatched=how in ("left", "outer", "anti"))
         right = self._shuffled_side(
-            right, is_ordered=is_ordered and not node.spec.filters, keeps_unmatched=how == "outer"
+            right, is_ordered=is_ordered and not node.spec.is_semi_or_anti, keeps_unmatched=how == "outer"
         )
-        if node.spec.filters:  # One right row for each key is enough, which also removes skew.
+        if node.spec.is_semi_or_anti:  # One right row for each key is enough, which also removes skew.
             right = replace(right, table=right.table.then(FoldRows(GroupingSpec(right.keys))))
         left_extras = [key.name for key in left.table.order]
         if is_ordered or how == "outer":

@@ -186,7 +186,7 @@ def _join_strategy(
     if spec.how == "outer" or node.broadcast is False:
         return "shuffle"
     as_records = not plan.joins_tables(node)
-    needs_left_fields = as_records and spec.suffix is not None and not spec.filters
+    needs_left_fields = as_records and spec.suffix is not None and not spec.is_semi_or_anti
     if node.broadcast or (not needs_left_fields and is_small(right, as_records)):
         return "broadcast right"
     if spec.how == "inner" and not as_records and is_small(left, as_records):

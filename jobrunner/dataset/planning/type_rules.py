@@ -52,7 +52,9 @@ def retained_types(node: Node, inputs: Sequence[pa.Schema]) -> pa.Schema:
     elif isinstance(node, nodes.JoinNode):
         left, right = inputs
         fields = [field for field in left if node.spec.how != "outer" or field.name not in node.spec.shared_keys]
-        if not node.spec.filters and not node.spec.suffix:  # With a suffix, the right fields' names are unknown.
+        if (
+            not node.spec.is_semi_or_anti and not node.spec.suffix
+        ):  # With a suffix, the right fields' names are unknown.
             fields += [field for field in right if field.name not in node.spec.shared_keys]
     elif node.reads is not None:
         types = {field.name: field.type for field in inputs[0]}
@@ -282,7 +284,7 @@ def _join_schema(spec: nodes.JoinSpec, left: pa.Schema | None, right: pa.Schema 
                 raise SpecError(f"{side} side: {error.message}") from None
     if left is not None and right is not None and spec.left.fields and spec.right.fields:
         _check_key_families(spec, left, right)
-    if spec.filters:
+    if spec.is_semi_or_anti:
         return left
     if left is not None and spec.how == "outer":
         _check_nullable("left", left)

@@ -388,7 +388,7 @@ class Join(Operator, frozen=True):
         key, summaries = next(items)
         assert key is None, key
         left, right = self._combine_summaries(summaries)
-        if self.spec.filters:
+        if self.spec.is_semi_or_anti:
             left.add_unseen_fields(self.spec.left_fields)
             results = self._filter(items)
         else:
@@ -546,7 +546,7 @@ class BroadcastJoin(Operator, frozen=True):
         return *self.spec.left.functions, *self.spec.right.functions
 
     def run(self, items: Iterator[object]) -> Iterator[object]:
-        if self.spec.filters:
+        if self.spec.is_semi_or_anti:
             return self._filter(items)
         return self._probe(items)
 

@@ -9,7 +9,7 @@ from typing import Any
 import pytest
 from msgspec.structs import replace
 
-from jobrunner.cluster.idle_cluster import ClusterKeeper, ClusterRecipe
+from jobrunner.cluster.idle_cluster import ClusterCache, EmbeddedSpec
 from jobrunner.cluster.prefork import InheritedState
 from jobrunner.support.settings.structs import ClusterSection, Settings, WebSection
 
@@ -24,37 +24,39 @@ class StoppableCluster:
         self.stopped.set()
 
 
-def recipe(**changes: Any) -> ClusterRecipe:
-    plain = ClusterRecipe(inheritance=InheritedState.read(), settings=Settings(), masters=None, workers=1, slots=2)
+def spec(**changes: Any) -> EmbeddedSpec:
+    plain = EmbeddedSpec(inherited_state=InheritedState.read(), settings=Settings(), masters=None, workers=1, slots=2)
     return replace(plain, **changes)
 
 
-def kept(keeper: ClusterKeeper, **changes: Any) -> Any:
+def kept(cluster_cache: ClusterCache, **changes: Any) -> Any:
     cluster: Any = StoppableCluster()
-    keeper.keep(cluster, recipe(**changes))
+    cluster_cache.keep(cluster, spec(**changes))
     return cluster
 
 
 @pytest.fixture
-def keeper(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[ClusterKeeper]:
+def cluster_cache(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[ClusterCache]:
     monkeypatch.chdir(tmp_path)
     monkeypatch.syspath_prepend(tmp_path)
-    keeper = ClusterKeeper()
+    cluster_cache = ClusterCache()
     umask = os.umask(0o022)
-    yield keeper
+    yield cluster_cache
     os.umask(umask)
-    keeper.stop()
+    cluster_cache.stop()
 
 
-def test_only_one_run_gets_the_last_cluster(keeper: ClusterKeeper) -> None:
-    first, last = kept(keeper), kept(keeper)
+def test_only_one_run_gets_the_last_cluster(cluster_cache: ClusterCache) -> None:
+    first, last = kept(cluster_cache), kept(cluster_cache)
     Path("output").mkdir()
-    keeper.stop_if_stale()
-    assert [keeper.take(recipe()), keeper.take(recipe())] == [last, None]
+    cluster_cache.stop_if_stale()
+    assert [cluster_cache.take(spec()), cluster_cache.take(spec())] == [last, None]
     assert first.stopped.is_set() and not last.stopped.is_set()
 
 
-def test_changed_process_stops_cluster(keeper: ClusterKeeper, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_changed_process_stops_cluster(
+    cluster_cache: ClusterCache, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     def renew_directory() -> None:
         tmp_path.rename(f"{tmp_path}.old")
         tmp_path.mkdir()
@@ -71,26 +73,26 @@ def test_changed_process_stops_cluster(keeper: ClusterKeeper, tmp_path: Path, mo
         lambda: os.chdir("more"),
         lambda: os.umask(0o077),
     ):
-        cluster = kept(keeper)
+        cluster = kept(cluster_cache)
         change()
-        keeper.stop_if_stale()
-        assert cluster.stopped.is_set() and not keeper.has_cluster, change
+        cluster_cache.stop_if_stale()
+        assert cluster.stopped.is_set() and not cluster_cache.has_cluster, change
 
 
-def test_other_options_stop_cluster(keeper: ClusterKeeper) -> None:
-    for changes in ({"slots": 3}, {"inheritance": None}, {"settings": Settings(cluster=ClusterSection(masters=1))}):
-        cluster = kept(keeper)
-        assert keeper.take(recipe(**changes)) is None
+def test_other_options_stop_cluster(cluster_cache: ClusterCache) -> None:
+    for changes in ({"slots": 3}, {"inherited_state": None}, {"settings": Settings(cluster=ClusterSection(masters=1))}):
+        cluster = kept(cluster_cache)
+        assert cluster_cache.take(spec(**changes)) is None
         assert cluster.stopped.is_set()
 
 
-def test_idle_cluster_ends(keeper: ClusterKeeper) -> None:
+def test_idle_cluster_ends(cluster_cache: ClusterCache) -> None:
     settings = Settings(cluster=ClusterSection(idle_ms=1))
-    assert kept(keeper, settings=settings).stopped.wait(60)
-    assert keeper.take(recipe(settings=settings)) is None
+    assert kept(cluster_cache, settings=settings).stopped.wait(60)
+    assert cluster_cache.take(spec(settings=settings)) is None
 
 
 def test_settings_can_forbid_keeping() -> None:
-    assert recipe().may_be_kept
-    assert not recipe(settings=Settings(cluster=ClusterSection(idle_ms=0))).may_be_kept
-    assert not recipe(settings=Settings(web=WebSection(listen="127.0.0.1:8000"))).may_be_kept
+    assert spec().may_be_kept
+    assert not spec(settings=Settings(cluster=ClusterSection(idle_ms=0))).may_be_kept
+    assert not spec(settings=Settings(web=WebSection(listen="127.0.0.1:8000"))).may_be_kept

@@ -11,7 +11,7 @@ import pytest
 
 from jobrunner import Job, SpecError
 from jobrunner.cluster import prefork as module
-from jobrunner.cluster.prefork import head_start, take_fork_server
+from jobrunner.cluster.prefork import early_fork_server, take_fork_server
 from jobrunner.worker.process.forkserver import ForkServerHandle, start_fork_server
 
 JOB = """
@@ -45,18 +45,18 @@ def is_gone(pid: int) -> bool:
 
 
 def test_fork_server_that_no_run_takes_is_not_left_behind(started: list[int]) -> None:
-    with pytest.raises(KeyError), head_start(forks_tasks=False), head_start(forks_tasks=False):
+    with pytest.raises(KeyError), early_fork_server(shares_hash_seed=False), early_fork_server(shares_hash_seed=False):
         raise KeyError
     (pid,) = started
     assert is_gone(pid)
 
 
-@pytest.mark.parametrize("forks_tasks", [False, True])
-def test_run_takes_only_a_fork_server_with_the_right_hash_seed(started: list[int], forks_tasks: bool) -> None:
-    with head_start(forks_tasks=False):
-        taken = take_fork_server(forks_tasks=forks_tasks)
+@pytest.mark.parametrize("shares_hash_seed", [False, True])
+def test_run_takes_only_a_fork_server_with_the_right_hash_seed(started: list[int], shares_hash_seed: bool) -> None:
+    with early_fork_server(shares_hash_seed=False):
+        taken = take_fork_server(shares_hash_seed=shares_hash_seed)
     assert taken.pid == started[-1] and not is_gone(taken.pid)
-    assert len(started) == 1 + forks_tasks and all(map(is_gone, started[:-1]))
+    assert len(started) == 1 + shares_hash_seed and all(map(is_gone, started[:-1]))
     taken.close()
     assert os.waitpid(taken.pid, 0) == (taken.pid, 0)
 
