@@ -44,9 +44,10 @@ from jobrunner.protocol.status import limit_note_of
 from jobrunner.support.errors import SpecError, Unavailable
 from jobrunner.support.settings.loader import checked_settings
 from jobrunner.support.settings.structs import Settings
-from jobrunner.support.system.gc_pause import skip_last_collection
+from jobrunner.support.system.gc_pause import freeze_objects
 from jobrunner.support.system.hash_seed import has_hash_seed
 from jobrunner.support.system.imports import fast_imports
+from jobrunner.support.system.portability import has_open_output
 from jobrunner.support.system.signals import signal_handler
 
 if TYPE_CHECKING:
@@ -62,7 +63,12 @@ if TYPE_CHECKING:
 _ADDRESS_LIST = re.compile(r"[^/]+:\d+")
 _S3_MODULES = ("jobrunner.data.storage.s3", "jobrunner.commit.object_store.committer")
 
-atexit.register(skip_last_collection)  # Garbage collection at exit would take a fifth of a small query's time.
+
+@atexit.register
+def _skip_last_collection() -> None:
+    """Skip the garbage collection at exit, a fifth of a small query's time, unless it may have to flush a file."""
+    if not has_open_output():
+        freeze_objects()
 
 
 class Launch(msgspec.Struct, frozen=True, kw_only=True):

@@ -1,7 +1,6 @@
 """Suspension of garbage collection. This module is imported first at startup, so keep it small."""
 
 import gc
-import io
 import sys
 from collections.abc import Iterator
 from contextlib import contextmanager
@@ -21,19 +20,13 @@ def gc_paused(*, freezes: bool = True) -> Iterator[None]:
         yield
     finally:
         if freezes:
-            _freeze()
+            freeze_objects()
         if was_enabled:
             gc.enable()
 
 
-def skip_last_collection() -> None:
-    """Skip the slow garbage collection at exit, unless it may have to flush a file that was left open."""
-    files = (value for value in gc.get_objects() if type(value) is io.FileIO and not value.closed)
-    if not any(file.writable() and file.fileno() > 2 for file in files):  # 0 to 2 are the standard streams.
-        _freeze()
-
-
-def _freeze() -> None:
+def freeze_objects() -> None:
+    """Exempt all existing objects from garbage collection."""
     # Files that a script leaves open must still be flushed at exit, although the final collection skips frozen objects.
     # Python also flushes them when it clears the modules that are still alive, so keep `__main__` alive with a frozen
     # cycle.

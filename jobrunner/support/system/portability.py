@@ -431,6 +431,23 @@ def open_files() -> set[tuple[int, int]]:
     return files
 
 
+def has_open_output() -> bool:
+    """Return whether a file, device or pipe to another process is open for writing, besides stdout and stderr."""
+    written_inodes = set()
+    read_pipe_inodes = set()  # Event loops wake themselves through pipes of which they hold both ends.
+    for fd in range(3, descriptor_upper_bound()):
+        with contextlib.suppress(OSError):
+            status = os.fstat(fd)
+            inode = (status.st_dev, status.st_ino)
+            kind = stat.S_IFMT(status.st_mode)
+            is_writable = fcntl.fcntl(fd, fcntl.F_GETFL) & os.O_ACCMODE != os.O_RDONLY
+            if is_writable and kind in (stat.S_IFREG, stat.S_IFIFO, stat.S_IFCHR, stat.S_IFBLK):
+                written_inodes.add(inode)
+            elif kind == stat.S_IFIFO:
+                read_pipe_inodes.add(inode)
+    return bool(written_inodes - read_pipe_inodes)
+
+
 def initial_environment() -> dict[str, str]:
     """Return the environment that this process was started with."""
     if not LINUX:

@@ -190,6 +190,23 @@ def test_file_that_a_script_leaves_open_is_flushed(tmp_path: Path) -> None:
     assert (tmp_path / "out").read_text() == "1\n"
 
 
+@pytest.mark.parametrize(
+    ("statement", "is_skipped"),
+    [
+        ("ends = os.pipe()", True),
+        ("files = open('out', 'w'), open('out')", False),
+        ("pipe = os.popen('cat', 'w')", False),
+    ],
+)
+def test_last_collection_is_skipped_unless_an_output_is_open(statement: str, is_skipped: bool, tmp_path: Path) -> None:
+    code = (
+        "import atexit, gc, os; frozen = gc.get_freeze_count(); "
+        "atexit.register(lambda: print(gc.get_freeze_count() > frozen)); "
+        f"import jobrunner as jr; jr.from_items([1]).count(); {statement}"
+    )
+    assert subprocess.check_output([sys.executable, "-c", code], cwd=tmp_path, text=True) == f"{is_skipped}\n"
+
+
 def test_thousands_of_tiny_files_are_small_only_if_they_are_local() -> None:
     job = jr.Job(map=str.split)
     local = unscanned_bytes(job, [InputFile("/lake/a.json", 100, -1)] * 2_000)
