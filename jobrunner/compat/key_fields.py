@@ -88,7 +88,7 @@ def parse_key_parts(name: str, options: str) -> tuple[KeyPart, ...]:
     return tuple(part if part.flags else msgspec.structs.replace(part, flags=flags) for part in parts)
 
 
-@stage_function("batches", "records")  # As a partition function, it is called with whole columns of keys.
+@stage_function(takes="batches", gives="records")  # It partitions whole columns of keys at once.
 class KeyPartitioner(msgspec.Struct, frozen=True):
     """The order of keys and their assignment to reducers. An instance is the partition function of its step.
 

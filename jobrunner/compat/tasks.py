@@ -152,7 +152,7 @@ def _apply_filters(blocks: Iterator[bytes], filters: tuple[Filter, ...], workspa
     return blocks
 
 
-@stage_function("batches", "tables", runs_program=True)
+@stage_function(takes="batches", gives="tables", runs_program=True)
 class Pipeline(msgspec.Struct, frozen=True):
     """The function of a map or reduce task. The last column of its batches holds lines or values."""
 

@@ -23,7 +23,7 @@ class InputDivision(msgspec.Struct, frozen=True, kw_only=True):
     files: Sequence[PlannedInput]  # The listing, with the cut of each file.
     splits: Sequence[Sequence[Split]]  # For each input. No split is empty, so an empty input has none.
     section: InputSection  # The `input` settings, with the split limits that were applied.
-    required_tasks: int = 0  # The sum of the RequiredTasks of all inputs.
+    required_tasks: int = 0  # The number of map tasks that the user or the functions demand, over all inputs.
     has_whole_files: bool = False  # Some file cannot be cut.
     last_records: Sequence[int] = ()  # In a trial, the number of records to read from the last split of each input.
 

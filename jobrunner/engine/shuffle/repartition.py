@@ -33,7 +33,7 @@ _STAGE_KEYS = 65_536
 _MERGED_KEYS = 8_192
 
 
-@stage_function("stored", "shuffle_rows")
+@stage_function(takes="stored", gives="shuffle_rows")
 class RowForwarder(msgspec.Struct, frozen=True):
     """A map function that passes on shuffle rows as they are. With `by_range`, its stage partitions them by range."""
 
@@ -43,7 +43,7 @@ class RowForwarder(msgspec.Struct, frozen=True):
         return chain.from_iterable(stored)
 
 
-@stage_function("stored", "records")
+@stage_function(takes="stored", gives="records")
 class KeySampler(msgspec.Struct, frozen=True):
     """A map function that emits evenly spaced keys of sorted rows, with the number of rows that each stands for."""
 
@@ -68,7 +68,7 @@ class KeySampler(msgspec.Struct, frozen=True):
         yield from ((key, sampler.stride) for key in sample)
 
 
-@stage_function("records", "records")
+@stage_function(takes="records", gives="records")
 def merge_samples(groups: Iterator[tuple[bytes, Iterator[int]]]) -> Iterator[tuple[bytes, None]]:
     """Reduce the samples of all tasks to one of bounded size, in which each key stands for the same number of rows."""
     merged_keys = max(_MERGED_KEYS, SORTED_KEYS_PER_PART * task().reducers_max)

@@ -63,7 +63,7 @@ class ForgetJob(msgspec.Struct, frozen=True):
     is_resumable: bool = True  # If false, also delete the finished work for its output.
 
 
-class RefuseAttempt(msgspec.Struct, frozen=True):
+class LogRejection(msgspec.Struct, frozen=True):
     """Log why an instruction was rejected."""
 
     reason: str
@@ -79,5 +79,5 @@ Action = (
     | KeepResult
     | DeleteFiles
     | ForgetJob
-    | RefuseAttempt
+    | LogRejection
 )

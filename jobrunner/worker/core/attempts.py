@@ -25,8 +25,8 @@ from jobrunner.worker.core.actions import (
     ForgetJob,
     KeepResult,
     KillSlot,
+    LogRejection,
     PrepareAttempt,
-    RefuseAttempt,
     ResumeAttempt,
     RunAttempt,
     StartSlot,
@@ -96,12 +96,12 @@ class AttemptTable:
     def instruct(self, message: worker_protocol.Instruct) -> list[Action]:
         """Apply or reject an instruction from the leader."""
         if message.session != self.session:
-            return [RefuseAttempt(f"instruction for session {message.session}, current session is {self.session}")]
+            return [LogRejection(f"instruction for session {message.session}, current session is {self.session}")]
         if message.epoch < self.epoch:
-            return [RefuseAttempt(f"instruction from stale epoch {message.epoch}, current epoch is {self.epoch}")]
+            return [LogRejection(f"instruction from stale epoch {message.epoch}, current epoch is {self.epoch}")]
         self.leader(message.epoch)
         if message.sequence <= self._last_sequence:
-            return [RefuseAttempt(f"duplicate instruction {message.sequence}, last was {self._last_sequence}")]
+            return [LogRejection(f"duplicate instruction {message.sequence}, last was {self._last_sequence}")]
         self._last_sequence = message.sequence
         self.sequence = max(self.sequence, message.abandoned_up_to)
         if message.sequence == self.sequence + 1:
@@ -133,8 +133,8 @@ class AttemptTable:
             if verdict in (worker_protocol.Verdict.ACCEPTED, worker_protocol.Verdict.WON):
                 actions.append(KeepResult(report, verdict))
             if verdict is worker_protocol.Verdict.REFUSED:
-                reason = f"{report.attempt}: its token sealed a different result; keeping its files"
-                actions.append(RefuseAttempt(reason))
+                reason = f"{report.attempt}: the masters have accepted other output from it; keeping its files"
+                actions.append(LogRejection(reason))
             is_discarded = verdict in (worker_protocol.Verdict.LOST, worker_protocol.Verdict.GONE)
             if is_discarded or isinstance(report, worker_protocol.AttemptFailure):
                 actions.append(DeleteFiles(attempt.start))
@@ -277,7 +277,7 @@ class AttemptTable:
                 attempt.progress_at += gap
             if now - attempt.progress_at > attempt.timeout_s and not slot.is_dying:
                 text = f"no record read or written and no progress() for {attempt.timeout_s:g} s"
-                slot.end = (EndCause.TIMEOUT, f"{text}; if a call hangs, timeout= names its record")
+                slot.end = (EndCause.TIMEOUT, f"{text}; to find a record whose call hangs, set timeout=")
                 actions.append(self._kill(number, text))
         return actions + self._fill_slots()
 
@@ -371,7 +371,7 @@ class AttemptTable:
 
     def _start(self, start: worker_protocol.Start) -> list[Action]:
         if start.token <= self.highest_token:
-            return [RefuseAttempt(f"{start.attempt}: token {start.token} is not above {self.highest_token}")]
+            return [LogRejection(f"{start.attempt}: token {start.token} is not above {self.highest_token}")]
         self.highest_token = start.token
         self._attempts[start.token] = LocalAttempt(start)
         return [PrepareAttempt(start)]

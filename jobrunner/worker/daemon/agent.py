@@ -392,7 +392,7 @@ class Agent:
                 self._delete_files(start)
             case actions.ForgetJob(job, is_resumable):
                 self._forget(job, is_resumable=is_resumable)
-            case actions.RefuseAttempt(reason):
+            case actions.LogRejection(reason):
                 logger.info("refused: %s", reason)
 
     # --- preparation -------------------------------------------------------------------------------------------------

@@ -35,12 +35,12 @@ def _divided(batches: Iterable[pa.RecordBatch], divisor: int) -> Partitioned:
             yield partition, batch.take(number_column(np.flatnonzero(partitions == partition)))
 
 
-@stage_function("batches", "partitioned")
+@stage_function(takes="batches", gives="partitioned")
 def parse(batches: Iterator[pa.RecordBatch]) -> Partitioned:
     return _divided((pa.record_batch([one.column("line").cast(pa.int64())], ["n"]) for one in batches), 1)
 
 
-@stage_function("stored", "partitioned")
+@stage_function(takes="stored", gives="partitioned")
 def by_tens(edges: list[StoredBatches]) -> Partitioned:
     (stored,) = edges
     assert stored.rows == sum(map(len, stored)) and stored.bytes >= 8 * stored.rows
@@ -49,14 +49,14 @@ def by_tens(edges: list[StoredBatches]) -> Partitioned:
     return _divided(stored, 10)
 
 
-@stage_function("stored", "partitioned")
+@stage_function(takes="stored", gives="partitioned")
 def gated(edges: list[StoredBatches]) -> Partitioned:
     while (gate := param("gate", default="")) and not os.path.exists(gate):
         time.sleep(0.02)
     return _divided(edges[0], 1)
 
 
-@stage_function("stored", "batches")
+@stage_function(takes="stored", gives="batches")
 def scale(edges: list[StoredBatches]) -> Iterator[pa.RecordBatch]:
     assert list(task().broadcasts) == ["factor"]
     (factor,) = task().stored_broadcasts["factor"]
@@ -88,7 +88,7 @@ def expected_rows(tasks: int = 5) -> list[dict[str, int]]:
     return [{"n": FACTOR * n} for n in sorted(NUMBERS, key=lambda n: (n // 10 % tasks, n % 3))]
 
 
-@stage_function("stored", "batches")
+@stage_function(takes="stored", gives="batches")
 def unchanged(edges: list[StoredBatches]) -> Iterator[pa.RecordBatch]:
     return iter(edges[0])
 
@@ -102,19 +102,19 @@ def tiny_job(numbers: Path) -> Job:
     return job_from_graph(graph.build())
 
 
-@stage_function("records", "partitioned")
+@stage_function(takes="records", gives="partitioned")
 def generate(lines: Iterator[str]) -> Partitioned:
     """Give 8 MiB as many times as the input says."""
     for number in range(int(next(lines))):
         yield number % task().output_partitions, pa.record_batch([number_column(np.arange(1 << 20))], ["n"])
 
 
-@stage_function("stored", "partitioned")
+@stage_function(takes="stored", gives="partitioned")
 def pass_on(edges: list[StoredBatches]) -> Partitioned:
     return ((0, batch) for batch in edges[0])
 
 
-@stage_function("stored", "records")
+@stage_function(takes="stored", gives="records")
 def measure(edges: list[StoredBatches]) -> Iterator[dict[str, int]]:
     size = resident = 0
     for batch in edges[0]:

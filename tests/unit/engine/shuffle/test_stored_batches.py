@@ -265,13 +265,13 @@ def test_reduce_stages_feed_shuffles_directly() -> None:
     assert run_inline(job, [[], [str(FACTOR)]]) == []
 
 
-@stage_function("records", "partitioned")
+@stage_function(takes="records", gives="partitioned")
 def sums_to_batches(groups: Iterator[Any]) -> Iterator[tuple[int, pa.RecordBatch]]:
     for key, numbers in groups:
         yield 1, pa.record_batch({"key": [key], "total": [sum(numbers)]})
 
 
-@stage_function("stored", "records")
+@stage_function(takes="stored", gives="records")
 def to_pairs(edges: list[Any]) -> Iterator[tuple[str, int]]:
     return ((row["key"], row["total"]) for edge in edges for batch in edge for row in batch.to_pylist())
 

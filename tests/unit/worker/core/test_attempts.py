@@ -123,21 +123,21 @@ def test_instruction_from_stale_epoch_is_rejected() -> None:
     """A deposed leader could otherwise start tasks that the new leader has assigned elsewhere."""
     worker = Worker()
     worker.core.leader(Epoch(4))
-    assert kinds(worker.instruct(start(1), epoch=3)) == ["RefuseAttempt"]
+    assert kinds(worker.instruct(start(1), epoch=3)) == ["LogRejection"]
     assert worker.core.held() == []
 
 
 def test_instruction_for_another_session_is_rejected() -> None:
     """Work assigned before this worker was declared lost has been reassigned."""
     worker = Worker()
-    assert kinds(worker.core.instruct(Instruct(Epoch(3), SessionId(6), 1, [start(1)]))) == ["RefuseAttempt"]
+    assert kinds(worker.core.instruct(Instruct(Epoch(3), SessionId(6), 1, [start(1)]))) == ["LogRejection"]
 
 
 def test_duplicate_sequence_is_rejected_and_new_epoch_resets_it() -> None:
     """A duplicate instruction must not restart an attempt, and a new leader starts at 1."""
     worker = Worker()
     assert kinds(worker.core.instruct(Instruct(Epoch(3), SessionId(7), 5, [start(1)]))) == ["PrepareAttempt"]
-    assert kinds(worker.core.instruct(Instruct(Epoch(3), SessionId(7), 5, [start(2)]))) == ["RefuseAttempt"]
+    assert kinds(worker.core.instruct(Instruct(Epoch(3), SessionId(7), 5, [start(2)]))) == ["LogRejection"]
     assert kinds(worker.core.instruct(Instruct(Epoch(4), SessionId(7), 1, [start(2)]))) == ["PrepareAttempt"]
     assert (worker.core.epoch, worker.core.sequence) == (4, 1)
 
@@ -153,7 +153,7 @@ def test_sequence_gap_shows_in_heartbeats_until_leader_voids_it() -> None:
         return core.sequence
 
     assert [instruct(1), instruct(3), instruct(4)] == [1, 1, 1]
-    assert kinds(core.instruct(Instruct(Epoch(3), SessionId(7), 2, [start(9)]))) == ["RefuseAttempt"]
+    assert kinds(core.instruct(Instruct(Epoch(3), SessionId(7), 2, [start(9)]))) == ["LogRejection"]
     assert [instruct(5, abandoned_up_to=4), instruct(6, abandoned_up_to=4)] == [5, 6]
 
 
@@ -162,7 +162,7 @@ def test_stale_token_rejects_only_that_start() -> None:
     worker = Worker()
     worker.instruct(start(5))
     actions = worker.instruct(start(5), start(4), start(6))
-    assert kinds(actions) == ["RefuseAttempt", "RefuseAttempt", "PrepareAttempt"]
+    assert kinds(actions) == ["LogRejection", "LogRejection", "PrepareAttempt"]
 
 
 def test_new_leader_resets_reported_sequence() -> None:
@@ -229,7 +229,7 @@ def test_stop_keeps_possible_winner() -> None:
         (Verdict.WON, ["KeepResult"]),
         (Verdict.LOST, ["DeleteFiles"]),
         (Verdict.GONE, ["DeleteFiles"]),
-        (Verdict.REFUSED, ["RefuseAttempt"]),
+        (Verdict.REFUSED, ["LogRejection"]),
     ],
 )
 def test_files_are_deleted_only_for_losing_verdicts(verdict: Verdict, expected: list[str]) -> None:
