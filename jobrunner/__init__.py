@@ -21,7 +21,7 @@ Public names are imported lazily, so `import jobrunner` is fast.
 
 import importlib
 
-TYPE_CHECKING = False  # The command imports this module twice (see system/hash_seed.py), and `typing` is slow.
+TYPE_CHECKING = False  # `typing` is slow to import, and the CLI starts Python twice to set the hash seed.
 
 if TYPE_CHECKING:
     from jobrunner.client.configuration import configure
@@ -170,7 +170,7 @@ _HOMES = {
     "jobrunner.engine.functions.context": ("counter", "named_output", "param"),
     "jobrunner.engine.functions.task_context": ("task",),
 }  # fmt: skip
-_HOME = {name: module for module, names in _HOMES.items() for name in names}
+_HOME = {name: module for module, names in _HOMES.items() for name in names}  # The module of each public name.
 
 
 if not TYPE_CHECKING:  # A type checker would otherwise accept any attribute.

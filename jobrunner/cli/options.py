@@ -165,7 +165,7 @@ def takes_cluster(command: Command) -> Command:
 
 
 def takes_job(group: Any, **optional: str) -> Callable[[Command], Command]:
-    """Add the job's target and the run options of `group`, passed to the command as `arguments` (JobArguments).
+    """Add the job's target and the run options in the TypedDict `group`, passed to the command as `arguments`.
 
     `optional` names required options that this command does not require, each with a description of its default.
     """

@@ -34,7 +34,7 @@ class _Layer:
         self.options = options
         self.number = next(_call_numbers)
         self.thread = threading.get_ident()
-        self.scope_known = threading.Event()
+        self.scope_known = threading.Event()  # Set once it is known whether the call starts a `with` block.
         self.is_block = False
         self.is_final = False  # True once the context manager is gone, so that `is_block` cannot change.
 
@@ -119,7 +119,7 @@ def configured_options() -> DefaultOptions:
     for layer in sorted(visible, key=lambda layer: layer.number):
         defaults = _override(defaults, layer.options)
     options = {name: value for name, value in defaults.items() if value is not None}
-    for location in EXCLUDED_OPTIONS:
+    for location in EXCLUDED_OPTIONS:  # Maps `cluster`, `ray` and `inline` to the options that each rules out.
         if options.get(location) is False:
             del options[location]
     return cast(DefaultOptions, options)

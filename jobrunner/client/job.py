@@ -266,7 +266,7 @@ class Job(JobDefinition):
         object.__setattr__(self, "steps", tuple(self.steps))
         base_graph = self._build_stages(main_format)
         _check_dataset_options(base_graph, main_format)
-        # The options are added here for all front ends, so that `dataclasses.replace` can change them on any job.
+        # The options are added here, even for datasets, so that `dataclasses.replace` can change them on any job.
         graph = msgspec.structs.replace(
             base_graph,
             outputs={**base_graph.outputs, MAIN_OUTPUT: main_format},
@@ -458,7 +458,7 @@ class Job(JobDefinition):
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class GraphJob(Job):
-    """A job whose stages come from a dataset or another front end."""
+    """A job whose stages come from a dataset, a Hadoop Streaming command or an mrjob script."""
 
     given_graph: JobGraph = field(repr=False)
 

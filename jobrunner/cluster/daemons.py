@@ -127,7 +127,7 @@ def serve_worker_of(
     fork_server: "ForkServerHandle",
     *,
     handle_sigint: bool,
-    finished: tuple[str, ...] = (),
+    finished: tuple[str, ...] = (),  # The directories for finished work, instead of worker-N/finished.
 ) -> int:
     """Run worker `number` of a cluster directory in this process, using an already started fork server.
 
@@ -214,7 +214,7 @@ def run_master(config: Path, master_id: int, *, init: bool, join: bool, bind: st
                 create_cluster_dir(path, settings, workers=0, slots=0)
     directory = ClusterDir.read(path)
     settings = _master_settings(directory, bind)
-    directory.check_rules(settings)  # Before a member directory is created or set aside.
+    directory.check_rules(settings)  # Check the consensus settings before master-N/ is created or renamed.
     if (init or join) and not _make_member(path, master_id, settings, join=join):
         return 0
     directory = ClusterDir.read(path)
@@ -231,7 +231,7 @@ def _master_settings(directory: ClusterDir, bind: str | None) -> Settings:
 
 
 def _make_member(path: Path, master_id: int, settings: Settings, *, join: bool) -> bool:
-    """Create the member directory, if missing, for a master started by hand or by a service manager.
+    """Create master-N/ with an identity and a log, if missing, for a master started by hand or by a service manager.
 
     A master that lost its disk has forgotten its votes and must not vote under its old identity, so query the other
     masters. If they are all new too, bootstrap a new group; otherwise join as a new member. Return False if the process

@@ -3,7 +3,7 @@
 DIR/cluster.toml  settings                      DIR/token            the cluster's secret (0600)
 DIR/cluster.json  addresses, pids: ClusterFile  DIR/master-N/        a master's log, snapshots and identity
 DIR/lock          held while DIR is modified    DIR/worker-N/        a worker's map output and attempts
-DIR/seeds         on Ray: newer addresses       DIR/master-N.old-M/  directories of replaced masters
+DIR/seeds         on Ray: masters' addresses    DIR/master-N.old-M/  directories of replaced masters
 """
 
 import fcntl
@@ -101,7 +101,7 @@ class ClusterFile(msgspec.Struct, omit_defaults=True):
     workers: list[Daemon]
     slots: int  # Per worker, unless `worker.slots` is set. If 0, each worker counts its machine's CPUs.
     ray: RayClusterRef | None = None  # None unless the masters run on Ray.
-    reserved: ReservedSlot | None = None  # Set in the copy of this file that an elastic worker gets.
+    reserved: ReservedSlot | None = None  # The resources of each slot. Set only in an elastic worker's copy.
     consensus: str = "raft"  # `consensus` and `commit_quorum` are fixed when the cluster is created.
     commit_quorum: int = 0
 
@@ -359,7 +359,7 @@ def create_cluster_dir(
 
 
 def claim_directory(path: Path, settings: Settings, *, own_files: Iterable[str] = ()) -> None:
-    """Create a new cluster's directory. Raises SpecError if it holds anything but the files of an earlier attempt."""
+    """Create a new cluster's directory. Raises SpecError if it holds anything but files of an interrupted creation."""
     expected = ["lock", SETTINGS_FILE, TOKEN_FILE, *own_files]
     certificates = Path(settings.cluster.tls_ca).parent
     if certificates.parent == path.absolute():

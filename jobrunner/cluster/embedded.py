@@ -79,7 +79,7 @@ class EmbeddedCluster:
     """
 
     def __init__(self, directory: ClusterDir, supervisor: socket.socket, pids: list[int], directory_lock: int) -> None:
-        """Take ownership of `directory_lock`, the descriptor from `run_directory.hold`, which `stop` closes."""
+        """Take ownership of `directory_lock`, the descriptor that marks the directory as in use until `stop`."""
         self.ray_workers: RayWorkers | None = None
         self._cluster = directory
         self._is_kept = False
@@ -261,7 +261,8 @@ class EmbeddedLauncher:
     ) -> EmbeddedCluster:
         """Create a cluster directory and start its processes. `masters` overrides the setting.
 
-        `ray` is the address that `join_ray` has been given. Raises JobrunnerError, leaving no process running.
+        With `ray`, workers run on the Ray cluster at that address ("" for the default), after a call of `join_ray`.
+        Raises JobrunnerError, leaving no process running.
         """
         path = Path(tempfile.mkdtemp(prefix=run_directory.PREFIX))
         directory_lock = run_directory.hold(path)
@@ -335,7 +336,7 @@ def _supervisor_main(
 ) -> int:
     for number in (signal.SIGINT, signal.SIGHUP, signal.SIGTERM):
         signal.signal(number, signal.SIG_IGN)  # The supervisor exits only when the command does.
-    signal.pthread_sigmask(signal.SIG_UNBLOCK, [signal.SIGINT])  # See `start_process`.
+    signal.pthread_sigmask(signal.SIG_UNBLOCK, [signal.SIGINT])  # It may have been blocked during startup.
     sockets = [command] if fork_server is None else [command, fork_server.socket]
     replace_all_but([sock.fileno() for sock in sockets])  # Do not hold the program's pipes, ports and locks open.
     with gc_paused():

@@ -188,7 +188,7 @@ def _exit_status(daemon: Daemon) -> int | None:
 
 
 def _has_newly_dead_daemon(cluster: ClusterDir) -> bool:
-    """Return True if a previously started daemon has exited since `start_missing` saw it alive."""
+    """Return True if a daemon that an earlier command started has exited since `start_missing` saw it alive."""
     daemons = [*cluster.file.masters, *cluster.file.workers]
     return any(not daemon.alive and daemon.pid not in _CHILDREN for daemon in daemons)
 

@@ -85,6 +85,7 @@ class Recovery:
         cluster.install_staged()
         self.settings = cluster.settings()
         daemons = (*cluster.file.masters, *cluster.file.workers)
+        # True if the daemons are started by hand or by a service manager, and not by `cluster up`.
         self.is_started_by_operator = cluster.file.ray is None and not any(daemon.pid for daemon in daemons)
         cluster.check_rules(self.settings)
         self.masters = [_examine_master(cluster, daemon.id) for daemon in cluster.file.masters]

@@ -128,7 +128,7 @@ class OutputCommitter(ABC):
 
     @abstractmethod
     def open_attempt(self, partition: int, attempt: int, token: int) -> AttemptFiles:
-        """Start an attempt, whose files no other attempt shares.
+        """Start an attempt, whose files no other attempt shares. `token` is its fencing token, unique within the job.
 
         May raise Refused if the attempt has already run, and StageGone if the staging directory is gone.
         """
@@ -140,7 +140,7 @@ class OutputCommitter(ABC):
     def publish(self, winners: Winners) -> RunReport:
         """Durably publish the winners' files, and return the job's report. With no winners, the output is empty.
 
-        Must be called only after CommitJob is applied. Raises CommitRefused for a permanent error or one that persists
+        Call it only once the masters decide to commit. Raises CommitRefused for a permanent error or one that persists
         for `publish_attempts_max` tries, and CorruptData if a winner's file is missing or has the wrong size. Raises
         StageGone instead if this host cannot see the job's storage. It is a permanent error if another job has
         committed the same key, and the atomic operation itself must detect this.
@@ -148,7 +148,7 @@ class OutputCommitter(ABC):
 
     @abstractmethod
     def retract(self) -> CommitOutcome:
-        """After a refusal, fence off publication and restore any replaced output, unless the job was published.
+        """After CommitRefused, prevent any publication and restore any replaced output, unless the job was published.
 
         Raises StorageFailed or StageGone if the outcome is not yet known.
         """
@@ -228,7 +228,7 @@ def trial_refusal() -> str:
 
 
 def already_appended(job: JobId, table: str) -> SpecError:
-    """Return the error that `check_resumable` raises."""
+    """Return the error for resuming a job whose rows are already in the table."""
     return SpecError(
         f"job {job} was interrupted after it had appended its rows to {table}, so there is nothing to resume; "
         f"a run without {option('resume', True)} would append them again"

@@ -53,10 +53,10 @@ class CommitRecord(msgspec.Struct, frozen=True, omit_defaults=True):
     commit: str = "directory"  # The name of the committer.
     not_promised: list[str] = []  # User-facing descriptions of the guarantees that this store lacks.
     formats: list[plan_values.FormatEntry] = []
-    limit: int = 0
+    limit: int = 0  # This field and the next two are explained in `Manifest`.
     earlier_code: list[plan_values.EarlierCode] = []
     key: JobKey | None = None
-    new_files: plan_values.NewFiles | None = None
+    new_files: plan_values.NewFiles | None = None  # The input that an incremental job records as loaded.
 
 
 class Part(msgspec.Struct, frozen=True, omit_defaults=True):
@@ -108,7 +108,7 @@ class Manifest(msgspec.Struct, frozen=True, omit_defaults=True):
     formats: list[plan_values.FormatEntry] = []  # One per output.
     row_schemas: list[RowSchema] = []  # One per output that has rows instead of pairs.
     limit: int = 0  # If not 0, the job read only this many records of each input.
-    earlier_code: list[plan_values.EarlierCode] = []  # Set if the job was resumed with `ignore_code_changes`.
+    earlier_code: list[plan_values.EarlierCode] = []  # The tasks that could reuse output of since-changed code.
     key: JobKey | None = None  # Set if the job had a `job_id`.
 
     @property
@@ -123,11 +123,9 @@ class Manifest(msgspec.Struct, frozen=True, omit_defaults=True):
 
     @property
     def all_parts(self) -> list[Part]:
-        """The parts of all outputs."""
         return [*self.parts, *self.named_parts]
 
     def format_of(self, output: str) -> plan_values.FormatEntry | None:
-        """Return the recorded format of an output, or None if there is none."""
         return next((entry for entry in self.formats if entry.output == output), None)
 
     @property
@@ -207,7 +205,7 @@ def _without_columnless_parts(winners: Sequence[Winner], formats: Sequence[plan_
 
 
 def with_all_files(record: CommitRecord, read_listing: Callable[[Winner], bytes]) -> CommitRecord:
-    """Replace the summaries in a record by the files that they stand for. Raises as `listing.expand` does."""
+    """Expand each entry that stands for several files, using its attempt's listing. Raises as `expand` does."""
     winners = expand(record.winners, read_listing)
     check_files(winners, where=f"the winners of {record.job}")
     return msgspec.structs.replace(record, winners=winners)

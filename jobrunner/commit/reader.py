@@ -361,7 +361,7 @@ def _check_links(output: str, manifest: Manifest) -> None:
 
 
 def _check_files_exist(output: str, manifest: Manifest) -> None:
-    """Raise CorruptData if an output of the `manifest` committer lacks files. Needs only one listing.
+    """Raise CorruptData if an output whose files stay where the attempts wrote them lacks any. Needs one listing.
 
     This can happen if a stale publisher wrote _SUCCESS after the job failed (see object_store/publish.py).
     """
@@ -380,7 +380,7 @@ def _check_files_exist(output: str, manifest: Manifest) -> None:
 def _decompressing_filesystem(filesystem: "fsspec.AbstractFileSystem", name: str) -> "pa.fs.FileSystem":
     """Wrap a filesystem to decompress files with the codec of the part `name`. Each part is read into memory.
 
-    Arrow detects compression only from a .gz or .bz2 suffix, which hidden names lack.
+    Arrow detects compression only from a .gz or .bz2 suffix, which files that keep their staging names lack.
     """
     import pyarrow.fs
 
@@ -540,7 +540,6 @@ def _matches_recorded_text_format(format: OutputFormat, manifest: Manifest, part
 
 
 def _format_of(manifest: Manifest, part: Part) -> OutputFormat:
-    """Return the format that the manifest records for a part. Raises SpecError."""
     entry = manifest.format_of(part.output)
     if entry is None:
         raise SpecError(f"{SUCCESS} records no format for {part.name}: pass it as open_output(url, format=...)")

@@ -54,11 +54,11 @@ def _batch_of(block: bytes) -> pa.RecordBatch:
 class TextLines(msgspec.Struct, LineFormat, frozen=True, kw_only=True):
     """TextInputFormat and its relatives.
 
-    separator:      Precedes the value. None omits the key.
+    separator:      Joins key and value in the lines that the mapper reads. None omits the key.
     key_separator:  Ends the key within a line, as in KeyValueTextInputFormat. None: the key is the line's offset.
     lines_per_task: Set for NLineInputFormat.
     delimiter:      Ends a record, instead of a line terminator. Such a file is not split.
-    combines_files:   True for CombineTextInputFormat.
+    combines_files: True for CombineTextInputFormat.
     splits_at_cr:   If true, a carriage return ends a line.
     """
 
@@ -232,7 +232,7 @@ class UnreadFiles(msgspec.Struct, FileInputFormat, frozen=True):
     head_bytes = 0
 
     def check_files(self, files: Sequence[InputFile], context: ReadContext) -> set[int]:
-        return set()
+        return set()  # The indices of the files that cannot be split.
 
     def _split_starts(self, file: InputFile, context: ReadContext) -> Sequence[int]:
         return [0]

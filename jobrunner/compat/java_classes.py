@@ -1,4 +1,4 @@
-"""Filters that stand in for Hadoop's own mapper and reducer classes.
+"""Filters (functions that transform blocks of lines) that stand in for Hadoop's own mapper and reducer classes.
 
 They read and write lines in which INTERNAL_SEPARATOR separates the key from the value.
 """

@@ -194,7 +194,7 @@ class _StepTranslator:
         code = compile(script.source, script.path, "exec", dont_inherit=True)
         for module in find_modules([], nested_code(code), []).local:
             name = module.name.replace(".", "/")
-            if module.search is None:
+            if module.search is None:  # It is not a package.
                 name += ".py"
             else:
                 name += "/__init__.py"

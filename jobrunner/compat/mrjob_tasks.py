@@ -1,4 +1,4 @@
-"""The mapper, combiner and reducer of an MRJob as filters that run in the task's own process.
+"""The mapper, combiner and reducer of an MRJob as filters, which transform blocks of lines in the task's own process.
 
 As under mrjob's `local` runner, each task executes the script as `__main__`, and every pair passes through the job's
 protocols. Protocols are the bottleneck, so this module has equivalent fast paths for mrjob's built-in protocols.

@@ -1,4 +1,4 @@
-"""External programs as filters.
+"""External programs as filters: functions that take blocks of lines and yield blocks of lines.
 
 One loop writes a program's stdin and reads its stdout and stderr, so no full pipe can block it. Each program runs in
 its own process group, so that leftover child processes can be detected and killed.

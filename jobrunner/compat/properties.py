@@ -2,7 +2,7 @@
 
 Every property reaches the programs' environment. What else happens depends on the property:
 
-    a front end reads it                 it takes effect
+    the job's translation reads it       it takes effect
     unsupported, may change the result   the job is refused
     any other Hadoop property            a warning names it
     defined by the user                  nothing else happens

@@ -88,7 +88,7 @@ class SequenceParts(SequenceFile, frozen=True):
 class StepPhase(msgspec.Struct, frozen=True):
     """A mapper or reducer. `is_text` is false for a Java class, whose lines have INTERNAL_SEPARATOR."""
 
-    filters: tuple[Filter, ...] = ()
+    filters: tuple[Filter, ...] = ()  # Programs or functions through which the lines pass, as in a Unix pipeline.
     is_text: bool = True
 
 
@@ -101,7 +101,7 @@ class HadoopStep(msgspec.Struct, frozen=True, kw_only=True):
     """
 
     properties: Properties
-    variables: dict[str, str]
+    variables: dict[str, str]  # Further environment variables for the tasks.
     mapper: StepPhase
     combiner: tuple[Filter, ...] = ()
     reducer: StepPhase | None = None
@@ -109,7 +109,7 @@ class HadoopStep(msgspec.Struct, frozen=True, kw_only=True):
     partitioner: str = PARTITIONERS[0]
     output_format: str = OUTPUT_FORMATS[0]  # Used only in the last step.
     keeps_lines: bool = False
-    file_scheme: str = "file:"
+    file_scheme: str = "file:"  # The prefix of local paths in the tasks' environment.
 
     def pipelines(
         self, files: tuple[str, ...], reduce_stage: str, *, is_last: bool

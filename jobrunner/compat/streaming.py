@@ -113,7 +113,7 @@ def _input_format(line: CommandLine, step: HadoopStep) -> FileInputFormat:
 
 
 class _CommandParser:
-    """Converts the values of -mapper, -combiner and -reducer to filters."""
+    """Converts the values of -mapper, -combiner and -reducer to filters, which transform a task's lines."""
 
     def __init__(self, line: CommandLine, properties: Properties, files: SideFiles, *, runs_here: bool) -> None:
         self._line = line

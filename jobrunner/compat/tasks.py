@@ -1,5 +1,6 @@
-"""The map and reduce functions of both front ends: a chain of filters, and a sink that turns their lines into pairs.
+"""The map and reduce functions of Hadoop Streaming and mrjob jobs: a chain of filters, followed by a sink.
 
+A block is bytes that hold whole lines. A filter turns blocks into other blocks, and a sink turns them into pairs.
 The shuffle sorts one pair for each key of a chunk of map output, not one for each line:
 
     value = a block of the key's lines, as the reducer reads them │ how often the block repeats (4 bytes)

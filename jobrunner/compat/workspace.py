@@ -41,7 +41,7 @@ class TaskSetup(msgspec.Struct, frozen=True):
 
 
 class Workspace(contextlib.ExitStack):
-    """The directories and environment of one attempt. Filters register their cleanup with it.
+    """The directories and environment of one attempt. Its mapper, combiner or reducer registers cleanup with it.
 
     Unlike the directory that all tasks of a job share, `directory` is private, because programs write to it.
     """

@@ -1,7 +1,7 @@
-"""The driver, which connects an engine to the disk, the network and the clock and tracks pending requests.
+"""The driver, which connects a Raft or Paxos engine to the disk, network and clock and tracks pending requests.
 
 At most one cycle runs per event loop iteration. A cycle appends queued proposals, sends messages, applies committed
-entries and starts one save. Proposals that arrive during a save share the next one.
+entries and starts one save (a synced write to the log). Proposals that arrive during a save share the next one.
 
 Applying need not wait for the save, because a committed entry is durable on a quorum regardless of the local disk.
 Each cycle therefore starts with the step on the critical path:
@@ -105,7 +105,6 @@ class PendingProposals:
                 self._fail_unknown(index, "leadership was lost")
 
     def fail_all(self, reason: JobrunnerError) -> None:
-        """Fail all proposals on shutdown."""
         queued = self.queued
         self.queued = []
         for _, on_result in queued:
@@ -249,8 +248,8 @@ class Driver:
 
         `on_members` receives the membership at startup, whenever a change is appended, rolled back or committed, and
         when a snapshot replaces it. It is called before any message is sent to a new member. The callback must connect
-        to all of `reachable`, and must also accept connections from other members, since the leader may not be in the
-        local log yet.
+        to every listed member, including those that are leaving. It must also accept connections from others, since the
+        leader may not be in the local log yet.
 
         `on_completed` is called after a cycle that completed proposals, so that the responses can be flushed together.
         """
@@ -426,7 +425,7 @@ class Driver:
                     self._current_at = now
 
     def acknowledged_by(self, member: MemberId) -> tuple[int, int]:
-        """See `MemberState.acknowledged_by`."""
+        """Return (term, index) of the latest committed entry that `member` acknowledged to this process, or zeros."""
         return self._engine.acknowledged_by(member)
 
     # --- the cycle ---

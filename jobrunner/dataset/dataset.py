@@ -139,7 +139,7 @@ class Dataset(Generic[T]):
         def __getitem__(self, key):
             raise TypeError('a Dataset has no [...]; use select() or filter(), and col("name") for a column')
 
-    # --- fused into one task -----------------------------------------------------------------------------------------
+    # --- the user's functions, without a shuffle ----------------------------------------------------------------------
 
     # A function and a class have separate overloads, because mypy cannot infer a lambda against a union.
     @overload
@@ -1344,7 +1344,7 @@ def _field_names(option: str, names: object) -> tuple[str, ...] | None:
 
 def _check_function(method: str, fn: object) -> None:
     _refuse_uncalled(method, fn)
-    note_variables(fn)
+    note_variables(fn)  # To detect later that `fn` uses a loop variable that has changed since.
     if not callable(fn) or isinstance(fn, BuiltinReducer):
         allowed = "a function, or a class or object with __call__"
         if method == "filter":

@@ -33,7 +33,7 @@ _FORMAT_BY_EXTENSION = {
     ".feather": "arrow", ".ipc": "arrow", ".orc": "orc", ".avro": "avro", ".csv": "csv", ".tsv": "csv",
     ".json": "jsonl", ".jsonl": "jsonl", ".ndjson": "jsonl", ".warc": "warc", ".seq": "sequence",
 }  # fmt: skip
-_TYPED_FORMATS = ("parquet", "arrow")  # For outputs in other formats, the manifest stores the column types.
+_TYPED_FORMATS = ("parquet", "arrow")  # Their files provide the column types. For other outputs, the manifest does.
 _FILES_EXAMINED = 20  # The number of file names that are searched for a known extension.
 _ROWS_EXAMINED = 1_000  # The number of further rows that are searched for the type of a column that has only None.
 
@@ -80,7 +80,6 @@ def _format_name(output: Output) -> str:
 
 
 def _table_of_output(output: Output, count: int) -> pa.Table:
-    """Read the first rows of a job's output, with the schema in its manifest if there is one and the values fit it."""
     entry = output._manifest.format_of(output.name)
     if entry is not None and entry.schema:
         with suppress(ColumnTypeError):
@@ -129,7 +128,6 @@ def _table_of_records(records: Iterable[object], count: int, *, is_pair: bool) -
 
 
 def _first_values(names: set[object], rows: Iterator[dict[object, object]]) -> dict[object, object]:
-    """Search the following rows for a value of each field, from which its type can be inferred."""
     examples: dict[object, object] = {}
     if not names:
         return examples

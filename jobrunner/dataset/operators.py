@@ -5,6 +5,9 @@
 Each operator turns one iterator into another. Those that call user code are generators rather than `map` and `filter`,
 which would mistake a StopIteration for the end of the input. A function may yield one mutable object repeatedly, so an
 operator that buffers records must copy them.
+
+Items are "records" (Python values), a reader's "lists" of them, "chunks" (records with some fields also as columns), or
+Arrow "batches". A *branch* is one of several stages whose outputs, in order, make up a dataset, as after a union.
 """
 
 import base64
@@ -96,7 +99,7 @@ class Operator(msgspec.Struct, frozen=True):
         )
 
     def for_branch(self, branch: int) -> Self:
-        """Return the operator for one branch, such as one input of a union. See `planning/branches.py`."""
+        """Return the operator for the branch with this index, which is part of the positions of its records."""
         if "branch" in self.__struct_fields__:
             return msgspec.structs.replace(self, branch=branch)
         return self
@@ -148,7 +151,7 @@ class Fused(msgspec.Struct, frozen=True):
     def __call__(self, stream: Iterable[object]) -> Iterator[object]:
         with suppress(OutsideTask):
             if task().split is None:
-                task().split = task().whole_split = SharedSplit(files=0)
+                task().split = task().whole_split = SharedSplit(files=0)  # Asking for the file now raises Fatal.
         hook_calls: list[Iterator[object]] = []
         return chain(run_chain(self.operators, iter(stream), self.takes, hook_calls), _finish(hook_calls, self.steps))
 
@@ -196,7 +199,7 @@ def _as_records(items: Iterator[Any], item_form: str) -> Iterator[object]:
 def _finish(hook_calls: list[Iterator[object]], steps: tuple[FieldStep, ...]) -> Iterator[object]:
     """Call the close() methods that were not reached because a limit stopped early, and discard their records."""
     deque(chain.from_iterable(hook_calls), 0)
-    known_fields(steps)  # Called for its side effect: it marks the fields of dropped records as found.
+    known_fields(steps)  # Called for its side effect: a field that only dropped records had is not reported as missing.
     yield from ()
 
 
@@ -218,7 +221,7 @@ def dict_rows(batch: "pa.RecordBatch") -> list[dict[str, object]]:
 
 
 def tracked_records(lists: Iterable[tuple["pa.RecordBatch", list[Any]]]) -> Iterator[object]:
-    """Iterate over the records of (batch, records) pairs, advancing the task's cursor for error reports."""
+    """Iterate over the records of (batch, records) pairs, and keep the input position for error reports current."""
 
     def parts() -> Iterator[Iterable[object]]:
         steps = Steps()  # Divides the records into short lists, and reports progress after each.
@@ -719,7 +722,7 @@ class BatchesToOutput(OnBatches, frozen=True):
 
 
 class ToPickles(Operator, frozen=True):
-    """Emit each record as a line with its pickle in Base64. The first line also has the job id and `class_order()`."""
+    """Emit each record as a line with its pickle in Base64. The first also has the job id and the class numbering."""
 
     def run(self, items: Iterator[object]) -> Iterator[tuple[bytes, str]]:
         header = msgspec.json.encode([task().job, *class_order()])

@@ -175,7 +175,7 @@ class JoinSpec(msgspec.Struct, frozen=True):
     @property
     def name(self) -> str:
         """The join's name in messages."""
-        return self.left.method.partition(",")[0]
+        return self.left.method.partition(",")[0]  # `method` has the form "join, left side".
 
     @property
     def is_semi_or_anti(self) -> bool:
@@ -212,7 +212,7 @@ class JoinSpec(msgspec.Struct, frozen=True):
         return names
 
     def divisible_sides(self, left: range, right: range) -> tuple[tuple[int, ...], ...]:
-        """Return the sides of the join whose rows may be divided among tasks, each as the positions of its edges.
+        """Return the sides of the join whose rows may be divided among tasks, as indices of parent stages.
 
         Each of those tasks gets a copy of the other side, but cannot tell which of its rows have no match at all. So a
         side may be divided only if the join drops the unmatched rows of the other side.
@@ -301,7 +301,7 @@ class Node(msgspec.Struct, frozen=True, eq=False):
 
     @property
     def keys(self) -> tuple[Key, ...]:
-        """The fields, expressions and functions that the node evaluates. Other fields just pass through."""
+        """All fields, expressions and functions that the node evaluates, not only those that it groups or sorts by."""
         return ()
 
     @property
@@ -327,7 +327,7 @@ class ReadNode(Node, frozen=True, eq=False):
     source: Input
     # The new files of an incremental source. It is set only if the job writes a table; other jobs read all files.
     incremental: IncrementalOptions | None = None
-    is_for_checks: bool = False  # True if only checks read this source.
+    is_for_checks: bool = False  # True if only the data quality checks (`checks=`) read this source.
     expected: ExpectedColumns | None = None  # What the output table implies about this source's columns.
     hints: tuple[Expression, ...] = ()  # Conditions of later filters. The source may skip rows that do not meet them.
 
@@ -479,7 +479,7 @@ class ShuffleNode(Node, frozen=True, eq=False):
 
 
 class CheckedNode(Node, frozen=True, eq=False):
-    """The root of a plan with checks. Its first input is the output, and the others are the checks called `names`."""
+    """The root of a plan with checks. The inputs are the output and, for each of `names`, rows that must not exist."""
 
     names: tuple[str, ...]
 
@@ -511,7 +511,7 @@ def drops_or_reorders(node: Node) -> bool:
 
 
 def depends_on_order(node: Node, *, is_ordered: bool) -> list[bool]:
-    """Return for each input whether its order affects the node's result. With `is_ordered`, row order counts too."""
+    """Return for each input whether its order affects the result, whose own order counts only if `is_ordered`."""
     match node:
         case AggregateNode():
             return [any(map(_reducer_depends_on_order, node.reducers.values()))]

@@ -87,7 +87,7 @@ def collect_options(call_options: CollectOptions) -> CollectOptions:
 
 
 def default_settings() -> Settings | Mapping[str, object] | None:
-    """Return the settings of `configure`, for the calls that read sources but take no options."""
+    """Return the settings given to `jr.configure()`, for the calls that read sources but take no options."""
     return configured_options().get("settings")
 
 
@@ -259,7 +259,7 @@ def _run_by_size(job: Job, plan: ResolvedPlan, options: dict[str, Any]) -> JobRe
     from jobrunner.client.launch.run import run_query
 
     schemaless_reads = [node for node in reads_of(plan.root) if node not in plan.scans]
-    spare_bytes = SMALL_BYTES_MAX - scanned_bytes(plan)
+    spare_bytes = SMALL_BYTES_MAX - scanned_bytes(plan)  # What the sources without a schema may add to a small query.
     if spare_bytes < 0 or looks_large(schemaless_reads):
         return _run(job, options)
     if not schemaless_reads:  # The query will run in this process, where more tasks would only run in sequence.
@@ -305,13 +305,13 @@ def _scan_in_process(plan: ResolvedPlan) -> pa.Table:
 
 @planning_lock()
 def _unpickle(job: Job, writer_job_id: str | None, lines: list[str]) -> list[Any]:
-    """Decode the lines of `ToPickles`. If a resumed job has reused parts, its own header applies to those too."""
+    """Decode lines of Base64 pickles. The first line of each part has a header that says how classes are numbered."""
     from jobrunner.engine.shipping.packing.pickling import snapshot_of
 
     if not lines:
         return []
     headers = [json.loads(line.rpartition(" ")[0]) for line in lines if line.startswith("[")]
-    # A header starts with a job id. Prefer the job that committed the output.
+    # A header starts with a job id. That of the job that committed the output also applies to the parts it has reused.
     _, order, memo_size = max(headers, key=lambda header: (header[0] == writer_job_id, header[0]))
     register_classes(snapshot_of(job._graph).classes)
     order_classes(tuple(order), memo_size)
@@ -345,7 +345,6 @@ def _stage_lines(compiled: CompiledPlan, result: JobResult | None) -> Iterator[s
 
 
 def _as_rows(records: Sequence[object]) -> tuple[list[object], list[Mapping[object, object]]]:
-    """Return the names of all fields, and the records as rows. Other records go into the field `record`."""
     rows: list[Mapping[object, object]] = []
     for record in records:
         row = as_row(record)

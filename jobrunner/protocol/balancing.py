@@ -224,7 +224,7 @@ def _task_count(rule: BalancingRule, partitions: int, total_bytes: int) -> int:
 def _hot_partitions(
     rule: BalancingRule, partitions: int, sizes: Sequence[PartitionSizes], maps: Sequence[int], *, mean_bytes: int
 ) -> list[Slice]:
-    """Return the first slice of each hot partition, in which one side has enough bytes for at least two tasks."""
+    """Return the first slice of each hot partition, in which one join side has enough bytes for two tasks or more."""
     hot = dict[int, Slice]()
     for edges in rule.sides:
         side = PartitionSizes.combine([sizes[edge] for edge in edges])
@@ -270,8 +270,9 @@ def shares_of(
 ) -> list[tuple[Edge, PartitionShare | None]]:
     """Return the edges and shares that a task reads, in order. None means the task's partition of every output.
 
-    `tasks_of` returns the number of tasks of a parent. There is one share for each edge. If the stage has header rows,
-    a task with a divided edge first reads the headers of all maps of that edge, which are in an extra last partition.
+    `tasks_of` returns the number of tasks of a parent. Each edge has one share: a range of partitions and of maps.
+    Header rows have the key None, and every task needs them. If the stage has any, a task that reads only some maps of
+    an edge first reads the headers of all its maps, which are in an extra last partition.
     """
     headers = list[tuple[Edge, PartitionShare | None]]()
     shares = list[tuple[Edge, PartitionShare | None]]()

@@ -63,7 +63,7 @@ EDGES_MAX = 12  # Per stage. The map output locations of all edges of an attempt
 class EdgeKind(StrEnum):
     """The part of a parent stage's output that task N of a consumer reads."""
 
-    SHUFFLE = "shuffle"  # Partition N of the output of every task, unless the stage is balanced.
+    SHUFFLE = "shuffle"  # Partition N of the output of every task, unless partitions are coalesced or split.
     ONE_TO_ONE = "one_to_one"  # The output of task N.
     BROADCAST = "broadcast"  # The output of every task.
 
@@ -144,7 +144,7 @@ def one_to_one_group(stages: Iterable[StageSpec], name: StageName) -> list[Stage
 def may_have_fewer_tasks(stages: Sequence[StageSpec], name: StageName) -> bool:
     """Return whether a reduce stage and its one-to-one descendants may run fewer tasks than planned.
 
-    Parts are numbered consecutively across the final stages, so only the last final stage may shrink.
+    Output files are numbered consecutively across the final stages, so only the last final stage may shrink.
     """
     names = one_to_one_group(stages, name)
     final_stages = [stage.name for stage in stages if stage.final]
@@ -235,9 +235,9 @@ class SubmitJob(Message, frozen=True):
     rules: HostRules = HostRules()
     large_blobs: tuple[LargeBlob, ...] = ()  # The blobs outside the replicated state. They may include the plan.
     keeps: WorkRetention | None = None  # None: the job keeps no finished work.
-    # The user's functions in each stage, for display.
+    # The names of the user's functions in each stage, for display.
     labels: dict[StageName, str] = msgspec.field(default_factory=dict)
-    operations: dict[StageName, str] = msgspec.field(default_factory=dict)  # See `StageStatus.operation`.
+    operations: dict[StageName, str] = msgspec.field(default_factory=dict)  # The dataset operations of each stage.
     key: JobKey | None = None
     report: RunReport | None = None  # Set for a run with nothing to do, which has no stages and is only recorded.
     max_error_rate: float | None = None  # The job fails if a larger share of a function's records have failed.
@@ -269,7 +269,7 @@ class SubmitWithBlobs(Message, frozen=True):
 
 class SubmitResponse(Message, frozen=True):
     job: JobId
-    existing: bool
+    existing: bool  # The masters already had this job.
 
 
 class KillJob(Message, frozen=True):
@@ -378,7 +378,7 @@ class AttemptInfo(Value, frozen=True):
     worker: str  # The worker's address. It may no longer be running.
     message: str
     traceback: str
-    tail: str
+    tail: str  # The end of its stdout and stderr.
     position: RecordPosition | None = None
     began_ms: int | None = None  # Unix time on the masters' clock. None: unknown, or still queued on the worker.
     ended_ms: int | None = None

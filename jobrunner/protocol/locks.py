@@ -95,7 +95,7 @@ class QueuePosition(OperationResult, frozen=True):
 
 
 class LockConflict(OperationResult, frozen=True):
-    owner: str
+    owner: str  # Describes the holder, or the failed holder during a lock delay.
 
 
 class ReleaseResult(OperationResult, frozen=True):

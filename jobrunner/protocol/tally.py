@@ -2,8 +2,8 @@
 
 A *provisional error* is a mistake that no single task can prove, such as a field name that none of the task's records
 has. Any task may report one. Another task *dismisses* it if its own records disprove it. That task must be in the same
-stage or in a parallel one, such as another branch of a union. Once all these stages are complete, a provisional error
-that was not dismissed fails the job. Tasks may also dismiss warnings.
+stage or in a *parallel* one: neither upstream nor downstream, like another branch of a union. Once all these stages are
+complete, a provisional error that was not dismissed fails the job. Tasks may also dismiss warnings.
 
 A function's error rate is also checked only once these stages are complete, because a function in the branches of a
 union runs in several parallel stages.
@@ -79,7 +79,7 @@ class StageTally(msgspec.Struct, array_like=True):
     reruns: dict[str, int] = {}
     phase_us: dict[str, int] = {}
     phase_bytes: dict[str, int] = {}
-    provisional_errors: dict[str, str] = {}  # As in AttemptNotes.
+    provisional_errors: dict[str, str] = {}  # Each message, with a detail to append to it.
     dismissed: dict[str, None] = {}  # An ordered set.
     functions: dict[str, FunctionTime] = {}  # By role and name.
     filtered_rows: int = 0
@@ -119,8 +119,8 @@ class _TaskCounts(msgspec.Struct, frozen=True, array_like=True):
     rows: int
     bytes: int
     counters: dict[int, int]
-    records: dict[int, int]  # This field and the next hold each function's CallCounts.
-    failed: dict[int, int]
+    records: dict[int, int]  # The records that each function has received.
+    failed: dict[int, int]  # The records for which each function has failed.
     bad_records: dict[str, int]
     undecodable_lines: dict[str, int]
 
@@ -185,7 +185,7 @@ class JobTally(msgspec.Struct, array_like=True):
     def add(self, report: MapResult | OutputResult | BlockOffer, *, is_rerun: bool = False) -> bool:
         """Add a finished task, or replace its counts if it was added before.
 
-        Return whether the tally has new names, and so may have outgrown a limit.
+        Return whether the tally has new names, such as those of counters or warnings, and so may have outgrown a limit.
         """
         stage = self.stages.get(report.attempt.stage)
         if stage is None:

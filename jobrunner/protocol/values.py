@@ -28,7 +28,7 @@ class TaskKind(StrEnum):
     MAP = "map"
     REDUCE = "reduce"
     PUBLISH = "publish"
-    RETRACT = "retract"
+    RETRACT = "retract"  # Makes sure that the output is never published, or finds that it already is.
     CLEANUP = "cleanup"
 
 
@@ -199,7 +199,7 @@ class WorkerLoad(Value, frozen=True):
 
 ROW_COST_BYTES = 32  # The cost of a row. Size alone would underrate a hot key, whose rows compress well.
 PARTITIONS_MAX = 32  # Partitions reported per attempt, largest first. Totals are exact up to this many reducers.
-KEYS_MAX = 16
+KEYS_MAX = 16  # Keys reported per attempt.
 SHOWN_MAX = 10  # Partitions and keys that `status` shows.
 
 
@@ -237,7 +237,7 @@ class BalancingRule(Value, frozen=True, omit_defaults=True):
     slots: Natural = 0  # 0: unknown.
     # The join sides that may be split while the other side is replicated. Each lists indexes into the stage's edges.
     sides: tuple[tuple[int, ...], ...] = ()
-    has_headers: bool = False  # Each task needs the header rows of all maps. See `FunctionTraits.takes_headers`.
+    has_headers: bool = False  # Each task needs the header rows, which have the key None, of all maps.
 
     @property
     def coalesces(self) -> bool:

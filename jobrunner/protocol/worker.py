@@ -29,7 +29,7 @@ from jobrunner.support.spec.notes import AttemptNotes, StoreTraffic
 class RegisterWorker(Message, frozen=True):
     """Open a session, terminating any session of another process with the same directory."""
 
-    directory: str
+    directory: str  # The uuid of the worker's directory.
     process: str  # A uuid generated at process start, which makes registration idempotent.
     name: int  # The N of worker-N.
     address: str  # host:port of the agent's server.
@@ -50,7 +50,7 @@ class HeldAttempt(Value, frozen=True, omit_defaults=True):
 
     token: Token
     running: bool  # False until it gets a slot. Stays True after it ends, until its report is acknowledged.
-    waits: bool = False  # The attempt waits for map output, or is queued behind waiting attempts of its stage.
+    waits: bool = False  # It waits for map output, or is ready to start while an attempt of its stage waits here.
     run_ms: Natural = 0  # Run time so far, without waits for map output. 0 if it is waiting or has ended.
     delay: str = ""  # The wait reason, if a store or an installation is delaying the attempt.
 
@@ -98,7 +98,7 @@ class MapResult(Value, tag=True, frozen=True):
     bytes: Natural
     counters: dict[str, int]
     input_digest: Natural = 0  # The digest of the map output that it read (see `combine_digests`), or 0.
-    weights: Weights | None = None  # Set only by maps that feed reducers.
+    weights: Weights | None = None  # The largest partitions and keys. Set only by maps that feed reducers.
     ran_ms: Natural = 0  # The attempt's duration, rounded up.
     read_bytes: Natural = 0  # Bytes read from the job's input or from other tasks' output.
     notes: AttemptNotes = msgspec.field(default_factory=AttemptNotes)
@@ -139,7 +139,7 @@ class CommitTaskResult(Value, tag=True, frozen=True):
 class Denial(Value, frozen=True, array_like=True):
     """The worker cannot access a path of the job."""
 
-    path: int  # See OUTPUT_PATH.
+    path: int  # 0 is the output, and the job's input paths follow.
     kind: DenialKind
     reason: str
 
@@ -158,7 +158,7 @@ class AttemptFailure(Value, tag=True, frozen=True, omit_defaults=True):
     ran_ms: Natural = 0
     denials: tuple[Denial, ...] = ()
     traffic: StoreTraffic | None = None
-    is_crash: bool = False  # Its process crashed or exited, or its functions could not be isolated.
+    is_crash: bool = False  # Its process crashed or exited, or its functions could not run in child processes.
 
 
 Ended = MapResult | OutputResult | CommitTaskResult | AttemptFailure
@@ -232,7 +232,7 @@ class GetMapOutputs(Message, frozen=True):
     version: int
     known: int | None = None  # The version that the worker has, if any. Only later changes are then sent.
     offset: int = 0  # The number of bytes received in earlier parts.
-    stale: bool = False
+    stale: bool = False  # Here and below: any master may respond, possibly with outdated data.
 
 
 class MapOutputsPart(Message, frozen=True):
@@ -321,7 +321,7 @@ class ReserveCalls(Message, frozen=True):
     """Reserve up to `wanted` calls under a job's rate limit (see engine/functions/rate_limit.py). Not replicated."""
 
     job: JobId
-    group: Natural
+    group: Natural  # Functions with the same number share one rate limit.
     rate: float  # Calls per second.
     wanted: Natural
 
@@ -373,7 +373,7 @@ class Start(Value, tag=True, frozen=True, omit_defaults=True):
     inputs: tuple[EdgeInput, ...] = ()  # The map output that it reads, in the order of its stage's edges.
     schema: str = ""  # Tables only: the schema of the files that winning attempts have written.
     size: AttemptSize = AttemptSize()
-    check: int = 0  # The paths to check first, as a bit mask.
+    check: int = 0  # The paths whose access to check first, as a bit mask. Bit 0 is the output, and the inputs follow.
     schemas: dict[str, str] = msgspec.field(default_factory=dict)  # Like `schema`, for the rows of other outputs.
     earlier: EarlierAttempt | None = None  # If set, copy that attempt's output or fail with LOST_INPUT.
     stage_tasks: int = 0  # The number of tasks of its stage. After coalescing, it is lower than in the plan.

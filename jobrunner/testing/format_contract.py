@@ -60,6 +60,7 @@ def check_input_format(
     format = pickle.loads(pickle_code(input_format(format)))
     url = os.fspath(source)
     assert isinstance(format, InputFormat)
+    # `check_files` returns the indices of the files that cannot be split.
     is_splittable = isinstance(format, FileInputFormat) and not format.check_files([stat_input(url)], ReadContext())
     records = _read(format, url)
     reused = deepcopy(format)

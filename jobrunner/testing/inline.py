@@ -1,6 +1,6 @@
 """`run_inline`, for unit tests of job functions. It wraps the runner of `inline=True`.
 
-Lists of records replace the job's inputs. The parts are staged in a temporary directory, and never published.
+Lists of records replace the job's inputs. The output files are staged in a temporary directory, and never published.
 """
 
 import logging
@@ -133,7 +133,7 @@ def _run(request: JobRequest) -> tuple[LocalJob, "_WrittenRecords"]:
 
 def _with_records(job: JobGraph, records: Iterable[Any], mappers: int) -> JobGraph:
     """Return the graph that reads `records` instead of its inputs. Raises SpecError."""
-    if job.has_uniform_inputs:
+    if job.has_uniform_inputs:  # All inputs have the same format and map function, so one list replaces them.
         job = job.with_source(job.sources[0])
         records = [records]
     inputs = [list(input_records) for input_records in records]

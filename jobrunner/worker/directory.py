@@ -197,7 +197,7 @@ def drop_job(directory: Directory, job: JobId, blobs: list[Hash]) -> list[str]:
             if os.path.getsize(blob_file(directory, blob)) <= _UNLINK_BYTES_MAX:
                 os.unlink(blob_file(directory, blob))
     with contextlib.suppress(OSError):
-        # Side files and temporary files are prefixed with the hash.
+        # The names of temporary files, and of the files extracted from a job's code, start with the blob's hash.
         names = os.listdir(directory.below("blobs"))
         paths += [directory.below("blobs", name) for name in names if name.partition(".")[0] in blobs]
     to_delete = []

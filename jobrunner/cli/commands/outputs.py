@@ -199,7 +199,7 @@ def _leftover_line(leftover: "Leftover", running: set[str], output: str) -> str:
         description = f"{len(leftover.uploads)} unfinished uploads"
     if leftover.job in running:
         return f"{description}; still running"
-    if leftover.is_decided:
+    if leftover.is_decided:  # The masters had decided to commit this job.
         return f"{description}; ready to publish: `jobrunner recover {shlex.quote(output)}` finishes it"
     return description
 

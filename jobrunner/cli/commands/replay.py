@@ -72,7 +72,7 @@ def replay(
         if output is not None:
             output = output.absolute()  # The job may change the current directory.
         began = time.monotonic()
-        result = _run(attempt, prepared, final=output is not None, debug=debug)
+        result = _run(attempt, prepared, wants_output=output is not None, debug=debug)
         counters = ", ".join(f"{name} {count}" for name, count in sorted(result.counters.items())) or "no records"
         print(f"{attempt} succeeded locally in {time.monotonic() - began:.2f} s: {counters}", file=sys.stderr)
         if output is not None:
@@ -84,7 +84,7 @@ def replay(
 
 
 def _resolve_id_locally(where: ClusterOptions, id_text: str) -> JobId | TaskId | AttemptId:
-    """Resolve an id like `resolve_id`, querying the masters only if the job is not in the cluster directory."""
+    """Parse an id and expand its job prefix, querying the masters only if the job is not in the cluster directory."""
     from jobrunner.client.remote.client import single_matching_job
 
     job, slash, rest = id_text.partition("/")
@@ -116,12 +116,12 @@ def _prepare(where: ClusterOptions, attempt: AttemptId, target: str | None, work
     return source.prepare(attempt, corrected, work_directory=work_directory, token=located.token)
 
 
-def _run(attempt: AttemptId, prepared: "Replay", *, final: bool, debug: bool) -> MapResult | OutputResult:
+def _run(attempt: AttemptId, prepared: "Replay", *, wants_output: bool, debug: bool) -> MapResult | OutputResult:
     from jobrunner.engine.runtime.replay import plan_of
     from jobrunner.engine.runtime.user_code import describe_failure, original_error
 
     plan, stage = plan_of(prepared.plan_file, attempt)
-    if final and not stage.final:
+    if wants_output and not stage.final:
         raise SpecError(f"--output: {attempt} writes no part of the output, only input of later tasks")
     try:
         with unescaped_output():

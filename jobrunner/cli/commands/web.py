@@ -114,7 +114,7 @@ def _query_of(path: JobId | TaskId | AttemptId) -> str:
 
 
 def _request_ticket(addresses: Sequence[str], token: str, body: "TicketBody", *, timeout_s: float) -> tuple[str, str]:
-    """Return the address of the first responding master and its ticket. Raises Unavailable."""
+    """Return the address of the first responding master and its single-use sign-in ticket. Raises Unavailable."""
     import urllib.request  # Slow to import.
 
     opener = urllib.request.build_opener(urllib.request.ProxyHandler({}))  # A proxy would see the token.
@@ -193,7 +193,7 @@ def create(
     located = locate(where)
     with open_client(where) as client:
         revocation = client.kv.get(generation_key(name))
-    generation = 0
+    generation = 0  # The revision of the user's latest revocation. The next one invalidates this token.
     if revocation is not None:
         generation = revocation.modified
     grant = Grant(

@@ -163,6 +163,7 @@ def print_result(url: str, format: OutputFormat) -> None:
     try:
         records = None
         with contextlib.suppress(SpecError):  # The format cannot read its own parts.
+            # Rows need no decoding if each line stands alone, as in JSON lines without partition directories.
             is_json = not format._writes_rows() or not (format._shares_schema or format.partitioning())
             is_printable = format.is_text and (output.columns is None or is_json)
             if not is_printable:

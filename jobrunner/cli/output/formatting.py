@@ -454,7 +454,7 @@ def attempt_history(history: JobHistory, attempt: AttemptId) -> JobHistory:
     """Filter a task's history to the events of one attempt and those not tied to any attempt."""
     events = [event for event in history.events if event.attempt in (attempt.attempt, None)]
     attempt_events = [event for event in events if event.attempt is not None]
-    now = history.now
+    now = history.now  # A description of the current state.
     if not attempt_events:
         now = "this attempt is unknown"
     elif attempt_events[-1].what != "assigned":

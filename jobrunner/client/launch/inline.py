@@ -65,9 +65,9 @@ class LocalJob:
     def __init__(self, built: BuiltJob) -> None:
         self._job = built.graph
         self._code = built.blobs[built.plan.code]
-        if not built.plan.is_small_query:  # Such a query has no user code to isolate.
+        if not built.plan.is_small_query:  # A small query has little input, and no user code to isolate.
             self._snapshot = snapshot_of(built.graph)
-            self._isolation = Isolation(self._snapshot)
+            self._isolation = Isolation(self._snapshot)  # Keeps the functions' state from leaking between tasks.
         self.tally = JobTally()
         self.sealed: dict[AttemptId, OutputResult] = {}
         self.done: Counter[str] = Counter()  # Finished tasks, by stage.
@@ -98,7 +98,7 @@ class LocalJob:
                 with new_slot():
                     self._run_stages(attempts.run, attempts.tasks_of, plan)
                 return
-            if self._job.keeps_processes:
+            if self._job.keeps_processes:  # The job allows its functions to keep state between tasks.
                 with self._isolation.process(), new_slot():
                     self._run_stages(attempts.run, attempts.tasks_of, plan)
                 return
@@ -169,7 +169,7 @@ def _parents(plan: JobPlan) -> dict[str, list[StageName]]:
 def run_in_process(request: JobRequest, settings: Settings, *, slots: int) -> JobStatus:
     """Run a job to completion for the option `inline`, and return its final status.
 
-    `slots` is the slot count to plan for. Raises SpecError, IdleRun, and the errors of a commit.
+    `slots` is the slot count to plan for. Raises SpecError, IdleRun (nothing to do), and the errors of a commit.
     """
     for name in _CLUSTER_ONLY_OPTIONS:
         if request.options.get(name):
@@ -185,7 +185,7 @@ def run_in_process(request: JobRequest, settings: Settings, *, slots: int) -> Jo
 def plan_in_process(
     request: JobRequest, settings: Settings, *, slots: int, target: OutputTarget | None = None
 ) -> BuiltJob:
-    """Plan the same tasks as a real run, but without keeping finished work. `target` is as in `prepare`."""
+    """Plan the same tasks as a real run, but without keeping finished work. A `target` replaces the output."""
     settings = msgspec.structs.replace(settings, resume=msgspec.structs.replace(settings.resume, bytes_max=0))
     with unless_repeated(request, settings), _isolate_sampling(request.graph):
         return prepare(request, settings, slots=lambda: slots, one_host=True, in_place=True, target=target)

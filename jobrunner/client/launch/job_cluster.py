@@ -45,7 +45,7 @@ _TOO_LATE = "too late"  # In the message of a KeyboardInterrupt that arrived aft
 def prepare_embedded(request: JobRequest, settings: Settings, *, workers: int, slots: int) -> "BuiltJob":
     """Delete the leftovers of killed runs, and plan a job for an embedded cluster. Raises SpecError or IdleRun."""
     stores = partial(_cached_work, settings)
-    with unless_repeated(request, settings):
+    with unless_repeated(request, settings):  # Raises IdleRun (nothing to do) if the `job_id` has already committed.
         built = prepare(request, settings, slots=lambda: slots * workers, one_host=True, in_place=True, stores=stores)
     _check_fits(built, settings, workers=workers, slots=slots)
     return built
@@ -157,7 +157,7 @@ def _outcome(cluster: "EmbeddedCluster", built: "BuiltJob", status: JobStatus) -
 
 
 def _is_resumable(cluster: "EmbeddedCluster", built: "BuiltJob") -> bool:
-    retention = built.submit.keeps
+    retention = built.submit.keeps  # Where the job keeps its finished work.
     return retention is WorkRetention.CHECKPOINT or (retention is WorkRetention.WORKERS and cluster.ray_workers is None)
 
 

@@ -79,7 +79,7 @@ class Launch(msgspec.Struct, frozen=True, kw_only=True):
     load_settings: Callable[[], Settings]
     connect: "Callable[[], AbstractContextManager[Client]] | None"  # Set to use a running cluster and its settings.
     load_job: "Callable[[], JobRequest]"
-    shares_hash_seed: Callable[[], bool]  # If so, the tasks of an embedded cluster are forks of this process.
+    shares_hash_seed: Callable[[], bool]  # Whether embedded tasks are forks of this process, with its `hash()` values.
     handles_signals: bool = False  # SIGTERM and SIGHUP act like Ctrl-C, unless the job's cluster outlives this process.
     keeps_cluster: bool = False  # An embedded cluster may serve later runs of this process.
 
@@ -104,7 +104,7 @@ def run_job(launch: Launch, progress: Progress) -> Outcome:
         if options["ray"]:
             return _run_on_ray(launch, options, progress)
         return _run_embedded(launch, options, progress)
-    except IdleRun as idle:
+    except IdleRun as idle:  # The run has nothing to do, for example because its `job_id` has already committed.
         return Outcome(idle.status(), output_format=idle.request.graph.output_format)
 
 
@@ -147,7 +147,7 @@ def expecting_run(
     if any("s3://" in str(url) for url in (options.get("input"), options.get("output"), *urls)):
         preload = [*preload, *_S3_MODULES]
     with ExitStack() as stack:
-        if not any(options.get(name) for name in EXCLUDED_OPTIONS):
+        if not any(options.get(name) for name in EXCLUDED_OPTIONS):  # None of `cluster`, `ray` and `inline` is set.
             with fast_imports():
                 from jobrunner.cluster.idle_cluster import cluster_cache
                 from jobrunner.cluster.prefork import InheritedState, early_fork_server
@@ -295,7 +295,7 @@ def _run_embedded(
 
 @contextmanager
 def _embedded_cluster(launch: Launch, options: LaunchOptions) -> "Iterator[tuple[EmbeddedCluster, EmbeddedSpec]]":
-    """Yield the idle cluster if its configuration matches, or else a new cluster. On exit, keep it idle or stop it."""
+    """Yield the cluster kept from an earlier run if its configuration matches, or a new one. Then keep or stop it."""
     with fast_imports():
         from jobrunner.cluster.embedded import prefork_embedded
     from jobrunner.cluster.idle_cluster import EmbeddedSpec, cluster_cache
@@ -319,7 +319,7 @@ def _embedded_cluster(launch: Launch, options: LaunchOptions) -> "Iterator[tuple
 
     with planning_lock():  # The workers inherit the working directory.
         shares_hash_seed = launch.shares_hash_seed()
-        inherited_state = None
+        inherited_state = None  # The environment, working directory and so on. If None, the cluster is not kept.
         if launch.keeps_cluster and not shares_hash_seed and IN_TASK not in os.environ:
             inherited_state = next_inherited_state()
         cluster = cluster_cache.take(load_spec()) if cluster_cache.has_cluster else None

@@ -308,7 +308,7 @@ def result_of(status: JobStatus) -> JobResult:
 
 
 def result_for_python(status: JobStatus, cluster_options: str, *, is_resumable: bool = True) -> JobResult:
-    """Return `result_of(status)`, logging warnings and annotating errors. The CLI does its own reporting.
+    """Return a finished job's result and log its warnings, or raise its error with notes. The CLI does not use this.
 
     `cluster_options` are the CLI options that select the cluster, such as "--dir .jobrunner".
     """

@@ -60,7 +60,7 @@ class LockSession:
     """A session, created by `open`. Only `state` and `is_revoked` may be used outside the connection's loop."""
 
     def __init__(self, connection: ClusterConnection, client: ClientId, *, ttl_ms: int, sent_at: float) -> None:
-        self.client = client
+        self.client = client  # The id that the masters have given this session.
         self._connection = connection
         self._sequence = 0
         self._open_requests: set[int] = set()  # Sequence numbers whose callers are still waiting.

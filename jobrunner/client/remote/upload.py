@@ -54,7 +54,7 @@ class Destination(Protocol):
     addresses: tuple[str, ...]
     _connection: ClusterConnection
     settings: Settings
-    grant: Grant | None
+    grant: Grant | None  # The user and role of a personal token, or None with the cluster's token.
 
     def slots(self) -> int: ...
     def _work_stores(self, user: str, output: str) -> "ClusterStores": ...
@@ -80,7 +80,7 @@ def submit(cluster: Destination, request: JobRequest) -> JobHandle:
             built = prepare(
                 request, cluster.settings, slots=cluster.slots, one_host=one_host, stores=cluster._work_stores
             )
-    except IdleRun as idle:
+    except IdleRun as idle:  # There is nothing to do, so the masters only record the run.
         cluster._connection.call(idle.submission(), SubmitResponse)
         return JobHandle(cluster._connection, request.job)
     try:

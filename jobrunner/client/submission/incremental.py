@@ -118,7 +118,7 @@ def _check_request(request: JobRequest) -> None:
 def with_new_files(request: JobRequest, settings: Settings) -> JobRequest:
     """Return the request with the files of its incremental sources.
 
-    Raises IdleRun if there are none, and SpecError if a loaded file has changed or the record is damaged.
+    Raises IdleRun (nothing to do) if none is new, and SpecError if a loaded file has changed or the record is damaged.
     """
     _check_request(request)
     graph = request.graph
@@ -137,7 +137,7 @@ def with_new_files(request: JobRequest, settings: Settings) -> JobRequest:
     with table_errors("read", address):
         if snapshot and loaded.commit and snapshot.was_rolled_back(*loaded.commit):
             logger.warning("%s was restored, but the rows of undone runs still count as loaded; %s", address, _RELOAD)
-    links = dict[str, set[str]]()
+    links = dict[str, set[str]]()  # For each canonical path, the paths with symbolic links that lead to it.
     for listing in listings.values():
         for url, paths in listing.links.items():
             links.setdefault(url, set()).update(paths)
@@ -165,7 +165,7 @@ def with_new_files(request: JobRequest, settings: Settings) -> JobRequest:
     new_files = replace(encode_files(files, base=loaded.segment, links=links), tables=positions_to_record(increments))
     # An overwrite must reset the record even if the source was replaced by an empty table.
     if not files and not any(table.scan.files or format.mode == "overwrite" for table in increments):
-        if snapshot is not None and loaded.segment is not None:
+        if snapshot is not None and loaded.segment is not None:  # An earlier run has stored a record.
             _warn_if_empty(address, snapshot)
             if new_files.tables:
                 job = TableJob(open_directory(snapshot.location), address, request.job, settings.output)

@@ -51,10 +51,10 @@ _PACKAGE = os.path.dirname(jobrunner.__file__) + os.sep
 
 
 class StoredFiles:
-    """The `planner.file_cuts.FileProbe` that reads the files."""
+    """Reads input files to tell the planner whether and where they can be split (`planner.file_cuts.FileProbe`)."""
 
     def whole_files(self, files: Sequence[InputFile], format: FileInputFormat, context: ReadContext) -> set[int]:
-        """Reject files that do not match their format, and return the positions of unsplittable files.
+        """Reject files that do not match their format, and return the indexes of the unsplittable files.
 
         Without this check, a word count over a ZIP archive would succeed and produce garbage. Raises SpecError.
         """
@@ -94,7 +94,7 @@ def list_splits(
     splits: list[OpaqueSplit] = []
     spool = None
     offsets = dict[int, range]()
-    is_pinned = format._underlying._pins_versions
+    is_pinned = format._underlying._pins_versions  # A split always gives the same records, so its task can be reused.
     with _convert_format_errors(format):
         for split in format.splits(urls, context):
             if not (isinstance(split, InputSplit) and isinstance(split.name, str) and isinstance(split.data, bytes)):
@@ -143,7 +143,7 @@ def _convert_format_errors(format: InputFormat) -> Iterator[None]:
 #     a jobrunner output                must match its manifest
 #
 # Marker entries identify the type of directory. The listing already has the entries of the directories it walked, so
-# ordinary input needs few extra requests. For a partition, the parent directories up to the table root are checked too.
+# ordinary input needs few extra requests. For a partition directory, its parents up to the table root are checked too.
 
 
 _WARNINGS_MAX = 5

@@ -29,7 +29,7 @@ from jobrunner.support.ids import AttemptId, JobId, RecordPosition, StageName
 from jobrunner.support.spec.params import Params
 from jobrunner.support.spec.plan_values import FileRange, InputPlan, PlannedInput, file_bytes
 
-SAMPLES = 128  # The minimum. With more reducers, there is one sample for each reducer.
+SAMPLES = 128  # The number of input ranges to sample. With more reducers, there is one range for each reducer.
 SAMPLE_BYTES = 16_384
 SAMPLE_ROWS_MAX = 2_000  # Records per sample, unless there are few samples for many reducers.
 _KEYS_MAX = 200_000  # With many reducers, the limit grows to `_KEYS_PER_PART` for each reducer.

@@ -132,7 +132,8 @@ def prepare(
 
     `slots` returns the cluster's slot count and is called only if the plan depends on it. `one_host` means that all
     workers run on this machine. `stores` returns the cluster's stores of finished work for a user and an output.
-    A `target` replaces the output, which is then not accessed. With `in_place`, tasks read the original package data.
+    A `target` replaces the output, which is then not accessed. With `in_place`, tasks read the user's Python packages
+    where they are on this machine, so their files are not shipped.
 
     Raises SpecError, for example for missing inputs (reported together), an existing output or an unpicklable function.
     """
@@ -150,14 +151,14 @@ def prepare(
     if request.limit:
         check_trial_output(request, target)
 
-    spools = BlobSpools(settings.limits.job_data_bytes_max)
+    spools = BlobSpools(settings.limits.job_data_bytes_max)  # Collects the job's large blobs.
     division = _divide_input(request, settings, planned_slots, spools)
 
-    snapshot = snapshot_of(graph)
+    snapshot = snapshot_of(graph)  # The code and values that the job's functions can reach.
     snapshot.given_values = [target.url, *(file.url for file in division.files), *request.params.values()]
     snapshot.given_splits = [split for split in division.files if isinstance(split, OpaqueSplit)]
     bundle = pack_job(graph, spools, snapshot=snapshot, in_place=in_place, bytes_max=settings.limits.job_bytes_max)
-    has_user_classes = bool(snapshot.classes)  # Even without a function, a task may call the methods of items.
+    has_user_classes = bool(snapshot.classes)  # Even without a function, a task may call methods of in-memory input.
     # A small query has little input and no user code, so it runs in this process instead of on a cluster.
     is_small_query = request.is_small is not None and not has_user_classes and request.is_small(division.files)
     if not is_small_query:
@@ -469,7 +470,7 @@ def _divide_input(
 def _list_input(
     request: JobRequest, settings: Settings, split_request: SplitRequest, spools: BlobSpools
 ) -> list[PlannedInput]:
-    """Return the files or the opaque splits of all sources, sorted by source."""
+    """Return the files of all sources, or the splits of those that do not consist of files, sorted by source."""
     from jobrunner.client.submission.input_check import check_directories, list_splits
     from jobrunner.data.storage.listing import list_sources
     from jobrunner.engine.planner.build import logged_bytes_max
@@ -560,7 +561,7 @@ def _log_plan_warnings(request: JobRequest, plan: "JobPlan") -> None:
     mappers = request.options["mappers"]
     if mappers and 2 * len(plan.splits) <= mappers:
         logger.warning("mappers: %d requested, but the input can only be divided into %d", mappers, len(plan.splits))
-    if plan.output.not_promised:
+    if plan.output.not_promised:  # The usual guarantees that this output lacks.
         logger.warning("output %s: %s", shown_url(plan.output.url), "; ".join(plan.output.not_promised))
 
 

@@ -231,8 +231,8 @@ class _DaemonProcess:
 
 class WorkerSpec(msgspec.Struct, frozen=True):
     number: int
-    slot: ReservedSlot
-    grant: ResourceGrant
+    slot: ReservedSlot  # The resource request and the memory limits of each slot.
+    grant: ResourceGrant  # The node, GPUs and thread count that Ray has assigned.
 
 
 class WorkerActor:

@@ -1,7 +1,7 @@
 """`cluster up --ray`, `cluster down` and `cluster status` for clusters on Ray.
 
 Rerunning `up` starts whatever is missing. Because masters may have been replaced on other nodes, each command first
-queries the actors for the masters' addresses and updates the operator's cluster.json.
+queries the actors for the masters' addresses and updates cluster.json in the directory given to the command.
 """
 
 import contextlib

@@ -156,7 +156,7 @@ class MasterReplacer:
 
     def __init__(self, cluster: ClusterDir, operator_directory: str) -> None:
         self._cluster = cluster
-        self._operator_directory = Path(operator_directory)
+        self._operator_directory = Path(operator_directory)  # The directory that was given to `cluster up`.
         self._silent_since: dict[str, float] = {}
 
     def run(self, stopping: threading.Event) -> None:

@@ -85,7 +85,7 @@ def with_limits(settings: Settings, *, workers: int | None, slots: int | None) -
 
 
 def with_resolved_bind(settings: Settings, *, is_own_ray: bool) -> Settings:
-    """Resolve `ray.bind`. A Ray cluster that someone else started may gain nodes on other machines at any time."""
+    """Resolve "auto" in `ray.bind`: loopback only if jobrunner started Ray, since another Ray may gain remote nodes."""
     if settings.ray.bind != "auto":
         return settings
     section = msgspec.structs.replace(settings.ray, bind="loopback" if is_own_ray else "node")

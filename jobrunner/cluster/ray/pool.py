@@ -40,9 +40,9 @@ class RayNode(msgspec.Struct, frozen=True):
 class PoolLimits(msgspec.Struct, frozen=True, kw_only=True):
     workers_max: int = 0  # Here and in `slots`, 0 means no limit.
     slots: int = 0  # The slots of each worker.
-    slots_min: int = 0
-    idle_s: float = 10.0
-    drain_margin_s: float = 5.0
+    slots_min: int = 0  # The number of slots to keep even without tasks.
+    idle_s: float = 10.0  # How long an unneeded reservation is kept.
+    drain_margin_s: float = 5.0  # How long before the removal of its node a worker is stopped.
     worker_resources: Mapping[str, float] = {}
     driver_node: str = ""  # An idle worker stays there, because Ray cannot remove that node anyway.
 
@@ -77,12 +77,12 @@ class PoolWorker(msgspec.Struct, eq=False):
     request: ResourceRequest
     grant: ResourceGrant
     seen_at: float  # When it last had a session, or else when it was added.
-    needed_at: float = 0.0
+    needed_at: float = 0.0  # When it last had reservations, attempts or files that may be read, or had no session.
     reservations: list[SlotReservation] = []  # Reservations in use come first.
     usage: WorkerUsage | None = None  # None while it has no session.
     slots: int = 0  # The largest number of slots that the masters may currently be using.
     wanted_slots: int = 0
-    is_leaving: bool = False
+    is_leaving: bool = False  # The worker or its node is being drained.
 
 
 class WorkerPool:

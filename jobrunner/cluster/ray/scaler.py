@@ -1,4 +1,4 @@
-"""The actor that connects a cluster's masters with Ray, by the rules of pool.py.
+"""The actor that reserves slots and starts workers on Ray for the masters' tasks. The policy is in pool.py.
 
 In an embedded cluster, the driver owns the scaler, which owns all other actors, so they all exit with the driver.
 In a long-running cluster the actors are detached. A restarted scaler adopts them, so jobs lose no slots.
@@ -59,7 +59,7 @@ PoolMember = SlotReservation | PoolWorker
 
 
 class ScalerActor:
-    """Runs a Scaler, and also a MasterReplacer if the cluster is long-running and so has an `operator_directory`."""
+    """Runs a Scaler. With an `operator_directory` (the one given to `cluster up`), it also replaces lost masters."""
 
     def __init__(self, files: ClusterFiles, operator_directory: str) -> None:
         self._stopping = threading.Event()
@@ -132,7 +132,7 @@ class Scaler:
         )
         self._pool = WorkerPool(limits)
         self._actors: dict[PoolMember, Actor] = {}
-        self._calls: dict[PoolMember, ActorCall] = {}  # `describe` for a pending reservation, and otherwise `wait`.
+        self._calls: dict[PoolMember, ActorCall] = {}  # Each ends when Ray grants a reservation or an actor ends.
         self._failures: dict[ResourceRequest, _StartFailure] = {}
         self._must_adopt = self._is_long_running
         self._nodes = ray_nodes()

@@ -70,7 +70,7 @@ class DatabaseCommitter(OutputCommitter):
                 if columns is not None:
                     session.check_writable(target)
                     if target.merge is not None:
-                        key_terms(session, target.merge)
+                        key_terms(session, target.merge)  # Raises unless the key columns have a unique index.
         if columns is not None and request.is_trial:
             raise SpecError(f"{table} exists in {address}, and {trial_refusal()}; choose another table")
         if columns is not None and mode == "error":
@@ -106,7 +106,7 @@ class DatabaseCommitter(OutputCommitter):
 
     def write_sentinel(self) -> None:
         try:
-            self._job.begin()
+            self._job.begin()  # The job's staging area serves as the sentinel.
         except (SpecError, OSError) as error:
             if not (isinstance(error, DatabaseError) and error.fields["is_transient"]):
                 with contextlib.suppress(OSError):

@@ -84,7 +84,7 @@ WITH RECURSIVE family AS (
 _CASCADING_TABLES = f"""{_WITH_DESCENDANTS}
 SELECT conrelid::regclass::text FROM pg_constraint JOIN family ON confrelid = member
 WHERE conrelid <> to_regclass($1) AND confdeltype NOT IN ('a', 'r')"""
-# A partition may be published under the name of an ancestor.
+# In logical replication, a table's partition may be published under the name of an ancestor.
 _WITHOUT_REPLICA_IDENTITY = f"""{_WITH_DESCENDANTS}
 SELECT member::regclass::text, pubname
 FROM family JOIN pg_class own ON own.oid = member, pg_publication JOIN pg_publication_tables USING (pubname)
@@ -296,7 +296,7 @@ class PostgresSession(DatabaseSession):
 
 
 class TableStaging:
-    """An unlogged table with the chunks of each part. Each call connects, so that tasks hold no idle connections."""
+    """An unlogged table with each attempt's output (part). Each call connects, so tasks hold no idle connections."""
 
     def __init__(self, schema: str, job: JobId, connect: Callable[[], AbstractContextManager[PostgresSession]]) -> None:
         self._connect = connect

@@ -3,6 +3,7 @@
     the job's row:  running ──publish──► committed   stays, with the job's key and report
                        └─────abort─────► aborted     deleted after the staging area
 
+A job has a row in the bookkeeping table `_jobrunner_jobs`, and a staging area with each attempt's output (part).
 Publishing and aborting both start by updating the job's row if its state is "running". The row lock serializes them, so
 only the first has an effect. The rows of the table are added in the same transaction. After any error, even in COMMIT
 itself, the next try reads the outcome from the row.

@@ -1,4 +1,4 @@
-"""The operations on a database that the protocol needs. They raise the driver's errors, OSError and SpecError."""
+"""The operations on a database that a commit needs. They raise the driver's errors, OSError and SpecError."""
 
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Iterable, Iterator, Sequence

@@ -176,7 +176,7 @@ def _sortable_time(value: Any) -> Any:
 
 
 class DirectoryStaging:
-    """A directory next to the database, with a file for each part."""
+    """A directory next to the database, with a file for each attempt's output, named after its fencing token."""
 
     def __init__(self, address: DatabaseAddress, job: JobId) -> None:
         self.location = address.path + _STAGING_INFIX + job

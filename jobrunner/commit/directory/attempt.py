@@ -43,7 +43,7 @@ class OutputWriter:
             self.path = sink.path
         self.on_write: Callable[[memoryview], None] | None = None  # Receives all bytes that reach the file.
         self.records = 0
-        self.types = self.schema = ""  # See OutputFile.
+        self.types = self.schema = ""  # As JSON: the types of the keys and values, and those of the columns.
         self.bytes = 0
         self.closed = self._is_finished = False
         self._sink = sink
@@ -214,7 +214,7 @@ class DirectoryAttempt(AttemptFiles):
     def seal(self) -> list[OutputFile]:
         """Close all files and make them and their directory entries durable. They are immutable afterwards.
 
-        Partitioned files are returned as summaries (see commit/listing.py).
+        If an output is partitioned or has several files, return one summary for each output (see commit/listing.py).
         Raises OSError on disk errors, and StageGone if the staging directory is gone.
         """
         files = self._finish_files()

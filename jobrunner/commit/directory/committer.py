@@ -1,4 +1,4 @@
-"""The steps of a job that writes to a directory on a local file system or NFS."""
+"""The output committer for a directory on a local file system or NFS."""
 
 import errno
 import os
@@ -28,11 +28,11 @@ from jobrunner.protocol.worker import CommitOutcome, Winners
 from jobrunner.support.errors import StageGone
 from jobrunner.support.spec.plan_values import CommitPlan, OutputTarget
 
-if TYPE_CHECKING:  # Workers run only a job's steps, so validation and maintenance are imported on demand.
+if TYPE_CHECKING:  # Workers need neither validation nor maintenance, so both are imported on demand.
     from jobrunner.commit.recovery import ManifestLocation
 
 
-_tested_devices: set[int | None] = set()  # The devices that have passed the rename test in this process.
+_tested_devices: set[int | None] = set()  # The devices on which this process has verified POSIX rename semantics.
 
 
 def _check_permission(directory: str) -> None:
@@ -47,7 +47,7 @@ def _check_permission(directory: str) -> None:
 class DirectoryCommitter(OutputCommitter):
     """A committer that publishes by renaming a directory on a POSIX file system."""
 
-    discards_eagerly = True
+    discards_eagerly = True  # Workers delete a rejected attempt's files at once, without waiting for cleanup.
 
     def __init__(
         self,

@@ -227,7 +227,6 @@ def make_parents(disk: Disk, path: str, list_entries: Callable[[str], list[str]]
 
 
 def _holds_only(list_entries: Callable[[str], list[str]], path: str, names: list[str]) -> bool:
-    """Return whether a directory has exactly these entries, ignoring sentinels."""
     try:
         return [name for name in list_entries(path) if not is_sentinel(name)] == names
     except PermissionError:
@@ -285,7 +284,7 @@ class RetryPolicy(msgspec.Struct, frozen=True):
         raise AssertionError("tries_max is at least 1")
 
     def run_mandatory(self, action: Callable[[], T], *, step: str, url: str) -> T:
-        """Run a mandatory step as `run` does, but raise StorageFailed, so that the masters reassign it."""
+        """Like `run`, for work that must finish, such as cleanup. Raises StorageFailed, so the masters reassign it."""
         try:
             return self.run(action, step=step, url=url)
         except CommitRefused as error:

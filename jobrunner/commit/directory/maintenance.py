@@ -1,4 +1,7 @@
-"""`recover` and `gc` on a file system with atomic renames. A job is "decided" once it has a COMMIT.json."""
+"""`recover` and `gc` on a file system with atomic renames. paths.py describes the directories.
+
+A job is "decided" once its COMMIT.json lists the winners. Its trash is its staging directory, renamed for deletion.
+"""
 
 import contextlib
 import os

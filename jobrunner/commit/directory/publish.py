@@ -2,6 +2,8 @@
 
     COMMIT.json ──► winners' files into final/ ──► _SUCCESS ──► (old output moved away) ──► rename(final, output)
 
+final/ and old/ are in a randomly named subdirectory of the staging directory, the instance (see paths.py).
+
 Any process may run or repeat any step after an arbitrary pause. This is safe because each operation either touches only
 paths private to this job, or is one of two renames that can succeed only once: output → old/output, and `final` →
 output.
@@ -185,9 +187,9 @@ class Publisher:
         return not self._disk.must_verify or inspect_output(self._paths.output, self._disk).job == self._paths.job
 
     def _refuse_if_removed(self) -> bool:
-        """Handle a missing `final` when the output does not belong to this job.
+        """Handle a missing `final` when the output does not belong to this job. Return False to retry.
 
-        Either the staging directory was moved to the trash, or the output was removed after publication.
+        Either the staging directory was renamed for deletion, or the output was removed after publication.
         """
         if find_instance(self._paths, self._disk) is not None:
             message = f"{self._paths.output} was published but has since been removed"

@@ -1,4 +1,4 @@
-"""Setup and cleanup of a job's staging directory. Runs in worker processes.
+"""Setup and cleanup of a job's staging directory, whose contents paths.py describes. Runs in worker processes.
 
 Each function may run repeatedly, concurrently with itself, or long after the job has finished. A mount may disappear
 between any two operations, so a deletion is based only on a successful listing, never on the absence of a path.
@@ -28,7 +28,7 @@ _ROUNDS_MAX = 20  # Retry limit for cleanup while stale setups recreate the dire
 
 
 def write_sentinel(paths: StagingPaths, disk: Disk) -> None:
-    """Create the sentinel in the output's nearest existing ancestor. Runs in the client. Raises OSError."""
+    """Create the sentinel in the output's nearest existing ancestor. Runs in the submitter. Raises OSError."""
     for path in paths.sentinels():
         with contextlib.suppress(FileNotFoundError):
             mkdir_if_missing(disk, path)
@@ -109,7 +109,8 @@ def find_instance(paths: StagingPaths, disk: Disk) -> InstanceDirectory | None:
 def clean_up(paths: StagingPaths, disk: Disk) -> bool:
     """Delete all of the job's files except its output. Return True if the sentinel was found.
 
-    The staging directory is renamed first, to fence stale steps. An old output that was never replaced is restored.
+    The staging directory is first renamed to the trash path, which fences stale steps. If the job moved an old output
+    away but never published its own, the old output is restored.
     """
     for _ in range(_ROUNDS_MAX):
         if disk.stat(paths.staging) is not None:

@@ -1,6 +1,6 @@
-"""The steps of a job that writes to a Delta or Iceberg table, and the checks before its submission.
+"""The output committer for a Delta or Iceberg table, and the checks before a job's submission.
 
-protocol.py explains the terms mark, gate and fence.
+A layout is a table's columns and partitioning. The gate is a file that exists while the job may commit (protocol.py).
 """
 
 import contextlib
@@ -95,7 +95,7 @@ class LakehouseCommitter(OutputCommitter):
             mode = format.mode
             if request.is_trial:  # A trial must not change a table, even one that appears while it runs.
                 mode = "error"
-            if snapshot and mode == "error" and not snapshot.is_placeholder():
+            if snapshot and mode == "error" and not snapshot.is_placeholder():  # A placeholder only records an abort.
                 if request.is_trial:
                     raise SpecError(f"{address} exists, and {trial_refusal()}; choose another output")
                 raise SpecError(
@@ -122,7 +122,7 @@ class LakehouseCommitter(OutputCommitter):
         if rule is not None and declared_schema is not None:
             declared_schema = rule.stored_schema(declared_schema)
         target = plan_layout(target, declared=declared_schema, derived=derived_schema)
-        if target.rows is not None:
+        if target.rows is not None:  # The schema of the rows is known in advance.
             check_creatable(address, written_layout(target, ()))
         merge_files = b""
         with table_errors("write to", address):

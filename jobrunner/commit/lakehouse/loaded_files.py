@@ -83,11 +83,10 @@ class _Segment(msgspec.Struct, frozen=True):
     files: int
     blocks: list[bytes]  # Each is a compressed dict of versions by `file_key`.
     older: list[_SegmentLink]  # All other segments of the record, from the oldest.
-    tables: dict[str, TablePosition]  # All source tables, by id. Read only from the newest segment.
+    tables: dict[str, TablePosition]  # How far each source table was read, by id. Only the newest segment's counts.
     commit: tuple[JobId, int]  # The job that wrote the segment, and the base version of its commit.
 
     def links(self) -> list[_SegmentLink]:
-        """Return the older segments and this one."""
         return [*self.older, _SegmentLink(number=self.number, files=self.files)]
 
 
@@ -140,8 +139,8 @@ class LoadedFiles(msgspec.Struct, frozen=True):
 
     segment: int | None = None  # The number of the newest segment, or None if nothing has been loaded.
     blocks: Sequence[bytes] = ()
-    tables: Mapping[str, TablePosition] = {}  # The position in each source table, by table id.
-    commit: tuple[JobId, int] | None = None  # The `_Segment.commit` of the newest segment.
+    tables: Mapping[str, TablePosition] = {}  # The version up to which each source table was read, by table id.
+    commit: tuple[JobId, int] | None = None  # The job of the last load, and the table version on which it committed.
 
     def __iter__(self) -> Iterator[Mapping[str, FileVersion]]:
         """Yield the blocks one at a time. Each maps a `file_key` to the version that was loaded."""

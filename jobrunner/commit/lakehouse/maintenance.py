@@ -1,6 +1,7 @@
 """`recover`, `gc`, `verify` and `open_output` for tables. They take the URL of the table's directory.
 
-For an Iceberg table, jobrunner's files there name the catalog and the identifier. protocol.py explains the gate.
+For an Iceberg table, jobrunner's files there name the catalog and the identifier.
+A job's gate is a file that exists while it may commit. A job is "decided" if `recover` can publish its COMMIT.json.
 """
 
 import contextlib
@@ -173,7 +174,7 @@ class TableLocation:
             snapshot = planned_snapshot(address)
             if snapshot is None:
                 return None
-            number = snapshot.version_of(key_name(key))
+            number = snapshot.version_of(key_name(key))  # The low bits of the id of the run that committed the key.
         if number is None:
             return None
         # List the staging directory first, or a job that finishes between the two listings would appear in neither.

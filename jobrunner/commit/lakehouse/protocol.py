@@ -90,9 +90,9 @@ class TableRecord(msgspec.Struct, frozen=True):
 
     target: LakehouseTarget
     record: CommitRecord
-    layout: TableLayout  # The layout of the job's files.
+    layout: TableLayout  # The columns and partitioning of the job's files.
     version: int | None  # The table's version when the publication started.
-    footprint: Footprint = Footprint()
+    footprint: Footprint = Footprint()  # For a merge, the keys and files of the table on which its result depends.
 
     def __post_init__(self) -> None:
         check_files(self.record.winners, where=f"the record of {self.record.job}")
@@ -624,7 +624,7 @@ def check_table(
     job: JobId,
     footprint: Footprint,
 ) -> TableLayout | None:
-    """Raise SpecError unless the job's files can be committed on this snapshot. Return the table's new layout."""
+    """Raise SpecError unless the job's files fit this snapshot. Return the table's new layout, or None if unchanged."""
     from jobrunner.data.formats.lakehouse.evolution import next_layout
 
     address = target.address
@@ -632,7 +632,7 @@ def check_table(
         if written.table_id:
             raise SpecError(f"{address} was dropped while the job ran")
         return None
-    if target.mode == "error" and not snapshot.is_placeholder():
+    if target.mode == "error" and not snapshot.is_placeholder():  # A placeholder only records an abort.
         raise SpecError(f"{address} was created while the job ran, and the mode is error")
     current = snapshot.layout(target.mode)
     if snapshot.location != location or written.table_id not in ("", current.table_id):

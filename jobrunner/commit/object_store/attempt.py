@@ -60,7 +60,7 @@ class StoreAttempt(AttemptFiles):
         metadata = {JOB: self._paths.job, TOKEN: str(self._identity["token"])}
         sink = self._store.stage(self._paths.part(file_name), source, metadata)
         self._sinks[file_name] = sink
-        if self._store.kind != "manifest":
+        if self._store.kind != "manifest":  # With "manifest", files stay where they are written.
             self._record_upload(sink.staged)
         return sink
 
@@ -104,7 +104,7 @@ def open_store_attempt(
     # distinguishes that case from a second run of the attempt, which could overwrite the files of a winner.
     data = uuid.uuid4().hex.encode()
     is_new, marker = concurrently(paths.url, lambda: store.create(claim, data), lambda: store.head(paths.marker))
-    if marker is None:
+    if marker is None:  # Setup writes this file, STAGE.json, and retraction or cleanup deletes it.
         store.delete(claim)
         raise StageGone(f"{shown_url(paths.url)}: the job is over, its staging files are gone", url=paths.url)
     if not is_new and store.read(claim)[0] != data:

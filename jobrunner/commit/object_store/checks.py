@@ -1,6 +1,6 @@
 """Pre-submission validation of an output on HDFS or an object store, and probing of the store's capabilities.
 
-These checks only serve to fail fast. Safety comes from the path lock and the requests that publish the output.
+These checks only serve to fail fast. Safety comes from the masters' lock on the output and the publishing requests.
 """
 
 import errno
@@ -137,7 +137,7 @@ def _try_renames(tree: FileTree, path: str) -> RenameResult:
 
 
 def _check_tree(tree: FileTree, path: str, shown: str, mode: FileMode, *, can_replace: bool) -> None:
-    staging_paths_at(path, _PLACEHOLDER_JOB)
+    staging_paths_at(path, _PLACEHOLDER_JOB)  # Raises SpecError if the path is invalid or its name is too long.
     if mode != "error" and not can_replace:
         raise SpecError(
             f"output: {shown}: a rename there moves into an existing directory, so overwriting could "

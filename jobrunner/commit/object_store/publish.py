@@ -3,7 +3,8 @@
     lock ──► COMMIT.json ──► (old _SUCCESS deleted) ──► winners' files released ──► _SUCCESS
 
 Releasing a file means moving it to its final path. A reservation is the upload or staged object from which _SUCCESS is
-released. Withdrawing a staged file or a reservation deletes it, so that it can never be released.
+released. Withdrawing a staged file or a reservation deletes it, so that it can never be released. The marker,
+STAGE.json, names the reservation and exists from setup until retraction or cleanup. REPLACED.json is the old _SUCCESS.
 
 Any process may run or repeat any step after an arbitrary pause:
 
@@ -17,7 +18,7 @@ Any process may run or repeat any step after an arbitrary pause:
     any store, where an output of kind    replace  none: retraction gives the old _SUCCESS a new version
     `manifest` replaces another one
 
-With `manifest`, no other files are released: they stay where the attempts wrote them.
+In an output of kind `manifest`, the winners' files are not released: they stay where the attempts wrote them.
 
 Readers that wait for _SUCCESS see the whole output or nothing; a directory listing shows files appearing one by one.
 During a replacement, _SUCCESS is temporarily absent, except with `manifest`.
@@ -295,7 +296,7 @@ class StorePublisher:
         return current.job == self._paths.job
 
     def _refuse_unless_published(self) -> bool:
-        """Handle a missing _SUCCESS reservation: either another process published, or publication is impossible."""
+        """Handle a missing _SUCCESS reservation: return True if another process published, or raise CommitRefused."""
         if self._confirm_published():
             return True
         url = self._paths.url
@@ -493,7 +494,7 @@ def clean_up_store(paths: StorePaths, store: ObjectStore) -> bool:
         else:
             withdrawals.append(partial(withdraw_success, paths, store, reservation))
 
-    def sweep(*steps: Callable[[], None]) -> bool:
+    def sweep(*steps: Callable[[], None]) -> bool:  # Returns True if it found staging files to delete.
         files, lock, *_ = concurrently(
             paths.url,
             lambda: store.list_files(paths.staging),

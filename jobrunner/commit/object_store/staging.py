@@ -134,7 +134,7 @@ def inspect_store_output(paths: StorePaths, store: ObjectStore) -> StoreOutputSt
 def withdraw_all(paths: StorePaths, store: ObjectStore) -> None:
     """Withdraw everything that this job has staged, starting with _SUCCESS, which would commit the other files.
 
-    Files of a `manifest` output are already at their final paths and are left for cleanup to keep or delete.
+    In an output of kind `manifest`, files stay where the attempts wrote them, so cleanup keeps or deletes them.
     """
     withdraw_success(paths, store, read_reservation(paths, store))
     if store.kind != "manifest":
@@ -157,7 +157,7 @@ def withdraw_unpublished(paths: StorePaths, store: ObjectStore) -> None:
 
     winners, files = concurrently(paths.url, read_winners, lambda: store.list_files(paths.attempts))
     begun_files = [path for path in files if path.endswith(".begun")]
-    # A `.begun` file is named after the number of files begun so far. A higher number than expected means extra files.
+    # An attempt lists its uploads in files `N.begun`, where N counts them so far. An unexpected N means extra files.
     expected = set[str]()
     for winner in winners:
         directory = paths.attempt(partition=winner.partition, attempt=winner.attempt, token=winner.token)

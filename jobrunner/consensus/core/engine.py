@@ -1,6 +1,6 @@
 """The replication engine, without I/O. Its inputs are messages, time and requests; its output is a `Ready`.
 
-The driver repeats these steps:
+The driver, which does the I/O, repeats these steps. `send_now`, `save` and `after_persist` are fields of a `Ready`.
 
     1. Pass messages, time and proposals to the engine, then call `ready()`.
     2. Send `send_now` immediately.

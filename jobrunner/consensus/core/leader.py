@@ -101,7 +101,7 @@ def on_heartbeat_reply(me: MemberState, role: Leader, sender: MemberId, message:
 
 
 def begin_reads(me: MemberState, role: Leader) -> None:
-    """Start a heartbeat round for pending reads, once an entry of this term is committed (thesis, 6.4)."""
+    """Start a heartbeat round for pending reads, once an entry of this term is committed (Raft thesis, 6.4)."""
     if me.commit_index >= role.noop_index and role.reads.begin_round(me.commit_index):
         for member, progress in role.progress.items():
             send_heartbeat(me, role, member, progress)
@@ -193,7 +193,7 @@ def _check_caught_up(me: MemberState, role: Leader, member: MemberId) -> None:
 
 
 def _check_quorum_after(me: MemberState, role: Leader, member: MemberId, configuration: Configuration) -> None:
-    """Raise QuorumAtRisk if too few of the new voters are responsive. See `voters_needed_for_change`."""
+    """Raise QuorumAtRisk if too few of the new voters are responsive to form the quorums that the change needs."""
     voters = [voter.id for voter in configuration.voters]
     commit_quorum = me.settings.commit_quorum
     since_ms = me.now_ms - me.settings.election_ms
@@ -309,7 +309,7 @@ def limit_compaction(me: MemberState, role: Leader, index: int, *, first: int) -
     """Return the highest index, at most `index`, up to which the log may be compacted.
 
     A responsive member still needs the entries after its match index, or after the snapshot it is receiving. Otherwise
-    a busy group would send it snapshots forever. Entries before `first` are dropped regardless.
+    a busy group would send it snapshots forever. Nothing is kept for a member that has not reached `first`.
     """
     for progress in role.progress.values():
         if _is_responsive(me, progress):

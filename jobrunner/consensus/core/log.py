@@ -60,7 +60,7 @@ class Log:
         return self.term_at(index) == term
 
     def is_up_to_date(self, last_index: int, last_term: int) -> bool:
-        """Return whether a log with this last entry is at least as up to date as this log (thesis, 3.6.1)."""
+        """Return whether a log with this last entry is at least as up to date as this log (Raft thesis, 3.6.1)."""
         return (last_term, last_index) >= (self.last_term, self.last_index)
 
     def is_behind(self, last_index: int, last_term: int) -> bool:

@@ -45,7 +45,7 @@ class Entry(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=
 
 
 class Member(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True):
-    """A member: the UUID of its directory, its master id (`master_id`, a small user-facing number), and its address."""
+    """A member: the UUID of its data directory, its master id (a small user-facing number), and its address."""
 
     id: MemberId
     master_id: Count

@@ -1,5 +1,6 @@
 """The state of one member: term, vote, log, role and outgoing messages.
 
+A save is one synced write of the term, the vote, the commit index and any new entries or received snapshot.
 The rules in `follower.py`, `leader.py` and the protocols operate on this state. The driver uses `engine.py`.
 """
 

@@ -4,7 +4,7 @@ A member without a leader exchanges heartbeats with the others. It is *quorum-co
 including itself, has recently replied that it has no leader either. The best-ranked quorum-connected member takes a
 ballot above all that it has seen. Ranks follow the preferred leaders and then the master ids. Logs play no part.
 
-There are three differences from the paper:
+There are three differences from the Omni-Paxos paper:
 
 - While a member hears from a leader, it sends no heartbeats and does not count toward another member's quorum. An idle
   group is quieter, and one broken link does not replace a leader that can still commit.

@@ -11,10 +11,10 @@ The candidate leads once its log is at least as up to date as the promised logs 
 Safety. Suppose that a commit quorum accepts entry e in ballot T, and that the leaders between T and U have e.
 
 1. The leader of U has e. One acceptor is in both quorums. It accepted e before it promised U, or it would have refused.
-   Its log thus ends at or after e in round T, or in a later round, and so does the log of the leader of U. Each log is
-   a prefix of the log of its round's leader, so all such logs have e.
+   Its log thus ends at or after e in ballot T, or in a later ballot, and so does the log of the leader of U. Each log
+   is a prefix of the log of the leader that created its last entry, so all such logs have e.
 2. That acceptor still had e. Adopting replaces only entries that conflict with a more up-to-date log, which has e as in
-   step 1. So an adoption need not be atomic: a candidate may crash or give up after any piece.
+   step 1. So an adoption need not be atomic: a candidate may crash or give up after any Suffix message.
 3. Membership. The adopted log may change the voters, so promises are always counted by its latest configuration, and
    the candidate gives up unless it is a voter there. A configuration follows a committed one, which the candidate has
    by step 1, and `quorums.py` makes the quorums of consecutive configurations intersect.
@@ -30,7 +30,7 @@ from jobrunner.consensus.paxos.messages import Prepare, Promise, Suffix, SuffixR
 from jobrunner.consensus.paxos.state import Acceptor, PaxosState, Proposer
 from jobrunner.support.ids import MemberId
 
-REFETCH_HEARTBEATS = 4  # A piece can be large, so its request is repeated less often than a Prepare.
+REFETCH_HEARTBEATS = 4  # A Suffix can be large, so its request is repeated less often than a Prepare.
 
 
 # --- the acceptor ---

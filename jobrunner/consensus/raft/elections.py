@@ -59,7 +59,7 @@ def may_campaign(me: RaftState) -> bool:
 
 
 def pre_vote_recipients(me: RaftState) -> list[MemberId]:
-    """Return the recipients of a pre-vote request: voters for their votes, and donors for their entries."""
+    """Return the recipients of a pre-vote request: voters, and donors (members with a newer log to copy from)."""
     if may_campaign(me):
         voters = [voter for voter in me.voters if voter != me.member]
     else:

@@ -4,7 +4,7 @@
     frame   magic 4 "JRF1", length u32, seed u32, check u32, head u32, payload
     payload kind 1 byte, then msgpack: (term, vote, commit, [(index, term, kind, data), ...])
 
-All integers are little-endian. Each frame holds one save. `check` is the CRC-32 of the payload, seeded with `seed`. A
+All integers are little-endian. A frame is one synced write. `check` is the payload's CRC-32, seeded with `seed`. A
 frame's seed is the previous frame's `check`, even across segments, and the header repeats the first seed. This chain
 detects missing, duplicated and reordered frames. `head` is the CRC-32 of the frame's first 16 bytes, seeded with the
 header's CRC. It protects the length, and distinguishes this file's frames from frames embedded in a payload.

@@ -5,9 +5,9 @@
     DIR/lock           held while a process has the directory open
     DIR/founding.json  on a founding member: the new directories seen at bootstrap (master/group/bootstrap.py)
 
-Each save is one frame, with one write and one sync. The log is append-only: conflicting entries are superseded by a
-later frame. Each new segment starts with the term, vote and commit index, so old segments can be deleted whole. The log
-may omit entries that a snapshot covers.
+Each save of state and entries is one frame (a checksummed record), with one write and one sync. The log is append-only:
+conflicting entries are superseded by a later frame. Each new segment starts with the term, vote and commit index, so
+old segments can be deleted whole. The log may omit entries that a snapshot covers.
 
 After a crash, `open` repairs the directory, depending on the interrupted step:
 
@@ -78,7 +78,7 @@ class Identity(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     cluster_id: str
     member: MemberId
     master_id: int
-    rules: GroupRules = GroupRules()
+    rules: GroupRules = GroupRules()  # The protocol and the commit quorum, which all members must share.
 
 
 def init_store(

@@ -53,8 +53,8 @@ def conform_batch(batch: pa.RecordBatch, schema: pa.Schema, constants: Mapping[s
 def conform(column: pa.Array, target: pa.DataType, path: str = "", *, is_stored: bool = False) -> pa.Array:
     """Convert an array to an Arrow type. Missing fields become null. Raises ColumnTypeError.
 
-    Only conversions within a `Family` of types or between numbers are allowed, so text is not parsed and numbers are
-    not formatted. Conversions must be exact, except that floats are rounded to a narrower float.
+    The types must both be numbers, or differ only in size, unit or encoding, so text is not parsed and numbers are not
+    formatted. Conversions must be exact, except that floats are rounded to a narrower float.
 
     is_stored: `target` is the declared type of a file's column, as in a table's schema. Other fields are then dropped,
                nulls are not checked, and any of Arrow's casts is allowed, such as from bytes to text.
@@ -124,6 +124,7 @@ def _flat_tensors(column: pa.Array, target: pa.FixedShapeTensorType, path: str) 
 
 
 def in_plain_layout(column: pa.Array) -> pa.Array:
+    """Return the same values in an encoding that pyarrow can take, filter and concatenate."""
     if isinstance(column, pa.NumericArray | pa.BooleanArray | pa.StringArray):  # A fast path for the common types.
         return column
     return conform(column, plain_type(column.type), is_stored=True)

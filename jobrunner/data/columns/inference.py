@@ -1,4 +1,4 @@
-"""The column type of Python values, in the notation of `support.spec.column_types`, and its Arrow type.
+"""The column type of Python values, such as "int" or ["list", "str"] (`support.spec.column_types`), and its Arrow type.
 
 Arrow's type inference is not used: it truncates datetimes to dates, treats naive times as UTC, and has no type for a
 tuple of a string and a number.

@@ -175,7 +175,7 @@ def capture_table(table: pa.Table | pa.RecordBatch) -> Iterable[pa.StructArray]:
 
 
 def row_type(data_type: pa.DataType) -> ColumnType:
-    """Return the column type of an Arrow type, ignoring its physical layout, such as dictionary encoding."""
+    """Return an Arrow type as a column type, such as ["list", "str"]. Encodings, such as dictionaries, are ignored."""
     if pa.types.is_struct(data_type):
         return {field.name: row_type(field.type) for field in data_type}
     if pa.types.is_list(data_type) or pa.types.is_large_list(data_type):
@@ -457,7 +457,7 @@ def field_values(rows: Sequence[dict[str, Any]], name: str) -> list[Any]:
 
 
 def transpose(rows: Sequence[dict[Any, Any]], path: str = "", *, names_max: int = FIELDS_MAX) -> dict[str, list[Any]]:
-    """Return the `field_values` of all `field_names`. Raises ColumnTypeError."""
+    """Return each field's values by its name, with None where a row lacks the field. Raises ColumnTypeError."""
     names = field_names(rows[:1], path, names_max=names_max)
     if list(chain.from_iterable(rows)) != names * len(rows):
         return {name: field_values(rows, name) for name in field_names(rows, path, names_max=names_max)}

@@ -1,4 +1,4 @@
-"""Arrow types: their families, their layouts, and type promotion."""
+"""Arrow types: their families, their memory layouts, and type promotion."""
 
 from collections.abc import Callable, Sequence
 from enum import Enum
@@ -208,7 +208,7 @@ def plain_type(data_type: pa.DataType) -> pa.DataType:
 def wider_type(
     left: pa.DataType, right: pa.DataType, *, is_exact: bool = False, is_computed: bool = False
 ) -> pa.DataType:
-    """Return a type for the values of two plain types. Fields of structs are matched by name. Raises NoCommonType.
+    """Return a type for the values of two `plain_type` results. Struct fields match by name. Raises NoCommonType.
 
     is_exact:    No value may change its type, so only null types and missing fields are filled in.
     is_computed: The rules of arithmetic apply too. A decimal and a float give a float, a date and a timestamp give a

@@ -1,6 +1,6 @@
 """Tracking of skipped records: those that cannot be parsed, and those for which a function raised.
 
-reader, ErrorGuard ──► BadRecords ──► counters and notes, the attempt's log, and rows if the job keeps them
+readers, failed calls ──► BadRecords ──► counters and notes, the attempt's log, and rows if the job keeps them
 """
 
 import sys
@@ -46,7 +46,7 @@ class _KeptRecord(msgspec.Struct, frozen=True):
 class BadRecords:
     """The bad records of one attempt. The first few are logged unless `quiet` is set.
 
-    `plan` is the plan of the file that is being read. Under the policy "keep", records are buffered. They are passed
+    `plan` has the input settings of the current file. Under the policy "keep", records are buffered. They are passed
     to the callback `store`, as rows for KeptRecordFormat, on `flush` and whenever the buffer is full.
     """
 

@@ -1,6 +1,6 @@
 """Detection of a file's compression, encoding or binary format from its first bytes, and decoding of text files.
 
-The client runs the detection before the job starts, so that unsplittable files are not split and unreadable files are
+The submitter runs the detection before the job starts, so that unsplittable files are not split and unreadable ones are
 rejected early. Readers repeat the detection for every file that they read from the start.
 
 Readers split text at the byte 0x0a (newline). In encodings such as UTF-16, it can be part of another character, so the
@@ -256,7 +256,7 @@ def estimate_text_bytes(file: BinaryIO, size: int, codec: str) -> int:
     return estimate
 
 
-UNBOUNDED_SIZE = 1 << 62  # Sentinel for an unknown size.
+UNBOUNDED_SIZE = 1 << 62  # Stands for an unknown size. It exceeds every real offset.
 _BLOCK_BYTES = 1 << 20
 _SURROGATE_LINE = re.compile("[\ud800-\udfff][^\n]*")
 _SURROGATE = re.compile("[\ud800-\udfff]")

@@ -167,8 +167,8 @@ class ReadContext(msgspec.Struct, metaclass=PublicStructMeta, frozen=True, kw_on
     _scale_split_bytes: Callable[[int], int] | None = None  # Implements `split_bytes_for`.
     _expected: ExpectedColumns = ExpectedColumns()
     _has_read_footers: bool = False  # A dataset has already found all files to be valid Parquet.
-    _table_scans: Mapping[str, object] = {}  # A `SnapshotScan` of each incremental table's new rows, by location.
-    _hints: ScanHints = msgspec.field(default_factory=ScanHints)
+    _table_scans: Mapping[str, object] = {}  # For incremental reads: each table's new data files, by its location.
+    _hints: ScanHints = msgspec.field(default_factory=ScanHints)  # Join key ranges, and columns to keep encoded.
 
     def split_bytes_for(self, input_bytes: int) -> int:
         """Return the split size in bytes for an input of `input_bytes`. It exceeds `split_bytes` for a huge input."""
@@ -177,7 +177,7 @@ class ReadContext(msgspec.Struct, metaclass=PublicStructMeta, frozen=True, kw_on
         return self._scale_split_bytes(input_bytes)
 
     def bad_record(self, url: str, offset: int, *, text: str, reason: str) -> None:
-        """Report a record that cannot be parsed, and return if the job skips or keeps bad records.
+        """Report a record that cannot be parsed. This returns normally only if the job skips or keeps bad records.
 
         Args:
             url: The file that contains the record.
@@ -281,7 +281,7 @@ class InputFormat:
 
     @property
     def _chooses_splits(self) -> bool:
-        """True if `_split_starts` replaces the planner's splits."""
+        """True if the format, not the planner, chooses where files are split. See `_split_starts`."""
         return False
 
     @property
@@ -296,7 +296,7 @@ class InputFormat:
 
     @property
     def _can_seek_to_row(self) -> bool:
-        """True if the reader can find a task's fraction of the records (`RecordShares`) without reading them all."""
+        """True if, when tasks divide a file by record numbers, each can find its records without reading them all."""
         return False
 
     @property
@@ -386,7 +386,7 @@ class FileInputFormat(InputFormat):
 
     def _prefetch_range(self, stream: RemoteFile, byte_range: ByteRange) -> None:
         """Prefetch the first bytes that `read` will need from a remote file, while earlier files are being read."""
-        if byte_range.file.cut is None:
+        if byte_range.file.cut is None:  # The file is split by plain byte ranges.
             stream.range_end = byte_range.end
         if byte_range.start == 0:
             stream.expect_start()
@@ -561,7 +561,7 @@ def open_file_range(
         end = file_range.start + file_range.length
         return open_range(plan.format, ByteRange(file, file_range.start, end, context))
     data = file.data
-    if file.is_stored:
+    if file.is_stored:  # `data` is only a reference to a large blob.
         data = b"".join(read_stored(file.data))
     return open_split(plan.format, InputSplit(file.url, data), context)
 
@@ -903,7 +903,6 @@ def _items_of(result: Any) -> Iterator[Any]:
 
 
 def _size_of(record: object) -> int:
-    """Estimate the size of a record from its top-level fields."""
     fields: Any = getattr(record, "__dict__", record)
     if type(fields) is dict:
         fields = fields.values()

@@ -66,7 +66,7 @@ def as_pair(pair: object) -> tuple[Any, Any]:
 
 
 class FileStats(msgspec.Struct, frozen=True):
-    """The column types of a part, for the manifest. Both fields are JSON lists of `ColumnType`."""
+    """The column types of a part, for the manifest. Both fields are JSON, such as `["str", "int"]`."""
 
     types: str = ""  # The types of this part's keys and values, if the format itself does not store them.
     schema: str = ""  # The types that all parts must share. Tasks whose schema is too narrow are rerun.
@@ -121,7 +121,7 @@ class RowTextEncoder:
         self._types: dict[str, ColumnType] = {}
 
     def encode(self, rows: list[dict[str, Any]], omitted: Sequence[str]) -> dict[str, pa.Array]:
-        """Return the string columns that the format's RowWriter receives, without the fields `omitted`."""
+        """Return the string columns for the format's RowWriter, except those `omitted`, and record the rows' types."""
         raise NotImplementedError
 
     def encode_batch(self, batch: pa.RecordBatch, omitted: Sequence[str]) -> dict[str, pa.Array]:
@@ -159,7 +159,7 @@ class StoredPart(msgspec.Struct, frozen=True):
 
     name: str
     file: InputFile
-    types: list[Any]  # The decoded FileStats.
+    types: list[Any]  # The types of the keys and values, as the writer recorded them.
     blocks: Callable[[], Iterator[bytes]]  # Decompressed bytes, which are verified after the last block.
     open: Callable[[], AbstractContextManager[BinaryIO]]  # The seekable file as stored, which is verified first.
     columns: dict[str, Any] = {}  # For rows: the column types of the output's fields, including partition columns.
@@ -186,8 +186,8 @@ class OutputFormat:
     preload: ClassVar[tuple[str, ...]] = ()
     _shares_schema: ClassVar[bool] = True  # If false, an empty part is not rewritten once the rows' schema is known.
     _keeps_partition_columns: ClassVar[bool] = False  # If true, partition columns are also written to the files.
-    _derives_partitions: ClassVar[bool] = False  # If true, `partitioning` names the results of `_derive_partitions`.
-    _required_extra: ClassVar[Extra | None] = None
+    _derives_partitions: ClassVar[bool] = False  # If true, partition values are computed from fields, as by day(time).
+    _required_extra: ClassVar[Extra | None] = None  # The optional dependencies that must be installed.
 
     def open(self, stream: BinaryIO, schema: str) -> RecordWriter:
         """Return a writer for one part of pairs, which may be empty.
@@ -382,7 +382,7 @@ class PartWriter:
 
     def write_batch(self, batch: pa.RecordBatch) -> None:
         """Write rows. Raises BadOutput, OSError."""
-        if not getattr(self._writer, "keeps_categories", False):
+        if not getattr(self._writer, "keeps_categories", False):  # Categories are the values of an Arrow dictionary.
             batch = conversion.without_unused_categories(batch)
         self._writer.write_batch(batch)
         self.records += len(batch)
@@ -529,7 +529,7 @@ class _WriterStream(io.BufferedIOBase):
 
     def __init__(self, sink: _ErrorRecordingSink, workspace: WriterContext | None) -> None:
         self._sink = sink
-        self.workspace = workspace  # For built-in writers.
+        self.workspace = workspace  # For built-in writers: the task's temporary directory and progress callback.
 
     def writable(self) -> bool:
         return True

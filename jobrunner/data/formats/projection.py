@@ -53,7 +53,7 @@ class NarrowedFiles(FileInputFormat):
         self._encoded_schema = encoded_schema
         self._path_columns = path_columns
         self._listing = listing
-        self._work = work
+        self._work = work  # The estimated cost of the scan, which determines the number of tasks.
 
     def __reduce__(self) -> tuple[object, ...]:
         return NarrowedFiles, (self._format, self._encoded_schema, self._path_columns)
@@ -141,7 +141,7 @@ class _ConformingReader(RecordReader):
         self._schema = pa.ipc.read_schema(pa.py_buffer(encoded_schema))
         self._file = file
         self._format = format
-        self._constants: dict[str, pa.Scalar] = {}
+        self._constants: dict[str, pa.Scalar] = {}  # The values of the columns that come from the file's path.
 
     def batches(self) -> Iterator[pa.RecordBatch]:
         for batch in self._reader.batches():
@@ -156,6 +156,7 @@ class _ConformingReader(RecordReader):
             yield conformed
 
     def _schema_for(self, batch: pa.RecordBatch) -> pa.Schema:
+        """Return the target schema, in which text stays dictionary-encoded if the scan allows that."""
         schema = self._schema
         for field in batch.schema:
             if field.name in self._hints.encoded and field.type == ENCODED_TEXT:

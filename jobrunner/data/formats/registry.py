@@ -90,7 +90,7 @@ def output_format(value: object) -> OutputFormat:
 
 
 def require_extras(formats: Iterable[InputFormat | OutputFormat], *, where: str = "") -> None:
-    """Raise SpecError if a format needs an extra that is not installed. For `where`, see `Extra.require`."""
+    """Raise SpecError if a format needs an extra that is not installed. `where` is, for example, "on this worker"."""
     for format in formats:
         if format._required_extra:
             format._required_extra.require(f"the format {type(format).__name__.removesuffix('Output')}", where=where)
@@ -100,7 +100,7 @@ def row_output(plan: OutputPlan) -> OutputPlan:
     """Return the plan with which an output's rows are written. Raises BadOutput if its format writes only pairs."""
     if plan.format._writes_rows():
         return plan
-    if not plan.is_printed:
+    if not plan.is_printed:  # An output that is only printed can fall back to JSON Lines.
         raise BadOutput(
             f"got rows, but the output format {type(plan.format).__name__} writes only (key, value) pairs: "
             f"use {ROW_FORMATS}, or yield pairs"

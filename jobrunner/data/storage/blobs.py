@@ -148,7 +148,7 @@ class BlobSpool:
         return self
 
     def reference(self, offsets: range) -> bytes:
-        """Return the argument of `read_stored` for a result of `append`. The blob must be finished."""
+        """Return an encoded BlobRange for offsets that `append` returned. The blob must be finished."""
         return msgspec.msgpack.encode(BlobRange(self.hash, offsets.start, len(offsets)))
 
     def open(self) -> BinaryIO:

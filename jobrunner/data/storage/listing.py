@@ -84,7 +84,7 @@ class Listing(msgspec.Struct, frozen=True):
     directories: tuple[InputDirectory, ...] = ()
     missing: Mapping[str, str] = {}  # With `may_be_empty`: an error message for each canonical URL that is missing.
     skipped: Sequence[str] = ()  # The paths that look like data, but have hidden names.
-    warnings: Sequence[str] = ()  # Added by `check_directories`.
+    warnings: Sequence[str] = ()  # Added later, when the submitter checks that the input is complete.
     links: Mapping[str, set[str]] = {}  # With `may_be_empty`: the symlinked paths that led to each canonical path.
 
 
@@ -105,7 +105,7 @@ class _ListingNotes(msgspec.Struct):
             self.links.setdefault(real_path, set()).add(link)
 
     def is_wanted(self, match: str, pattern: str) -> bool:
-        """Like `_is_visible_match`, but record a hidden path as skipped if it might match or contain a match."""
+        """Return False if a wildcard matched a hidden name, and record that path as skipped if it may hold input."""
         if _is_visible_match(match, pattern):
             return True
         name = os.path.basename(match)
@@ -128,7 +128,7 @@ def list_sources(
 ) -> Listing:
     """List the files of several sources. A file that is in two sources is listed twice. Raises SpecError.
 
-    `record_sources` has the indices of the sources to list with `as_records`. See `list_inputs` for `stored`.
+    `record_sources` has the indices of the sources in which each file is one record. See `list_inputs` for `stored`.
     """
     if len(sources) == 1:
         return list_inputs(sources[0], as_records=0 in record_sources, stored=stored)
@@ -151,7 +151,7 @@ def list_sources(
 def list_inputs(
     inputs: Sequence[str], *, as_records: bool = False, stored: Mapping[str, str] = {}, may_be_empty: bool = False
 ) -> Listing:
-    """List the files of one source, in the client. Raises a single SpecError for all invalid URLs.
+    """List the files of one source, in the submitter. Raises a single SpecError for all invalid URLs.
 
     as_records:   Each file is one record, so each symlink counts as a separate file, and folder markers are skipped.
     stored:       Maps each input that is shipped with the job to the name of its blob.
@@ -430,7 +430,7 @@ def _path_order(entry: os.DirEntry[str]) -> str:
 def _list_remote(
     text: str, file_limit: int = sys.maxsize, *, as_records: bool = False, may_be_empty: bool = False
 ) -> tuple[list[InputFile], _ListingNotes]:
-    """Return the files of a remote input, sorted by path, and the listing notes. For `file_limit`, see `RemoteTree`."""
+    """Return the files of a remote input, sorted by path, and the notes. Listing may stop at `file_limit` files."""
     url = canonical_url(text)
     shown = shown_url(text)
     notes = _ListingNotes(may_be_empty=may_be_empty)

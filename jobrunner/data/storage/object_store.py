@@ -99,7 +99,7 @@ class ObjectStore(Protocol):
 
     @property
     def can_withdraw(self) -> bool:
-        """True if withdrawing a reservation makes any later fill or release ineffective."""
+        """True if a file from `reserve` can be withdrawn (cancelled), so that a later fill or release has no effect."""
 
     def read(self, path: str) -> tuple[bytes, str]:
         """Return the content and version. Raises FileNotFoundError."""
@@ -118,7 +118,9 @@ class ObjectStore(Protocol):
     def delete_many(self, paths: Sequence[str]) -> None:
         """Like `delete`, in any order, and in as few requests as the store allows."""
 
-    def delete_version(self, path: str, version: str) -> bool: ...
+    def delete_version(self, path: str, version: str) -> bool:
+        """Delete a file if `version` is its current version. Otherwise return False."""
+
     def list_sizes(self, prefix: str) -> dict[str, int]:
         """Like `list_files`, with the size of each file, in any order."""
 
@@ -126,7 +128,7 @@ class ObjectStore(Protocol):
         """Return the sorted paths of all files below a directory, given without a trailing slash."""
 
     def reserve(self, target: str, source: str, metadata: dict[str, str]) -> str:
-        """Reserve a small file that will be released at most once. Pass the result to `fill`."""
+        """Stage a small file before its content is known. It is released at most once. Pass the result to `fill`."""
 
     def fill(self, target: str, reserved: str, data: bytes) -> StagedObject:
         """Write the content of a reserved file. Idempotent. Raises FileNotFoundError if it was withdrawn."""
@@ -323,7 +325,7 @@ class GenericStore:
         return source
 
     def fill(self, target: str, reserved: str, data: bytes) -> StagedObject:
-        """Write nothing: without reservations, the publisher calls `create` instead."""
+        """Write nothing. This store cannot reserve a file, so the committer calls `create` instead."""
         return StagedObject(target, reserved)
 
     def uploads(self, prefix: str) -> list[StagedObject]:

@@ -55,7 +55,7 @@ class _ByteBudget:
 class _Piece(msgspec.Struct, eq=False):
     start: int
     end: int
-    step: int = 0  # See `RemoteFile.expect`. Reading a piece discards the pieces of earlier steps.
+    step: int = 0  # Its group's position in the reading order. Reading a piece discards the pieces of earlier steps.
     is_streamed: bool = False  # Its step is larger than the window, so it is discarded as soon as it is read.
 
     @property

@@ -10,7 +10,7 @@ from urllib.parse import unquote
 
 from jobrunner.support.errors import SpecError
 
-# Alternative schemes for the same store. An output's path lock needs a single canonical URL.
+# Alternative schemes for the same store. An output is locked by its URL, which must therefore have one spelling.
 _ALIASES = {"s3a": "s3", "s3n": "s3", "gcs": "gs", "abfss": "abfs", "wasb": "abfs", "wasbs": "abfs", "az": "abfs"}
 _LOCAL_PREFIXES = ("file://", "local://")
 _HADOOP_PREFIXES = ("hdfs:/", "viewfs:/")  # Hadoop also accepts a single slash after the scheme.

@@ -1,4 +1,8 @@
-"""Arithmetic with Python's rules, on numbers, times and text. Each function raises Mismatch or NoResult."""
+"""Arithmetic with Python's rules, on numbers, times and text.
+
+Each function raises Mismatch for wrong types, or NoResult for a row that fails. *Units* are unscaled integers, such as
+1250 for 12.50, and *ticks* are the units of a time. A *moment* is a date or timestamp; an *instant* has a time zone.
+"""
 
 import operator
 from collections.abc import Callable
@@ -184,7 +188,7 @@ def _power(base: Operand, exponent: Operand) -> Operand:
 
 
 def decimal_power(base: Operand, exponent: int) -> Operand:
-    """Multiply a decimal by itself. The result's scale depends on the exponent, which must therefore be a constant."""
+    """Raise a decimal to a power. The result's scale depends on the exponent, which must therefore be a constant."""
     if exponent > _EXPONENT_MAX:
         raise Mismatch(f"the exponent of a decimal must be at most {_EXPONENT_MAX}; cast() the base to a float")
     bases = to_exact(base)

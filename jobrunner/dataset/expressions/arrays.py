@@ -1,4 +1,4 @@
-"""Arrow arrays as operands: decoding them to plain layouts, and converting them to and from NumPy and Python.
+"""Arrow arrays as operands: undoing encodings such as dictionaries, and converting to and from NumPy and Python.
 
 An operand has one value for each row, or a single value that is broadcast to all rows. It is empty if the batch is.
 """

@@ -1,5 +1,6 @@
-"""`cast`, and the common type of the branches of `when` and `coalesce`. Each function raises Mismatch or NoResult.
+"""`cast`, and the common type of the branches of `when` and `coalesce`.
 
+Each function raises Mismatch for wrong types, or NoResult for a row that fails.
 A result never depends on the bit width or time unit of the input type, because Python values preserve neither.
 """
 
@@ -57,7 +58,7 @@ _NESTED_FAMILIES = frozenset({Family.LIST, Family.STRUCT, Family.OTHER})
 
 
 def cast(array: pa.Array, *, type: pa.DataType, strict: bool = True) -> pa.Array:
-    """Cast an array that `to_plain` has decoded. Unless `strict`, a value that cannot be converted becomes null."""
+    """Cast an array that has no encoding, such as a dictionary. Unless `strict`, a value that fails becomes null."""
     if not strict:
         return _cast_or_null(array, type)
     source = family(array.type)

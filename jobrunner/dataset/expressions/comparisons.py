@@ -93,7 +93,7 @@ def compare(symbol: str, left: pa.Array, right: pa.Array) -> pa.Array:
 
 def _compare_directly(symbol: str, left: pa.Array, right: pa.Array) -> pa.Array:
     """Compare operands that need no conversion: they have the same type, or both are text or bytes."""
-    # The low 64 bits are enough here, whereas Arrow would compare all 128.
+    # Decimals of up to 18 digits fit in their low 64 bits, whereas Arrow would compare all 128.
     if family(left.type) is Family.DECIMAL and left.type.precision <= WORD_DIGITS:
         results = _OPERATORS[symbol](decimal_words(left)[:, 0], decimal_words(right)[:, 0])
         return array_of(results, pa.bool_(), both_valid(validity(left), validity(right), len(results)))
@@ -197,7 +197,7 @@ class ValueSet(msgspec.Struct, frozen=True, eq=False):
 
 
 def make_value_set(constants: Sequence[object], data_type: pa.DataType) -> ValueSet:
-    """Prepare `is_in` for a column of a plain type. Raises Mismatch."""
+    """Prepare `is_in` for a column that has no encoding, such as a dictionary. Raises Mismatch."""
     non_null = [value for value in constants if value is not None]
     has_null = len(non_null) < len(constants)
     column_family = family(data_type)

@@ -79,7 +79,7 @@ def _list_item(array: pa.Array, *, index: int) -> pa.Array:
     return items.take(array_of(positions, pa.int64(), (starts <= positions) & (positions < ends)))
 
 
-# Each function takes operands that were decoded by `to_plain`, and the call's options as keyword arguments.
+# Each function takes decoded operands (no dictionaries or extension types), and the call's options as keywords.
 _NUMERIC_FUNCTIONS: dict[str, Callable[..., Operand]] = {
     **{symbol: partial(arithmetic.calculate, symbol) for symbol in ARITHMETIC},
     "negate": arithmetic.negate,
@@ -189,8 +189,8 @@ class Evaluator:
     def __init__(self, expressions: Iterable[Expression]) -> None:
         self._expressions = tuple(expressions)
         self._node_numbers: dict[int, int] = {}  # Maps the id() of each node to a number that equal nodes share.
-        self._signatures: dict[object, int] = {}
-        self._uses: Counter[int] = Counter()
+        self._signatures: dict[object, int] = {}  # Maps what a node computes to that number.
+        self._uses: Counter[int] = Counter()  # By node number, how often its values are needed.
         self._constants: dict[str, pa.Array] = {}
         self._value_sets: dict[tuple[int, pa.DataType], comparisons.ValueSet] = {}
         self._functions: dict[int, UserFunction] = {}
@@ -426,7 +426,6 @@ class Evaluator:
         return branches
 
     def _adapt_constants(self, branches: list["_Branch"], rows: _RowSelection) -> list[pa.Array]:
-        """Return the values of the branches, with each numeric constant adapted to the types of the other branches."""
         other_types = [
             to_plain(array.slice(0, 0)).type
             for node, _, array in branches
@@ -489,7 +488,7 @@ def _struct_field(call: Call, array: pa.Array) -> pa.Array:
             if name not in names:
                 fail_provisionally(message, f"; {_suggest_names(name, names)}")
                 return pa.nulls(len(array))
-            dismiss(message)
+            dismiss(message)  # The field exists, so cancel the error that any task reports for other batches.
         except OutsideTask:
             pass
     if names.count(name) != 1:

@@ -34,7 +34,7 @@ class ScaledIntegers(msgspec.Struct, frozen=True, eq=False):
     units: Numbers
     scale: int
     bound: int
-    valid: Mask | None
+    valid: Mask | None  # False for null rows. None if there are no nulls.
 
     def __len__(self) -> int:
         return len(self.units)

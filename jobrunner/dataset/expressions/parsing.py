@@ -1,4 +1,4 @@
-"""Parsing text as dates and timestamps. Each function raises Mismatch or NoResult.
+"""Parsing text as dates and timestamps. A wrong type or format raises Mismatch, and an invalid row NoResult.
 
 Python's parsers define the results, because Arrow's `strptime` accepts 30 February and ignores week numbers. The fast
 paths handle only common ISO 8601 forms and fixed-width formats.
@@ -75,7 +75,7 @@ def parse_timestamps(strings: pa.Array, data_type: pa.TimestampType, format: str
 
 
 def _parse(strings: pa.Array, format: str | None, *, allows_offsets: bool) -> tuple[ScaledIntegers, int, Mask]:
-    """Return ticks since 1970, the nanoseconds in a tick, and the rows that have a local time rather than UTC."""
+    """Return the times since 1970, the nanoseconds in their unit, and the rows with a local time rather than UTC."""
     valid = validity(strings)
     is_present = np.ones(len(strings), np.bool_)
     if valid is not None:

@@ -1,4 +1,4 @@
-"""The methods of `.str`, apart from those that parse times. Each function raises Mismatch or NoResult."""
+"""The methods of `.str`, except for time parsing. A wrong type or option raises Mismatch, and a bad row NoResult."""
 
 import re
 from collections.abc import Callable

@@ -175,7 +175,7 @@ def truncate(array: pa.Array, *, every: str) -> pa.Array:
     if family(data_type) is Family.INSTANT and data_type.tz != "UTC":
         zone = zone_named(data_type.tz)
         start_seconds = _seconds(starts, data_type)
-        offsets = first_offsets(start_seconds, zone)
+        offsets = first_offsets(start_seconds, zone)  # A local time that occurs twice means its first occurrence.
         # When clocks are set back, each occurrence of the repeated hour has its own periods, except for days or longer.
         if unit not in ("d", "w", *_PERIOD_MONTHS):
             input_offsets = utc_offsets(_seconds(to_exact(array), data_type), zone)

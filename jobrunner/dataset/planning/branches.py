@@ -51,13 +51,13 @@ class ShuffleOptions(msgspec.Struct, frozen=True, kw_only=True):
     """The options of the shuffle that feeds a reduce stage. See `GraphBuilder.reduce`."""
 
     partition: TotalOrder | None = None
-    tasks: int = 0
+    tasks: int = 0  # 0 means the run's number of reducers.
     combine: object = None
     sort_values: bool = False
-    keeps_order: bool = False
-    input_bytes: int = 0
+    keeps_order: bool = False  # The parents have partitioned their batches by range, so they must not be regrouped.
+    input_bytes: int = 0  # If known, the stage gets enough tasks to avoid spilling.
     may_coalesce: bool = True
-    sides: tuple[tuple[int, ...], ...] = ()
+    sides: tuple[tuple[int, ...], ...] = ()  # The join sides that may be divided among tasks, as indices of parents.
 
 
 class Branch(msgspec.Struct, frozen=True, eq=False):
@@ -71,7 +71,7 @@ class Branch(msgspec.Struct, frozen=True, eq=False):
     shuffle: ShuffleOptions | None = None
     operators: tuple[Operator, ...] = ()
     calls: tuple[CallSite, ...] = ()
-    broadcasts: tuple[str, ...] = ()
+    broadcasts: tuple[str, ...] = ()  # The stages whose whole output each task receives.
     notes: tuple[str, ...] = ()  # Lines for `explain`.
     steps: tuple[FieldStep, ...] = ()  # How the operators change the field names. See `dataset/fields.py`.
     tracks_fields: bool = False  # True if a later operation needs the field names that `steps` track.
@@ -95,14 +95,14 @@ class Branch(msgspec.Struct, frozen=True, eq=False):
         return replace(self, steps=(*self.steps, step), tracks_fields=True)
 
     def ending_with(self, last: Operator, call: CallSite | None = None) -> "Branch":
-        """Append the last operator. If it passes whole records to the next stage, also send the known fields."""
+        """Append the last operator. If it passes records to the next stage, also send the field names seen."""
         branch = self.then(last, call)
         if self.tracks_fields and isinstance(last, Store | ByPosition | ByOrder | ByValue):
             return branch.then(SendFields(self.steps, has_keys=not isinstance(last, Store)))
         return branch
 
     def receiving_fields(self, senders: Sequence["Branch"]) -> "Branch":
-        """Make a new branch receive the known fields that the `senders` send. See `ending_with`."""
+        """Make a new branch receive the field names that the `senders` have seen, even in dropped records."""
         if any(sender.tracks_fields for sender in senders):
             return self.then(ReceiveFields()).with_step(FieldStep())
         return self
@@ -168,7 +168,7 @@ class Stages:
         self._calls: dict[str, Sequence[CallSite]] = {}
 
     def operations(self, graph: JobGraph) -> dict[str, str]:
-        """Map each stage to its operation's name. A preparatory stage takes the name of the stage that it feeds."""
+        """Map each stage to a summary of its calls. A helper, such as a sort's sampling, takes that of its consumer."""
         operations = dict[str, str]()
         for stage in reversed(graph.stages):
             calls = self._calls.get(stage.name, ())
@@ -317,7 +317,7 @@ class Stages:
         make_operator: Callable[[Branch, tuple[int, ...], int], Operator],
         call: CallSite | None,
     ) -> list[Branch]:
-        """Count each task's rows, and append `make_operator(branch, count_edges, branch_index)`, a `RowNumbers`."""
+        """Broadcast each task's row count, so `make_operator(branch, count_edges, branch_index)` can number rows."""
         from jobrunner.dataset.tables.exchange import CountRecords, CountRows
 
         stored_branches = list(map(self.stored, branches))

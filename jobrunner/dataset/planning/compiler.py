@@ -1,4 +1,8 @@
-"""Compilation of a plan to the stage graph of a job. A node runs on Arrow batches if possible, else on records."""
+"""Compilation of a plan to the stage graph of a job. A node runs on Arrow batches if possible, else on records.
+
+A node becomes *branches*: stages whose outputs, in order, are its records, and which accept operators until they are
+*closed*. A *table* is branches with a schema, whose sort may be *pending*: postponed until the order is needed.
+"""
 
 from __future__ import annotations
 
@@ -63,7 +67,7 @@ def compile_plan(
     stages = compiler.stages
     result_schema = plan.result_schema()  # Called even for a count, because it rejects conflicting column metadata.
     schema = result_schema if sink == "rows" else None
-    if schema is not None and plan.unparsed:
+    if schema is not None and plan.unparsed:  # Some CSV columns stay text until they are written.
         schema = pa.schema([field.with_type(plan.unparsed.get(field.name, field.type)) for field in schema])
     format = output_format(format)
     if schema is not None and is_transactional(format):  # Tables store their own schema metadata.
@@ -177,7 +181,7 @@ class Compiler:
         return self._unordered(output)
 
     def after_checks(self, branches: Branches) -> Branches:
-        """Add the stages of the plan's checks, and make the final branches wait for them."""
+        """Add the stages of the data quality checks (`checks=`), and make the final branches wait for them."""
         root = self.plan.root
         if not isinstance(root, nodes.CheckedNode):
             return branches

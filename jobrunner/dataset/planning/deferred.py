@@ -56,7 +56,7 @@ class _UncompiledFunction(msgspec.Struct, frozen=True):
 
 
 class DeferredPlan:
-    """The `LogicalPlan` of a dataset. `compiled` is the result for the latest submission."""
+    """A dataset's plan, as a job holds it until submission. `compiled` is the result for the latest submission."""
 
     def __init__(self, root: Node, *, min_rows: int = 0, compression: str | None = None) -> None:
         self._root = root
@@ -102,6 +102,7 @@ class DeferredPlan:
         return nodes.with_reads(self._root, change)
 
     def with_wanted_files(self, graph: JobGraph, settings: Settings) -> JobGraph:
+        """Drop the new files whose directories the filters rule out. Raises SpecError if a load would lose rows."""
         root = self._with_submitted_sources(graph)
         refuse_limits(nodes.output_of(root))
         refuse_joins(root)
@@ -166,7 +167,7 @@ def _matching_files(
 
 
 def _with_copies_for_checks(root: Node, settings: Settings) -> Node:
-    """Give checks their own copies of nodes if they read more files than the output, whose types must not change."""
+    """Copy the nodes that `checks=` apply to extra files, so that those files cannot change the output's types."""
     check_files = {}  # For each source, the files that only checks read.
     for read in nodes.reads_of(root):
         if read.incremental is not None and len(read.incremental.read_files) > len(read.incremental.files):

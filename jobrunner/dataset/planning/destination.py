@@ -82,7 +82,7 @@ def resolve_for_destination(root: Node, url: str, table: OutputFormat, settings:
 def _with_expected_columns(
     root: Node, table: LakehouseFormat | Database, types: dict[str, pa.DataType], settings: Settings | None
 ) -> Node:
-    """Return a copy of a plan in which each source has the `ExpectedColumns` that follow from the table's `types`."""
+    """Return a copy of a plan in which each source knows its columns' types in the table, and which may be absent."""
     output = output_of(root)  # A check must not change the types that are written.
     sequence_by = table.sequence_by or ""
     is_text_sequence = sequence_by in types and types[sequence_by] == pa.string()
@@ -112,7 +112,7 @@ def _with_expected_columns(
 
 
 def checked_columns(root: nodes.CheckedNode) -> tuple[str, ...] | None:
-    """Return the columns that checks read, including aliases, or None if a check reads whole records."""
+    """Return the columns that `checks=` read, and their renamed copies, or None if a check reads whole records."""
     output_nodes = topological(output_of(root))
     names = set[str]()
     for node in set(topological(root)).difference(output_nodes):
@@ -142,7 +142,6 @@ def _infers_csv_types(node: nodes.ReadNode) -> bool:
 
 
 def _incompatible_columns(plan: ResolvedPlan, types: dict[str, pa.DataType]) -> dict[str, pa.DataType]:
-    """Return the table columns, with their types, to which the plan's columns cannot be converted."""
     from jobrunner.data.columns.conversion import conform  # Lazy, because they import pyarrow.
     from jobrunner.data.columns.types import ColumnTypeError
 
@@ -176,7 +175,7 @@ def _has_same_new_columns(plan: ResolvedPlan, root: Node, existing: Targets, set
 
 
 def _with_unparsed_columns(root: Node, types: Targets, settings: Settings | None) -> ResolvedPlan | None:
-    """Resolve a plan whose CSV sources leave these columns as text. Return None if they end up without a schema."""
+    """Resolve a plan whose CSV sources leave these columns as text. Return None if its result has no schema."""
     unparsed_by_source = {node: set[str]() for node in reads_of(root) if type(node.source.format) is Csv}
     all_targets = _trace_targets(root, types)
     unparsed = {}
@@ -251,7 +250,6 @@ def _warn_of_absent_fields(node: nodes.ReadNode, format: JsonLines, expected: Ex
 
 
 def _absent_fields(format: JsonLines, files: Sequence[InputFile], names: set[str]) -> list[str]:
-    """Return the names that are absent from the first records of sampled files."""
     absent = names.intersection(format.columns or names) - {format._hints.path_column}
     context = ReadContext(skip_record=ignore_record)
     plain_format = JsonLines(encoding=format.encoding)
@@ -265,12 +263,10 @@ def _absent_fields(format: JsonLines, files: Sequence[InputFile], names: set[str
 
 
 def _copied_columns(node: nodes.ProjectNode, names: set[str]) -> set[str]:
-    """Return the input columns that a projection copies to the result columns `names`."""
     return set(filter(None, map(node.projection.copied_column, names)))
 
 
 def _with_earlier_names(root: Node, names: set[str]) -> set[str]:
-    """Return the names of output columns, together with the names that they have before they are renamed."""
     for node in reversed(topological(root)):
         if isinstance(node, nodes.ProjectNode):
             names = names | _copied_columns(node, names)
@@ -318,7 +314,7 @@ def _from_join_side(node: nodes.JoinNode, position: int, names: set[str], settin
 
 
 def _sequence_columns(root: Node, name: str, *, is_text: bool) -> dict[Node, set[str]]:
-    """Trace the `sequence_by` column back to each node. Unless `is_text`, stop at functions, which may convert it."""
+    """Trace a merge's ordering column back to each node. Unless `is_text`, stop at functions, which may convert it."""
     sequences = {node: set[str]() for node in topological(root)}
     sequences[root].add(name)
     for node, names in reversed(sequences.items()):

@@ -26,7 +26,7 @@ from jobrunner.support.spec.plan_values import InputFile
 
 # A join side that exceeds these limits is broadcast only on request.
 TABLE_BYTES_MAX = 32 << 20  # The size in Arrow, including the hash index.
-RECORD_BYTES_MAX = 10 << 20  # Python values take several times this much.
+RECORD_BYTES_MAX = 10 << 20  # For a join of Python records, which take several times this much memory.
 RECORDS_MAX = 200_000
 # A larger broadcast side stays on disk. Estimates can be too low, since footers do not bound the length of strings.
 BROADCAST_MEMORY_BYTES_MAX = 2 * TABLE_BYTES_MAX

@@ -106,7 +106,7 @@ class _FilterPlanner:
         broadcasts = sum(
             isinstance(node, JoinNode) and plan.strategy(node) != "shuffle" for node in self._row_estimates
         )
-        self._spare_edges = EDGES_MAX - 1 - broadcasts  # A stage with too many edges would have to be split.
+        self._spare_edges = EDGES_MAX - 1 - broadcasts  # Each filter is one more input of a stage, up to a limit.
 
     def _estimate_rows(self, node: Node) -> _RowEstimate:
         if isinstance(node, ReadNode):
@@ -163,9 +163,9 @@ class _FilterPlanner:
 
     def _may_save_time(self, place: _FilterPlace) -> bool:
         source = place.source
-        may_prune = isinstance(source, ReadNode) and self._plan.pruned_source(source).files > 0
+        may_skip_files = isinstance(source, ReadNode) and self._plan.pruned_source(source).files > 0
         has_edge = len(self._filters[place.consumer]) < self._spare_edges
-        return (place.saves_shuffle or (may_prune and has_edge)) and not self._estimates.is_small(source)
+        return (place.saves_shuffle or (may_skip_files and has_edge)) and not self._estimates.is_small(source)
 
     def _earliest_places(self, start: _FilterPlace) -> Iterator[_FilterPlace]:
         stack = [start]
@@ -177,13 +177,12 @@ class _FilterPlanner:
                 yield place
 
     def _places_before(self, place: _FilterPlace) -> list[_FilterPlace]:
-        """Return the places one node closer to the sources to which a filter can move."""
         node = place.source
         if self._uses[node] > 1 or node.functions or not self._plan.input_schemas(node):
             return []
-        sources, copyable = column_sources(self._plan, node)
+        sources, copyable = column_sources(self._plan, node)  # Per input, the columns on which a filter may move there.
         if isinstance(node, JoinNode) and node.spec.how in ("inner", "semi"):
-            sources = copyable
+            sources = copyable  # These also map the left key columns to the right ones.
         if isinstance(node, KeyedNode) or (isinstance(node, JoinNode) and self._plan.strategy(node) == "shuffle"):
             place = place._replace(saves_shuffle=True)
         if isinstance(node, AggregateNode | DistinctNode):

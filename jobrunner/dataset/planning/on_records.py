@@ -2,6 +2,8 @@
 
 A hash shuffle orders its output by reducer, which depends on the size of the cluster. Wherever a later operation can
 observe that order, as `limit` does, the shuffle partitions by range instead, so its output is in key order.
+
+A *branch* is a stage under construction. Its `steps` track field names, which outlive the records that a filter drops.
 """
 
 import dataclasses

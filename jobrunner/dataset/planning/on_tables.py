@@ -1,4 +1,4 @@
-"""The stages of operations on rows with a schema.
+"""The stages of operations on rows with a schema. A *branch* is a stage under construction.
 
 Sorting is postponed. A `TypedBranches` (a *table* here) lists its sort columns, and only an operation that
 can observe the order, such as a user's function or the output, triggers the sort. So a filter after a sort runs before
@@ -93,7 +93,7 @@ class TablePlanner:
         self._stages = stages
         self._estimates = estimates
         self._records = records
-        self._hidden_count = 0
+        self._hidden_count = 0  # Hidden columns hold intermediate values, and never reach the result.
 
     def can_compile(self, node: Node) -> bool:
         """Return whether there are operators on tables for a node whose inputs all have a schema."""
@@ -165,7 +165,6 @@ class TablePlanner:
         return f"{nodes.HIDDEN_PREFIX}{self._hidden_count}"
 
     def _find_or_add(self, outputs: dict[str, Expression], expression: Expression) -> str:
-        """Return the name of an expression in `outputs`, first adding it under a hidden name if it is missing."""
         for name, output in outputs.items():
             are_columns = isinstance(output, Column) and isinstance(expression, Column)
             if output is expression or (are_columns and columns_in(output) == columns_in(expression)):
@@ -398,7 +397,7 @@ class TablePlanner:
     # --- joins -------------------------------------------------------------------------------------------------------
 
     def key_set(self, node: nodes.KeySetNode, table: TypedBranches) -> Branch:
-        """Add the stages that build a key filter from a table's keys, and return a branch that loads the filter."""
+        """Build a filter for the other side of a join from this table's keys, and return a branch that loads it."""
         outputs = {str(position): expression for position, expression in enumerate(_key_expressions(node.key))}
         keys = self._project(replace(table, order=()), outputs)
         keys = self._widened(keys, dict(zip(outputs, node.types, strict=True)), node.call)

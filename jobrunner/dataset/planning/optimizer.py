@@ -84,7 +84,6 @@ def prune_columns(plan: ResolvedPlan) -> ResolvedPlan:
 
 
 def _used_inputs(plan: ResolvedPlan, node: Node, used: _Columns) -> list[_Columns]:
-    """Return the columns that a node needs from each input to produce the `used` columns."""
     reads = node.reads
     schemas = plan.input_schemas(node)
     if isinstance(node, nodes.CheckedNode):
@@ -162,7 +161,7 @@ def _with_fixed_joins(plan: ResolvedPlan, *, is_ordered: bool) -> ResolvedPlan:
 
 
 def _matched_keys(plan: ResolvedPlan, node: nodes.JoinNode) -> Node:
-    """For a semi or anti join of a table with records, return the matching keys. Other columns stay in Arrow."""
+    """Return the matching keys of a semi or anti join whose right side has no schema. Other columns stay in Arrow."""
     table, records = node.inputs
     names = node.spec.left.columns or ()
     keys = nodes.ProjectNode(
@@ -194,5 +193,5 @@ def _join_strategy(
     return "shuffle"
 
 
-# `prune_columns` and `broadcast_small_sides` annotate nodes, so a later rule must annotate the nodes that it copies.
+# The used columns and the join strategies are stored by node, so a later rule must set them for the nodes it copies.
 RULES = (repeat_scans, push_down_filters, limit_sorts, prune_columns, broadcast_small_sides, filter_by_join_keys)

@@ -33,7 +33,7 @@ def push_down_filters(plan: ResolvedPlan) -> ResolvedPlan:
     all_nodes = nodes.topological(plan.root)
     uses = Counter(source for node in all_nodes for source in node.inputs)
     incoming: dict[Node, list[_Condition]] = defaultdict(list)  # The conditions on the result of each node.
-    remaining: dict[Node, list[_Condition]] = {}  # The conditions that cannot move below each node.
+    remaining: dict[Node, list[_Condition]] = {}  # The conditions that cannot move to each node's inputs.
     on_shared_inputs: dict[tuple[Node, int], list[_Condition]] = {}  # The conditions on inputs with several consumers.
     for node in reversed(all_nodes):
         remaining[node], per_input = _push_through_node(plan, node, incoming[node])
@@ -68,7 +68,6 @@ def push_down_filters(plan: ResolvedPlan) -> ResolvedPlan:
 
 
 def _with_filters(plan: ResolvedPlan, node: Node, conditions: Iterable[_Condition]) -> Node:
-    """Return a node followed by one filter for each call that the conditions come from."""
     by_call: dict[int, list[_Condition]] = defaultdict(list)
     for condition in conditions:
         by_call[id(condition.call)].append(condition)

@@ -40,7 +40,8 @@ class ResolvedPlan(msgspec.Struct, frozen=True):
     root: Node
     schemas: dict[Node, pa.Schema]  # Only for the nodes that have a schema.
     scans: dict[Node, Scan]  # Only for the sources that have a schema.
-    retained: dict[Node, pa.Schema] = {}  # The float32 and ordered categorical columns of nodes without a schema.
+    # For nodes without a schema, the types that Python values lose but comparisons need: float32, ordered categoricals.
+    retained: dict[Node, pa.Schema] = {}
     needs_result: bool = True  # False for a count, which uses no column of the root.
     used: Mapping[Node, frozenset[str]] = {}  # The columns that later nodes use, for the nodes that may omit others.
     strategies: Mapping[Node, JoinStrategy] = {}  # For the joins whose node does not fix a strategy.
@@ -118,7 +119,7 @@ def resolve(
     hints = source_hints(root, input_column)
     for node in reads_of(root):
         if referenced_names[node] is None and not getattr(node.source.format, "columns", ()):
-            del hints[node]  # Whole rows are used, so the schema must include the columns of all partitions.
+            del hints[node]  # Whole rows are used, so the schema must include the columns of all files.
     reads_to_list = [node for node in reads_of(root) if node.incremental is None and is_file_scan(node.source)]
     listings = {node: begin_listing(node.source, settings) for node in reads_to_list}
     try:
@@ -128,7 +129,7 @@ def resolve(
     except SpecError:
         if not _has_unopened_files(plan):
             raise
-    # A column may exist only in the partitions that were not opened.
+    # A column may exist only in files that the hints ruled out, and whose footers were therefore not read.
     plan = ResolvedPlan(root, schemas={}, scans={})
     _add_schemas(plan, settings, tolerated, listings, hints={})
     return plan

@@ -118,7 +118,7 @@ def _unary_schema(node: Node, schema: pa.Schema) -> pa.Schema | None:
 
 
 def ordered_fields(node: Node) -> tuple[Expression, ...]:
-    """Return the columns and expressions whose order decides a node's result."""
+    """Return the columns and expressions whose values a node ranks, as a sort or `Max` does."""
     fields: Sequence[object] = ()
     match node:
         case nodes.SortNode(key=key) | nodes.MapGroupsNode(order=nodes.Key() as key):

@@ -54,7 +54,7 @@ class Chunk(msgspec.Struct):
 
     def column(self, name: str, reader: FieldReader) -> MixedColumn:
         """Return a field, and let `reader` report whether any record has it. Raises Fatal."""
-        if self.computed and name in reader.unseen:
+        if self.computed and name in reader.unseen:  # No earlier record of this task had the field.
             reader.field(self.records[0] | self.computed, name)
         if name in self.computed:
             return self.computed[name]
@@ -85,7 +85,7 @@ class Chunk(msgspec.Struct):
         return rows
 
     def replay(self, steps: Steps) -> Iterator[Any]:
-        """Yield the rows, and point the task's cursor at the input position of each."""
+        """Yield the rows, so that a failure is reported at each one's input position. `steps` reports progress."""
         cursor = task_cursor()
         pinned_before = cursor.pinned
         rows = chain.from_iterable(steps.of([self.rows()]))
@@ -113,7 +113,7 @@ def chunk_of_list(records: list[object]) -> Chunk:
     def mark(number: int) -> CursorMark:
         return CursorMark(positions, number, records[number])
 
-    if not isinstance(records[0], JsonStruct):  # A JsonStruct is converted to columns instead.
+    if not isinstance(records[0], JsonStruct):  # JSON objects that were decoded as structs become columns instead.
         return Chunk(records, numbers, mark)
     columns = {}
     for field in _struct_fields(type(records[0])):

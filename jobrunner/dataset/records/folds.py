@@ -45,8 +45,8 @@ class AggregateField(msgspec.Struct, frozen=True):
     kind: str  # The name of the reducer's class, such as "Sum".
     field: str  # The `repr` of the field that it reads, or "" if it takes whole records.
     fold: reducers.BuiltinReducer
-    column: int  # The index of its input in the values of `Project`.
-    keeps_none: bool
+    column: int  # The index of its input among the fields that the map side emits for each record.
+    keeps_none: bool  # Whether the reducer receives None values, which are otherwise skipped.
 
     def value_error(self, key: object, value: object, error: TypeError) -> Fatal:
         fix = ""

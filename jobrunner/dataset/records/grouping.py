@@ -2,7 +2,7 @@
 
 aggregate    Project or FoldChunks ─► Aggregation (as the combine function) ─► shuffle ─► FinishAggregation
 map_groups   ByKey or ByKeyThenOrder ─► shuffle ─► MapGroups
-distinct     ByKey or ByValue ─► First() ─► shuffle ─► FirstOfGroups
+distinct     ByValue ─► First() ─► shuffle ─► FirstOfGroups
 sort         ByOrder ─► shuffle by range ─► InOrder
 """
 
@@ -72,7 +72,7 @@ class ByOrder(Keyed, frozen=True):
 
     descending: bool | tuple[bool, ...] = False
     count: int = 0
-    branch: int = 0
+    branch: int = 0  # The index of this stage among the shuffle's inputs. A position starts with it.
 
     def run(self, items: Iterator[object]) -> Iterator[operators.Pair]:
         families = set[KeyFamily]()
@@ -108,7 +108,7 @@ class ByOrder(Keyed, frozen=True):
 class InOrder(Keyed, frozen=True):
     """Yield the sorted records of `ByOrder`, after checking that no key field mixes strings and numbers."""
 
-    has_headers = True
+    has_headers = True  # The first group has the key None, and holds the key types that each map task has seen.
 
     def run(self, items: Iterator[operators.Group]) -> Iterator[object]:
         key, headers = next(items)
@@ -225,7 +225,6 @@ def aggregation_operators(
 
 
 def _column_for(field: Field, fields: list[Field]) -> int:
-    """Return the position of a field in a list, to which it is appended if it is new."""
     for position, other in enumerate(fields):
         if other is field or (isinstance(field, str) and isinstance(other, str) and field == other):
             return position
@@ -254,7 +253,7 @@ class Project(Keyed, frozen=True):
                 try:
                     key = read_key(record)
                 except Exception as error:
-                    key = keys.recover(record, error)
+                    key = keys.recover(record, error)  # The slow path, as for a missing field. It may replace `read`.
                     read_key = keys.read
                 if type(key) is tuple:
                     for item in key:
@@ -274,7 +273,7 @@ class Project(Keyed, frozen=True):
 
 
 class FoldChunks(Project, frozen=True):
-    """Like `Project`, for chunks. For rows that were pre-aggregated in Arrow, the value is a `Partials`."""
+    """Like `Project`, for many records at once. Rows that Arrow can pre-aggregate are emitted as partial results."""
 
     aggregation: "Aggregation"
 
@@ -292,7 +291,7 @@ class Aggregation(msgspec.Struct, frozen=True):
 
     results: tuple[AggregateField, ...]
     has_tuples: bool  # True if each value from `Project` is a tuple of several fields.
-    gets_partials: bool = False  # Some pairs come from `FoldChunks`.
+    gets_partials: bool = False  # True if some values are already partial results.
 
     __jobrunner__ = FunctionTraits(functions=())
 

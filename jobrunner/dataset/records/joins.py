@@ -62,7 +62,9 @@ class Summary(msgspec.Struct):
     fields: Fields = {}  # The fields of the rows, in order of appearance. All values are None.
     key_families: set[KeyFamily] = set()
     has_non_rows: bool = False
-    known: KnownFields = {}  # The fields of the dataset, including those of records that were dropped earlier.
+    # The dataset's fields, including those of dropped records, and whether each is certain. A field is uncertain if it
+    # was only assumed for an empty side, or seen only in a function's results that were then filtered out.
+    known: KnownFields = {}
 
     def add_record(self, record: object) -> None:
         row = as_row(record)
@@ -186,7 +188,6 @@ def _type_errors(spec: JoinSpec, left: set[KeyFamily], right: set[KeyFamily]) ->
 
 
 def _family_mismatch_message(spec: JoinSpec, index: int, on_right: set[str]) -> str:
-    """Return the error message for left keys that have none of the families `on_right` at position `index`."""
     key_to_convert = spec.right if _FAMILY_NAMES[str] in on_right else spec.left  # The side that may have text.
     field: object = "FIELD"
     name = "the key"
@@ -338,7 +339,7 @@ class JoinSide(Operator, frozen=True):
     how: How
     is_left: bool
     used_fields: tuple[str, ...] | None  # The fields that later operators use, or None if unknown.
-    steps: tuple[FieldStep, ...] = ()
+    steps: tuple[FieldStep, ...] = ()  # How the stage's earlier operators change the field names.
 
     def run(self, items: Iterator[Any]) -> Iterator[Pair]:
         from jobrunner.engine.functions.keys import LastKey
@@ -382,7 +383,7 @@ class Join(Operator, frozen=True):
     used_fields: tuple[str, ...] | None  # As in `JoinSide`.
     copies_values: bool = False  # A user's function may modify the results, so they must share no mutable values.
 
-    has_headers = True
+    has_headers = True  # Every reduce task first receives all values of the key None.
 
     def run(self, items: Iterator[Group]) -> Iterator[object]:
         key, summaries = next(items)
@@ -536,7 +537,7 @@ class BroadcastJoin(Operator, frozen=True):
     """
 
     spec: JoinSpec
-    step: int  # Its position among the stage's `FieldStep`s.
+    step: int  # Its position among the stage's changes to field names, at which the right side's names are added.
     edges: tuple[int, ...]
     summary_edges: tuple[int, ...] = ()
     copies_values: bool = False  # As in `Join`.
@@ -665,7 +666,6 @@ class _JoinTable:
         return table
 
     def _keys_of(self, records: list[object]) -> list[object]:
-        """Return the lookup key of each record, or None if the key is or contains None."""
         is_null = KeyTypes(self._right.key_families.update).is_null
         keys = [key for key, _ in keyed_records(self._join.spec.right, iter(records))]
         example_by_type = dict(zip(map(type, keys), keys, strict=True))
@@ -677,7 +677,7 @@ class _JoinTable:
 
 
 def _check_types(spec: JoinSpec, left: set[KeyFamily], *, right: set[KeyFamily]) -> None:
-    """Report whether some left keys of a broadcast join can match. Other tasks may have keys of other types."""
+    """Report a mismatch of key types, which fails the job unless some task has left keys that rule it out."""
     for message, is_disproved in _type_errors(spec, left, right):
         if is_disproved:
             dismiss(message)

@@ -73,7 +73,7 @@ def open_files(
         raise UnreadableSourceError(shown_url(f"input: {error}")) from error
     if stored is None:
         return None
-    if isinstance(format, Csv) and context._expected.is_lenient:
+    if isinstance(format, Csv) and context._expected.is_lenient:  # The output database's types count as declared.
         pinned = {field.name: field.type for field in stored if field.type == context._expected.types.get(field.name)}
         format = replace(format, types=format.types | pinned)
     return _FileScan(urls, format, listing, context, stored)
@@ -154,7 +154,7 @@ class _FileScan(Scan):
         fields = {field.name: field.type for field in plain_schema(stored)}
         self._partitions = {name: self._partition_values(name) for name in names if name not in fields}
         fields |= {name: values.type for name, values in self._partitions.items()}
-        optional = context._expected.optional
+        optional = context._expected.optional  # Columns of the output table, which are None if no file has them.
         absent = [name for name in selected_names or sorted(optional.union(self._declared)) if name not in fields]
         if missing := [name for name in absent if name not in optional]:
             raise UnreadableSourceError(f"input: no file of {shown_url(urls[0])} has the column {', '.join(missing)}")
@@ -164,7 +164,6 @@ class _FileScan(Scan):
         self.metadata = metadata_of(stored)
 
     def _partition_values(self, name: str) -> pa.Array:
-        """Return the value of a partition column for each file, parsed from its path."""
         strings = text_column([self._format._path_texts(file).get(name) for file in self._files])
         recorded_types = []
         for file in self._files:
@@ -261,7 +260,7 @@ class _ParquetScan(_FileScan):
         context: ReadContext,
         hints: Sequence[Expression],
     ) -> bool:
-        """Read only the footers of partitions that pass the hints. Return whether they determine the schema."""
+        """Read only the footers in directories that pass the hints. Return whether they determine the schema."""
         if not hints or not files:
             return False
         names = set(file_columns(files[0])).intersection(*map(file_columns, files))

@@ -62,7 +62,7 @@ class _TableVersion:
         is_kept = may_match(filters, schema, self._file_ranges, blocks=len(self.scan.files))
         files = list(compress(self.scan.files, is_kept))
         names = {name for condition in filters for name in columns_in(condition)}
-        candidates = [file for file in files if not names <= file.constants.keys()]
+        candidates = [file for file in files if not names <= file.constants.keys()]  # Constants: partition values.
         candidates.sort(key=lambda file: file.bytes, reverse=True)
         pruned_files = self._select_row_groups(candidates[:_FOOTERS_MAX], filters, schema)
         files = [pruned_files.get(file.url, file) for file in files]
@@ -183,7 +183,7 @@ def _splits(
         scan = snapshots.make_scan(fields, files)
         name = f"version {table.snapshot.version}"
         tasks = -(-context.tasks // len(chosen))  # Rounded up.
-        cuts_groups = tasks > 0
+        cuts_groups = tasks > 0  # Whether several tasks may share a row group.
         if not tasks and files and context._scan_tasks is not None:
             work = table.estimate_work(files, columns)
             tasks = context._scan_tasks(sum(file.bytes for file in files), work)

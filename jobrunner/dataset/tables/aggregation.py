@@ -345,7 +345,7 @@ class MergeGroups(Operator, frozen=True):
     grouping: GroupingSpec
     results: tuple[ResultColumn, ...] = ()
 
-    takes = "stored"
+    takes = "stored"  # One item for each parent stage: its batches for this task, which can be read repeatedly.
     gives = "batches"
 
     def run(self, items: Iterator[StoredBatches]) -> Iterator[pa.RecordBatch]:

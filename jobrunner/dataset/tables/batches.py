@@ -63,7 +63,7 @@ def where(batch: pa.RecordBatch, mask: Mask) -> pa.RecordBatch:
 
 
 def kept_rows(batch: pa.RecordBatch, mask: Mask, names: Iterable[str] | None = None) -> Iterator[pa.RecordBatch]:
-    """Yield a batch of the rows that a mask selects, and record their origins. `names` selects columns."""
+    """Yield a batch of the rows in a mask, keeping their input positions for errors. `names` selects columns."""
     rows = np.flatnonzero(mask)
     result = batch
     if names is not None:
@@ -178,7 +178,6 @@ def _concatenate_and_clear(batches: list[pa.RecordBatch]) -> pa.RecordBatch:
 
 
 def _cut_to_size(batches: Iterable[pa.RecordBatch], bytes_max: int) -> Iterator[tuple[pa.RecordBatch, int]]:
-    """Yield batches with their sizes, after cutting those that are too large."""
     for batch in filter(len, batches):
         size = batch.nbytes + len(batch)  # Even rows without columns need memory for their row numbers.
         if size <= bytes_max:
@@ -241,6 +240,7 @@ class GrowingSlices:
                 size = min(2 * size, self._rows_max)
 
     def note_results(self, results: Iterable[pa.Array], *, rows: int) -> None:
+        """Limit the size of later slices, given the results that `rows` rows have produced."""
         size = max(1, sum(column.nbytes for column in results))
         self._rows_max = min(max(1, piece_bytes() * rows // size), BATCH_ROWS)
 

@@ -69,7 +69,6 @@ def shown_row(batch: pa.RecordBatch, row: int) -> dict[str, object]:
 
 
 def _evaluate(evaluator: Evaluator, batch: pa.RecordBatch) -> list[pa.Array]:
-    """Evaluate expressions. If one fails, attach the offending row to the error."""
     try:
         return evaluator.evaluate(batch)
     except ExpressionError as error:
@@ -243,7 +242,7 @@ def _with_results(
     for first_result in results:
         batch = pending_batches.popleft()
         batch_results = [first_result, *islice(results, len(batch) - 1)]
-        cursor = task_cursor()  # Reset the cursor, so that a later failure is not attributed to the last row.
+        cursor = task_cursor()  # Forget the input position, so that a later failure is not blamed on the last row.
         cursor.leave()
         cursor.pinned = None
         yield batch, batch_results
@@ -346,7 +345,7 @@ class ToBatches(operators.Operator, frozen=True):
 
     schema: pa.Schema
     method: str
-    starts_small: bool = False
+    starts_small: bool = False  # Start with small batches, because a later limit may need only a few rows.
 
     gives = "batches"
 

@@ -1,4 +1,7 @@
-"""The operators at the ends of a stage that exchanges record batches with other stages."""
+"""The operators at the ends of a stage that exchanges record batches with other stages.
+
+An *edge* is the input from one other stage. A *branch* is one of the stages whose outputs, in order, make up a dataset.
+"""
 
 import pickle
 from collections.abc import Iterable, Iterator, Sequence
@@ -49,7 +52,7 @@ def broadcast(edges: Sequence[int]) -> EdgeBatches:
 class LoadBatches(Operator, frozen=True):
     """Yield the batches that the stage's parents have stored for this task."""
 
-    takes = "stored"
+    takes = "stored"  # One iterable of batches for each edge.
     gives = "batches"
 
     def run(self, items: Iterator[StoredBatches]) -> Iterator[pa.RecordBatch]:

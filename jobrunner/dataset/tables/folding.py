@@ -1,6 +1,7 @@
 """Reductions of one column to a value for each group. Nulls are skipped, and a group without values gives null.
 
 Arrow's sums wrap around silently, so integers and decimals are added here, as 64-bit words.
+`Groups.ids` and `Codes.numbers` both hold the group of each row, and `Codes.limit` is the number of groups.
 """
 
 from fractions import Fraction

@@ -131,7 +131,7 @@ def _integer_index(values: Integers) -> _ArrayIndex | _HashIndex:
 
 
 class _ValueIndex:
-    """Maps the distinct values of a column from `comparable` to ids in [0, size)."""
+    """Maps the distinct values of a column of int64, decimals or byte strings to ids in [0, size)."""
 
     def __init__(self, column: pa.Array) -> None:
         non_null = column.drop_null()
@@ -372,7 +372,7 @@ class BroadcastHashJoin(OnBatches, frozen=True):
 
 
 class ShuffleJoin(Operator, frozen=True):
-    """A join of one partition of each side. The first `left_edges` of the stage's edges carry the left side."""
+    """A join of one partition of each side. The first `left_edges` parent stages provide the left side."""
 
     spec: HashJoin
     left_edges: int

@@ -43,9 +43,9 @@ _BYPASSED_BATCHES = 7  # The number of batches that skip the filter after a batc
 
 # The stages exchange single-column batches with these column names. A key column's bounds use that column's name.
 _FINGERPRINTS = "fingerprints"
-_TOO_MANY = "too many"
+_TOO_MANY = "too many"  # A task exceeded its limit on keys, so its fingerprints are incomplete.
 _BITMAP_START = "bitmap start"
-_WORDS = "words"
+_WORDS = "words"  # The bits of the bitmap or Bloom filter, as 64-bit words.
 
 
 def _bit_patterns() -> Words:

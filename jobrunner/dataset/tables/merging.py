@@ -8,8 +8,8 @@
     Decide      joins these old rows with the new keys, sorts both together, and takes the first row of each key
     Rewrite     reads the files with replaced or deleted rows, and emits their other rows and the winning new rows
 
-An edge carries several kinds of batches, distinguished by their hidden columns. The operators find the table in the
-job's plan, so a job can be made before its output is known.
+An edge between two stages carries several kinds of batches, distinguished by their hidden columns. The operators find
+the table in the job's plan, so a job can be made before its output is known.
 """
 
 from collections.abc import Iterable, Iterator, Sequence
@@ -75,10 +75,10 @@ from jobrunner.support.spec.error_policy import BAD_ROW_FIX
 from jobrunner.support.spec.file_counts import DELETED, INSERTED, MERGED, UPDATED
 from jobrunner.support.system.imports import pc
 
-_DELETES = f"{HIDDEN_PREFIX}deletes"  # A new row's `delete_if`, without nulls.
-_SEQUENCE = f"{HIDDEN_PREFIX}sequence"  # A new or an old row's `sequence_by`, with null for NaN.
+_DELETES = f"{HIDDEN_PREFIX}deletes"  # Whether a new row deletes its key: its `delete_if`, with False for null.
+_SEQUENCE = f"{HIDDEN_PREFIX}sequence"  # A row's `sequence_by`, with null for NaN. The highest of a key wins.
 _FILE = f"{HIDDEN_PREFIX}file"  # For an old row: file index * number of tasks + index of the task that read it.
-_ROW = f"{HIDDEN_PREFIX}row"  # An old row's position among the live rows of its file, or _KEPT_ROW.
+_ROW = f"{HIDDEN_PREFIX}row"  # An old row's position among the undeleted rows of its file, or _KEPT_ROW.
 _RANGES = f"{HIDDEN_PREFIX}ranges"  # The only column of a batch with encoded KeyRanges.
 _HASH_COLUMN_PREFIX = f"{HIDDEN_PREFIX}hashed_"
 _KEPT_ROW = -1  # Marks an old row that matches a new row, but wins against it and so stays unchanged.
@@ -336,7 +336,7 @@ class Search(Operator, frozen=True):
 
 
 def _read_file(scan: SnapshotScan, file_index: int) -> Iterator[tuple[int, pa.RecordBatch]]:
-    """Yield the live rows of one file, each batch with the number of rows before it."""
+    """Yield the undeleted rows of one file, each batch with the number of rows before it."""
     first_row = 0
     for batch in read_scan(SnapshotScan(scan.encoded_schema, [scan.files[file_index]])):
         task().progress()
@@ -449,7 +449,7 @@ class _WinnerSelector:
         self._keys = _SortedGroups(rule.on)
         self._updated_keys = _SortedGroups(rule.on)
         self._new_wins = _GroupFlags()
-        self._is_stored = _GroupFlags()
+        self._is_stored = _GroupFlags()  # Whether the key's winner is a new row that is not a deletion.
 
     def decide(self, batch: pa.RecordBatch) -> tuple[pa.RecordBatch, pa.RecordBatch]:
         """Return the new rows to write, and the _FILE and _ROW of the old rows."""

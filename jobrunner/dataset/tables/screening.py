@@ -38,7 +38,7 @@ class RecordScreen(Operator, frozen=True):
     """Keep the records that fit the table, and apply the error policy to the others."""
 
     policy: ErrorPolicy
-    rule: MergeRule | None
+    rule: MergeRule | None  # None unless the rows are merged into the table.
     fixed_names: tuple[str, ...] | None  # The columns whose types were not inferred from CSV. None means all.
 
     @property
@@ -48,7 +48,7 @@ class RecordScreen(Operator, frozen=True):
     def run(self, items: Iterator[object]) -> Iterator[object]:
         check = _RowCheck(self.rule, self.fixed_names)
         cursor = task_cursor()
-        marks: list[CursorMark] = []
+        marks: list[CursorMark] = []  # The position in the input of each record of the current chunk.
 
         def records_with_marks() -> Iterator[object]:
             for record in items:

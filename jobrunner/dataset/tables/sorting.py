@@ -170,7 +170,8 @@ class TopRows(OnBatches, frozen=True):
 def _positions(branch: int, progress: Floats) -> Floats:
     """Convert each row's `progress` through this task, from 0 to 1, to a position in the whole dataset.
 
-    A position is the branch index plus a fraction, because the sampling stage may have different splits than the sort.
+    A position is `branch`, the index of an input of a union, plus a fraction. It is not a row number, because the
+    sampling stage may have different splits than the sort.
     """
     return branch + (task().partition + progress) / task().stage_tasks
 
@@ -336,7 +337,7 @@ class RowGroups(Operator, frozen=True):
     """Convert sorted batches to the groups that a reduce function receives: a key and an iterator of dicts."""
 
     keys: tuple[str, ...]
-    is_tuple: bool
+    is_tuple: bool  # Whether a group's key is a tuple, rather than the value of a single column.
     columns: tuple[str, ...]  # The columns that the dicts contain.
 
     takes = "batches"

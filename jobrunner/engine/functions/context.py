@@ -37,7 +37,7 @@ IN_TASK = "JOBRUNNER_IN_TASK"  # An environment variable, which the programs tha
 PROGRESS_S = 0.2  # Minimum interval between progress messages to the agent.
 COUNTERS_MAX = 500  # All counters must fit in one message.
 NAME_CHARS_MAX = 200
-_TASKS_WITH_DETAIL = 4  # Only the first tasks of a stage add detail to a provisional error, to keep the log small.
+_TASKS_WITH_DETAIL = 4  # Only a stage's first tasks report the `detail` of an error, to keep the masters' log small.
 _BUILT_IN_COUNTERS = re.compile(
     r"jobrunner\..*|(map|reduce)\.output_records|input\.(records|bytes|undecodable_lines|bad_records|bad_records_kept)"
     r"|input\.unreadable_records|join\.filtered_rows|output\.(inserted|updated|deleted|merged|rows_to_write)",
@@ -79,7 +79,7 @@ class SharedSplit(msgspec.Struct, frozen=True):
 
 
 class StoredBatches(Protocol):
-    """The record batches that a task receives over one edge, from a stage with `gives="partitioned"`."""
+    """The record batches that a task receives from one parent stage, whose function assigns them to partitions."""
 
     def __iter__(self) -> Iterator["pa.RecordBatch"]:
         """Yield non-empty batches by parent task, then in the order written. Each call starts over.
@@ -202,9 +202,9 @@ class Task:
     cursor: Any = field(default=None, init=False)  # The RecordCursor of a map task.
     bad_records: Any = field(default=None, init=False)  # The BadRecords of the attempt.
     warnings: set[str] = field(default_factory=set, init=False)  # This field and the next two go to AttemptNotes.
-    provisional_errors: dict[str, str] = field(default_factory=dict, init=False)
+    provisional_errors: dict[str, str] = field(default_factory=dict, init=False)  # See `fail_provisionally`.
     dismissed: set[str] = field(default_factory=set, init=False)
-    # For datasets: by step number, a function that returns the field names seen so far. See dataset/fields.py.
+    # For datasets: by operation, a function that returns the field names seen so far. See dataset/fields.py.
     noted_fields: dict[int, Callable[[], dict[object, bool]]] = field(default_factory=dict, init=False)
     _last_progress_at: float = field(default=0.0, init=False)
 
@@ -239,7 +239,7 @@ class Task:
 
     @property
     def partition(self) -> int:
-        names_read.add(TASK_NUMBER)
+        names_read.add(TASK_NUMBER)  # A resumed run may then reuse this task's output only under the same number.
         return self.attempt_id.partition
 
     @property
@@ -250,12 +250,12 @@ class Task:
     @property
     def stage_tasks(self) -> int:
         """The planned number of tasks of the stage. This property and the next four are internal."""
-        names_read.add(TASK_COUNT)
+        names_read.add(TASK_COUNT)  # A resumed run may then reuse this task's output only if the count is the same.
         return int(self.plan.stage(self.stage).tasks)
 
     @property
     def output_partitions(self) -> int:
-        """The number of partitions available to a function with `gives="partitioned"`."""
+        """The number of partitions among which a function that partitions its own batches may divide them."""
         return int(self.plan.stage(self.stage).output_partitions)
 
     @property
@@ -356,11 +356,10 @@ class Task:
 
 _current: Task | None = None
 _counters_outside_task: dict[str, Counter] = {}  # Counters used outside a task, as in a unit test.
-_files: dict[str, str] = {}  # Paths of the current job's side files, by name.
+_files: dict[str, str] = {}  # The paths of the files that ship with the current job, by name.
 
 
 def set_files(files: dict[str, str]) -> None:
-    """Set the name-to-path mapping that `Task.file` uses."""
     global _files
     _files = files
 
@@ -373,7 +372,10 @@ def task() -> Task:
 
 
 def fail_provisionally(message: str, detail: str = "") -> None:
-    """Fail the job with this message, unless a task of this stage or a parallel stage calls `dismiss(message)`."""
+    """Fail the job with this message, unless some task calls `dismiss(message)`.
+
+    That task must be in this stage, or in one that is neither upstream nor downstream of it.
+    """
     current = task()
     if current.attempt_id.partition >= _TASKS_WITH_DETAIL:
         detail = ""
@@ -416,7 +418,7 @@ def param(name: str, default: T) -> T: ...
 def param(name: str, default: object = MISSING) -> object:
     """Return a parameter of the run, as set by `params=` or `--param`.
 
-    Outside a task, it returns `default`, and a later run of this program that sets the parameter is refused.
+    Outside a task, it returns `default`. This process then refuses to submit a job that sets the parameter.
 
     Args:
         name: The parameter's name.
@@ -444,7 +446,7 @@ def running(current: Task) -> Iterator[Task]:
     """Make `current` this process's task for the duration of the block."""
     global _current
     assert _current is None, "only one attempt may run in a process"
-    current.parameters.refuse_read_outside()  # A worker loads the job's functions outside a task.
+    current.parameters.refuse_read_outside()  # The import may have got the default of a parameter that is set.
     _current = current
     os.environ[IN_TASK] = "1"
     try:

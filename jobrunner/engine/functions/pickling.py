@@ -1,4 +1,4 @@
-"""Pickling of keys and values as rows, which can be reordered freely and then loaded with a single call.
+"""Pickling of keys and values as *rows*: one byte string each, which can be reordered and then loaded in one call.
 
     row     = the opcodes of a protocol 3 pickle, without the final STOP
     loading = prelude │ MARK │ row │ row ... │ LIST │ STOP
@@ -11,8 +11,8 @@ Pickling a reference to a class costs several times as much as pickling an insta
 of opcodes, first puts common classes and the job's own classes in the memo. Every process of a job registers these in
 the same order, so a number identifies even a class that cannot be imported, such as one defined inside a function.
 
-Most values are flat: small containers, dataclasses or named tuples whose items are immutable. A shallow snapshot then
-captures the value (see `ObjectLayout`), and snapshots are pickled together like immutable values.
+Most values are flat: small containers, dataclasses or named tuples whose items are immutable. A shallow copy, or
+*snapshot*, then captures the value (see `ObjectLayout`). Snapshots are pickled together like immutable values.
 
 A memo also records whether two equal strings are one object. If a process is reused, the user's caches make that depend
 on earlier tasks, so a rerun would get a different digest. Jobs that reuse processes therefore pickle immutable objects

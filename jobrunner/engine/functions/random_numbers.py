@@ -25,7 +25,7 @@ _NUMPY = "numpy.random"
 _WORD_AFTER_SEEDING = 0x80000000  # The first state word of numpy's Mersenne Twister, until the first draw.
 _task: TaskId | None = None  # The most recently seeded task.
 _seed = 0  # That task's seed for `random`.
-_used_in_children: set[str] = set()
+_used_in_children: set[str] = set()  # The global RNGs from which that task's child processes have drawn.
 _unused_generator = random.Random(0)  # Gets the task's seed, to detect whether the task has drawn a number.
 _generators: dict[int, tuple[Any, bytes]] = {}  # The job's RNGs and their initial states, by id.
 

@@ -75,7 +75,6 @@ class BuiltinReducer(msgspec.Struct, frozen=True):
         return self._fold(list(map(self._first, values)))
 
     def _finish(self, partial: Any) -> Any:
-        """Convert a partial result to the final result."""
         return partial
 
     def __call__(self, key: Any, values: Iterable[Any]) -> Iterator[tuple[Any, Any]]:

@@ -21,7 +21,7 @@ from jobrunner.engine.functions.rate_limit import CallLimits, CallSchedule, Rate
 if TYPE_CHECKING:
     from jobrunner.engine.functions.event_loop import LoopThread
 
-Reserve = Callable[[CallLimits, int], Reservation]  # The int is the number of calls wanted.
+Reserve = Callable[[CallLimits, int], Reservation]  # Requests permits for this many rate-limited calls.
 
 _END = object()
 
@@ -121,7 +121,7 @@ def slot_state() -> JobSlotState:
 
 @lru_cache(maxsize=1)
 def stage_cache(job: str, stage: str, broadcast_digests: tuple[int, ...]) -> list[tuple[object, Any]]:
-    """Return the list for `Task.cache`. Consecutive tasks with the same arguments get the same list."""
+    """Return a cache for values built from broadcasts. Consecutive tasks with the same arguments share it."""
     return []
 
 

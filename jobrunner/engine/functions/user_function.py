@@ -64,7 +64,7 @@ class UserFunction(msgspec.Struct, frozen=True):
     traits: FunctionTraits = FunctionTraits()
     allows_bare_keys: bool = False  # The function feeds Count(), so it may emit keys without values.
     is_async: bool = False  # `call` returns a coroutine or an async generator. See runtime/async_calls.py.
-    limits: CallLimits = CallLimits()  # `call` enforces the rate limit itself, unless `is_concurrent`.
+    limits: CallLimits = CallLimits()  # Rate and concurrency. `call` enforces the rate, unless `is_concurrent`.
     label: FunctionLabel | None = None  # The name under which its time is reported. None for jobrunner's own functions.
     is_isolated: bool = False  # `call` waits for a child process, even if the function is async.
 
@@ -121,7 +121,7 @@ class TimedCalls:
     ) -> None:
         self._call = call
         self._is_reported = label is not None
-        self._gives_many = returns_iterable
+        self._returns_iterable = returns_iterable
         self._timer = FunctionTimer(label, is_setup=is_setup)
 
     def call(self, *arguments: object) -> Any:
@@ -129,7 +129,7 @@ class TimedCalls:
         if not self._is_reported:
             return self._call(*arguments)
         result = self._timer.call(self._call, *arguments)
-        if not self._gives_many:
+        if not self._returns_iterable:
             return result
         if type(result) is GeneratorType and _only_yields(result.gi_code):
             return self._timer.items(result)
@@ -373,7 +373,7 @@ def with_limits(function: UserFunction, limits: CallLimits | None) -> UserFuncti
 
     def limited(record: object) -> object:
         while (delay_s := limiter.take()) != 0:
-            if delay_s is None:
+            if delay_s is None:  # The reserved permits are used up or have expired.
                 limiter.renew()
             else:
                 time.sleep(min(delay_s, PROGRESS_S))

@@ -46,8 +46,8 @@ _Stages = dict[str, Stage]  # By name, in topological order.
 class GraphBuilder:
     """A stage graph under construction. Methods that add a stage return its name, by which later stages refer to it.
 
-    Stages exchange (key, value) pairs, or record batches if their functions declare `gives="partitioned"` and
-    `takes="stored"` (see functions/traits.py). A function reads its stage's `broadcasts` from `Task.broadcasts`.
+    Stages exchange (key, value) pairs, or record batches that one function partitions (`gives="partitioned"`) and the
+    next reads unchanged (`takes="stored"`). `broadcasts` are stages that every task reads in full (`Task.broadcasts`).
     `status` shows a stage's `label`, which defaults to the name of its function. All methods raise SpecError for
     invalid arguments.
     """

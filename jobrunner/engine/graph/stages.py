@@ -98,13 +98,13 @@ class Stage(msgspec.Struct, frozen=True):
     functions: StageFunctions
     sources: tuple[Source, ...] = ()
     parents: tuple[str, ...] = ()  # Shuffle edges for a reduce stage, and one-to-one edges for a map stage.
-    broadcasts: tuple[str, ...] = ()
+    broadcasts: tuple[str, ...] = ()  # The stages whose whole output every task reads.
     sort_values: bool = False  # Set on both sides of a shuffle.
     # The fields from here to `sides` apply only to reduce stages.
     tasks: int = 0  # 0 means the run's number of reducers.
     is_sorted: bool = False  # Its keys are in order across all tasks, as with TotalOrder().
     samples_input: bool = False  # The submitter chooses its key ranges, which saves three sampling stages.
-    keeps_order: bool = False  # Its parents have partitioned their batches by range, so it must not be regrouped.
+    keeps_order: bool = False  # Its parents have partitioned their batches by range, so rows must stay in their task.
     input_bytes: int = 0  # The input size, if known. The planner then adds enough tasks to avoid spilling.
     may_coalesce: bool = False  # One task may read several consecutive partitions if they turn out to be small.
     # The sides of a join whose rows for a hot key may be divided among tasks, each as positions in `parents`.
@@ -171,8 +171,8 @@ class JobGraph(msgspec.Struct, frozen=True, kw_only=True):
     on_error: BadRecordPolicy = "fail"
     retries: int = 0
     timeout_s: float = 0.0
-    max_error_rate: float | None = None  # A run option.
-    min_rows: int = 0  # An option of a dataset's writers.
+    max_error_rate: float | None = None  # The job fails if a larger fraction of a function's calls fail.
+    min_rows: int = 0  # The job fails if it has fewer rows to write.
     resources: ResourceRequest = ResourceRequest()
     reuse_processes: bool = False
     files: Sequence[str | PathLike[str]] = ()

@@ -54,7 +54,7 @@ if TYPE_CHECKING:
 _IN_MEMORY_FACTOR = 4  # With this much memory per input byte, map output stays in the page cache.
 _PEAK_MEMORY_FACTOR = 8  # Peak memory as a multiple of the buffer size, reached by Count() over unique keys.
 _PROCESS_BYTES = 64 << 20  # Baseline memory of an attempt, excluding buffers.
-_WORKING_BYTES = 256 << 20  # An attempt's usual memory use. Half of any memory above this is `spare_bytes`.
+_WORKING_BYTES = 256 << 20  # An attempt's usual memory use. Half of any more is spare, and serves to avoid spills.
 _SPARE_BYTES_MAX = 2 << 30  # One Arrow column, limited by 32-bit offsets, may take a third of the spare memory.
 _BUFFER_BYTES_MIN = 65_536
 _SPECULATIVE_MIN = 10  # Even a job with few tasks may have this many speculative attempts.
@@ -70,7 +70,7 @@ class ShippedCode(msgspec.Struct, frozen=True):
     """Everything that ships with a run, besides its plan."""
 
     bundle: bytes  # Compressed.
-    spools: "BlobSpools | None" = None  # The large blobs: side files, items and the content of pipes.
+    spools: "BlobSpools | None" = None  # The large blobs: shipped files, in-memory input and the content of pipes.
     seeds: tuple[int, ...] = ()  # For the global random number generators.
 
 
@@ -114,7 +114,7 @@ def build_plan(
     _check_task_counts(len(splits), division, shuffling.reducers, settings.limits.tasks_max)
     sources = input_plans(graph, division.section)
     formats = {**graph.outputs, **graph.named_outputs}
-    if target.format is not None:  # A table's format, with the layout that the committer has read.
+    if target.format is not None:  # A table's format, with what the committer has read, such as the table's schema.
         formats[MAIN_OUTPUT] = target.format
 
     stages = _StagePlanner(request, settings, division, shuffling, split_counts, formats).plan()
@@ -217,7 +217,7 @@ def _output_plan(request: JobRequest, format: OutputFormat, target: OutputTarget
         can_create=target.can_create,
         can_swap=target.can_swap,
         can_withdraw=target.can_withdraw,
-        not_promised=target.not_promised,
+        not_promised=target.not_promised,  # The guarantees that the output's store lacks.
         table_version=target.table_version,
         limit=request.limit,
         is_on_overlay=is_on_overlay(target.url),
@@ -246,7 +246,7 @@ class _StagePlanner:
         self._settings = settings
         self._shuffling = shuffling
         self._has_given_reducers = bool(request.options["reducers"])
-        self._keeps_unread_records = request.graph.keeps_unreadable_records(division.section.bad_records)
+        self._keeps_unreadable_records = request.graph.keeps_unreadable_records(division.section.bad_records)
         self._is_in_memory = 0 <= division.bytes * _IN_MEMORY_FACTOR < shuffling.host_bytes
         self._resources = _default_resources(request.graph, settings)
         limits = [stage_request(stage.resources, self._resources).memory_bytes for stage in self._graph.stages]
@@ -258,7 +258,7 @@ class _StagePlanner:
             self._spare_bytes = min(_SPARE_BYTES_MAX, max(0, least_bytes - _WORKING_BYTES) // 2)
         reducers = [stage for stage in self._graph.stages if stage.is_reduce]
         self._reducer_of = {parent: stage for stage in reducers for parent in stage.parents}
-        self._slot_setup_tasks: dict[str, int] = {}
+        self._slot_setup_tasks: dict[str, int] = {}  # Minimum task counts of stages that run or feed a slot setup.
         if not self._has_given_reducers:
             slots = min(shuffling.slots, request.options["slots_max"] or shuffling.slots) or 1
             tasks = min(request.options["mappers"] or tasks_for_slot_setup(slots), settings.limits.tasks_max)
@@ -280,6 +280,7 @@ class _StagePlanner:
         )
         for name in rules.keys() & self._slot_setup_tasks.keys():  # Coalescing must not undo their higher task count.
             rules[name] = replace(rules[name], slots=self._slot_setup_tasks[name])
+        # Headers are rows that every task of a join needs. If the join may be split, they get their own partition.
         with_headers = stages_with_headers(specs, rules)
         return [
             replace(spec, balancing=rules.get(spec.name), header_partitions=int(spec.name in with_headers))
@@ -390,8 +391,8 @@ class _StagePlanner:
             return 0
         if self._graph.named_outputs:
             return 1 if stage.is_reduce else self._consumer_tasks(stage)
-        keeps_unread = bool(stage.sources) and self._keeps_unread_records
-        if keeps_unread or self._graph.keeps_failed_records(stage):
+        keeps_unreadable = bool(stage.sources) and self._keeps_unreadable_records
+        if keeps_unreadable or self._graph.keeps_failed_records(stage):
             return 1  # Enough for bad records, which are only copied.
         return 0
 
@@ -429,7 +430,7 @@ def _default_resources(graph: JobGraph, settings: Settings) -> ResourceRequest:
 
 
 def _with_offsets(stages: Iterable[StagePlan]) -> Iterator[StagePlan]:
-    """Set each stage's `first_split`, and each final stage's `first_partition` and `first_part`."""
+    """Number the splits and the writing tasks across the whole job, and the part files across each output."""
     splits = 0
     parts = Counter[str]()
     for stage in stages:

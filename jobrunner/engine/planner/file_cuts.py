@@ -61,10 +61,10 @@ class CutChooser(msgspec.Struct, frozen=True):
     """Sets the cuts of one input's files, and marks the files that are not splittable. It modifies `entries`."""
 
     entries: Sequence[FileToSplit]
-    workload: Workload
+    workload: Workload  # The needs of the functions that process this input.
     format: FileInputFormat
     request: SplitRequest
-    section: InputSection  # The result of `effective_settings`.
+    section: InputSection  # The input settings, with the limits of a split adapted to this job.
     job_bytes: int  # The known size of all inputs, which compete for the slots.
     probe: FileProbe
 
@@ -187,7 +187,7 @@ class CutChooser(msgspec.Struct, frozen=True):
         """Return whether to divide Parquet files by rows, even though each task then decodes extra rows."""
         if not (self.workload.calls_python and self.workload.may_share_records and self.format._can_seek_to_row):
             return False
-        scan = self.workload.scan
+        scan = self.workload.scan  # Row group counts, if a dataset has read the Parquet footers.
         if isinstance(goal, SplitBySize):
             return scan is not None and scan.groups < self.request.usable_slots()
         tasks = task_count(self.entries, goal)

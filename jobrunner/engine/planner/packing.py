@@ -26,7 +26,7 @@ class FileToSplit(msgspec.Struct, gc=False):
 
     index: int  # In `JobPlan.inputs`.
     file: InputFile
-    is_splittable: bool = True  # If false, the file stays whole unless its cut is TextRanges.
+    is_splittable: bool = True  # If false, the file stays whole unless it is cut into shares of its text.
 
     @property
     def can_cut_anywhere(self) -> bool:
@@ -37,7 +37,7 @@ class FileToSplit(msgspec.Struct, gc=False):
 
     def initial_ranges(self) -> list[FileRange]:
         """Return one range for the whole file, or equal ranges if its cut is TextRanges."""
-        size = abs(self.file.wanted_bytes)  # As in `bytes_to_split`.
+        size = abs(self.file.wanted_bytes)  # An unknown size (-1) counts as 1, so that the file gets a range.
         cut = self.file.cut
         if not isinstance(cut, TextRanges):
             return [FileRange(self.index, 0, size)]

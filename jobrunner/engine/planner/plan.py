@@ -140,9 +140,9 @@ class StoredListing(PlanValue, frozen=True):
     """The large blobs that replace a plan's files and splits, if there are more than `limits.plan_entries_max`."""
 
     splits: Hash  # A file of records (see `storage.record_files`), with one TaskSplit for each split.
-    whole: Hash  # The result of `encode_listing`. Only the publisher and `replay` need it.
+    whole: Hash  # All files and splits in one blob. Only the attempt that publishes the output and `replay` need it.
     journal: Hash | None  # The run's RunRecord for `resume`. It is a blob because it lists all splits too.
-    path_files: tuple[InputFile, ...]
+    path_files: tuple[InputFile, ...]  # One file from each group of input files. See `group_inputs`.
 
 
 class _ListingBlob(PlanValue, frozen=True):
@@ -159,9 +159,9 @@ class StagePlan(StageSpec, frozen=True, kw_only=True):
     """A stage as workers see it: its place in the graph, and how to run its tasks."""
 
     shuffle: ShufflePlan  # How a map stage partitions its output, or how the input of a reduce stage is partitioned.
-    first_partition: int = 0  # In a final stage, the number of tasks in all earlier final stages.
+    first_partition: int = 0  # In a final stage (one that writes parts), the tasks of all earlier final stages.
     first_part: int = 0  # In a final stage, the number of tasks in earlier stages that write the same output.
-    header_partitions: int = 0  # 1 if the reducers' partitions in a block file are followed by one with only headers.
+    header_partitions: int = 0  # 1 if block files have an extra partition of headers: rows that all join tasks need.
     # In a job with named outputs, a block file has this many more partitions for their rows. A side stage reads those.
     side_partitions: int = 0
     # `output.regroup_bytes` if the stage stores its rows by partition directory for a side stage to write, or else 0.
@@ -218,9 +218,9 @@ class ResumePlan(PlanValue, frozen=True, omit_defaults=True):
     reducers: int = 0  # The default number of reducers, or 0 if the run uses none.
     fingerprints: tuple[Fingerprint, ...] = ()
     classes: tuple[str, ...] = ()  # The names of the classes that rows refer to by number.
-    class_order: tuple[int, ...] = ()  # This field and the next are the arguments of `order_classes`.
-    memo_classes: int = 0
-    journals: tuple[tuple[str, str], ...] = ()  # Pairs of a store's URL and a file in the lineage's directory.
+    class_order: tuple[int, ...] = ()  # The index of each of those among this run's classes, or -1 if it is gone.
+    memo_classes: int = 0  # How many of those are preloaded into the pickle memo. See functions/pickling.py.
+    journals: tuple[tuple[str, str], ...] = ()  # The files with records of finished tasks, as (store's URL, name).
     # By stage and partition: an index into `journals`, and the offset and length of the task's record.
     reusable: dict[str, list[tuple[int, int, int] | None]] = msgspec.field(default_factory=dict)
     # The environments in which the reusable tasks ran, by id.
@@ -256,7 +256,7 @@ class JobPlan(CommitPlan, frozen=True):
     storage: StorageSection = msgspec.field(default_factory=StorageSection)
     has_requirements: bool = False
     has_timeouts: bool = False  # Some function has `timeout=`.
-    input_paths: tuple[InputPath, ...] = ()
+    input_paths: tuple[InputPath, ...] = ()  # The input files grouped by directory, to track workers' access.
     # The large blobs that tasks read, by name. A worker stores them next to the plan.
     large_blobs: dict[str, Hash] = msgspec.field(default_factory=dict)
     split_limits: tuple[tuple[int, int], ...] = ()  # (split, how many of its records are read), for a trial run.
@@ -267,7 +267,7 @@ class JobPlan(CommitPlan, frozen=True):
     outputs: dict[str, OutputPlan] = msgspec.field(default_factory=dict)
     named_outputs: tuple[str, ...] = ()  # Those of `outputs` that functions write with `named_output`.
     resume: ResumePlan | None = None  # None: the job keeps no finished work.
-    merge_files: bytes = b""  # As in OutputTarget.
+    merge_files: bytes = b""  # For a merge into a table, the encoded list of the table's files.
     listing: StoredListing | None = None
     own_split: TaskSplit | None = None  # With a `listing`: the split of the attempt that a slot is running.
 

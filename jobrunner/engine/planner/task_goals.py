@@ -54,7 +54,7 @@ TaskGoal = RequiredTasks | PreferredTasks | SplitBySize
 class SplitRequest(msgspec.Struct, frozen=True, kw_only=True):
     """The options that determine a job's splits, together with its list of files."""
 
-    workloads: Sequence[Workload]  # One for each input.
+    workloads: Sequence[Workload]  # For each input, its format and the needs of the functions that process it.
     section: InputSection
     slots: Callable[[], int]  # Asks the masters, so it is called only if the splits depend on it.
     mappers: int | None = None
@@ -139,7 +139,7 @@ class GoalChooser:
             return PreferredTasks(request.scan_tasks(input_bytes, workload.scan, calls_python=workload.calls_python))
         if workload.needs_whole_files:
             return SplitBySize()
-        work_bytes = opening_bytes(file.url for file in files if file.bytes)
+        work_bytes = opening_bytes(file.url for file in files if file.bytes)  # The cost of opening, in bytes read.
         work_bytes += sum(file.bytes * (_ASSUMED_RATIO if compression_of(file.url) else 1) for file in files)
         tasks = work_bytes // TASK_BYTES_MIN
         if workload.calls_python and workload.format._can_seek_to_row:

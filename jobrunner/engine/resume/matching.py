@@ -4,9 +4,9 @@ A task is identified by its key, never by its number:
 
     key = hash(fingerprint of its stage, byte ranges and versions of its files, keys of the tasks that it reads)
 
-A record with the same key is reusable if its files exist, and if the values that the task or its ancestors read are
-unchanged. The attempt checks the rest: its input digests, its environment, the files that it or its ancestors
-opened, and the checksums.
+A finished task with the same key is reusable if its files exist, and if the *values* (such as parameters and seeds)
+that it or its ancestors read are unchanged. The attempt checks the rest: its input digests, its environment, the files
+that it or its ancestors opened, and the checksums.
 
 With `ignores_code`, keys use only `Fingerprint.invariants`, which omits the map and reduce functions. The run then
 records which reused tasks ran with earlier code, so that no later run attributes their output to the current code.
@@ -469,7 +469,7 @@ def keep_splits(
 ) -> tuple[dict[int, PlannedInput], dict[str, list[list[FileRange]]]]:
     """Plan the splits of a resumed run, keeping the splits of finished tasks whose files are unchanged.
 
-    Returns the earlier files whose layout the kept splits assume, by file index, and the splits of each input stage.
+    Returns the earlier files as the kept splits divided them, by file index, and the splits of each input stage.
     """
     file_numbers = [piece.file for split in run.splits for piece in split]
     numbers = {_identity(run.inputs[number]): number for number in file_numbers if _has_version(run.inputs[number])}
@@ -499,8 +499,8 @@ def keep_splits(
         consecutive = range(ranks[split[0].file], ranks[split[-1].file] + 1)
         is_in_order = [ranks[file] for file in earlier_files] == list(consecutive)
         is_free = not any(_overlapping(piece, kept_ranges) for piece in split)
-        keeps_layouts = all(files.get(number, file) == file for number, file in earlier_files.items())
-        if is_in_order and is_free and keeps_layouts:
+        has_same_cuts = all(files.get(number, file) == file for number, file in earlier_files.items())
+        if is_in_order and is_free and has_same_cuts:
             files |= earlier_files
             reused_splits.setdefault(stage.name, []).append(split)
             for piece in split:

@@ -39,7 +39,7 @@ class RunRecord(JournalRecord, frozen=True):
     splits: Splits
     stages: list[StagePlan]
     fingerprints: tuple[Fingerprint, ...]
-    values: dict[str, str]  # Hashes of the values that only some tasks depend on.
+    values: dict[str, str]  # Hashes of the values that only some tasks depend on, such as parameters.
     seeds: tuple[int, ...]
     classes: tuple[str, ...]  # The names of the classes that shuffle rows refer to by number.
     memo_classes: int  # How many of these are in the pickle memo. See functions/pickling.py.
@@ -60,7 +60,7 @@ class FinishedTask(JournalRecord, frozen=True):
     """An attempt's result. It is written after the files that it names, whose sizes and checksums are in `report`."""
 
     run: str
-    environment: str
+    environment: str  # The id of an Environment.
     report: MapResult | OutputResult  # It lists every file, even if the masters received summaries.
     block: str = ""  # The name of the attempt's block file, or "" if it wrote none.
     block_bytes: int = 0  # The size of that file. The size in `report` may refer to a copy.

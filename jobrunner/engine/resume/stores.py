@@ -107,7 +107,7 @@ class WorkStore:
         """Raise PermissionError if another user may have written a lineage's files, which contain pickles."""
 
     def expired(self, scope: str, expiry_ms: int) -> list[str]:
-        """Return the lineages of a scope that have not been written to for `expiry_ms`."""
+        """Return the lineages with the prefix `scope` that have not been written to for `expiry_ms`."""
         limit_ms = time.time() * 1000 - expiry_ms
         old = (name for name in self.lineages(scope) if started_ms(name) < limit_ms)
         return [name for name in old if 0 <= self.written_ms(name) < limit_ms]

@@ -82,7 +82,7 @@ class InputReader:
 
     def _check_paths(self, records: list[object] | pa.RecordBatch) -> None:
         if not isinstance(self.input, StepOutput):
-            refuse_package_paths(records)
+            refuse_package_paths(records)  # A path into the job's packages would not match the worker's copy.
 
     def _lists(self) -> Iterator[list[object]]:
         for source in self.input.readers(batches=False):

@@ -1,6 +1,6 @@
 """Concurrent calls of an async function, or of a blocking one in threads, with results in the order of the input.
 
-    records ──► window: [finished] [running] [finished] [waiting for a permit] ──► results of the oldest call
+    records ──► window: [finished] [running] [finished] [waiting for the rate limit] ──► results of the oldest call
 
 Three limits bound the memory: the calls in flight, the window of calls whose results have not been consumed, and the
 items that an async generator may produce ahead of the consumer.
@@ -272,7 +272,7 @@ class AsyncCalls:
     async def _take_permit(self, limiter: RateLimiter) -> None:
         async with self._permit_lock:
             while (delay_s := limiter.take()) != 0:
-                if delay_s is None:
+                if delay_s is None:  # The reserved permits are used up or have expired.
                     await asyncio.to_thread(limiter.renew)
                 else:
                     await asyncio.sleep(min(delay_s, PROGRESS_S))

@@ -229,7 +229,7 @@ class _RecordedAttempt(OutputObserver):
         return self._checkpoint is not None and store.url == self._checkpoint.url
 
     def _input_files(self) -> set[str]:
-        """Return the real paths of the local files in the attempt's split, whose versions are in the task's key."""
+        """Return the real paths of the local files in the attempt's split, whose versions the submitter compares."""
         split = self._plan.split_for(self._start.attempt)
         if split is None:
             return set()
@@ -481,7 +481,7 @@ def _has_narrower_types(schema: str, files: list[OutputFile]) -> bool:
 
 
 def _values_read(result: AttemptResult, *, has_side_partitions: bool) -> tuple[str, ...]:
-    """Return the `FinishedTask.reads` of the attempt that has just run in this process."""
+    """Return the names of the parameters, seeds and other values that this process's last attempt depends on."""
     params_read = params.names_read
     used_flags = used_generators()
     reads = [seed for seed, is_drawn in zip(records.SEEDS, used_flags, strict=False) if is_drawn]

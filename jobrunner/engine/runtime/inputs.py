@@ -39,7 +39,7 @@ from jobrunner.support.spec.plan_values import FileRange, InputFile, OpaqueSplit
 
 
 class MapInput(Protocol):
-    """The records of one map attempt, as a sequence of sources."""
+    """The records of one map attempt, as a sequence of readers."""
 
     bad: BadRecords  # Collects unreadable records and records for which the map function raises.
 
@@ -184,7 +184,7 @@ def _pair_batches(pairs: list[tuple[object, object]]) -> Iterator[pa.RecordBatch
 class FetchedInput(msgspec.Struct, frozen=True):
     """The input of an attempt over its one-to-one or shuffle edges, which carry either pairs or batches."""
 
-    runs: list[StoredRun]
+    runs: list[StoredRun]  # Sequences of pairs, each sorted by key.
     stored: list[StoredBatches]  # One for each edge that carries record batches. `runs` has the pairs.
     input_digest: int  # Over all edges, including broadcasts.
 

@@ -42,7 +42,7 @@ class IpcMessage(msgspec.Struct, frozen=True, tag=True, forbid_unknown_fields=Tr
 
 
 class AgentHello(IpcMessage, frozen=True):
-    """First message to the base fork server, which exits when the process `agent` dies."""
+    """First message to the base fork server, the parent of all others. It exits when the process `agent` dies."""
 
     agent: int
 
@@ -50,7 +50,7 @@ class AgentHello(IpcMessage, frozen=True):
 class StartForkServer(IpcMessage, frozen=True):
     """Fork a spare fork server, which has no job yet. Attached file descriptors: its socket, stdout and stderr."""
 
-    child: int
+    child: int  # The number by which messages refer to the new process. It is not a pid.
 
 
 class ImportModules(IpcMessage, frozen=True):
@@ -131,7 +131,7 @@ class ChildExited(IpcMessage, frozen=True):
 
 
 class EncodedOutputs(msgspec.Struct, frozen=True, array_like=True):
-    """Encoded MapOutputs or Winners, either inline or, if large, in a file."""
+    """The encoded locations of map outputs, or the winners to publish: in the message or, if large, in a file."""
 
     file: str = ""
     data: bytes = b""
@@ -149,7 +149,7 @@ class ExecuteAttempt(IpcMessage, frozen=True):
     plan: str  # Path of the JobPlan.
     directory: str  # The worker directory, which contains the block files.
     scratch: str  # The slot's private directory. It may not exist yet. The agent deletes it after the slot exits.
-    directory_id: str
+    directory_id: str  # Identifies `directory`, so that the slot can tell which map output is local.
     cluster_token: str
     certificates: Certificates | None = None
     memory_bytes: int = 0  # The attempt's memory limit, or 0 for none.
@@ -165,7 +165,7 @@ class ExecuteAttempt(IpcMessage, frozen=True):
 
 
 class CallsGranted(IpcMessage, frozen=True):
-    """The response to CallsWanted: the fields of a Reservation, or the reason why the masters refuse."""
+    """The response to CallsWanted: permits for `count` calls starting in `delay_s`, or why the masters refuse."""
 
     delay_s: float
     count: int

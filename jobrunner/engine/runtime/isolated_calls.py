@@ -85,7 +85,7 @@ class _ChildResponse(msgspec.Struct):
     value: bytes = b""
     items: list[bytes] | None = None  # The items of a lazy result. `value` is then the generator's return value.
     failure: FailureReport | None = None
-    is_record_error: bool = False
+    is_record_error: bool = False  # The record may have caused the failure, so `on_error` and `retries` apply.
     counters: dict[str, int] = {}
     named_rows: list[bytes] = []
     dependencies: _Dependencies | None = None  # None if they have not changed.
@@ -135,7 +135,7 @@ class FunctionProcesses:
         self.forker = Forker(lambda connection: _FunctionServer(connection, load_code()).serve(), private)
         # The pid and connection of each child, by the function's position and its occurrence number within a task.
         self.children: dict[tuple[int, int], tuple[int, Connection]] = {}
-        self.next_stream = 0  # The `_BeginTask.stream` of the current task's next child.
+        self.next_stream = 0  # Part of the random seed of the current task's next child.
         self._load_code = load_code
         self._prepared_positions: list[int] = []
         self._has_crashed = False

@@ -1,4 +1,4 @@
-"""Loading of a job's modules, functions, packages and side files into the executing process.
+"""Loading of a job's modules, functions, packages and side files (shipped data files) into the executing process.
 
 Modules are imported from the code bundle, as submitted. See `shipping/loading/importing.py`.
 """

@@ -101,14 +101,14 @@ def _open_input(
         if not stage.reads_splits:
             return StepOutput(fetched, bad), input_digest
     else:
-        stage_cache.cache_clear()
+        stage_cache.cache_clear()  # Free what earlier tasks have built from broadcasts.
     split = plan.split(plan.split_index(task.attempt_id))
     limit = dict(plan.split_limits).get(split.number, 0)
     return SplitInput(plan, split, task, bad, limit=limit), input_digest
 
 
 class MapRunner:
-    """The `TaskRunner` of a map attempt. With a `name`, the calls of its function are counted."""
+    """Applies a map function to an attempt's input. With a `name`, the calls of its function are counted."""
 
     def __init__(self, records: MapInput, function: UserFunction, task: Task, *, name: str = "") -> None:
         self.function = function

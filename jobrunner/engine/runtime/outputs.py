@@ -50,10 +50,10 @@ from jobrunner.support.spec.notes import TallyFunction
 from jobrunner.support.spec.plan_values import OutputPlan
 
 _NOTHING = object()
-_CHUNK_ROWS = 256  # Rows of a named output that are captured before they are converted.
+_CHUNK_ROWS = 256  # Rows of a named output that are collected before they are converted.
 _SIDE_KEY = ""  # All rows of a side partition have the same key, so the merge keeps their order.
 
-Chunk: TypeAlias = list[dict[str, Any]] | pa.RecordBatch | SerializedRows  # Lists come from `capture_rows`.
+Chunk: TypeAlias = list[dict[str, Any]] | pa.RecordBatch | SerializedRows  # Lists hold copies of the user's rows.
 
 
 class OutputObserver:
@@ -120,7 +120,7 @@ class NamedRows:
             self._store_rows(name, *batches)
 
     def write_reserved(self, name: str, rows: list[dict[str, Any]]) -> None:
-        """Add captured rows to an output that user code cannot name. Raises BadOutput, OSError."""
+        """Add rows, without copying them, to an output that user code cannot name. Raises BadOutput, OSError."""
         with self._lock:
             for start in range(0, len(rows), _CHUNK_ROWS):
                 self._store(name, rows[start : start + _CHUNK_ROWS])
@@ -256,7 +256,7 @@ class FinalOutputs:
         return self._write_rows(lambda buffer: buffer.add_tables(checked_tables()))
 
     def write_columns(self, tables: Iterable[pa.Table | pa.RecordBatch]) -> int:
-        """Write pairs from plain columns, in columnar form if the format supports it. Return their number."""
+        """Write pairs from the columns `key` and `value`, as columns if the format supports it. Return their number."""
         with self._writing_pairs() as writer:
             for table in tables:
                 if not writer.write_columns(table.column("key"), table.column("value")):
@@ -264,7 +264,7 @@ class FinalOutputs:
         return writer.records
 
     def write_shuffle_rows(self, batches: Iterable[pa.RecordBatch]) -> int:
-        """Write shuffle rows as pairs, in columnar form if the format supports it, and return their number."""
+        """Write pairs from the shuffle's encoding, as columns if the format supports it. Return their number."""
         rest = filter(len, batches)
         first = next(rest, None)
         if first is None:
@@ -450,13 +450,13 @@ def block_report(
         counters=counters,
         notes=notes,
         input_digest=input_digest,
-        weights=summary.weights if has_weights else None,
+        weights=summary.weights if has_weights else None,  # The sizes of the largest partitions and keys.
     )
 
 
 @contextmanager
 def open_outputs(plan: JobPlan, run: ipc.ExecuteAttempt, task: Task) -> Iterator[FinalOutputs]:
-    """Open the outputs of an attempt whose stage `has_results`. Its files are discarded unless it finishes."""
+    """Open the outputs of an attempt that yields an output's records. Its files are discarded unless it finishes."""
     if plan.stage(run.start.attempt.stage).regroup_bytes:
         yield _RegroupedOutputs(plan=plan, run=run, task=task, files=cast(AttemptFiles, None))
         return

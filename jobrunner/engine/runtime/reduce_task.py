@@ -82,7 +82,7 @@ def run_reduce(
 
 
 class ReduceRunner:
-    """The `TaskRunner` of a reduce attempt."""
+    """Applies a reducer to an attempt's input."""
 
     def __init__(self, fetched: FetchedInput, reducer: Any, stage: StagePlan, task: Task, scratch: Path) -> None:
         self.task = task
@@ -92,7 +92,7 @@ class ReduceRunner:
         if is_stage_function(reducer):
             self.gives = traits_of(reducer).gives
         elif gives_rows(reducer) and not stage.shuffle.sort_values and not stage.side_partitions:
-            self.gives = "shuffle_rows"
+            self.gives = "shuffle_rows"  # The pairs stay in the shuffle's encoding, and never become Python values.
         self._fetched = fetched
         self._reducer = reducer
         self._stage = stage
@@ -141,7 +141,7 @@ def _runs_to_merge(runs: Sequence[StoredRun], limits: ShufflePlan, task: Task) -
 
 
 class ProgressReportingRun:
-    """A run that reports progress for each batch that is read from it."""
+    """A sorted run of pairs that reports progress for each batch that is read from it."""
 
     def __init__(self, run: SortedRun, progress: Callable[[], None]) -> None:
         self.peak_bytes = run.peak_bytes

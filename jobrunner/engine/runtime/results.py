@@ -4,7 +4,7 @@
              ├─► MapOutputWriter ─► block file of pairs ─► MapResult
              └─► BatchWriter ─► block file of batches ─► MapResult
 
-The function's `FunctionTraits.gives` selects the method that writes its results.
+The form of the results (`gives`), such as Python records or Arrow tables, selects the method that writes them.
 """
 
 from collections.abc import Callable, Iterable, Iterator
@@ -71,9 +71,9 @@ def write_results(
     """Write all results of an attempt, and return its report. Propagates errors from user code and I/O."""
     stage = plan.stage(run.start.attempt.stage)
     is_reduce = stage.kind is TaskKind.REDUCE
-    if stage.has_results:
+    if stage.has_results:  # They are the records of an output, rather than the input of another function.
         write = _OUTPUT_METHODS[runner.gives]
-        if traits_of(code.reduce if is_reduce else code.map).runs_program:
+        if traits_of(code.reduce if is_reduce else code.map).runs_program:  # A Hadoop Streaming program.
             write = FinalOutputs.write_columns
         with open_outputs(plan, run, runner.task) as outputs:
             runner.bad.store = partial(outputs.named.write_reserved, BAD_RECORDS)
@@ -115,7 +115,7 @@ def _store(
         side_partitions, has_side_rows = side.partitions()
         if writer.empty and not has_side_rows:  # Write no file: readers skip outputs of 0 bytes.
             return NO_ROWS
-        if stage.header_partitions:
+        if stage.header_partitions:  # Headers are rows that every task of a join needs.
             assert isinstance(writer, MapOutputWriter)
             side_partitions.insert(0, writer.headers)
         summary = writer.finish(runner.tally, input_digest, side_partitions)

@@ -52,7 +52,7 @@ _SKIP_HINT = '(on_error="skip" in the source, or input.bad_records = skip, ignor
 _STORAGE_ERRORS = (OSError, StorageFailed, CorruptData, Refused)
 _RECORD_ATTRIBUTE = "__jobrunner_record__"
 _UNAWAITED_FILTER = ("error", re.compile("coroutine .* was never awaited"), RuntimeWarning, None, 0)
-_FAST_STEP_S = 0.001  # A faster step doubles the step size.
+_FAST_STEP_S = 0.001  # A faster step (the records between two progress reports) doubles the step size.
 _SLOW_STEP_S = 0.05  # A slower step resets the step size to 1.
 _STEP_MAX = 4_096
 

@@ -57,7 +57,7 @@ def _url_of(job: JobRecord, path: int) -> str:
 
 
 def checked_paths(job: JobRecord, kind: TaskKind) -> int:
-    """Return the bit mask of paths that a worker checks before its first attempt of this kind.
+    """Return the paths that a worker checks before its first attempt of this kind. Bit 0 is the output, bit i input i.
 
     Setup skips remote inputs because it runs without the job's code, which may provide their library or credentials.
     """
@@ -350,6 +350,7 @@ def has_network_retries(job: JobRecord, needed: Requirement) -> bool:
 
 
 def recheck(state: MasterState, job: JobRecord) -> None:
+    """Let denied workers try again. Also forget broken links, if they strand the job and it has retries left."""
     exclusions = job.exclusions
     needed = unmet_requirement(state, job)
     for worker in exclusions.denied.values():

@@ -160,7 +160,7 @@ def _count_loss(state: MasterState, session: WorkerSession, attempts: list[Assig
         task = assigned.attempt
         job = state.jobs[task.job]
         # The loss is not counted against a queued attempt, although it may have started without a report. Its empty
-        # list of losses disables prefetching for the stage, so that the next loss can be attributed.
+        # list of losses stops the stage from queuing attempts at workers, so that the next loss can be attributed.
         losses = job.losses.setdefault(task.stage, {}).setdefault(task.partition, [])
         if assigned.token in started:
             _add_loss(losses, loss, losses_max=job.submit.rules.losses_max)
@@ -336,7 +336,7 @@ def _can_move(state: MasterState, job: JobRecord) -> bool:
 
 
 def hand_over(state: MasterState, session: SessionId) -> None:
-    """Reopen the tasks whose output is on a draining worker. Their next attempts copy it: see `earlier_attempt`."""
+    """Reopen the tasks whose output is on a draining worker. They become "moving": their next attempts copy it."""
     for job, stage, partitions in movable_outputs(state, session):
         # Unlike `_rerun`, do not recompute the tasks' inputs, which copying does not need. The draining worker remains
         # the owner until the copy is accepted. Otherwise it would appear drained and could exit with the only copy.

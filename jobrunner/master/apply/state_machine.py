@@ -143,7 +143,7 @@ def _register(state: MasterState, command: commands.RegisterSession) -> Result:
     number = state.sessions.choose_worker_id(command.directory, command.name, is_same_machine)
     slots = command.slots
     previous = state.sessions.latest(command.directory)
-    if previous is not None and command.capacity.reserved is not None:  # Reservations outlast the worker's process.
+    if previous is not None and command.capacity.reserved is not None:  # Elastic slots outlast the worker's process.
         slots = previous.slots
     session = WorkerSession(
         id=SessionId(state.locks.next_token()),
@@ -196,7 +196,7 @@ def _drain_workers(state: MasterState, command: commands.DrainWorkers) -> Result
 def _resize_workers(state: MasterState, command: commands.ResizeWorkers) -> Result:
     for id, requested_slots in command.slots:
         session = state.sessions.live.get(id)
-        if session is not None and session.capacity.reserved is not None:
+        if session is not None and session.capacity.reserved is not None:  # An elastic worker.
             used_slots = min(session.slots, state.assigned.load[id])
             slots = max(requested_slots, used_slots)
             state.sessions.live[id] = replace(session, slots=slots)
@@ -234,7 +234,7 @@ def _submit(state: MasterState, command: commands.Submit) -> Result:
         return True
     for hash, data in command.blobs.items():
         state.blobs.put(hash, 0, len(data), data)
-    if submit.report is not None:
+    if submit.report is not None:  # The submitter found that there is nothing to run.
         state.add_idle_run(submit)
         return False
     try:
@@ -275,7 +275,7 @@ def _reserve_output(state: MasterState, submit: SubmitJob) -> None:
 def _kill(state: MasterState, command: commands.Kill) -> Result:
     """Kill a job and return its resulting state. A job that has ended or is being published is left unchanged.
 
-    If the publication is waiting for a lock, a retraction determines whether anything was already published.
+    If the publication is waiting for a lock, a worker runs a retract task to find out whether anything was published.
     """
     job = state.job(command.job)
     awaits_lock = job.phase == JobPhase.COMMITTING and job.lacks_lock

@@ -103,7 +103,7 @@ def reopen_narrow_tables(state: MasterState, job: JobRecord) -> list[tuple[Stage
     if not job.has_mixed_schemas:
         return []
     job.has_mixed_schemas = False
-    job.is_counted = True
+    job.is_counted = True  # Every task is already in the job's counters, so the reruns must not count twice.
     id = job.submit.job
     reopened = []
     for stage in job.final_stages():
@@ -127,13 +127,13 @@ def reopen_narrow_tables(state: MasterState, job: JobRecord) -> list[tuple[Stage
 
 # --- counter limit ----------------------------------------------------------------------------------------------------
 
-# The job status and the first page of winners both include all counters, and each must fit in a frame.
+# The job status and the first page of winners both include all counters, and each must fit in one message.
 COUNTER_BYTES_MAX = 500_000
 
 
 def counters_error(tally: JobTally) -> str:
     """Return an error message if the counters and notes exceed the size limit, otherwise ""."""
-    size = len(big_integers.encode(tally.without_ledger()))
+    size = len(big_integers.encode(tally.without_ledger()))  # The ledger holds the counts of each task.
     if size <= COUNTER_BYTES_MAX:
         return ""
     last = next(reversed(tally.counters), "")
@@ -296,7 +296,7 @@ def _add_to_tally(
 def _check_tally(
     state: MasterState, job: JobRecord, stage: StageRecord, item: MapResult | BlockOffer | OutputResult
 ) -> None:
-    """Fail the job for too many bad records, or for a provisional error that no task has dismissed."""
+    """Fail the job for too many bad records, or for an error that one task suspected and no other has disproved."""
     if error_text := job.tally.bad_records_error(job.submit.bad_records_max):
         state.fail_job(job, JobError("bad_records", error_text, str(item.attempt.task)))
     if not stage.complete:

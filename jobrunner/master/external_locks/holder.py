@@ -116,7 +116,7 @@ class LockHolder:
             return self._report_failure(error, id, locks)
 
     def _report_failure(self, error: Exception, id: str, locks: Mapping[JobId, ExternalLock]) -> ExternalLockReport:
-        is_final = isinstance(error, ExternalLockError) and error.is_final
+        is_final = isinstance(error, ExternalLockError) and error.is_final  # A retry cannot succeed.
         has_session = id and time.monotonic() - self._responded_at < TTL_S
         if not has_session and all(lock.is_over for lock in locks.values()):
             return ExternalLockReport("", [ExternalLockResponse(job, None) for job in locks])
@@ -146,7 +146,7 @@ class LockHolder:
         job_by_lock: dict[str, JobId] = {}
         for job, lock in sorted(locks.items(), key=lambda item: not item[1].is_over):  # Releases first.
             name = self._address.lock_name(lock.output)
-            if lock.is_over:
+            if lock.is_over:  # Its job has been cleaned up.
                 session.release(name, job)
                 responses.append(ExternalLockResponse(job, None))
             elif name in job_by_lock:
@@ -155,7 +155,7 @@ class LockHolder:
                 responses.append(ExternalLockResponse(job, ExternalLockState.WAITING, detail))
             else:
                 job_by_lock[name] = job
-                holder = session.take(name, job)
+                holder = session.take(name, job)  # None if this session now holds the lock.
                 if holder is not None:
                     holder = " ".join(holder.split())[:_HOLDER_CHARS_MAX] or "another client"
                     responses.append(ExternalLockResponse(job, ExternalLockState.WAITING, f"held by {holder}"))

@@ -100,6 +100,7 @@ class ZooKeeperSession:
         self._call("sync", "/")
 
     def take(self, lock: str, job: JobId) -> str | None:
+        """Acquire the lock or join its queue. Return None if the job holds it, or else a description of the holder."""
         queue = self._queue(lock)
         own_node = self._own_node(queue, job)
         if own_node is None:

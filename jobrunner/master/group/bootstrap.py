@@ -2,8 +2,8 @@
 
     GET /peer-status/MEMBER    sent by MEMBER before it participates; served by every master, even a new one
 
-A new directory stores its own id in `founding.json`. When the group is bootstrapped, the ids of the other new
-directories are added to the file.
+A master's data directory is new if it has no log yet. It then stores a random id in `founding.json`. When the group is
+bootstrapped, the ids of the other new directories are added to the file.
 """
 
 import asyncio

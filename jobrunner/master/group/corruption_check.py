@@ -230,7 +230,7 @@ class CorruptionCheck:
         self._check_s = check_s
         self._next_cursor = START
         self._hashes: dict[int, StateHash] = {}
-        self._changed = True  # An entry was applied since the current round started.
+        self._changed = True  # An entry was applied since the current round (a pass over all parts) started.
         self._next_check_at = 0.0
         self._inconclusive = False  # In this round, a master did not respond or there was no majority.
         self._recheck_at = 0.0

@@ -1,6 +1,7 @@
 """Membership changes requested by operators, and automatic replacement of lost masters.
 
-Only the leader changes the membership, one member at a time. Requests are idempotent.
+Only the leader changes the membership, one member at a time. Requests are idempotent. A master id is the number that
+operators use. A member id belongs to one data directory, so a replacement has the same master id but a new member id.
 """
 
 import asyncio

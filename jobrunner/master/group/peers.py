@@ -61,7 +61,7 @@ class Roster:
         # Recently removed members. They stay in `peers` for a while so that they learn of their removal.
         self._leaving: set[MemberId] = set()
         self._was_member = False  # True if this master has been a member at any time since it started.
-        self._unknown_peers: dict[MemberId, tuple[str, int]] = {}  # Address, and number of connections.
+        self._inbound_peers: dict[MemberId, tuple[str, int]] = {}  # Address and connection count, also of non-members.
         self._infos: dict[MemberId, MasterInfo] = {}  # Last known status of each master.
         self._probes: dict[MemberId, asyncio.Task[MasterInfo]] = {}  # Status requests in flight.
 
@@ -86,21 +86,21 @@ class Roster:
         """Record an incoming connection from another master."""
         member = MemberId(peer.identity)
         if peer.listen_address:
-            _, count = self._unknown_peers.get(member, ("", 0))
-            self._unknown_peers[member] = (peer.listen_address, count + 1)
+            _, count = self._inbound_peers.get(member, ("", 0))
+            self._inbound_peers[member] = (peer.listen_address, count + 1)
             self.link()
 
     def closed(self, peer: Peer) -> None:
         member = MemberId(peer.identity)
-        address, count = self._unknown_peers.pop(member, ("", 0))
+        address, count = self._inbound_peers.pop(member, ("", 0))
         if count > 1:
-            self._unknown_peers[member] = (address, count - 1)
+            self._inbound_peers[member] = (address, count - 1)
         elif address:
             self.link()
 
     def link(self) -> None:
         """Keep links to all members and to unknown masters that have connected."""
-        unknown = {member: address for member, (address, _) in self._unknown_peers.items()}
+        unknown = {member: address for member, (address, _) in self._inbound_peers.items()}
         self._links.set_members(unknown | {member: peer.address for member, peer in self.peers.items()})
 
     @property
@@ -116,7 +116,7 @@ class Roster:
         peer = self.peers.get(member)
         if peer is not None:
             return peer.address
-        return self._unknown_peers.get(member, ("", 0))[0]
+        return self._inbound_peers.get(member, ("", 0))[0]
 
     def master_id_of(self, address: str) -> int | None:
         return next((peer.master_id for peer in self.peers.values() if peer.address == address), None)

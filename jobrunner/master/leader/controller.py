@@ -42,7 +42,7 @@ from jobrunner.support.ids import AttemptId, Epoch, Hash, JobId, SessionId, Stag
 from jobrunner.support.settings.structs import NotificationEvent, Settings
 from jobrunner.support.system.clock import update_median
 
-LONG_MS = 50.0  # Longer attempts are not prefetched, because another worker may have a free slot sooner.
+LONG_MS = 50.0  # Longer attempts are not prefetched (queued at a busy worker): another worker may be free sooner.
 PREFETCH_MS = 200.0  # Amount of work to prefetch. It must keep a slot busy until the leader assigns more.
 ORPHAN_BLOB_S = 600.0  # An unreferenced blob is dropped if no client has queried it for this long.
 _BLOB_SCAN_INTERVAL_S = 1.0  # Interval between scans for orphaned blobs.
@@ -158,7 +158,7 @@ class Controller:
                 median_ms = self._median_run_ms.get(key, mean_ms)
                 self._median_run_ms[key] = update_median(median_ms, mean_ms)
                 if not any(isinstance(item, MapResult | OutputResult) and item.notes.is_reused for item in tasks):
-                    # Skip reused results: they are so fast that every task that runs would look like a straggler.
+                    # Skip copies of finished work: they are so fast that any real task would look like a straggler.
                     self._stragglers.record_run_time(*key, mean_ms)
                 if max(mean_ms, median_ms) > LONG_MS:  # Shorter run times may be dominated by CPU contention.
                     self.health.record_success(session, mean_ms / max(median_ms, 1.0), now)
@@ -281,7 +281,7 @@ class Controller:
         return instructions
 
     def _update_capacity(self, state: MasterState, id: SessionId) -> None:
-        """Update a worker's load, or stop scheduling on a worker that is draining, avoided or without slots."""
+        """Update a worker's load, or stop scheduling on a worker that is draining, unhealthy or without slots."""
         session = state.sessions.live[id]
         is_avoided = self.health.is_avoided(id) and any(other != id for other in self._capacity.slots_of)
         if state.sessions.is_draining(session) or is_avoided or not session.slots:
@@ -297,7 +297,7 @@ class Controller:
             yield Proposal(key, commands.DropAttempts(tokens, cause, reason))
 
     def _proposals(self, state: MasterState, now: float, *, is_moving: bool) -> Iterator[Proposal]:
-        """Yield the proposals that are due. `is_moving` means that reclaimed tasks will soon fill the free slots."""
+        """Yield the proposals that are due. With `is_moving`, tasks that workers gave back will fill the free slots."""
         for id, seconds in self._reported_run_s.items():
             if id in state.active:
                 self._usage.add_run(state.active[id].submit, seconds, now)

@@ -1,7 +1,7 @@
 """Reconciliation of a worker's desired attempts with its actual ones.
 
 Any instruction can be lost, so the difference is recomputed each time and correctness never depends on a single
-instruction. `sent`, `stopped` and `forgotten` record what was sent, with the instruction's sequence number.
+instruction. `sent`, `stopped` and `forgotten` hold the sequence number of each Start, Stop and Forget that was sent.
 
 An attempt that waits for lost map output is stopped only if it cannot lend its slots to the tasks that recompute the
 output. That happens if those tasks need different resources, or if the worker is draining.
@@ -40,7 +40,7 @@ from jobrunner.support.ids import Epoch, JobId, SessionId, Token
 
 Key = TypeVar("Key", Token, JobId, int)
 Value = TypeVar("Value")
-Drops = dict[tuple[EndCause, str], list[Token]]
+Drops = dict[tuple[EndCause, str], list[Token]]  # The attempts to revoke, by cause and message.
 
 NOT_HELD = (EndCause.UNSTARTED, "the worker does not hold it")
 
@@ -153,7 +153,7 @@ class WorkerReconciler(msgspec.Struct):
         obsolete = [token for token in self.held if token not in assigned and token not in self.stopped][:items_max]
         self.stopped |= dict.fromkeys(obsolete, sequence)
         items: list[Instruction] = [Stop(token, EndCause.SUPERSEDED) for token in obsolete]
-        slots, capacity = state.assigned.shape_of(session)
+        slots, capacity = state.assigned.shape_of(session)  # Only an elastic worker has `capacity.reserved`.
         if capacity.reserved is not None and slots not in self.resized and len(items) < items_max:
             self.resized = {slots: sequence}
             items.append(Resize(slots))

@@ -43,7 +43,7 @@ class LockRequest(msgspec.Struct, frozen=True):
     """A lock request that is waiting (token 0), holding the lock, or delaying it after its holder failed."""
 
     client: ClientId
-    ticket: int
+    ticket: int  # The sequence number of the client's Acquire.
     shared: bool
     delay_ms: int
     owner: str
@@ -87,7 +87,7 @@ class NamedLocks:
         self.locks: dict[str, NamedLock] = {}  # Contains only locks with a holder, a waiter or a delay.
         self.of_client: dict[ClientId, dict[Ticket, str]] = {}  # Held and awaited locks, by client.
         self.delayed: dict[Token, str] = {}  # Lock name by the delay's token.
-        self.forced: list[ForcedRelease] = []  # The most recent FORCED_KEPT_MAX.
+        self.forced: list[ForcedRelease] = []  # The most recent releases that operators have forced.
         self.granted: list[Ticket] = []  # Waiters granted by the last entry. Not part of the replicated state.
 
     # --- clients -----------------------------------------------------------------------------------------------------

@@ -134,7 +134,7 @@ class SessionTable:
 #
 #     (client, sequence, lowest) ──► cached? same response. Below `lowest`? refused. Else: apply, cache the response
 #
-# A response is cached until the client acknowledges it with `lowest`. All requests of an ended session are refused,
+# A response is cached until the client's `lowest` exceeds its `sequence`. All requests of an ended session are refused,
 # because a delayed request could otherwise acquire a lock that would never be released.
 #
 # Source: Ongaro, Consensus: Bridging Theory and Practice, 2014, section 6.3.

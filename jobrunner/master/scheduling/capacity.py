@@ -211,7 +211,7 @@ def unfit_workers(
 
 
 class FittingWorkers:
-    """A selector for the wide tasks of one tick. It keeps one heap per worker shape, ordered by free slots."""
+    """A selector for one tick's wide tasks. Workers of one shape (slots and resources) share a heap, by free slots."""
 
     def __init__(self, state: MasterState, capacity: WorkerCapacity, is_overdue: Callable[[JobId], bool]) -> None:
         self._state = state

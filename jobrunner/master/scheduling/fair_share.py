@@ -142,7 +142,7 @@ class UsageHistory:
         self.rules = rules
         self._decay_origin = now
         self.used: dict[Hashable, float] = {}  # Weighted seconds. Newer usage weighs more, so older usage decays.
-        self.waits_since: dict[Hashable, float] = {}
+        self.waits_since: dict[Hashable, float] = {}  # Since when each waiting claimant has had no slot.
         self.promoted_at: dict[Hashable, float] = {}  # When aging last promoted a member of each queue or user.
 
     def decay_factor(self, now: float) -> float:

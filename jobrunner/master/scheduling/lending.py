@@ -97,7 +97,7 @@ class SlotLending:
     def _place_tasks(
         self, state: MasterState, job: JobRecord, stage: StageRecord, tasks: list[int], *, slots_max: int
     ) -> Iterator[tuple[Placement, int]]:
-        """Yield placements and their slot counts. The last may exceed `slots_max`, so that wide tasks can run."""
+        """Yield placements and their slot counts. The last may exceed `slots_max`, so that multi-slot tasks can run."""
         capacity = self._capacity
         available = self._available_slots((job.submit.job, stage.spec.name))
         skipped = 0

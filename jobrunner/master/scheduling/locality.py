@@ -124,7 +124,7 @@ class HostDirectory:
     def __init__(self) -> None:
         self._version = -1
         self._keys: dict[SessionId, list[str]] = {}
-        self._workers: dict[str, list[SessionId]] = {}  # By host key.
+        self._workers: dict[str, list[SessionId]] = {}  # By normalized host name or address.
         self._windows: dict[tuple[JobId, StageName], MapWindow] = {}
 
     def refresh(self, state: MasterState) -> None:
@@ -193,7 +193,7 @@ class DataLocalMaps:
         self._next_map = next(self._later_maps, None)
         self._skipped = 0
         self._blocked = range(0)  # Maps that are excluded from all workers with capacity.
-        self._has_reserved = False
+        self._has_reserved = False  # True after a request to keep a worker free for a map that fits nowhere.
 
     @property
     def is_exhausted(self) -> bool:
@@ -202,7 +202,7 @@ class DataLocalMaps:
     def take(self, candidates: LeastLoadedWorkers | None, slots_max: float) -> PlacedMap | None:
         """Place one more map, using at most `slots_max` slots. Return None if there is no capacity.
 
-        `candidates` is None if the job may have wide tasks.
+        `candidates` is None if the job may have tasks that need several slots or a GPU.
         """
         placement = None
         while self._retries and placement is None:

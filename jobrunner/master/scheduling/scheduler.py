@@ -166,9 +166,9 @@ class Placer:
         self._prefetch_depth = prefetch_depth
         self._now = now
         self._placements_max = placements_max
-        self._candidates: dict[int, LeastLoadedWorkers] = {}  # By depth.
+        self._candidates: dict[int, LeastLoadedWorkers] = {}  # By prefetch depth.
         self._fitting = FittingWorkers(state, capacity, lambda job: usage.is_overdue(job, now))
-        self._has_wide_tasks: dict[JobId, bool] = {}  # Cached results of `_needs_extra_resources`.
+        self._has_wide_tasks: dict[JobId, bool] = {}  # Whether a job's tasks may need several slots or a GPU.
         self._tasks: dict[JobId, OpenTasks] = {}
         self._data_local: dict[tuple[JobId, StageName], DataLocalMaps] = {}
         self._commit_workers: list[tuple[int, SessionId]] = []  # A heap of workers by attempt count.
@@ -381,7 +381,7 @@ class Placer:
     def _place_map(
         self, job: JobRecord, tasks: OpenTasks, candidates: LeastLoadedWorkers | None, slots_max: float
     ) -> int:
-        """Place a map of a stage with locations and return its slots, or 0. See `DataLocalMaps.take`."""
+        """Place a map, preferring the hosts that store its split. Return the slots that it takes, or 0 if none fits."""
         assert tasks.stage is not None
         id = job.submit.job
         stage = tasks.stage
@@ -415,7 +415,7 @@ class Placer:
             return
         setups_left = self._startable_job_count()
         queues = list(state.setup_queues.items())
-        if setups_left <= 0:  # A queue with no started job may still start its first job, up to a limit.
+        if setups_left <= 0:  # Each (queue, user, priority) with no started job may still start one, up to a limit.
             started_queues = {setup_queue_of(state.jobs[id]) for id in (*state.started, *setup_attempts)}
             queues = [(name, queue) for name, queue in queues if name not in started_queues]
             starting_count = len(self._pending_work.awaiting_first_task) + len(setup_attempts)

@@ -74,8 +74,8 @@ class Master(StateAccess, Protocol):
 
 class _Waiter(msgspec.Struct, eq=False):
     job: JobId
-    version: int
-    cleaned_up: bool
+    version: int  # The request is answered once the job's version exceeds this, or the job ends.
+    cleaned_up: bool  # The job counts as ended only after its cleanup.
     future: asyncio.Future[None]
 
 

@@ -422,7 +422,7 @@ class MasterServer:
         self._push_to("worker", self._announcement("worker"))
 
     def _announcement(self, role: str) -> LeaderChanged:
-        beacon_ms = 0
+        beacon_ms = 0  # The interval at which the announcement is repeated. 0 stands for `session.beacon_ms`.
         if role == "worker":
             beacon_ms = beacon_ms_of(self.settings.session, len(self.state.sessions.live))
         return LeaderChanged(Epoch(self._epoch), self._leader_address, beacon_ms)
@@ -577,12 +577,12 @@ class MasterServer:
         return self._driver.stale_s() >= _STALE_S_MAX
 
     def decode(self, role: str, body: bytes) -> msgspec.Struct:
-        if role in ("master", "bulk"):
+        if role in ("master", "bulk"):  # "bulk" is a master's second connection, for large messages.
             return PeerFrame(body)
         return self._decoder.decode(body)
 
     async def on_request(self, peer: Connection, message: msgspec.Struct) -> msgspec.Struct:
-        if (grant := peer.peer.grant) is not None:
+        if (grant := peer.peer.grant) is not None:  # The client uses a personal token.
             await self._server.check_valid(grant)
             await check_permitted(grant, message, self)
         if peer.peer.role == "worker":

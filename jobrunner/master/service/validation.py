@@ -166,7 +166,7 @@ def _check_scaling(scaling: ScaleWorkers) -> None:
 
 
 def _without_invalid_load(heartbeat: worker_protocol.WorkerHeartbeat) -> worker_protocol.WorkerHeartbeat | None:
-    """Drop an invalid load. Rejecting the heartbeat instead would cost the worker its session."""
+    """Drop invalid host load figures. Rejecting the heartbeat instead would cost the worker its session."""
     if heartbeat.load is None or all(0 <= number < math.inf for number in msgspec.structs.astuple(heartbeat.load)):
         return None
     return replace(heartbeat, load=None)
@@ -220,7 +220,7 @@ def _check_files(item: worker_protocol.OutputResult) -> None:
 
 
 def without_invalid_weights(job: JobRecord | None, item: _Output) -> _Output:
-    """Drop a map output's weights (its largest partitions and keys) if they are invalid. They are only a hint."""
+    """Drop a map output's weights (its largest partitions and keys) if they are invalid. They are optional."""
     if item.weights is None:
         return item
     stages = job.submit.stages if job is not None else []

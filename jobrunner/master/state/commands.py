@@ -133,7 +133,7 @@ class LoseOutput(Command, frozen=True):
 
 
 class CommitJob(Command, frozen=True):
-    """Commit the job if every output partition has a winning attempt. After that, the job cannot be killed."""
+    """Commit the job if every output partition has a winning attempt. Its output may then be published."""
 
     job: JobId
 

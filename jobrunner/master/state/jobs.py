@@ -54,7 +54,7 @@ SOURCES_MAX = 16  # A worker that fails to reach more than this many sources is 
 
 
 class Requirement(msgspec.Struct, frozen=True):
-    """The access that a task requires of its worker. `paths` is a bit mask (see OUTPUT_PATH)."""
+    """The access that a task requires of its worker. In `paths`, bit 0 is the output and the rest are inputs."""
 
     paths: int
     fetches: bool = False  # The task fetches map output from other workers.
@@ -87,7 +87,7 @@ class Exclusions(msgspec.Struct, array_like=True):
     absent: dict[str, int] = {}
     cut_off: dict[SessionId, CutOffWorker] = {}
     unreachable: list[SessionId] = []  # Workers that must not store map output, because readers cannot reach them.
-    network_retries: int = 0
+    network_retries: int = 0  # How often `cut_off` was cleared to try the broken links again.
 
     @property
     def has_any(self) -> bool:
@@ -199,7 +199,7 @@ class TaskInput(msgspec.Struct, frozen=True):
 
     source: StageRecord
     kind: EdgeKind
-    share: PartitionShare | None = None
+    share: PartitionShare | None = None  # A range of partitions from a range of the source's tasks.
 
     @property
     def is_available(self) -> bool:
@@ -453,6 +453,7 @@ class JobRecord(msgspec.Struct):
         """Return whether an attempt that waits for lost input can lend its slots to the tasks that recompute it."""
         if len(self.requests()) > 1 or self.submit.resources.milli_gpus:  # A process keeps its GPUs until it exits.
             return False
+        # `memory` lists the tasks that ran out of memory and now request more than a waiting attempt may hold.
         return not any(stage.memory for stage in self.stages.values() if stage.is_recorded)
 
     def open_stages(self) -> list[StageRecord]:

@@ -41,7 +41,8 @@ class EventLog(msgspec.Struct):
 
     events: list[ClusterEvent] = msgspec.field(default_factory=list)
     count: int = 0  # Total number of events added.
-    independent_losses_ms: list[int] = msgspec.field(default_factory=list)  # Worker losses: see apply/lost_output.py.
+    # The times of worker losses in which no task was suspected of crashing the worker. They reveal a mass loss.
+    independent_losses_ms: list[int] = msgspec.field(default_factory=list)
 
     def add(self, at_ms: int, who: str, what: str, cause: str = "") -> None:
         self.count += 1
@@ -72,7 +73,7 @@ class AttemptTotals(msgspec.Struct, array_like=True):
     """Totals for the attempts of one task kind."""
 
     ends: dict[str, int] = {}  # Count by EndCause.
-    run_times: list[int] = []  # Run time histogram of successful attempts, as in StageRecord.
+    run_times: list[int] = []  # Run time histogram of successful attempts: bucket N covers [2^(N-1), 2^N) ms.
     run_ms: int = 0  # Sum of these run times.
 
 
@@ -176,7 +177,7 @@ class AssignmentIndex:
 
     def __init__(self) -> None:
         self.slots = SlotCounts()
-        self._shape_of: dict[SessionId, WorkerShape] = {}
+        self._shape_of: dict[SessionId, WorkerShape] = {}  # A shape is a worker's slot count and total resources.
         self._free_slots: dict[SessionId, int] = {}
         self.slots_total = 0  # Across all live workers.
         self.shapes: dict[WorkerShape, int] = {}  # Number of live workers of each shape that has slots.
@@ -191,7 +192,7 @@ class AssignmentIndex:
         # Sessions to reconcile in the controller's next tick, which clears this set.
         self.changed: dict[SessionId, None] = {}
         self.sessions_version = 0  # Incremented whenever a session starts or ends.
-        self.is_updating = False  # Stays set if `add` or `remove` raises. See `JobErrorBoundary`.
+        self.is_updating = False  # Stays set if `add` or `remove` raises, which may leave the indexes inconsistent.
 
     def begin_session(self, session: SessionId, slots: int, capacity: Capacity) -> None:
         self.by_session[session] = {}
@@ -575,7 +576,7 @@ class MasterState:
                     maps.sizes.trim_for_status(stage.partitions)
         self.external_locks.finish(job.submit.job)
         job.losses = {}
-        job.tally = job.tally.without_ledger()
+        job.tally = job.tally.without_ledger()  # Keep the totals, and drop the counts of each task.
         job.exclusions = job.exclusions.trimmed()
         self.assigned.job_cleaned_up(job.submit.job, job.workers_used)
         in_use = self.blobs_in_use()

@@ -22,14 +22,14 @@ from jobrunner.master.state.jobs import JobRecord
 from jobrunner.master.state.tasks import COMMIT_KINDS, AssignedAttempt, StageRecord, TaskState
 from jobrunner.protocol.values import AttemptSize, Capacity, ResourceRequest
 
-WorkerShape = tuple[int, Capacity]  # Slot count and total capacity.
+WorkerShape = tuple[int, Capacity]  # The *shape* of a worker: its slot count and total capacity.
 DEFAULT_REQUEST = ResourceRequest()
 ONE_SLOT = AttemptSize()
 _SIZES_NAMED_MAX = 3  # Maximum number of worker sizes listed in a message.
 
 
 class WholeWorker(ResourceRequest, frozen=True):
-    """The resource request of a task that must run in isolation, and so takes all slots of its worker."""
+    """The request of a task that takes all slots of its worker, because workers were lost while it ran."""
 
 
 def slots_for(resources: ResourceRequest, shape: WorkerShape) -> int:
@@ -79,9 +79,9 @@ def task_resource_request(
     if stage.spec.kind in COMMIT_KINDS:
         return DEFAULT_REQUEST
     resources = stage.spec.resources
-    if partition in stage.moving:  # Copying output does not run the stage's functions.
+    if partition in stage.moving:  # The task only copies its output from a draining worker, and runs no function.
         resources = job.submit.resources
-    increased_bytes = stage.memory.get(partition, 0)
+    increased_bytes = stage.memory.get(partition, 0)  # Set if the task has run out of memory.
     if increased_bytes:
         possible_bytes = min(increased_bytes, largest_memory(shapes, resources) or increased_bytes)
         resources = replace(resources, memory_bytes=max(resources.memory_bytes, possible_bytes))
@@ -129,7 +129,7 @@ def attempt_size_on(resources: ResourceRequest, session: WorkerSession) -> Attem
     task_slots = slots_for(resources, (session.slots, session.capacity))
     if not task_slots:
         return None
-    # Running in isolation does not raise the memory limit.
+    # Having a worker to itself does not raise the memory limit.
     requested_slots = slots_for(ResourceRequest(*astuple(resources)), (session.slots, session.capacity))
     return AttemptSize(task_slots, resources.memory_bytes or _memory_of(requested_slots, session), resources.milli_gpus)
 

@@ -1,6 +1,6 @@
 """Snapshot encoding and decoding of the replicated state. A snapshot replaces the log up to an index.
 
-    bytes   magic 8 "JRSTATE\\0", version u16, level u16 (little-endian), then msgpack of `_StateImage`
+    bytes   magic 8 "JRSTATE\\0", version u16, log level u16 (little-endian), then msgpack of `_StateImage`
 
 Equal states encode to identical bytes on every master. `apply_entry` depends on the order of some dicts, so order is
 preserved. Columns are little-endian bytes. Integers wider than 64 bits are stored as text (see big_integers.py).
@@ -140,7 +140,7 @@ class _StateImage(_Image, frozen=True):
     by_directory: dict[str, SessionId]
     lost: dict[str, WorkerSession]
     last_token: int
-    winners: list[tuple[JobId, StageName, msgspec.Raw]]  # See PackedWinners.pack.
+    winners: list[tuple[JobId, StageName, msgspec.Raw]]  # Each final stage's winners, from `PackedWinners.pack`.
     paths: dict[str, JobId]
     service: _LockServiceImage
     blobs: dict[Hash, bytes]

@@ -70,7 +70,7 @@ class AssignedAttempt(msgspec.Struct, array_like=True, gc=False):
     kind: TaskKind
     size: AttemptSize = AttemptSize()
     at_ms: int = 0  # When it was assigned.
-    is_borrowing: bool = False  # It may run although it counts as queued. See scheduling/lending.py.
+    is_borrowing: bool = False  # It uses the slots of waiting attempts, so it may run although it counts as queued.
 
 
 def estimate_start_ms(running: AssignedAttempt | None, *, ended_ms: int, ran_ms: int) -> int:
@@ -150,7 +150,8 @@ class StageRecord(msgspec.Struct):
     run_ms: int = 0  # Sum of their run times.
     # Tasks that were reopened only to copy their output from a draining worker. They need no input.
     moving: dict[int, None] = msgspec.field(default_factory=dict)
-    isolated: dict[int, bool] = msgspec.field(default_factory=dict)  # `Start.is_isolated` of tasks that have crashed.
+    # For each task that has crashed, whether its next attempt runs the user's functions in child processes.
+    isolated: dict[int, bool] = msgspec.field(default_factory=dict)
     index: OutputIndex = msgspec.field(default_factory=OutputIndex)
 
     @property
@@ -393,7 +394,7 @@ class StageRecord(msgspec.Struct):
         self.record_change(partition)
 
     def cancel_move(self, partition: int) -> None:
-        """Cancel a task's handover and mark it finished again at its old owner. It must have no running attempt."""
+        """Leave a task's output on its draining worker, and mark it done again. It must have no running attempt."""
         self.move(partition, TaskEvent.FINISHED)
         self._count_output(SessionId(self.owner[partition]), 1)
         self.record_change(partition)

@@ -97,7 +97,7 @@ _SCANNED_MAX = 5_000  # Jobs scanned per list request.
 WORKERS_MAX = 500  # Workers per response.
 _JOBS_MAX = 50  # Statuses per response. The leader builds them on its event loop.
 _EVENTS_MAX = 500  # Events of a job per response, unless the request sets a limit.
-_MATCHES_MAX = 10  # Ids per response to FindJobs.
+_MATCHES_MAX = 10  # Ids per response to FindJobs, and warnings in an oversized status.
 _HEAVY_ROWS_MIN = 100  # A key with fewer rows is never reported as heavy.
 _HEAVY_KEY_DIVISOR = 100  # A heavy key must also account for at least 1/100 of all rows.
 _TEXT_MAX = 1_000  # Length to which the strings of an oversized status are truncated.
@@ -177,7 +177,7 @@ def _with_outcome(status: JobStatus, job: JobRecord) -> JobStatus:
 def _with_report(status: JobStatus, job: JobRecord) -> JobStatus:
     submit = job.submit
     report = job.report
-    if report is None:  # A retraction found that the job had been published, but its output was already replaced.
+    if report is None:  # An abort found that the job had been published, but its output was already replaced.
         report = make_report(
             submit.job, submit.key, submit.output, job.tally.counters, rows_written=job.written.records
         )
@@ -467,7 +467,7 @@ def worker_page(
 ) -> tuple[list[WorkerInfo], int | None]:
     """Return a page of the live and recently lost workers with ids above `after`, and the `after` of the next page.
 
-    `suspect` holds the sessions with overdue heartbeats. `avoided` maps avoided workers to the reason.
+    `suspect` holds the sessions with overdue heartbeats. `avoided` has the reason for each faulty or slow worker.
     """
     by_name: dict[int, list[WorkerSession]] = {}  # A lost worker and a live worker may share an id.
     for session in (*state.sessions.live.values(), *state.sessions.lost.values()):

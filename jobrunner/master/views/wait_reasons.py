@@ -77,7 +77,7 @@ def wait_reason(
         return _commit_task_reason(state, job, due_kind, since_ms)
     if workers and _is_importing(state, job, workers):
         return WaitReason(IMPORTS, since_ms)
-    shapes = state.assigned.shapes
+    shapes = state.assigned.shapes  # The distinct pairs of slot count and capacity among the workers.
     is_elastic = all(capacity.reserved for _, capacity in shapes)
     resource = ""
     for stage in job.open_stages():
@@ -184,6 +184,7 @@ def _is_importing(state: MasterState, job: JobRecord, workers: Mapping[SessionId
 
 
 def _reported_delay(job: JobRecord, workers: Mapping[SessionId, WorkerReconciler]) -> str:
+    """Return a worker's explanation if a store or an installation delays one of the job's attempts, or else ""."""
     running = (attempt for stage in job.all_stages() for attempt in stage.running.values())
     for attempt in islice(running, _SCANNED_MAX):
         held = workers[attempt.session].held.get(attempt.token) if attempt.session in workers else None
@@ -218,7 +219,7 @@ def _describe_isolated_task(job: JobRecord) -> str:
 
 
 def _full_queue(state: MasterState, job: JobRecord) -> str:
-    """Return the job's queue if that is at its limit, or "". A job that waits while slots are free implies this."""
+    """Return a waiting job's queue if it is at its limit, or "". Free slots in the cluster imply that it is."""
     queues = state.assigned.slots.queues
     if job.submit.queue in queues and sum(queues.values()) < state.assigned.slots_total:
         return job.submit.queue

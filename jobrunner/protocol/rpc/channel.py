@@ -61,7 +61,7 @@ class Hello(msgspec.Struct, frozen=True, tag="hello", tag_field="type"):
     name: str  # Display name, such as "worker-2".
     expects: str = ""  # The expected server identity, or "" for any.
     address: str = ""  # A calling master's listen address, for servers that do not know it yet.
-    # The caller's protocol and commit quorum, which are checked only for masters.
+    # The caller's consensus protocol and commit quorum, which are checked only for masters.
     consensus: tuple[str, int] = ("raft", 0)
 
 
@@ -175,7 +175,7 @@ class RequestTimeouts:
 
 
 class Channel:
-    """The outstanding calls and requests of one connection. `now` is in monotonic seconds."""
+    """The outstanding calls (outgoing) and requests (incoming) of one connection. `now` is in monotonic seconds."""
 
     def __init__(self, *, frame_bytes_max: int, queue_bytes_max: int, calls_max: int) -> None:
         self.frame_bytes_max = frame_bytes_max

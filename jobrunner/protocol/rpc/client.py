@@ -51,7 +51,7 @@ class _AttemptAbandoned(Exception):
 
 class _CallAttempt(NamedTuple):
     connection: Connection
-    tick: int
+    tick: int  # The timer tick at which the attempt began.
 
 
 class _LeaderSearch:
@@ -115,7 +115,7 @@ class MasterClient:
         self._silent_ticks_max = _MISSED_BEACONS_MAX
         self._dialers: dict[str, Dialer] = {}
         self._dropping: set[asyncio.Task[None]] = set()
-        self._masters_index = 0
+        self._masters_index = 0  # The log index of the latest known membership.
         for address in self.addresses:
             self._keep_connected(address)
         self._ticker = self._loop.create_task(self._detect_silent_masters())
@@ -251,7 +251,7 @@ class MasterClient:
     def set_masters(self, index: int, addresses: Sequence[str]) -> None:
         """Connect to added masters and disconnect from removed ones, given the membership at log `index`.
 
-        The seed addresses stay connected because they may be aliases of current masters.
+        The addresses given to the constructor stay connected because they may be aliases of current masters.
         """
         if index < self._masters_index or not addresses:
             return

@@ -1,4 +1,4 @@
-"""One end of a connection: a wire, its channel, and the I/O between them.
+"""One end of a connection: a wire (a stream of frames), its channel (the state of calls), and the I/O between them.
 
 A reader task processes frames in order. Replies complete calls, pushes go to the handler, and each request runs in its
 own task. Sending never blocks: a writer task absorbs backpressure from the peer.
@@ -94,7 +94,7 @@ class Peer(msgspec.Struct, frozen=True):
     name: str
     address: str
     listen_address: str = ""  # A master's advertised listen address.
-    grant: Grant | None = None  # Set for a client with a personal token.
+    grant: Grant | None = None  # The user, role and expiry in a client's personal token, if it has one.
 
     def __str__(self) -> str:
         return f"{self.name or self.role} at {self.address}"
@@ -141,7 +141,7 @@ class Connection:
 
         `fast_path` is tried before `on_request` to avoid creating a task for frequent requests. It returns True to
         accept the request, and must then call its third argument once with the response, at any time. Responses are
-        batched in `outbox`, by default one per connection. Each incoming frame waits for `quota`.
+        batched in `outbox`, by default one per connection. `quota` limits the incoming frames per loop iteration.
         """
         self.peer = peer
         self.role = peer.role

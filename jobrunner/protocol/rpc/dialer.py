@@ -154,7 +154,7 @@ async def open_wire(session: ClusterSession, address: str, path: str = "") -> tu
         raise Unavailable(text, address=address, is_unresolved=isinstance(error, sockets.gaierror)) from None
     wire = Wire(reader, writer)
     hint = ""
-    if session.context is None and claims_of(session.cluster_token):
+    if session.context is None and claims_of(session.cluster_token):  # It is a user's personal token.
         hint = f"; if it uses TLS, {_TLS_ADVICE}"
     with _closed_on_error(wire, address, hint=hint):
         if session.context is None and _is_remote(writer):  # The token would cross the network in plain text.
@@ -211,7 +211,7 @@ def _checked_welcome(data: bytes, hello: Hello, address: str) -> Welcome:
 
 
 async def fetch(session: ClusterSession, address: str, path: str, *, bytes_max: int, timeout_s: float) -> bytes:
-    """Return the value at `path` (see `RpcServer.values`).
+    """Return the bytes that a server offers at `path`, such as a blob (see `RpcServer.values`).
 
     Raises Unavailable (unreachable, truncated or server error), Denied, or Refused (not found, with a `status` field,
     or larger than `bytes_max`).

@@ -3,8 +3,8 @@
 The first byte of a connection distinguishes frames (`wire.py`) from HTTP (`http.py`). Frames require a token, and a web
 page cannot send them. `listener.py` closes connections that do not authenticate in time.
 
-A personal token gives access only to `submit_streams` and to client connections. On these connections, the handler must
-check the token's role for each request.
+A personal token carries a *grant*: a user, a role and an expiry. It gives access only to `submit_streams` and to client
+connections. On these connections, the handler must check the token's role for each request.
 
 Unauthenticated requests are not logged, so a port scan cannot fill the disk.
 """
@@ -82,7 +82,7 @@ class RpcServer:
         clock: Clock | None = None,
         fast_path: FastPath | None = None,
     ) -> None:
-        """Create a server. See Connection for `fast_path`."""
+        """Create a server. `fast_path` may handle a request without an asyncio task; see Connection."""
         self.connections: set[Connection] = set()
         self.outbox = Outbox()  # Batches the responses of one loop iteration.
         self._worker_frames = TurnQuota(_WORKER_FRAMES_PER_TURN)
@@ -92,7 +92,8 @@ class RpcServer:
         self.values: dict[str, ReadValue] = {}  # By path, for `fetch` and HTTP. A path that ends in "/" is a prefix.
         self.streams: dict[str, Callable[[Wire], Awaitable[None]]] = {}  # By path. Each takes over a connection.
         self.submit_streams: dict[str, Callable[[Wire], Awaitable[None]]] = {}  # Streams open to the role `submit`.
-        self.generation: Callable[[str], Awaitable[int]] | None = None  # Of a user's tokens. May raise Unavailable.
+        # Returns the number that a user's tokens must carry, which a revocation increases. May raise Unavailable.
+        self.generation: Callable[[str], Awaitable[int]] | None = None
         self.load_routes: RouteLoader = list  # Called in a thread, so it may import slow modules.
         self.frontend: HttpHandler | None = None  # The HTTP front end. Handles all unregistered paths.
         self._welcome = Welcome(protocol=PROTOCOL, cluster_id=cluster_id, role=role, identity=identity, name=name)

@@ -172,7 +172,7 @@ async def download(
 
 
 async def post(session: ClusterSession, address: str, request: BlobRequest, body: BinaryIO | None = None) -> int:
-    """Send a request, and `body` if the master asks for it. Return the status, 200 or 202.
+    """Send a request, and `body` if the master asks for it. Return the status: 200 if done, 202 if in progress.
 
     Raises Unavailable, Denied, or Refused with the field `status`.
     """

@@ -83,7 +83,7 @@ class OpaqueSplit(PlanValue, frozen=True, omit_defaults=True, gc=False, tag=1):
     data: bytes
     source: int = 0
     data_bytes: int = 0  # The size of the split's records, or 0 if unknown.
-    is_stored: bool = False  # `data` only refers to the split's data. See `data.storage.blobs.read_stored`.
+    is_stored: bool = False  # `data` only refers to a range of a blob. See `data.storage.blobs.read_stored`.
     is_pinned: bool = True  # `data` determines the records, so a later run may reuse the split's task.
 
 
@@ -175,7 +175,7 @@ class OutputTarget(PlanValue, frozen=True):
     can_withdraw: bool = True  # It can cancel a staged file, so that the file can never be published.
     not_promised: list[str] = []  # User-facing descriptions of the guarantees that the store lacks.
     format: PlannedFormat = None  # If set, it replaces the job's output format, adding details of the existing output.
-    merge_files: bytes = b""  # For a merge, the table's encoded `TableFiles`, even if the table does not exist yet.
+    merge_files: bytes = b""  # For a merge, the table's files as encoded `TableFiles`, even if it does not exist yet.
     table_version: int | None = None  # A version of the table from before the submission.
 
 
@@ -188,11 +188,11 @@ class TablePosition(PlanValue, frozen=True):
 
 
 class NewFiles(PlanValue, frozen=True):
-    """The files of a job's incremental sources, including those that no task reads. See `LoadedFiles`."""
+    """The files of a job's incremental sources, including those that no task reads, to record as loaded."""
 
     blocks: tuple[bytes, ...]  # Compressed.
     count: int
-    base: int | None  # The newest segment of the table's `LoadedFiles` when these files were selected.
+    base: int | None  # The newest segment of the output table's record of loaded files when these were selected.
     # By table id: position before and after the job.
     tables: dict[str, tuple[TablePosition | None, TablePosition]] = {}
 
@@ -234,7 +234,7 @@ class ShufflePlan(ShuffleSection, frozen=True, kw_only=True):
     record_bytes_max: int = 256 << 20  # The largest encoded pair.
     fetch_bytes_max: int = FETCH_BYTES_MAX
     fetch_retries_max: int = 4  # Tries before map output is reported as lost.
-    spare_bytes: int = 0  # See `Task.spare_bytes`.
+    spare_bytes: int = 0  # The memory that the first operator of a stage may use to avoid spilling.
 
     @property
     def buffer_bytes(self) -> int:

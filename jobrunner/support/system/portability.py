@@ -80,7 +80,7 @@ def start_process(main: Callable[[], None], *, close: Iterable[socket.socket] = 
     """Run `main` in a child and return its pid. `main` must not return, and must be picklable except for sockets.
 
     The caller must close its copies of those sockets. The sockets in `close` are closed in the child. The child is a
-    fork if `may_fork` and `can_fork` allow it, and otherwise a fresh interpreter. A fresh interpreter uses HASH_SEED,
+    fork if `may_fork` and `can_fork` allow it, and otherwise a fresh interpreter. The latter uses the hash seed 0,
     unless `may_fork` is set and this process has a fixed seed, which it then inherits as a fork would.
     """
     sys.stdout.flush()

@@ -245,7 +245,7 @@ class AttemptTable:
         slot = self._slots.pop(number, None)
         if slot is None:
             return []
-        if slot.end is not None:
+        if slot.end is not None:  # The agent killed the slot for a timeout or for its memory use.
             cause, message = slot.end
         actions: list[Action] = []
         if (token := slot.token) is not None:
@@ -382,7 +382,6 @@ class AttemptTable:
         heappush(self._ready[attempt.start.kind in USER_KINDS], (attempt.start.token, attempt.start.token))
 
     def _end(self, attempt: LocalAttempt, report: worker_protocol.Ended) -> None:
-        """Store the report until its verdict arrives."""
         attempt.phase = AttemptPhase.ENDED
         attempt.report = report
         self._ended.add(attempt.start.token)
@@ -418,7 +417,7 @@ class AttemptTable:
         actions: list[Action] = []
         for number, slot in self._slots.items():
             if slot.job == item.job and (slot.token or slot.is_dying):
-                slot.job_to_forget = item.job
+                slot.job_to_forget = item.job  # Delete the job's files again once this slot has exited.
             if slot.owner == item.job and not slot.is_dying:
                 actions.append(self._kill(number, "the job has ended"))
         for token, attempt in list(self._attempts.items()):
@@ -435,7 +434,7 @@ class AttemptTable:
     def _resize(self, slots: int) -> list[Action]:
         """Set the slot count and kill surplus idle slots, whose memory and GPUs may now go to another application."""
         self.slots_max = slots
-        choice = room_to_resume(self._slots, 0, slots_max=slots)
+        choice = room_to_resume(self._slots, 0, slots_max=slots)  # Making room for 0 slots evicts only the surplus.
         return [self._kill(number, "its reservation has ended") for number in choice.to_evict]
 
     def _open_slot(self, owner: JobId | None, size: AttemptSize, gpus: tuple[str, ...] = ()) -> StartSlot:
@@ -452,7 +451,8 @@ class AttemptTable:
     def _fill_slots(self) -> list[Action]:
         """Dispatch ready and woken attempts in order, stopping at the first that cannot be placed.
 
-        Attempts that are queued behind waiting attempts are skipped, so as not to block the tasks that recompute input.
+        An attempt is skipped if it would need a slot lent by an attempt of its own stage that waits for lost input. It
+        would probably wait too, and must not block the tasks that recompute that input.
         """
         actions: list[Action] = []
         for runs_user_code, ready in self._ready.items():

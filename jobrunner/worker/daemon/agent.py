@@ -95,7 +95,7 @@ _TICK_S = 0.1
 _COMMIT_TIMEOUT_S = 600.0  # Minimum timeout of commit tasks, since attempt.timeout_ms is meant for user code.
 _RETRY_S = 0.5  # Delay between artifact fetch retries.
 _EXIT_WAIT_S = 30.0  # How long to wait for a killed slot to exit. Only a slot stuck on a dead mount takes longer.
-_REFUSALS_MAX = 60  # Maximum rejected fetches. For Unavailable, see MasterSession.may_retry.
+_REFUSALS_MAX = 60  # Maximum rejected fetches. Fetches that raise Unavailable are limited by time instead.
 _EARLY_INSTRUCTIONS_MAX = 64  # Buffered until the session starts. The leader resends any that are dropped.
 _FINAL_TASK_KINDS = (TaskKind.PUBLISH, TaskKind.RETRACT, TaskKind.CLEANUP)  # No user code runs after these.
 _IDLE_JOBS_MAX = 4  # Maximum number of idle jobs that may keep their processes.
@@ -124,9 +124,9 @@ class Agent:
         self._was_terminated = False
         self._tasks: set[asyncio.Task[None]] = set()
         self._scratch: dict[int, str] = {}  # Scratch directory of each slot that has run an attempt.
-        self._importing: dict[Token, JobId] = {}
+        self._importing: dict[Token, JobId] = {}  # Attempts that wait for the import of their job's modules.
         self._preparing: dict[Token, asyncio.Task[None]] = {}
-        self._jobs_with_replay_blobs: set[JobId] = set()  # Only unfinished jobs.
+        self._jobs_with_replay_blobs: set[JobId] = set()  # Unfinished jobs with blobs kept for `jobrunner replay`.
         self._memory = MemoryWatch()
         self._thread_variables = unset_thread_variables()
         self._actions: deque[actions.Action] = deque()  # The action at the front is the one in progress.
@@ -300,7 +300,7 @@ class Agent:
             for slot, start in self._core.running()
         ]
         for watched, size in self._memory.check(running, time.monotonic()):
-            if size is None:
+            if size is None:  # The attempt is over its limit, and gets a warning before it is killed.
                 self._pool.warn_slot(watched.slot)
             else:
                 text = memory_message(size, watched.limit)
@@ -349,7 +349,7 @@ class Agent:
     # --- actions -----------------------------------------------------------------------------------------------------
 
     def perform(self, new_actions: Sequence[actions.Action]) -> None:
-        """Perform the core's actions in order, followed by any actions that they trigger.
+        """Perform the actions of the core (the AttemptTable) in order, followed by any actions that they trigger.
 
         A failed action is a bug and stops the agent, because the core's state would no longer be accurate.
         """
@@ -423,7 +423,7 @@ class Agent:
         self.perform(self._core.prepared(start.token, timeout_s))
 
     async def _fetch_artifacts(self, start: Start) -> None:
-        """Fetch the attempt's artifacts, retrying transient errors. Other errors fail the attempt."""
+        """Fetch the attempt's plan, code and input locations, retrying transient errors. Other errors fail it."""
         refusals = 0
         failing_since = 0.0
         while True:
@@ -563,7 +563,7 @@ class Agent:
         start = self._core.running_on(slot)
         if start is None or start.token != request.token:
             return  # The attempt has been stopped.
-        if isinstance(request, ipc.InputStalled):
+        if isinstance(request, ipc.InputStalled):  # The slot only asks which map outputs have moved.
             self._pool.respond(slot, self._input_waits.moved(start.attempt.job, request))
             return
         if request.lost:

@@ -52,7 +52,7 @@ class _OutputLocations(msgspec.Struct, frozen=True):
 
 
 class ArtifactCache:
-    """A cache that holds plans and small outputs in memory, and everything else in files.
+    """A cache that holds plans and small MapOutputs or Winners ("outputs") in memory, and everything else in files.
 
     Methods raise MasterClient's errors, OSError on disk failure, and CorruptData.
     """
@@ -109,7 +109,7 @@ class ArtifactCache:
         return await self._get_or_fetch(self._files, ("large", blob), lambda: self._fetch_large(BlobId(job, blob)))
 
     async def fetch_listing(self, start: Start, plan: JobPlan) -> None:
-        """Fetch the parts of a stored input listing that an attempt needs."""
+        """Fetch what an attempt needs of the list of files and splits, if that is too long to be in the plan."""
         listing = plan.listing
         if listing is None:
             return

@@ -159,14 +159,13 @@ class MasterSession:
             logger.info("session %d of epoch %d", registration.session, registration.epoch)
             failpoint("worker.registered")
             self._owner.on_session_begun()
-            await self._run_session(blocks)
+            await self._run_until_session_expires(blocks)
             logger.warning("session %d expired: stopping its attempts", registration.session)
             self._pending_loss_reports.clear()
             self._owner.perform(self._core.session_ended())
             await self._owner.wait_for_slots()
 
-    async def _run_session(self, blocks: list[worker_protocol.BlockOffer]) -> None:
-        """Run until the session expires."""
+    async def _run_until_session_expires(self, blocks: list[worker_protocol.BlockOffer]) -> None:
         try:
             await self._offer_blocks(blocks)
         except SessionEnded:

@@ -54,7 +54,7 @@ def run_commit_task(run: ipc.ExecuteAttempt, plan: JobPlan) -> CommitTaskResult:
             outcome, report = retract_job(committer, plan)
         else:
             assert start.kind is TaskKind.CLEANUP, start.kind
-            if not committer.clean_up():
+            if not committer.clean_up():  # No sentinel was found, so this host may not see the job's storage.
                 committer.prove_access()
     except CommitRefused as error:
         if start.kind is TaskKind.PUBLISH and getattr(error.__cause__, "errno", None) in _HOST_SPECIFIC_ERRORS:
@@ -145,7 +145,7 @@ def explain_failure(start: Start, plan: JobPlan, error: BaseException) -> tuple[
         candidates = [file for file in file_numbers if inputs[file].url.endswith(str(error.filename))] or file_numbers
     checks = [_input_check(path_of_file(plan.input_paths, file), inputs[file]) for file in candidates[:1]]
     if stage is None or stage.final:
-        checks.append(_output_check(plan, thorough=True))
+        checks.append(_output_check(plan, thorough=True))  # Also tests the staging directory and remote stores.
     return _run_checks(checks, plan)
 
 

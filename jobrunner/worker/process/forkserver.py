@@ -64,7 +64,7 @@ def start_fork_server(
 ) -> ForkServerHandle:
     """Start the base fork server, which imports its modules in parallel with the caller.
 
-    Call this before the process has an event loop or threads. With `one_job`, no spare fork server is started for later
+    Call this before the process has an event loop or threads. With `one_job`, no fork server is started ahead of later
     jobs. The server is a fresh interpreter unless `may_fork` is set: a fork starts sooner, but inherits this process's
     hash seed and modules. `preload` names modules to import instead of JOB_MODULES. Raises SpecError if the
     installed pyarrow and numpy are incompatible.
@@ -138,9 +138,9 @@ class ForkServer:
         selector.register(self._wakeup_reader, selectors.EVENT_READ, self._drain)
         agent_pidfd = portability.open_pid(agent_pid)
         if agent_pidfd is not None:
-            selector.register(agent_pidfd, selectors.EVENT_READ, lambda: False)
+            selector.register(agent_pidfd, selectors.EVENT_READ, lambda: False)  # False ends the loop.
         running = True
-        if self.agent.waiting:
+        if self.agent.waiting:  # Requests that were received, but not yet handled.
             running = self._handle_requests()
         try:
             while running:

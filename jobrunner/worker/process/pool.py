@@ -336,7 +336,7 @@ class Pool:
         self._report_exits_of(server.link, "its fork server was killed")
 
     def _on_slot_exited(self, slot: _SlotChild, exit_: ipc.ChildExited) -> None:
-        if exit_.error:
+        if exit_.error:  # The process could not be forked.
             self._report_exit(slot, EndCause.PREEMPTED, exit_.error)
         elif exit_.signal:
             name = signal_name(exit_.signal)

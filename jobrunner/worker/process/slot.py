@@ -96,7 +96,7 @@ class SlotProcess:
         self._last_check_at = 0.0
 
     def serve(self) -> None:
-        """Run attempts until the agent closes its end. After a failure or a stateful attempt, wait to be killed."""
+        """Run attempts until the agent closes its end. If one fails or may leave state behind, wait to be killed."""
         signal.signal(MEMORY_SIGNAL, self._on_memory_signal)
         set_permit_source(self._reserve_calls)
         decode = msgspec.msgpack.Decoder(ipc.ExecuteAttempt).decode
@@ -223,7 +223,7 @@ class SlotProcess:
             self._resize_pools()
         if self._function_processes is not None:
             self._function_processes.begin_attempt(has_crashed=start.is_isolated, resize_pools=self._resize_pools)
-        if run.split:
+        if run.split:  # The plan omits its splits, so the agent has fetched this task's split to a file.
             with open(run.split, "rb") as file:
                 self._plan = with_own_split(stage.plan, file.read())
             stage = msgspec.structs.replace(stage, plan=self._plan)

@@ -116,7 +116,7 @@ class App:
             params = from_query(route.parameters, values, query)
 
         async def handle() -> msgspec.Struct | TextResponse | StreamResult:
-            if route.waits:  # It would hold a permit for a long time without using the master.
+            if route.waits:  # The handler mostly waits for other processes, so it must not hold a permit.
                 return await route.handler(self._source, params, caller)
             async with self._acquire_permit():
                 return await route.handler(self._source, params, caller)

@@ -164,7 +164,7 @@ async def kill_job(source: ApiBackend, params: KillBody, caller: Caller) -> JobS
     if params.reason:
         reason += f": {params.reason}"
     status = await call_masters(source, KillJob(id, reason), JobStatus)
-    if status.state is JobState.COMMITTING and not status._commit_lacks_lock:
+    if status.state is JobState.COMMITTING and not status._commit_lacks_lock:  # Killable without its external lock.
         raise JobEnded(f"job {id} is committing: it is too late to kill it", job=id, state=status.state)
     return status
 

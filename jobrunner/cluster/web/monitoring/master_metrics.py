@@ -79,7 +79,7 @@ async def _job_metrics(state: MasterState, totals: EndedTotals, stalled_before_m
             stalled += 1
         for stage in job.stages.values():
             kind = str(stage.spec.kind)
-            tasks[kind, "open"] += stage.open_count
+            tasks[kind, "open"] += stage.open_count  # Neither running nor done.
             tasks[kind, "running"] += len(stage.running)
             tasks[kind, "done"] += stage.done
     return [

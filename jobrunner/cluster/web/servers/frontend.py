@@ -166,7 +166,7 @@ class UiServer:
         self._listener: Listener | None = None
 
     async def start(self, host: str, port: int, *, shared: bool = False, context: ssl.SSLContext | None = None) -> str:
-        """Listen and return "host:port". Port 0 picks a free port; see `bind` for `shared`. Raises SpecError."""
+        """Listen and return "host:port". Port 0 picks a free port; `shared` sets SO_REUSEPORT. Raises SpecError."""
         sock = bind(host, port, shared=shared)
         app = web.Application()
         app.router.add_route("*", "/{path:.*}", self._frontend.handle)

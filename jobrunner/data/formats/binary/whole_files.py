@@ -132,7 +132,7 @@ class _CheckedFile(io.RawIOBase):
         self.name = name
         self._file = file
         self._planned = planned
-        self._is_checked = True
+        self._is_checked = True  # False if data has been read since the version was last checked.
 
     def readable(self) -> bool:
         return True
@@ -171,10 +171,10 @@ class Files(msgspec.Struct, FileInputFormat, frozen=True):
     """One record per file, as a `File`. The content may be anything: empty, binary, or compressed."""
 
     _one_record_per_file = True
-    has_large_blocks = True
+    has_large_blocks = True  # A small byte range rarely has any records.
 
     def check_files(self, files: Sequence[InputFile], context: ReadContext) -> set[int]:
-        return set(range(len(files)))
+        return set(range(len(files)))  # The indices of the files that cannot be split.
 
     def read(self, stream: BinaryIO, byte_range: ByteRange) -> RecordReader:
         return self._range_reader(byte_range)

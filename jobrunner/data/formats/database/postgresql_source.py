@@ -27,7 +27,7 @@ from jobrunner.data.formats.database.source import (
 )
 
 _VECTORS = ("vector", "halfvec")  # From pgvector.
-# The candidate Arrow types for each name in pg_type.
+# The candidate Arrow types for each name in pg_type. A column gets the first that fits a sample of its values.
 _TYPES = {
     "bool": [pa.bool_()],
     "int2": [pa.int16()],
@@ -203,7 +203,7 @@ class _PostgresqlSource(DatabaseSource):
             if type(value) is int or type(value) is Decimal:
                 return f"{Decimal(value):f}"
         elif pa.types.is_floating(data_type):
-            # PostgreSQL sorts NaN above all floats, so > and >= may keep extra rows, which `comparison` allows.
+            # PostgreSQL sorts NaN above all floats, so > and >= may keep extra rows, which the job's filter drops.
             is_small_integer = type(value) is int and abs(value) <= _FLOAT_INTEGER_MAX
             if is_small_integer or (type(value) is float and math.isfinite(value)):
                 return f"float8 '{value!r}'"

@@ -127,7 +127,7 @@ class _SqliteSource(DatabaseSource):
         is_time = pa.types.is_temporal(kind)
         if not is_time and _affinity(column.declared) == [pa.string()]:  # Text does not sort numerically.
             operand = f"CAST({operand} AS REAL)"
-        to_number = "{}"
+        to_number = "{}"  # SQL templates from a value to a number and back. For times, the number is in seconds.
         to_sql = _AS_NUMBER_SQL
         is_comparable_sql = f"{operand} > -9e999 AND {operand} < 9e999"  # 9e999 is infinity. Text sorts above it.
         if is_time:
@@ -199,7 +199,7 @@ def _fetched_rows(rows: list[tuple[object, ...]], count: int) -> FetchedRows:
 
 def _is_all_null(fetched: FetchedRows, column: int) -> bool:
     try:
-        fetched.columns[column](pa.null())
+        fetched.columns[column](pa.null())  # Converts the column to the type null, which only nulls fit.
     except InexactValueError:
         return False
     return True

@@ -1,7 +1,7 @@
 """Delta tables, through deltalake. A job's outcome (`JobMark`) is an application transaction named by the job id.
 
-deltalake commits whatever it is given, without looking at the files, and enforces no constraint on them. `layout`
-therefore rejects every table whose rules go beyond types and nullability.
+deltalake commits whatever it is given, without looking at the files, and enforces no constraint on them. The method
+`layout` therefore rejects every table whose rules go beyond types and nullability.
 """
 
 import json
@@ -79,7 +79,7 @@ _EPOCH = date(1970, 1, 1)
 _OUTCOME_VERSIONS: dict[JobOutcome, int] = {JobOutcome.ABORTED: 0, JobOutcome.COMMITTED: 1}
 _JOB_KEY = "jobrunner.job"  # This key and the next are stored in `commitInfo`, so the table's history shows them.
 _OUTCOME_KEY = "jobrunner.outcome"
-_PREPARED_PREFIX = "jobrunner.prepared."  # With a job id, names the version that `_prepare_schema` committed.
+_PREPARED_PREFIX = "jobrunner.prepared."  # Plus a job id: records the version of the job's separate schema commit.
 _ABSOLUTE_URI = re.compile(r"[a-z][a-z0-9+.-]*:/")
 _ESCAPED_BYTES = re.compile(rb"(\\u00[0-9A-Fa-f]{2})+")  # See findings/delta_binary_partitions_escaped.sh.
 _READER_FEATURES = {
@@ -258,6 +258,7 @@ class _DeltaSnapshot(TableSnapshot):
         return self._request(lambda table: pa.RecordBatchReader.from_stream(table.get_add_actions()).read_all())
 
     def _annotate_field(self, field: pa.Field) -> pa.Field:
+        """Record in a field's metadata the name or id under which data files store it."""
         metadata = field.metadata or {}
         physical_name = metadata.get(b"delta.columnMapping.physicalName")
         if self._column_mapping == "none" or physical_name is None:
@@ -267,7 +268,7 @@ class _DeltaSnapshot(TableSnapshot):
         return stored_as(field, [physical_name.decode()])
 
     def _live_files(self) -> list[dict[str, Any]]:
-        """Return the live files, with `partition` as a tuple of `stored_value`s."""
+        """Return the add actions of this version's files. In the tuple `partition`, dates and times are integers."""
         table = self._add_actions
         actions: list[dict[str, Any]] = table.select(["path", "size_bytes", "num_records"]).to_pylist()
         if not actions:
@@ -485,7 +486,7 @@ class _DeltaSnapshot(TableSnapshot):
         ]
 
     def _typed_partition(self, stored: Sequence[Any]) -> tuple[Any, ...]:
-        """Convert `stored_value`s to Python values. Writable tables are partitioned only by str, int and date."""
+        """Convert a partition's day numbers to dates. Writable tables are partitioned only by str, int and date."""
         values = []
         for name, value in zip(self._partition_names, stored, strict=True):
             if value is not None and pa.types.is_date32(self._schema.field(name).type):

@@ -1,4 +1,4 @@
-"""The range of a column in a data file, from what a Delta log or an Iceberg manifest records.
+"""The range of a column's values in a data file, from what a Delta log or an Iceberg manifest records.
 
 Writers round and truncate their statistics, so each range is widened until it contains all possible values.
 """

@@ -166,8 +166,8 @@ class LakehouseFormat(TableFormat, InputFormat, frozen=True, kw_only=True):
 
 def input_addresses(format: LakehouseFormat, urls: Sequence[str]) -> list[TableAddress]:
     """Return the distinct tables that a run's `input` names. Raises SpecError."""
-    has_layout = format.schema_mode or format.partition_by or format.schema is not None
-    if has_layout or format.mode != "error" or format._row_policy():
+    has_table_definition = format.schema_mode or format.partition_by or format.schema is not None
+    if has_table_definition or format.mode != "error" or format._row_policy():
         options = "mode, on_error, schema_mode, partition_by and schema"
         raise SpecError(f"input_format: the options {options} of {type(format).__name__} are only for output")
     addresses = list(map(format._address, urls))
@@ -390,7 +390,7 @@ def open_table(address: TableAddress) -> LakehouseTable:
 
 
 def planned_snapshot(address: TableAddress, version: int | None = None) -> TableSnapshot | None:
-    """Like `LakehouseTable.load`, but all steps that plan one job get the same snapshot."""
+    """Load a version of a table, or return None without a table. It is loaded only once while a job is planned."""
     key = msgspec.json.encode((address, version), order="sorted")
     return cached_for_planning(key, lambda: open_table(address).load(version))
 

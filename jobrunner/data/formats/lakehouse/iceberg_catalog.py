@@ -698,7 +698,7 @@ def _partition_record(file: DataFile) -> Record:
 
 
 def _stored_value(value: object) -> object:
-    """Like `scan.stored_value`, for a value in a manifest."""
+    """Return a partition value from an Iceberg manifest as msgpack can store it."""
     if isinstance(value, Decimal):
         return str(value)
     if isinstance(value, UUID):

@@ -43,7 +43,7 @@ if TYPE_CHECKING:
     import numpy.typing as npt
 
 _NAMES_KEY = b"names"  # In a field's metadata: the names that the field may have in data files.
-_DEFAULT_KEY = b"default"  # In a field's metadata: its `stored_value` in the files that lack the field.
+_DEFAULT_KEY = b"default"  # In a field's metadata: its encoded value for the files that lack the field.
 _BATCH_ROWS = 1 << 17
 _OPENING_COST_BYTES = 1 << 16  # The cost of opening a file, which limits the number of small files in a split.
 
@@ -54,8 +54,8 @@ class ScanFile(msgspec.Struct, frozen=True, omit_defaults=True):
     url: str
     bytes: int
     records: int  # Including deleted rows. It is 0 if the table does not record it.
-    constants: dict[str, Any] = {}  # Delta's partition values by column: see `stored_value`.
-    deletion_vector: builtins.bytes = b""  # See `pack_deletions`. If set, it supersedes `position_deletes`.
+    constants: dict[str, Any] = {}  # Delta's partition values by column, with dates and times as integers.
+    deletion_vector: builtins.bytes = b""  # A compressed bitmap of deleted rows. It supersedes `position_deletes`.
     defaults: dict[str, Any] = {}  # Iceberg's partition values, which apply only if the file lacks the column.
     position_deletes: tuple[str, ...] = ()  # Iceberg: the URLs of files that list deleted rows.
     listed_as: str = ""  # This file's path as it appears in the `position_deletes` files.
@@ -64,7 +64,7 @@ class ScanFile(msgspec.Struct, frozen=True, omit_defaults=True):
 
     @property
     def stored(self) -> InputFile:
-        return InputFile(self.url, self.whole_bytes or self.bytes, -1)
+        return InputFile(self.url, self.whole_bytes or self.bytes, -1)  # The whole file, with an unknown mtime.
 
     def may_share_partition(self, other: ScanFile) -> bool:
         other_values = other.defaults | other.constants
@@ -154,7 +154,7 @@ def stored_value(value: pa.Scalar) -> object:
 
 
 def stored_bound(value: Any, data_type: pa.DataType) -> Bound:
-    """Convert a `stored_value` to Arrow's physical representation."""
+    """Convert a result of `stored_value` to Arrow's physical form: text to bytes, a decimal to an unscaled integer."""
     if not isinstance(value, str):
         return cast(Bound, value)
     if pa.types.is_decimal(data_type):
@@ -342,7 +342,7 @@ def _shard_rows(source: pq.ParquetFile, file: ScanFile, split: _ScanSplit) -> di
 def _prune_row_groups(
     source: pq.ParquetFile, rows: dict[int, range], hints: ScanHints, names: dict[str, str]
 ) -> dict[int, range]:
-    """Omit the row groups that are outside `hints.key_ranges`. `names` is the result of `stored_names`."""
+    """Omit the row groups whose keys a join cannot match. `names` maps the table's column names to the file's."""
     renamed = [replace(hint, column=names[hint.column]) for hint in hints.key_ranges if hint.column in names]
     return {group: rows[group] for group in groups_within(source, list(rows), renamed)}
 

@@ -31,7 +31,7 @@ Mode = Literal["error", "append", "overwrite", "overwrite_partitions", "merge"]
 SchemaMode = Literal["merge", "overwrite"]
 EXTRAS: dict[Kind, Extra] = {"delta": Extra("delta", ("deltalake",)), "iceberg": Extra("iceberg", ("pyiceberg",))}
 VERSION_PREFIX = "jobrunner."  # Separates the names in `TableChange.versions` from those of other applications.
-Interval = tuple[bytes, bytes]  # An inclusive range of values of a key column. See `merging.ordered_bytes`.
+Interval = tuple[bytes, bytes]  # An inclusive range of a merge key's values, encoded as bytes that keep their order.
 # The disjoint, ascending intervals of each key column. A column that is left out may have any value.
 KeyRanges = dict[str, list[Interval]]
 OVERWRITE_MODES = ("overwrite", "overwrite_partitions")
@@ -144,7 +144,7 @@ class DataFile(msgspec.Struct, frozen=True):
     bytes: int
     partition: tuple[Any, ...]  # A str, int, date or None for each PartitionField.
     footer: Any  # pyarrow.parquet.FileMetaData
-    spec_id: int | None = None  # Iceberg's partitioning, by default the current one.
+    spec_id: int | None = None  # The id of Iceberg's partition spec, by default the current one.
 
 
 class FilePartition(msgspec.Struct, frozen=True):
@@ -160,7 +160,7 @@ class TableChange(msgspec.Struct, frozen=True):
 
     mode: Mode
     added: Sequence[DataFile]
-    removed: Collection[str] = ()  # The `ScanFile.url` of live files to remove, besides those that `mode` replaces.
+    removed: Collection[str] = ()  # The URLs of live files to remove, besides those that `mode` replaces.
     new_layout: TableLayout | None = None  # Set if the transaction changes the schema.
     versions: Mapping[str, int] = {}  # The named versions to set, from 0 to 2**63 - 1. See `TableSnapshot.version_of`.
     changes_rows: bool = True  # False for a compaction, which incremental readers then ignore.
@@ -179,7 +179,7 @@ class HistoryEntry(msgspec.Struct, frozen=True):
 
     version: int
     name: str  # Such as "version 7 (DELETE)".
-    added: Sequence[str]  # The `ScanFile.url` of its new data files.
+    added: Sequence[str]  # The URLs of its new data files, spelled as in a scan.
     removes_rows: bool
 
 
@@ -202,7 +202,7 @@ class TableSnapshot(ABC):
     def value_ranges(self, field: pa.Field, files: Sequence[ScanFile]) -> dict[str, ValueRange]:
         """Return the recorded range of a column in each of `files`, keyed by URL.
 
-        `field` is in the scan's `stored_schema`.
+        `field` must come from the scan's `stored_schema`, whose metadata identifies the column in data files.
         """
 
     @abstractmethod

@@ -1,4 +1,4 @@
-"""The data files of a table: their layout, their partitions, and their validation before a commit.
+"""The data files of a table: their layout (schema and partitioning), and their validation before a commit.
 
 Rows for an existing table are converted to its schema. The types of new columns are inferred as for Parquet output,
 and every task derives the same stored types and field ids from them.
@@ -61,7 +61,7 @@ def plan_layout(target: LakehouseTarget, *, declared: pa.Schema | None, derived:
 
     `declared` is the option `schema`, and `derived` is the schema of the rows if the job knows it.
     """
-    if target.layout is not None:
+    if target.layout is not None:  # The table exists.
         _check_partitioning(target, target.layout)
         target = replace(target, partition=target.layout.partition)
     if target.mode == "overwrite_partitions" and not target.partition:
@@ -255,10 +255,10 @@ def _result_type(source: pa.DataType, transform: str) -> pa.DataType:
 
 
 def written_layout(target: LakehouseTarget, schemas: Iterable[str]) -> TableLayout:
-    """Return the layout of a job's files, given their `OutputFile.schema`. Raises SpecError."""
+    """Return the layout of a job's files, given the column types (JSON) that attempts reported. Raises SpecError."""
     if target.layout is not None and target.schema_mode is None:
         return target.layout
-    if target.rows is not None:
+    if target.rows is not None:  # The schema of the rows was known in advance.
         return _evolved_layout(target, target.rows)
     row_types = [json.loads(schema) for schema in schemas if schema.startswith("{")]  # Row schemas are JSON objects.
     types = max(row_types, key=len, default=None)

@@ -75,7 +75,7 @@ class Avro(TableFormat, ColumnFormat, frozen=True, kw_only=True):
     extension = ".avro"
     description = "Avro files"
     preload = ("fastavro",)
-    _measured_bytes_max = 1 << 19  # Decoding is slow.
+    _measured_bytes_max = 1 << 19  # The most that the submitter reads to measure a source. Decoding is slow.
     _required_extra = _EXTRA
 
     def validate(self, file: InputFile, head: bytes) -> None:
@@ -163,7 +163,7 @@ class AvroReader(ColumnarReader):
             yield batch
 
     def _stored_columns(self) -> tuple[pa.Schema, dict[str, str]]:
-        """Return only the columns to read, because the others may have no Arrow type."""
+        """Return the schema and the undecodable columns. The schema omits unread ones, which may have no Arrow type."""
         from jobrunner.data.formats.tabular import avro_types  # It imports pyarrow.
 
         names = self._options.columns or None

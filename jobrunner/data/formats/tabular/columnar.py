@@ -125,7 +125,7 @@ class ColumnFormat(SeekingFormat):
         concatenated = [
             f"{file.url} holds several files"
             for file in files
-            if is_blob_name(file.url) and self._is_concatenated(file)
+            if is_blob_name(file.url) and self._is_concatenated(file)  # Piped input is shipped as a blob.
         ]
         refuse_files(
             concatenated, "one file in a pipe, because only the last footer would be read; pass the files by name"
@@ -167,7 +167,7 @@ class ColumnFormat(SeekingFormat):
         """Return which of a file's columns to read, or None for all. Raises BadInput for a missing column.
 
         `undecoded` maps each column that jobrunner cannot decode to the name of its unsupported type.
-        For `wanted`, see `_read_columns`.
+        `wanted`, if given, has the columns that a dataset needs. The file may lack some of those.
         """
         if wanted is not None:
             available_names = [name for name in wanted.names if name in names]
@@ -212,8 +212,8 @@ class _ColumnSubset(msgspec.Struct, SeekingFormat, frozen=True):
 class ColumnarReader(RecordReader):
     """Base class for readers of record batches, which become dicts for functions that are not marked `@batch`.
 
-    A subclass implements `_read`, and keeps `_offset` at the part of the file that it is reading. At the start of each
-    part, it sets `_rows_before` to the number of rows that precede the part, if that is known. Avro decodes to dicts,
+    A subclass implements `_read`, and keeps `_offset` at its current row group, stripe or batch. At the start of each
+    one, it sets `_rows_before` to the number of rows that precede it, if that is known. Avro decodes to dicts,
     so its reader replaces `__iter__` and `batches` instead.
     """
 
@@ -247,7 +247,7 @@ class ColumnarReader(RecordReader):
         raise NotImplementedError
 
     def schema(self) -> pa.Schema:
-        """Return the `_selected_schema` of the file. Raises BadInput."""
+        """Return the schema of the file's selected columns, with the types that are yielded. Raises BadInput."""
         with self._data_errors():
             return self._options._selected_schema(self.file, *self._stored_columns())
 

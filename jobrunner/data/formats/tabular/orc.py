@@ -235,7 +235,7 @@ class _StripeDecoder:
             return True
         return self._footer.is_spark and not kind.spark_type.startswith("timestamp_ntz")
 
-    def microseconds(self, seconds: int, nanoseconds: int, zone: object) -> int:
+    def microseconds(self, seconds: int, nanoseconds: int, zone: object) -> int:  # pyorc's timestamp converter.
         if nanoseconds % 1_000:
             self._check_may_drop_nanoseconds()
         return seconds * 1_000_000 + nanoseconds // 1_000

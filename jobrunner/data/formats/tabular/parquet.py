@@ -269,7 +269,7 @@ class ParquetReader(ColumnarReader):
         columns = self._options._columns_to_read(self.file, types.schema.names, types.undecoded, self._wanted)
         groups = RowGroupReader(self._stream, source, columns, self._range.context._hints.encoded)
         head_bytes = 0
-        if not self._range.start:  # Also prefetch the bytes that `_refuse_concatenated` searches.
+        if not self._range.start:  # Also prefetch the bytes that are searched for signs of concatenated files.
             head_bytes = self.file.bytes - _described_bytes(metadata)
         group_numbers = self._groups_to_read(source)
         groups.prefetch(group_numbers, head_bytes=head_bytes and head_bytes + len(self._options._concatenation_marker))
@@ -309,6 +309,7 @@ class ParquetReader(ColumnarReader):
         return self._range.start <= offset < self._range.end and self._passes_filters(offset)
 
     def _passes_filters(self, offset: int) -> bool:
+        """Return False if the submitter found that the row group at this offset cannot match the dataset's filters."""
         return not self.file.spans or any(start <= offset < end for start, end in self.file.spans)
 
     @cached_property
@@ -350,7 +351,6 @@ class ParquetReader(ColumnarReader):
 
 
 def _leaf_integers(table: pa.Table) -> arrow.Integers:
-    """Return the leaf values of a table's only column as an int64 array."""
     column = table.column(0).combine_chunks()
     while pa.types.is_nested(column.type):
         if pa.types.is_struct(column.type):

@@ -113,7 +113,7 @@ class Footer:
 
 
 def groups_within(source: pq.ParquetFile, numbers: Sequence[int], key_ranges: Sequence[KeyRange]) -> Sequence[int]:
-    """Return the row groups among `numbers` that may have a row within all key ranges."""
+    """Return the row groups among `numbers` that may have a row within all the ranges that a join can match."""
     for key_range in key_ranges:
         paths = list(leaf_paths(list(source.schema_arrow)))
         groups = list(map(source.metadata.row_group, numbers))

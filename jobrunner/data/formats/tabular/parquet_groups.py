@@ -156,7 +156,7 @@ def _span_of(chunk: pq.ColumnChunkMetaData, file_bytes: int) -> Span:
 
 
 def memory_bytes(group: pq.RowGroupMetaData, leaves: Sequence[int]) -> int:
-    """Return a conservative estimate of the in-memory size of these leaf columns of a row group."""
+    """Estimate the in-memory size of these leaf columns of a row group, erring on the high side."""
     total = 0
     for chunk in map(group.column, leaves):
         if chunk.physical_type in _VALUE_BYTES:

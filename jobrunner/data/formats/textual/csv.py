@@ -48,7 +48,7 @@ _CRLF = "\r\n"  # Makes csv quote fields that contain \r or \n, both of which re
 
 _ROWS_PER_WRITE = 1 << 14
 _CASTABLE_SCALE_MAX = 6  # A decimal with more places may be written with an exponent.
-_DATASET_TYPES = {"int": "int64", "float": "float64", "bool": "bool", "date": "date32"}  # Others are read as text.
+_READ_BACK_TYPES = {"int": "int64", "float": "float64", "bool": "bool", "date": "date32"}  # Others stay text.
 
 
 class Csv(CsvOptions, frozen=True):
@@ -87,7 +87,7 @@ class Csv(CsvOptions, frozen=True):
 
     def check_files(self, files: Sequence[InputFile], context: ReadContext) -> set[int]:
         unsplittable = super().check_files(files, context)
-        if self._hints.typed_columns is None:  # Otherwise `table_schema` has checked all files.
+        if self._hints.typed_columns is None:  # Otherwise a dataset has checked all files while finding their types.
             if self.infer_types:
                 refuse_inference(self, files, context)
             check_columns(self, files, context)
@@ -142,7 +142,7 @@ class Csv(CsvOptions, frozen=True):
             parse = pa_csv.ParseOptions(delimiter=self._delimiter, newlines_in_values=True)
             return pyarrow.dataset.CsvFileFormat(parse, read_options=pa_csv.ReadOptions(autogenerate_column_names=True))
         names = [name for name in columns if name not in self.partition_by]
-        types = {name: _DATASET_TYPES.get(str(columns[name]), "string") for name in names}
+        types = {name: _READ_BACK_TYPES.get(str(columns[name]), "string") for name in names}
         return pyarrow.dataset.CsvFileFormat(
             pa_csv.ParseOptions(delimiter=self._delimiter, newlines_in_values=True, ignore_empty_lines=False),
             read_options=pa_csv.ReadOptions(column_names=names if self.header is False else None),

@@ -71,7 +71,7 @@ class _CsvReaderBase(LineReader):
         super().__init__(stream, byte_range, options.encoding)
         self.options = options
         self._delimiter = options._delimiter_of(byte_range.file)
-        # Whether an unquoted empty field is null. A quoted empty field never is.
+        # Whether an unquoted empty field is null, as for a dataset that infers types. A quoted empty field never is.
         self._empty_is_null = options._hints.typed_columns is not None and options.infer_types is not False
         csv.field_size_limit(sys.maxsize)  # input.line_bytes_max limits the size of a row.
 
@@ -386,7 +386,7 @@ class _CsvReaderBase(LineReader):
         """The columns to convert, with the names of their types. The file may lack those of `options.columns`."""
         options = self.options
         names = self.names()
-        if options._hints.typed_columns is None:
+        if options._hints.typed_columns is None:  # No dataset has chosen the columns and their types.
             path_columns = file_columns(self._range.file).keys() - set(names)
             selected = options.columns or names
             return {name: options.types.get(name, _STRING) for name in selected if name not in path_columns}
@@ -435,7 +435,7 @@ class _CsvReaderBase(LineReader):
             wider = "float64"
         advice = f"declare its type, as in types={{{name!r}: {wider!r}}}"
         reason = f"{error.text!r:.100} does not fit {inferred}, the type that was inferred from a sample"
-        if name in self.options._hints.table_columns:
+        if name in self.options._hints.table_columns:  # The column is written to an output table.
             row = self._data[offset - self._offset :].splitlines()[0].decode(errors="replace")
             reason = f"{error.text!r:.100} does not fit {inferred}, in the row {row!r:.300}"
             advice += f"; {BAD_ROW_FIX}"

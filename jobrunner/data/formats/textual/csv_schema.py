@@ -86,7 +86,7 @@ def infer_schema(options: CsvOptions, files: Sequence[InputFile], context: ReadC
     if not names:
         return None
     known_columns = dict.fromkeys([*names, *(name for file in files for name in options._path_texts(file))])
-    known_columns |= dict.fromkeys(context._expected.optional)
+    known_columns |= dict.fromkeys(context._expected.optional)  # Columns of the output table that all files may lack.
     if not known_columns.keys() >= {*options.types, *options.columns}:
         raise SpecError(_describe_unknown(options, known_columns))
     if options.columns:
@@ -98,7 +98,7 @@ def infer_schema(options: CsvOptions, files: Sequence[InputFile], context: ReadC
     if untyped_names and options.infer_types is not False:
         sampled = _sampled_files(files, required={first_files[name] for name in untyped_names if files})
         sample, has_all_rows = _sample(options, sampled, untyped_names, context)
-        expected = context._expected
+        expected = context._expected  # The output table's types, which are preferred if the sample fits them.
         for name, texts in sample.items():
             inferred = value_texts.infer_type(texts)
             if has_all_rows and len(sampled) == len(files) and texts.null_count == len(texts):

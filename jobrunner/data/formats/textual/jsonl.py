@@ -189,7 +189,7 @@ class JsonReader(LineReader):
         self._unseen_fields = set(self._hints.used_fields or ()) - {self._hints.path_column}
 
     def _split_block(self, data: bytes) -> Iterator[bytes]:
-        if self._hints.wants_long_lists:
+        if self._hints.wants_long_lists:  # A dataset converts each list of records to one record batch.
             return iter([data])
         return super()._split_block(data)
 
@@ -246,7 +246,7 @@ class JsonReader(LineReader):
 
     def _decode_used_fields(self, data: bytes) -> list[Any]:
         """Decode a block. Keep unused fields until every used field has been seen, so that errors can list them."""
-        used_fields = self._hints.used_fields
+        used_fields = self._hints.used_fields  # The fields that the dataset's query reads, or None for all.
         can_skip_fields = not self._unseen_fields and not self.options.columns and self._text.encoding == "utf-8"
         if used_fields is not None and can_skip_fields:
             with suppress(msgspec.DecodeError, RecursionError, UnicodeDecodeError):

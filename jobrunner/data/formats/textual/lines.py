@@ -4,7 +4,7 @@ A line ends at \\n or \\r\\n; the last line of a file may be unterminated. A lin
 starts, so ranges that cover a file yield each line exactly once. `detection.py` handles compression, byte order marks
 and encodings.
 
-A compressed file can only be read from its start. If it is split (`InputFile.cut`), each reader decompresses and
+A compressed file can only be read from its start. If several tasks share it, each reader decompresses and
 discards the text before its range, as Hadoop's SplittableGzip codec does.
 
 The same bytes and ranges always produce the same lists, even if the store returns short reads.
@@ -145,7 +145,7 @@ class LineReader(RecordReader):
         self._offset = 0  # File offset of `_data`.
         self._indexed_block: bytes | None = None  # The block that `_starts` describes.
         self._starts: list[int] = []
-        self._bounds = _text_bounds(byte_range)
+        self._bounds = _text_bounds(byte_range)  # This reader's range of the text, if it must scan from the start.
         self._state: Any = None  # A subclass's mutable parser state, as one copyable value.
         self.skip_record = context.skip_record  # If None, bad records raise BadRecord.
 
@@ -251,7 +251,7 @@ class LineReader(RecordReader):
         size = self._range.file.bytes
         start = self._range.start
         end = self._range.end
-        if isinstance(self._range.file.cut, TextRanges):
+        if isinstance(self._range.file.cut, TextRanges):  # Tasks share the file, but each must scan it from the start.
             start = 0  # `_bounds` selects the lines.
             end = size
         if start and not self._encoding:  # Without an explicit encoding, only UTF-8 files are split.
@@ -468,7 +468,6 @@ class BatchReader(LineReader):
         return self._decode_text(data).encode("utf-8", "surrogatepass")
 
     def _batches(self, data: bytes) -> Iterable[pa.RecordBatch]:
-        """Convert a block of complete lines to record batches."""
         data = self._as_utf8(data)
         if b"\r" in data:
             data = data.replace(b"\r\n", b"\n")

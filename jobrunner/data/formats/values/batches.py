@@ -67,7 +67,7 @@ def batches_of(records: Sequence[Any], *, is_strict: bool = False) -> Iterator[p
     Rows produce one column per field, with null for missing ones. (key, value) pairs produce the columns `key` and
     `value`, strings the column `line`, and bytes the column `record`.
 
-    A value that no Arrow type represents exactly, such as [1, 2.5] or a UUID, is converted as it is for an output.
+    A value that no Arrow type represents exactly, such as [1, 2.5] or a UUID, is coerced as output rows would be.
     With `is_strict`, it is refused.
     """
     classes = set(map(type, records))

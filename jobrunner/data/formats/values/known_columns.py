@@ -57,7 +57,7 @@ class KnownColumns:
         return KnownColumns(schema, self._can_grow, fix=self._fix, shows_rows=self._shows_rows, checked=self._checked)
 
     def convert_rows(self, rows: Sequence[dict[str, Any]]) -> pa.StructArray:
-        """Convert a non-empty list of rows, as `capture_rows` returns them."""
+        """Convert a non-empty list of rows, which have been copied from the user's objects to plain dicts."""
         try:
             return self._convert_rows(rows)
         except ColumnTypeError:

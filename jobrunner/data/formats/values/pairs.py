@@ -1,6 +1,6 @@
 """Pairs in formats with typed columns, such as Parquet, where a pair is a row with the fields `key` and `value`.
 
-    pairs ──► type_of ──► column_of ──► RowBuffer ──► RowWriter
+    pairs ──► inferred types ──► Arrow columns ──► RowBuffer ──► RowWriter
 
 Pairs differ from other rows only in their types. The types are inferred from the Python values instead of from the
 Arrow columns, so that they distinguish tuples from lists, and `open_output` can restore both.

@@ -2,6 +2,8 @@
 
     rows, tables ──► Arrow arrays ──► in memory ──► grouped by partition ──► spool file ──► one part per partition
 
+Here, a partition is the set of rows of one partition directory, not a partition of the shuffle.
+
 A part's schema must be known before its first byte, and the last row may still widen it. Nothing is therefore written
 until the function has finished. Parts are then written one after another, so each partition gets one file from an
 attempt, and neither memory nor the number of open files depends on the number of partitions. If the schema is fixed and
@@ -56,7 +58,7 @@ _HASH_MULTIPLIER = 2_654_435_761  # Knuth's multiplier. It spreads the correlate
 
 T = TypeVar("T")
 U = TypeVar("U")
-SerializedRows = tuple[str, bytes]  # Converted rows: the `types` of their buffer, and an IPC stream.
+SerializedRows = tuple[str, bytes]  # The fields' original types (only for a text format), and an IPC stream.
 
 
 @contextmanager
@@ -134,7 +136,7 @@ class RowBuffer:
     """The rows of one output. Add all of them, then iterate over `parts`. Methods raise BadOutput and OSError.
 
     schema:    The schema of the parts completed so far, or "".
-    planned:   The serialized result of `written_schema`, or "" if the plan does not know the schema.
+    planned:   The serialized Arrow schema with which the rows are written, or "" if the plan does not know the schema.
     bytes_max: The size of the rows that are held in memory. Grouping them needs three times that memory.
     """
 
@@ -149,16 +151,16 @@ class RowBuffer:
     ) -> None:
         self.records = 0
         self.copies: list[dict[str, Any]] | None = None  # If set, collects a copy of every row.
-        self._chunk_rows = _CHUNK_ROWS_MIN  # How many rows to capture at once, given the size of the previous ones.
+        self._chunk_rows = _CHUNK_ROWS_MIN  # How many rows to copy at once, given the size of the previous ones.
         self._format = format
         self._bytes_max = bytes_max
         self._directory_names = list(format.partitioning())
         self._partition_by: list[str] = []  # The directory names that are fields of the rows.
-        if not format._derives_partitions:
+        if not format._derives_partitions:  # Otherwise the values are computed from fields, as by Iceberg's day(time).
             self._partition_by = self._directory_names
         self._unseen_columns = set(self._partition_by)  # The partition columns that no row has had yet.
         self._text_encoder = format._row_text_encoder()
-        self._known_columns = format._known_columns()
+        self._known_columns = format._known_columns()  # Converts rows to the column types of an output table.
         self._declared_schema = format.row_schema()
         if planned and self._declared_schema is None and self._text_encoder is None:
             self._declared_schema = row_values.decode_arrow_schema(planned)
@@ -350,7 +352,7 @@ class RowBuffer:
             self._buffered = []
 
     def regrouped(self, task: int, tasks: int, file_bytes: int) -> Iterator[Iterator[SerializedRows]]:
-        """Yield the serialized rows for each of `tasks` writers, instead of `parts`. `task` is this buffer's index.
+        """Yield the serialized rows for each of `tasks` writers, instead of `parts`. `task` is this task's index.
 
         A partition has one writer for every `file_bytes` of its rows in all buffers, assuming buffers of equal size.
         The writers are chosen by a hash of the directory's name, so all buffers agree on them.

@@ -22,7 +22,7 @@ from jobrunner.support.spec.column_types import ColumnType, merge_types
 
 _TYPE_BYTES_MAX = 4_096  # The masters store the types of every part.
 MIXED = "mixed"
-JSON = "json"
+JSON = "json"  # The type of a column whose values are restored exactly by parsing them as JSON.
 _JSON_TYPES = {type(None), bool, int, float, str}  # JSON preserves these types, and lists and dicts of them.
 _COMMON_TYPES = {str: "str", int: "int"}  # Fast path. Integer width is irrelevant in text.
 _ESCAPED = re.compile(rb"\\(\\|x[0-9a-f]{2})")

@@ -2,7 +2,8 @@
 
     stores ─► the last lineage of this user and output ─► its task counts, cut points and splits ─► plan ─► match
 
-A run always records its fingerprints, so that it can be resumed without an option having been set in advance.
+A fingerprint consists of *parts*: named hashes of the code and settings that determine a stage's output. A run always
+records its fingerprints, so that it can be resumed without an option having been set in advance.
 """
 
 import contextlib
@@ -106,7 +107,7 @@ def check_checkpoint(url: str, output: str) -> str:
 
 
 def find_history(scope: str, cluster: ClusterStores, checkpoint: str = "", key: str = "") -> "History | None":
-    """Return the last lineage of a scope that has a finished task, or None.
+    """Return the last lineage with the prefix `scope` that has a finished task, or None.
 
     An inaccessible worker is skipped with a warning. An unreadable checkpoint raises SpecError or CorruptData.
     """
@@ -235,7 +236,7 @@ class Resumption:
         return self._reducers
 
     def earlier_cuts(self, job: JobGraph, reducers: int) -> list[bytes] | None:
-        """Return the cut points of the last run, if its first stage had the same code and number of reducers."""
+        """Return the last run's key range boundaries, if its first stage had the same code and number of reducers."""
         if self._history is None or self._code is None or not job.samples_input:
             return None
         latest = self._history.latest
@@ -309,7 +310,7 @@ class JobCodeFingerprints:
         functions = [function for stage in job.stages for _, function in stage.functions.by_role()]
         named_formats = {f"format of output {name}": formats[name] for name in job.named_outputs if name in formats}
         self.stages: dict[tuple[str, int], CodeFingerprint] = {}
-        self._invariants: dict[tuple[str, int], CodeFingerprint] = {}
+        self._invariants: dict[tuple[str, int], CodeFingerprint] = {}  # What `ignore_code_changes` still compares.
         for stage in job.stages:
             sources = job.source_indexes(stage) or [0]
             for source in sources:

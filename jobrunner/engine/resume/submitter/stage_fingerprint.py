@@ -67,7 +67,7 @@ class CodeFingerprint(msgspec.Struct, frozen=True):
     reuse_blockers: list[str]
     variables: tuple[str, ...]  # The environment variables that the functions may read.
     uses_position: bool  # The functions may read their task's number.
-    texts: frozenset[str] = frozenset()  # Reachable strings, if the functions may read files without an audit event.
+    texts: frozenset[str] = frozenset()  # Reachable strings, which may name files that native code reads unobserved.
 
 
 class JobFingerprinter:
@@ -276,7 +276,7 @@ class _StageSnapshot(JobSnapshot):
         self._labels: dict[int, str] = {}  # Class names, by id.
         self._included: dict[_Statement, str] = {}  # The module of each included statement.
         self._reuse_blockers: list[str] = []
-        self._texts: set[str] = set()
+        self._texts: set[str] = set()  # The strings reached, which may be the paths of data files.
         # A class often has both the map and the reduce function as methods.
         self._other_stage_functions = _function_ids(others) - _function_ids(functions.values())
         self._skipped_methods: list[tuple[Any, Place]] = []
@@ -345,7 +345,7 @@ class _StageSnapshot(JobSnapshot):
             function = value.__func__
         else:
             function = value
-        if isinstance(place[0], int) and id(function) in self._other_stage_functions:
+        if isinstance(place[0], int) and id(function) in self._other_stage_functions:  # An int identifies a class.
             self._skipped_methods.append((value, place))
         else:
             super()._add_value(value, place)
@@ -496,8 +496,8 @@ class _StageSnapshot(JobSnapshot):
 
     def result(self) -> CodeFingerprint:
         parts: dict[str, str] = {}
-        for cls, shape in zip(list(self.classes), self._shapes, strict=True):
-            parts[f"class {self._label(cls)}"] = digest(shape, self.fingerprint(self._internals(cls)))
+        for cls, structure_hash in zip(list(self.classes), self._shapes, strict=True):
+            parts[f"class {self._label(cls)}"] = digest(structure_hash, self.fingerprint(self._internals(cls)))
         for reached in list(self._values.values()):
             names = [self._name(place) for place in reached.places if "." not in place[1]]
             parts |= dict.fromkeys(names, reached.fingerprint.hex())

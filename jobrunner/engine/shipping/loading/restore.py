@@ -59,7 +59,7 @@ class SavedValue(msgspec.Struct, frozen=True, array_like=True):
     fingerprint: bytes
     problem: str = ""  # Why the value was not pickled, in which case the import must create it.
     is_assigned: bool = False  # The job's functions assign to it.
-    may_differ: bool = False  # A per-process object, such as a helper module's client or pool.
+    may_differ: bool = False  # If it was not pickled, the import may create an unequal one, such as a client or pool.
     group: int = -1  # Values in the same group share objects, so they are kept or replaced together.
 
 
@@ -71,9 +71,9 @@ class SavedJob(msgspec.Struct, frozen=True, array_like=True):
     classes: list[SavedClass]
     values: list[SavedValue]
     pickles: bytes
-    has_generators: bool
+    has_generators: bool  # The functions can reach random number generators, which each task must reseed.
     settings: dict[str, Any] = {}  # See process_settings.py.
-    variables: dict[bytes, bytes] = {}
+    variables: dict[bytes, bytes] = {}  # Environment variables.
 
 
 def restore(encoded: bytes) -> Any:
@@ -100,7 +100,7 @@ def make_cell() -> CellType:
 
 @cache
 def make_sentinel(module: str, name: str) -> object:
-    return eval(f"sentinel({name!r})", {"__name__": module})  # A sentinel takes its caller's module.
+    return eval(f"sentinel({name!r})", {"__name__": module})  # A PEP 661 sentinel takes its caller's module.
 
 
 def make_alias(name: str, scope: dict[str, object]) -> object:

@@ -76,7 +76,7 @@ class Isolation(Fingerprinter):
         self.class_numbers = snapshot.class_numbers
         self._imported = set(sys.modules)
         self._cached_functions: set[Any] = set()
-        self._unset_properties: list[tuple[dict[str, object], str]] = []  # An instance's __dict__ and a key.
+        self._unset_properties: list[tuple[dict[str, object], str]] = []  # Empty cached properties: (__dict__, name).
         self._cached_properties: dict[type, list[str]] = {}
         self._rebound: list[_Variable] = []  # The variables that a failed run has assigned, with their new values.
         self._changed: list[_TrackedObject] = []

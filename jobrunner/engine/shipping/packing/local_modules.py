@@ -113,7 +113,7 @@ class _ModuleSearch:
         self._unread: list[str] = []
         self._specs: dict[str, ModuleSpec | None] = {}
         self._has_dynamic_imports = False
-        self.installed: set[str] = set()
+        self.installed: set[str] = set()  # The top-level modules that are not local, and whose import is not optional.
         self.imported: set[str] = set()
 
     def add_module(self, name: str) -> None:
@@ -131,7 +131,6 @@ class _ModuleSearch:
         self._unread.append(name)
 
     def add_main(self) -> None:
-        """Add the running script."""
         main = sys.modules["__main__"]
         file = str(main.__file__)
         try:

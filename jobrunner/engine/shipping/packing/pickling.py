@@ -34,7 +34,7 @@ from jobrunner.engine.shipping.packing.snapshot import JobSnapshot
 from jobrunner.engine.shipping.packing.table_writes import refuse_table_writes
 from jobrunner.support.errors import SpecError
 
-_FILES_DIVISOR = 16  # Side files take at most 1/16 of the bundle's limit. Those that do not fit become a large blob.
+_FILES_DIVISOR = 16  # Shipped data files take at most 1/16 of the bundle's limit. The rest become a large blob.
 _VALUES_BYTES_MIN = 1 << 16  # Values always get this much space, so that a size error names the large files instead.
 
 
@@ -46,7 +46,7 @@ def pack_job(
     in_place: bool = False,
     bytes_max: int = 1 << 30,
 ) -> bytes:
-    """Serialize the job's functions and everything they ship with. Large side files are added to `spools`.
+    """Serialize the job's functions and everything they ship with. Large files become blobs in `spools`.
 
     With `in_place`, tasks use the original files of packages, so only the code ships.
     The job's global random generators are advanced afterwards, so that its next run gets different numbers.
@@ -54,7 +54,7 @@ def pack_job(
     """
     snapshot = snapshot or snapshot_of(job)
     spools = spools or BlobSpools(sys.maxsize)
-    if not job.keeps_processes:  # A job that keeps processes declares that leftover state cannot affect it.
+    if not job.keeps_processes:  # A job that reuses processes accepts the state that earlier tasks leave.
         refuse_leftover_state(snapshot)
     imported = [name for name, module in snapshot.modules.items() if module.is_importable]
     dependencies = find_modules([name for name in imported if name in snapshot.used], snapshot.codes, imported)
@@ -73,7 +73,7 @@ def pack_job(
         versions = {name: version for name, version in versions.items() if name not in reader.pins}
     packages = None if in_place else read_packages(modules, projects, spools)
     if packages and not compares_paths_in(snapshot, packages.roots):
-        snapshot.package_roots = tuple(packages.roots)
+        snapshot.package_roots = tuple(packages.roots)  # Redirect paths into these packages to the worker's copy.
     texts = _function_sources(snapshot.codes, modules)
     bundle = Bundle(
         pickled=b"",

@@ -86,7 +86,7 @@ class ReachedValue(msgspec.Struct, eq=False):
     """A global or class attribute that the functions can reach."""
 
     value: object
-    places: list[Place] = msgspec.field(default_factory=list)
+    places: list[Place] = msgspec.field(default_factory=list)  # Its variables, as (module or class number, name).
     fingerprint: bytes = b""
     has_job_instance: bool = False  # It contains an instance of one of the job's classes.
     size: int = 0  # Approximate, in bytes.
@@ -120,7 +120,8 @@ class JobSnapshot(Fingerprinter):
         self.given_values: Iterable[object] = ()  # The URLs of the job's input files and output, and its parameters.
         self.given_splits: Iterable[OpaqueSplit] = ()  # The job's input other than files, such as items.
         self.package_roots: tuple[str, ...] = ()  # Paths into these are pickled as paths into a worker's copy.
-        self.lookups: list[Iterable[object]] = []  # Dicts, sets and expression constants, for `compared_paths`.
+        # The reachable dicts, sets and expression constants. A path in one of them may be compared with another path.
+        self.lookups: list[Iterable[object]] = []
         self._current_value: ReachedValue | None = None
         self._holders: dict[int, tuple[object, ReachedValue]] = {}  # Instance id -> first value that contains it.
         self._scanned: set[str] = set()  # The unimported modules whose code has been searched.
@@ -130,10 +131,10 @@ class JobSnapshot(Fingerprinter):
         self._values: dict[int, ReachedValue] = {}
         self._unread: list[ReachedValue] = []
         self.classes: list[type] = []
-        self._shapes: list[bytes] = []
+        self._shapes: list[bytes] = []  # For each of `classes`, a hash of its name, bases and fields.
         self._functions: dict[int, FunctionType] = {}
         self.names: dict[str, None] = {}  # Names used by any of the functions.
-        self._assigned: set[str] = set()
+        self._assigned: set[str] = set()  # The names of the globals that the functions assign.
         self._module_values: dict[str, ModuleType] = {}  # Modules whose attributes the functions can read.
         self._libraries: dict[str, None] = {}  # The installed modules that the functions can reach.
         if self.is_job_module(defining_module):
@@ -373,6 +374,7 @@ class JobSnapshot(Fingerprinter):
         is_in_helper_module = all(
             isinstance(owner, str) and owner not in (self.defining_module, "__main__") for owner, _ in reached.places
         )
+        # Another module's unpicklable value is usually a client or a pool, so workers accept their own with a warning.
         may_differ = is_in_helper_module and not reached.is_too_large
         return restore.SavedValue(
             name=name,

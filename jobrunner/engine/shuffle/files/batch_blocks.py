@@ -87,7 +87,7 @@ def _stream_without_schema(batch: pa.RecordBatch) -> memoryview:
 
 
 class StoredRuns:
-    """The `StoredBatches` of one edge: the fetched blocks of the parent tasks. Raises CorruptData."""
+    """The record batches that a task has fetched from one parent stage, decoded on iteration. Raises CorruptData."""
 
     def __init__(self, runs: Sequence[StoredRun], progress: Callable[[], None]) -> None:
         self._runs = runs

@@ -47,7 +47,7 @@ ReadAt = Callable[[int, int], bytes]  # Takes a length and an offset, like `os.p
 
 
 class _Trailer(msgspec.Struct, frozen=True):
-    digest: int
+    digest: int  # The digest of the whole map output.
     index_offset: int
     partitions: int
     description_length: int
@@ -149,7 +149,7 @@ class PartitionFile:
         tally: TallyFunction = empty_tally,
         input_digest: int = 0,
     ) -> int:
-        """Append the index, rename the file to `path` and return its size in bytes."""
+        """Append the index, rename the file to `path` and return its size. `tally` returns the counters and notes."""
         counters, notes = tally()
         description = BlockDescription(
             attempt=attempt,
@@ -166,7 +166,7 @@ class PartitionFile:
         size = self.position + self._file.write(_encode_tail(index, description))
         self._file.close()
         failpoint("map.block.temp")
-        # A restarted worker offers the files that have their final names, so a killed map must not leave one. There is
+        # A restarted worker reuses the files that have their final names, so a killed map must not leave one. There is
         # no sync: if a power failure tears the file, a checksum fails and the map is rerun.
         os.replace(self.path, path)
         self._finished = True
@@ -394,7 +394,7 @@ class BlocksRequest(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     stage: str
     first: int
     end: int
-    maps: list[tuple[int, int, int]]  # (partition, attempt, token)
+    maps: list[tuple[int, int, int]]  # The task number, attempt number and fencing token of each map.
     rows_version: Literal[3]  # ROWS_VERSION
 
 
@@ -404,6 +404,6 @@ class BlockStatus(IntEnum):
     CORRUPT = 2
 
 
-# Map partition, status, digest of the whole output, whether schemas follow, their length, their crc32.
+# The map's task number, status, digest of the whole output, whether schemas follow, their length, their crc32.
 HEADER = struct.Struct("<IBQ?II")
 BLOCK_ENTRY = struct.Struct("<QI")  # The length and the crc32 of a block.

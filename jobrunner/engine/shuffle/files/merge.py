@@ -212,7 +212,7 @@ def sort_group(
     make_directories(scratch, levels=2)
     with TemporaryDirectory(dir=scratch, ignore_cleanup_errors=True) as directory:
         merged = _sort_externally(until_zones_are_mixed(), limits, Path(directory, "first"))
-        if zones.are_mixed:  # Mixed time zones need a different order (see `Zones`), so sort everything again.
+        if zones.are_mixed:  # Mixed time zones are ordered by instant, not by wall-clock time, so sort again.
             keyed = (_keyed_by_value(key, rows.column("value"), zones) for rows in chain(merged, batches))
             merged = _sort_externally(keyed, limits, Path(directory, "second"))
         for rows in merged:
@@ -244,7 +244,7 @@ def _take_bytes(batches: Iterator[pa.RecordBatch], bytes_max: int) -> list[pa.Re
 
 
 def _keyed_by_value(key: object, values: pa.Array, zones: Zones) -> pa.RecordBatch:
-    """Return rows whose keys are the canonical encodings of their values. Adds the values' zones to `zones`."""
+    """Return rows whose keys are the canonical encodings of their values. Adds their time zones to `zones`."""
     if values.type == ENCODED:
         return make_rows(values, values)
     if pa.types.is_int64(values.type):

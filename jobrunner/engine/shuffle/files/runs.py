@@ -49,7 +49,7 @@ class _PairLayout(msgspec.Struct, frozen=True):
     """The columns that follow the key in a frame of pairs."""
 
     values: tuple[pa.DataType, ...]  # Two for the partial results of Mean().
-    originals: tuple[pa.DataType, ...]  # Empty if the frame has no `original` column.
+    originals: tuple[pa.DataType, ...]  # The column of pickled keys as user code emitted them, if the frame has it.
 
 
 _VALUE_TYPES = (
@@ -78,7 +78,7 @@ class SortedRun(Protocol):
 
 @dataclass(frozen=True, slots=True)
 class RowsRun:
-    """In-memory rows, with their sorted indices in `order` and `key_order` (see `sorted_chunks`)."""
+    """In-memory rows and the indices that sort them. `key_order` is a faster equivalent of `order` for the keys."""
 
     rows: pa.RecordBatch = field(repr=False)
     order: Integers = field(repr=False)
@@ -222,7 +222,7 @@ def _decode_frames(*frames: Frame) -> pa.RecordBatch:
 
 
 class _PairFrameWriter:
-    """A writer of consecutive ranges of a batch of pairs, each as a frame. `bounds` is as for `ColumnEncoder`."""
+    """A writer of a batch of pairs as frames. Frame i has the rows from `bounds[i]` up to `bounds[i + 1]`."""
 
     def __init__(self, rows: pa.RecordBatch, bounds: list[int], limits: ShufflePlan) -> None:
         keys, value, *originals = rows.columns

@@ -169,8 +169,8 @@ def _pickle_all(values: Sequence[object], *, are_immutable: bool) -> pa.Array:
 class CapturedValues:
     """Snapshots of values, for a pickled column.
 
-    Immutable and flat values are pickled together at the end, and all others immediately. The row of a value must not
-    depend on its neighbors, because the digest of a map's output is independent of their order.
+    Immutable values and small containers of them are pickled together at the end, and all others immediately. A value's
+    row must not depend on its neighbors, because the digest of a map's output is independent of their order.
     """
 
     def __init__(self) -> None:
@@ -357,7 +357,7 @@ def _fixed_bytes(column: pa.Array) -> int:
     return 8
 
 
-_NONE_TAG = 0x01
+_NONE_TAG = 0x01  # A tag is the first byte of an encoded key, and identifies its type.
 _STR_TAG = 0x06
 _BYTES_TAG = 0x07
 

@@ -64,7 +64,7 @@ def _fold_by_hash(rows: pa.RecordBatch, reducer: BuiltinReducer) -> pa.RecordBat
 
 
 def with_first_originals(folded: pa.RecordBatch, keys: KeyColumns) -> pa.RecordBatch:
-    """Add the `original` column to folded rows, taking each key's original form from its first row in `keys`."""
+    """Add the `original` column to folded rows: each key as user code emitted it, from its first row in `keys`."""
     if keys.originals is None:
         return folded
     first_rows = pc.index_in(folded.column("key"), value_set=keys.encoded)
@@ -119,7 +119,7 @@ def _fold_in_python(
 
 
 def count_distinct(rows: pa.RecordBatch) -> pa.RecordBatch:
-    """Return a (key, number of values) row for each key of sorted rows with distinct composite keys."""
+    """Count the values of each key, in sorted, distinct rows whose `key` column encodes both a key and a value."""
     keys = key_prefixes(rows.column("key"))
     first_rows = group_starts(keys)
     counts = number_column(np.add.reduceat(numbers_of(rows.column("value")), first_rows))

@@ -152,7 +152,7 @@ class GroupIterator:
     ) -> Iterator[Any]:
         """Call the function with each key and its values, and yield the pairs that it emits.
 
-        The key is the group's first key in its original form. Values that the function does not read are skipped. With
+        The key is the group's first key, as it was emitted. Values that the function does not read are skipped. With
         `sorter`, which handles streamed groups, the values are sorted. Raises BadResult, BadValue,
         ExhaustedIteratorError.
         """
@@ -258,7 +258,7 @@ def _value_lists(keys: list[object], rows: pa.RecordBatch, starts: Integers, *, 
 def sorted_values(key: object, values: list[Any], is_native: bool = False) -> list[Any]:
     """Stably sort values as keys are sorted.
 
-    `is_native` skips the `has_native_order` check. Raises BadValue naming `key`.
+    Pass `is_native` if Python's `<` is known to give that order or raise TypeError. Raises BadValue naming `key`.
     """
     if is_native or has_native_order(values):
         try:
@@ -270,7 +270,7 @@ def sorted_values(key: object, values: list[Any], is_native: bool = False) -> li
 
 
 def value_sort_keys(key: object, values: list[object], zones: Zones) -> pa.Array:
-    """Return a binary sort key for each of a key's values, after adding their zones to `zones`. Raises BadValue."""
+    """Return a binary sort key for each of a key's values, adding their time zones to `zones`. Raises BadValue."""
     zones.add_keys(values)
     if zones.are_mixed:
         values = list(map(by_instant, values))
@@ -278,7 +278,7 @@ def value_sort_keys(key: object, values: list[object], zones: Zones) -> pa.Array
 
 
 def with_first_keys(batches: Iterable[pa.RecordBatch]) -> Iterator[pa.RecordBatch]:
-    """Give each row of a sorted stream the original key of its group's first row."""
+    """Make equal keys of a sorted stream, such as 1 and 1.0, all take the form in which the first was emitted."""
     last = None  # The last row of the previous batch.
     for rows in batches:
         parts = [keys_of(batch) for batch in (last, rows) if batch is not None]

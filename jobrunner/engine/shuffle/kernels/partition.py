@@ -115,7 +115,7 @@ class PartitionFunction:
         """Return the reducer of each key. Raises TaskError."""
         if self._function.traits.takes == "batches":  # Hadoop's partitioners take a whole column of bytes.
             return np.asarray(self._function.call(without_tags(keys.encoded), self._reducers), np.uint32)
-        if keys.originals is None:
+        if keys.originals is None:  # All keys are already in their normal form.
             call = self._function.call
         else:
             call = self._call_normalized

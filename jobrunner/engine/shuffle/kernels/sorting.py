@@ -231,8 +231,8 @@ def sort_rows(rows: pa.RecordBatch) -> pa.RecordBatch:
 
 
 def cut_positions(keys: pa.Array, order: Integers, cuts: Sequence[bytes], *, composite: bool) -> Integers:
-    """Return the number of rows before each cut point. `order` holds the indices that sort the column `keys`."""
-    if composite:  # Cuts must be escaped like the elements of composite keys.
+    """Return the number of keys less than each encoded key in `cuts`. `order` holds the indices that sort `keys`."""
+    if composite:  # Each key is escaped and followed by its value, for Distinct(). Escape the cuts likewise.
         cuts = [cut.replace(b"\x00", b"\x00\xff") + b"\x00" for cut in cuts]
     column = binary_column(cuts)
     length_max = max(map(len, cuts), default=0)

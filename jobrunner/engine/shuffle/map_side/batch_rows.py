@@ -165,7 +165,7 @@ def _raw_text(keys: pa.Array) -> tuple[bytes, pa.Array | None]:
 
 
 def _partial_column_from_arrow(keys: pa.Array, values: pa.Array, reducer: BuiltinReducer | None) -> pa.Array:
-    """Return the column that `partial_column` would build from these values. Raises BadValue."""
+    """Return the value column of shuffle rows, with partial results for Sum(), Mean() and Std(). Raises BadValue."""
     data_type = values.type
     is_additive = isinstance(reducer, Sum | Mean | Std)
     if values.null_count == 0:

@@ -198,7 +198,7 @@ class BatchWriter:
         input_digest: int = 0,
         side_partitions: Sequence[Iterable[pa.RecordBatch]] = (),
     ) -> BlockSummary:
-        """Complete the block file and rename it into place, as `MapOutputWriter.finish` does."""
+        """Complete the block file and rename it into place. `tally` returns the counters and notes to store in it."""
         with phase("write"):
             if self._spill is not None:
                 self._spill.close()

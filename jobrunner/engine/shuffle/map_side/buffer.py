@@ -440,7 +440,7 @@ class GroupBuffer:
         self._nan_groups: dict[bytes, list[object]] = {}  # The groups whose key may hold a NaN, by encoded key.
         self._originals: list[tuple[list[object], object]] = []  # Each normalized key's values and original key.
         self._pickler = RowPickler()
-        # Copy sets directly, because their usual layout would convert them to a tuple and back.
+        # The functions that make a shallow copy of each type. The defaults would convert a set to a tuple and back.
         self._layouts = {**layouts(), set: ObjectLayout(set.copy), frozenset: ObjectLayout(frozenset)}
         self._pickles: list[bytes] = []  # Values of the current chunk that are copied by loading them again.
         self._pickle_targets: list[tuple[list[object], int]] = []  # The list and index for each of those values.
@@ -635,7 +635,7 @@ def _measure_keys(keys: list[object]) -> tuple[int, bool]:
     """
     size = _GROUP_BYTES * len(keys)
     may_hold_nan = False
-    for items, types in levels(keys):
+    for items, types in levels(keys):  # The keys, then the items of tuple keys, and so on.
         if not types <= KEY_TYPES:  # Other types need validation.
             return size + 4 * _OBJECT_BYTES * len(items) + column_bytes(encode_keys(keys)), True
         size += _OBJECT_BYTES * len(items)
@@ -653,7 +653,7 @@ class KeyBuffer:
 
     def __init__(self, cache_bytes: int) -> None:
         """`cache_bytes` limits the memory of the cache; 0 disables it."""
-        self.bytes = 0  # Size of the encoded keys and their originals.
+        self.bytes = 0  # Size of the encoded keys, and of the pickles of those that decoding would not restore.
         self._joined: list[bytes] = []
         self._joined_count = 0
         self._parts: list[KeyColumns | Integers] = []  # An array holds indices into the cache.

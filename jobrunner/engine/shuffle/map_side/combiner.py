@@ -45,7 +45,7 @@ def combiner_for(
 ) -> "NullCombiner":
     """Return the combiner for a job's `combine`, with a buffer of `bytes_max`.
 
-    `groups` calls a combine function. See PairBuffer for `merges_keys`.
+    `groups` calls a combine function. With `merges_keys`, an earlier key may replace an equal one, such as 1 for 1.0.
     """
     match combine:
         case None:

@@ -75,7 +75,7 @@ class BlockSummary(msgspec.Struct, frozen=True):
     rows: int
     bytes: int
     spills: int
-    weights: Weights
+    weights: Weights  # The sizes of the largest partitions and keys.
 
 
 # Represents empty map output, which has no file.
@@ -90,11 +90,11 @@ class PartitionSpan(msgspec.Struct, frozen=True):
 
 
 class _PartitionedRows(msgspec.Struct, frozen=True):
-    """Rows in memory, ordered by reducer and then by key. `order` and `key_order` are as for `sorted_chunks`."""
+    """Rows in memory, ordered by reducer and then by key. `order` holds the row indices in that order."""
 
     rows: pa.RecordBatch
     order: Integers
-    key_order: Integers | None
+    key_order: Integers | None  # Like `order`, but points all equal keys to one row, which is faster to read.
     bounds: Integers  # The position in `order` at which each reducer starts, and the end.
 
     def run(self, reducers: range, plan: ShufflePlan) -> RowsRun:
@@ -379,7 +379,7 @@ class MapOutputWriter:
     ) -> BlockSummary:
         """Merge all rows into the block file and rename it into place. The file is not synced.
 
-        The file also stores `input_digest` and the result of `tally`, which is called after all user code has run.
+        The file also stores `input_digest` and the counters and notes from `tally`, called after all user code has run.
         `side_partitions`, each given as sorted batches, follow the reducers' partitions and are not in the digest.
         """
         self.end()
@@ -489,7 +489,7 @@ def write_partitions(
 ) -> BlockSummary:
     """Write a block file, given the sorted batches of each partition. `tally` is called after the last batch.
 
-    `side_partitions` come last, and are excluded from the digest and the weights. `keys` are the heaviest keys.
+    `side_partitions` come last, and are excluded from the digest and partition sizes. `keys` are the most frequent.
     """
     make_directories(path.parent, levels=3)  # blocks/<job>/<stage>
     digest = OutputDigest()

@@ -1,4 +1,4 @@
-"""Fetching a range of partitions from every map output, as runs. Runs in a slot.
+"""Fetching a range of partitions from every map output, as one run of rows per block. This happens in a slot.
 
     on this worker's disk   small blocks are read; large ones are verified now and read later
     on other workers        one HTTP request per worker for all its maps, on a connection that later attempts reuse
@@ -149,7 +149,7 @@ class PartitionFetch(msgspec.Struct, kw_only=True, dict=True):
     def __post_init__(self) -> None:
         self.budget = _MemoryBudget(self.limits.fetch_bytes_max)
         self.runs: list[MapRuns | None] = [None] * len(self.outputs.owner)  # None until a map has been fetched.
-        self.lost: dict[int, LossReason] = {}
+        self.lost: dict[int, LossReason] = {}  # By map number.
 
     def attempt(self, number: int) -> AttemptId:
         return AttemptId(self.job, self.stage, number, self.outputs.attempt[number])
@@ -197,7 +197,7 @@ def ordered_runs(by_map: Sequence[MapRuns | None]) -> list[BytesRun | FileRun]:
 def _fetch_from_workers(fetch: PartitionFetch, numbers: list[int]) -> None:
     """Fetch the outputs that are on a worker, into `fetch.runs` and `fetch.lost`."""
     outputs = fetch.outputs
-    remote: dict[int, list[int]] = {}
+    remote: dict[int, list[int]] = {}  # Map numbers by owner, which is the index of the worker that stores them.
     for number in numbers:
         owner = outputs.owner[number]
         if not outputs.bytes[number]:

@@ -64,7 +64,7 @@ def new_column_type(data_type: pa.DataType, name: str) -> str:
 
 
 def source_type(column: TargetColumn) -> pa.DataType | None:
-    """Return the Arrow type to parse input text into for this column, or None to leave parsing to the server."""
+    """Return the Arrow type to parse input text into for this column, or None if the column does not imply one."""
     if column.type.endswith("[]") or column.type.startswith(("interval", "bytea")):
         return None
     if digits := re.fullmatch(r"numeric\((\d+),(\d+)\)", column.type):

@@ -1,4 +1,4 @@
-"""The text forms of values that both databases share. Functions raise ColumnTypeError, with the column's name."""
+"""The text forms of values for PostgreSQL and SQLite. Functions raise ColumnTypeError, with the column's `name`."""
 
 import math
 from collections.abc import Callable
@@ -115,7 +115,7 @@ def timestamp_texts(values: pa.Array, name: str, digits: int = 6, *, has_zone: b
 
 
 def _conform_or_parse(values: pa.Array, data_type: pa.DataType, name: str) -> pa.Array:
-    """Like `conform`, but also parse ISO 8601 strings, such as dates from JSON input. Arrow's parser never rounds."""
+    """Convert values exactly, and parse ISO 8601 strings, such as dates from JSON. Arrow's parser never rounds."""
     if family(values.type) is not Family.TEXT:
         return conform(values, data_type, name)
     try:

@@ -1,4 +1,4 @@
-"""The writer of a database's parts, and the check of a schema against the table. Functions raise BadOutput."""
+"""Writing the part files that are later loaded into a table, and checking their schema. Functions raise BadOutput."""
 
 import re
 from collections.abc import Callable, Sequence
@@ -25,7 +25,7 @@ _VALUE_MODULES: dict[str, ModuleType] = {"postgresql": postgresql_values, "sqlit
 
 
 class BlockWriter(RowWriter):
-    """A writer that converts each field to the type of the table's column of that name, and writes RowBlocks."""
+    """A writer that converts each field to the type of the table's column of that name, and writes blocks of rows."""
 
     def __init__(self, stream: BinaryIO, schema: pa.Schema, target: DatabaseTarget) -> None:
         self._stream = stream
@@ -47,7 +47,7 @@ class BlockWriter(RowWriter):
             self._has_rows = True
 
     def close(self) -> None:
-        if not self._has_rows:
+        if not self._has_rows:  # An empty block still records the columns.
             write_block(self._stream, self._columns, 0, memoryview(b""))
 
 
@@ -70,12 +70,12 @@ def columns_for(schema: pa.Schema, target: DatabaseTarget) -> tuple[TargetColumn
     """Return the column for each field. One error names all fields whose names or types do not fit."""
     if target.columns is None and target.address.kind == "sqlite":
         _check_case_collisions(schema.names)
-    existing = {column.name: column for column in target.columns or ()}
+    existing = {column.name: column for column in target.columns or ()}  # Empty if the job creates the table.
     empty = pa.RecordBatch.from_arrays([pa.nulls(0, kind) for kind in schema.types], names=schema.names)
 
     def column_for(field: pa.Field) -> TargetColumn:
         name = field.name
-        if not target.stores(name):
+        if not target.stores(name):  # The field is a merge's `delete_if` flag.
             if value_type(field.type) not in (pa.bool_(), pa.null()):
                 raise BadOutput(f"delete_if= must be a column of booleans, but {name!r} has the type {field.type}")
             return TargetColumn(name, "boolean")
