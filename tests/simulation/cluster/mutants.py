@@ -187,8 +187,8 @@ def attempt_jumps_the_queue(patch: Patch) -> None:
 
     def take_slots(self: AssignmentIndex, running: AssignedAttempt, submit: SubmitJob) -> None:
         right(self, running, submit)
-        if running.token in self.waiting.get(running.session, ()):
-            self.waiting[running.session].move_to_end(running.token, last=False)
+        if running.token in self.queued.get(running.session, ()):
+            self.queued[running.session].move_to_end(running.token, last=False)
 
     patch.setattr(AssignmentIndex, "_take_slots", take_slots)
 

@@ -104,7 +104,7 @@ def test_records_between_sync_markers_are_read_once(tmp_path: Path) -> None:
     data = (FILES / "texts.seq").read_bytes()
     header = read_header(io.BytesIO(data))
     path = tmp_path / "many.seq"
-    path.write_bytes(data + (b"\xff" * 4 + header.mark + data[header.end :]) * 5)
+    path.write_bytes(data + (b"\xff" * 4 + header.marker + data[header.end :]) * 5)
     for chunk_bytes in (50, len(data), 1 << 20):
         assert read(path, SequenceFile(), chunk_bytes) == PAIRS * 6
     path.write_bytes(data + data[header.end :] * 1_500)
