@@ -5,7 +5,7 @@ from collections.abc import Mapping, Sequence
 
 from msgspec.structs import replace
 
-from jobrunner.protocol.status import JobStatus, StageStatus, TaskResources
+from jobrunner.protocol.status import JobStatus, StageStatus
 from jobrunner.support.ids import StageName
 
 
@@ -13,18 +13,25 @@ def by_operation(status: JobStatus) -> JobStatus:
     """Return a status for display that merges the stages of each operation. The status of a `Job` is unchanged."""
     if not any(stage.operation for stage in status.stages):
         return status
-    names = {str(stage.name): stage.operation or stage.name for stage in status.stages}
+    names = {str(stage.name): _display_name(stage, status) for stage in status.stages}
     groups = defaultdict[str, list[StageStatus]](list)
     for stage in status.stages:
         groups[names[stage.name]].append(stage)
-    stages = [_merge_stages(name, members, status.resources) for name, members in groups.items()]
+    stages = [_merge_stages(name, members) for name, members in groups.items()]
     return replace(status, stages=stages, waiting_for=status.waiting_for and _rename_stages(status.waiting_for, names))
 
 
-def _merge_stages(name: str, members: Sequence[StageStatus], job_resources: TaskResources) -> StageStatus:
+def _display_name(stage: StageStatus, job: JobStatus) -> str:
+    """Name a stage by its operation, and by any resources of its own, so that only equal requests are merged."""
+    name = stage.operation or stage.name
+    if stage.resources == job.resources:
+        return name
+    return f"{name} [{stage.resources}]"
+
+
+def _merge_stages(name: str, members: Sequence[StageStatus]) -> StageStatus:
     intermediate = {edge.source for stage in members for edge in stage.edges}
     last_stages = [stage for stage in members if stage.name not in intermediate]
-    own_resources = (stage.resources for stage in members if stage.resources != job_resources)
     return StageStatus(
         name=StageName(name),
         kind=members[-1].kind,
@@ -40,7 +47,7 @@ def _merge_stages(name: str, members: Sequence[StageStatus], job_resources: Task
         input_rows=sum(stage.input_rows or 0 for stage in members),
         input_bytes=sum(stage.input_bytes or 0 for stage in members),
         functions=tuple(function for stage in members for function in stage.functions),
-        resources=next(own_resources, job_resources),
+        resources=members[0].resources,
         filtered_rows=sum(stage.filtered_rows for stage in members),
     )
 

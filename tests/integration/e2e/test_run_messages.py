@@ -70,9 +70,10 @@ def test_merge_has_a_name_and_counts_only_its_rows(tmp_path: Path, monkeypatch: 
 
 
 def test_operations_keep_the_resources_of_their_stages(tmp_path: Path) -> None:
-    sales = jr.from_items(SALES).map(dict, cpus=2).map(lambda sale: sale, cpus=3).sort("day")
+    sales = jr.from_items(SALES).map(dict, cpus=2).map(lambda sale: sale, cpus=3).map(lambda sale: sale, cpus=4)
+    sales = sales.map(lambda sale: sale).sort("day")
     status = sales.write_parquet(tmp_path / "sales", inline=True, cpus=1).status
-    assert {stage.resources.cpus for stage in by_operation(status).stages} == {1, 2, 3}
+    assert {stage.resources.cpus for stage in by_operation(status).stages} == {1, 2, 3, 4}
 
 
 def test_errors_name_the_fix_in_the_terms_of_a_dataset(tmp_path: Path) -> None:
