@@ -61,6 +61,9 @@ class Estimates:
             last = last.inputs[0]
         if last is not node or not isinstance(node, nodes.AggregateNode):
             return False
+        joins = [step for step in nodes.topological(node) if isinstance(step, nodes.JoinNode)]
+        if any(join in self._plan.schemas and not self.is_small(join) for join in joins):  # It may multiply rows.
+            return False
         return all(_has_few_items(read) or self.is_small(read, as_records=True) for read in nodes.reads_of(node))
 
     def has_large_input(self) -> bool:

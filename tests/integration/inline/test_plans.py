@@ -54,6 +54,14 @@ def test_small_aggregate_of_a_table_is_sorted_where_it_is_merged() -> None:
     assert counts.explain().count("wrote") == 2
 
 
+def test_aggregate_of_a_join_of_small_tables_is_not_assumed_to_be_small(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(estimates, "TABLE_BYTES_MAX", 10_000)
+    side = jr.from_arrow(pa.table({"key": [0] * 50, "a": range(50)}))
+    pairs = side.join(side.rename({"a": "b"}), "key").groupby(["a", "b"]).aggregate(n=jr.Count())
+    assert len(collect(pairs, reducers=4, mappers=1)) == 2_500
+    assert "4 tasks" in pairs.explain()
+
+
 def test_stages_grow_linearly_with_rounds_of_split_and_union() -> None:
     rows = jr.from_arrow(pa.table({"n": range(6)}))
     for round in range(30):
