@@ -54,8 +54,9 @@ def plain_url(text: str, subject: str = "URL") -> str:
         return f"{scheme}:///{rest}"
     is_store = scheme in _STORES or scheme in _HADOOP_SCHEMES
     if len(slashes) == 1 or (is_store and not slashes):
-        shown = shown_url(text)
-        raise SpecError(f"the {subject} {shown} is ambiguous; write {scheme}://{rest}, or ./{shown} for a local path")
+        url = shown_url(f"{scheme}://{rest}")
+        shown = f"{match['name']}:{slashes}{url.partition('://')[2]}"
+        raise SpecError(f"the {subject} {shown} is ambiguous; write {url}, or ./{shown} for a local path")
     return text
 
 

@@ -169,3 +169,10 @@ def test_ambiguous_urls_are_rejected(url: str, allowed: str, tmp_path: Path) -> 
         list_inputs([url])
     with pytest.raises(SpecError, match="is ambiguous"):
         canonical_url(url)
+
+
+@pytest.mark.parametrize("url", ["sftp:/ann:hunter2@host/x", "https:/host/x?token=hunter2"])
+def test_url_with_a_missing_slash_is_refused_without_its_secret(url: str) -> None:
+    with pytest.raises(SpecError, match="ambiguous") as caught:
+        plain_url(url)
+    assert "hunter2" not in str(caught.value)
