@@ -194,7 +194,7 @@ class BlockOffer(Value, frozen=True):
     bytes: Natural
     counters: dict[str, int] = msgspec.field(default_factory=dict)
     input_digest: Natural = 0  # As in MapResult.
-    weights: Weights | None = None  # Without keys, because block files do not contain them.
+    weights: Weights | None = None  # As in MapResult.
     notes: AttemptNotes = msgspec.field(default_factory=AttemptNotes)  # Without timings.
 
 

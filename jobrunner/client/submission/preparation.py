@@ -53,6 +53,7 @@ from jobrunner.engine.planner.workloads import workloads_of
 from jobrunner.engine.shipping.bundle import open_code
 from jobrunner.engine.shipping.loading.importing import refuse_during_import
 from jobrunner.engine.shipping.packing.pickling import pack_job, snapshot_of
+from jobrunner.engine.shipping.packing.snapshot import JobSnapshot
 from jobrunner.protocol.client import SOURCES_MAX
 from jobrunner.protocol.run_options import SubmitOptions, check_utf8, parse_urls, resolve_options
 from jobrunner.protocol.secret_masking import program_command
@@ -154,9 +155,7 @@ def prepare(
     spools = BlobSpools(settings.limits.job_data_bytes_max)  # Collects the job's large blobs.
     division = _divide_input(request, settings, planned_slots, spools)
 
-    snapshot = snapshot_of(graph)  # The code and values that the job's functions can reach.
-    snapshot.given_values = [target.url, *(file.url for file in division.files), *request.params.values()]
-    snapshot.given_splits = [split for split in division.files if isinstance(split, OpaqueSplit)]
+    snapshot = _snapshot_with_inputs(request, division, output_url=target.url)
     bundle = pack_job(graph, spools, snapshot=snapshot, in_place=in_place, bytes_max=settings.limits.job_bytes_max)
     has_user_classes = bool(snapshot.classes)  # Even without a function, a task may call methods of in-memory input.
     # A small query has little input and no user code, so it runs in this process instead of on a cluster.
@@ -190,6 +189,14 @@ def prepare(
     refuse_read_outside(request.params)  # Planning has called the methods of custom formats.
     _log_plan_warnings(request, plan)
     return built if one_host else _with_split_locations(built, settings)
+
+
+def _snapshot_with_inputs(request: JobRequest, division: InputDivision, *, output_url: str) -> JobSnapshot:
+    """Return the code and values that the job's functions can reach, with the paths and parameters that tasks get."""
+    snapshot = snapshot_of(request.graph)
+    snapshot.given_values = [output_url, *(file.url for file in division.files), *request.params.values()]
+    snapshot.given_splits = [split for split in division.files if isinstance(split, OpaqueSplit)]
+    return snapshot
 
 
 def _slot_bytes(settings: Settings, slots: int) -> int:

@@ -1,7 +1,7 @@
 """The commands that can appear in the replicated log.
 
 A command can be rejected when it is applied, in which case every master rejects it. Timestamps come from the leader's
-clock and are for display only.
+clock, so the safety of a job never depends on them.
 """
 
 import msgspec
@@ -331,7 +331,7 @@ class CommandEntry(msgspec.Struct, frozen=True, array_like=True):
     """A log entry. It is rejected if an entry from a later epoch has already been applied."""
 
     level: int
-    at_ms: int  # The leader's Unix time in milliseconds, for display only.
+    at_ms: int  # The leader's Unix time in milliseconds.
     epoch: Epoch
     command: AnyCommand
 
