@@ -415,7 +415,7 @@ class JobList(Message, frozen=True):
 class Columns(Value, frozen=True):
     """Little-endian columns of equal length, in JSON as base64. `state` is u8, `worker` u16, and all others u32.
 
-    state: 0 open, 1 running, 2 done. began_ms: relative to the response's `began_at`. worker: the low 16 bits of its id.
+    state: 0 open, 1 running, 2 done. began_ms: relative to the response's `began_at`. worker: its id, modulo 65,536.
     Other values saturate. They are 0 until the task is done, except that a running task has `began_ms` and `worker`.
     """
 

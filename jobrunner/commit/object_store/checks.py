@@ -68,7 +68,7 @@ def check_store_output(
         commit=capabilities.kind,
         can_create=capabilities.create,
         can_swap=capabilities.swap,
-        can_withdraw=capabilities.withdraw,
+        can_withdraw=capabilities.withdraw,  # A staged file can be cancelled, so that it is never published.
         not_promised=caveats(capabilities),
     )
 
@@ -100,7 +100,7 @@ def check_tree_output(url: str, mode: FileMode, inputs: Iterable[str] = ()) -> O
         result = _try_renames(tree, path)
         if result not in (RenameResult.OCCUPIED, RenameResult.INSIDE):
             return None
-        can_replace = result is RenameResult.OCCUPIED
+        can_replace = result is RenameResult.OCCUPIED  # The rename was refused. INSIDE: it moved into the target.
         _check_tree(tree, path, shown_url(output), mode, can_replace=can_replace)
         refuse_nested(output)
     if can_replace:
@@ -127,7 +127,7 @@ def _checked_output_url(url: str, inputs: Iterable[str]) -> Iterator[str]:
 
 
 def _try_renames(tree: FileTree, path: str) -> RenameResult:
-    """Probe rename semantics in the output's nearest existing ancestor."""
+    """Return the effect of a rename onto a non-empty directory, tested in the output's nearest existing ancestor."""
     ancestor = posixpath.dirname(path)
     while (entry := tree.info(ancestor)) is None and ancestor != "/":
         ancestor = posixpath.dirname(ancestor)

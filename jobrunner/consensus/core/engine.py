@@ -250,7 +250,7 @@ class Engine(MemberState, ABC):
             self._reply_to_stale(sender, message)
             return
         if message.term > self.term:
-            # Step down before entering the new term, so that a leader records its acknowledgements under the old term.
+            # Step down first: a leader then records what each follower has stored, and must label it with the old term.
             self.become_follower(sender if isinstance(message, LeaderMessage) else None)
             self.enter_term(message.term)
         match message:

@@ -73,7 +73,7 @@ class KeyReader:
             columns = [column.values() for column in evaluator.evaluate(chunk)]
             for values in zip(*columns, strict=True):
                 self._computed.extend(values)
-            yield from chunk.replay(steps)
+            yield from chunk.replay(steps)  # The chunk's records. `steps` reports progress as they are consumed.
 
     def key_of(self, record: object) -> Any:
         """Return the `canonical` key of the next record. This is simpler than `read` and `recover`, but slower."""
@@ -89,7 +89,7 @@ class KeyReader:
         if key.function is not None or isinstance(error, Fatal):
             raise blame(error, record)
         result = self._read_any(record)
-        if not self._fields.unseen:
+        if not self._fields.unseen:  # Each name has occurred in some record, so none can be misspelled.
             has_only_names = 0 < len(self._names) == len(key.fields)
             shape_matches = key.is_tuple == (len(key.fields) > 1)  # itemgetter returns a tuple only for several names.
             if type(record) is dict and has_only_names and shape_matches:

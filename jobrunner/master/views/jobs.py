@@ -430,7 +430,7 @@ def outputs_needed(state: MasterState, session: SessionId) -> int:
                 continue
             if stage.moving or any(kind == client_protocol.EdgeKind.ONE_TO_ONE for _, kind in job.edges_from(name)):
                 count += len(job.needed_outputs(name, stage.recorded_at(session)))
-            else:
+            else:  # No output is being copied off a draining worker (`moving`), and the readers need all of them.
                 count += stage.outputs.get(session, 0)
     return count
 

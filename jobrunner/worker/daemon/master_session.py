@@ -1,8 +1,8 @@
 """The worker's session with the masters: registration, heartbeats, reports, and host load measurement.
 
-A heartbeat lists all of the worker's attempts, and waits only for the leader. Reports are retried until a master gives
-a verdict. Attempts keep running while there is no leader. Only a SessionEnded response stops them, after which the
-worker registers again.
+A heartbeat lists all of the worker's attempts, and is sent independently of reports. Those are retried until a master
+gives a verdict. Attempts keep running while there is no leader. Only a SessionEnded response stops them, after which
+the worker registers again.
 """
 
 import asyncio

@@ -146,7 +146,7 @@ class SlotProcess:
     def _find_moved(self, token: Token, expected: ExpectedOwners) -> list[int]:
         response = self._ask(ipc.InputStalled(token, expected))
         assert isinstance(response, ipc.InputMoved), response
-        return response.numbers
+        return response.numbers  # The maps whose output is no longer on the expected worker.
 
     def _ask(self, request: ipc.InputWanted | ipc.InputStalled) -> ipc.SlotResponse:
         with self._request_lock:
@@ -241,7 +241,7 @@ class SlotProcess:
     def _prepare_isolation(self, run: ipc.ExecuteAttempt) -> None:
         """Set up child processes for user code, if needed. Call this before the job's imports make forking unsafe."""
         plan = load_plan(run.plan) if self._code is None else self._code.plan
-        if run.start.is_isolated or plan.has_timeouts:
+        if run.start.is_isolated or plan.has_timeouts:  # `is_isolated`: an earlier attempt of the task has crashed.
             from jobrunner.engine.runtime.isolated_calls import FunctionProcesses  # Lazy: most jobs need none.
 
             slot_sockets = [self._agent.socket, self._attempts]
