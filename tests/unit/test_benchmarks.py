@@ -21,8 +21,7 @@ def test_tables_and_chart_match_the_records() -> None:
 
 
 def test_every_benchmark_has_a_record_and_a_table() -> None:
-    unrecorded = {"tpch-large"}  # Its section says so.
-    assert set(load_records()) == set(MODULES) - unrecorded
+    assert set(load_records()) == set(MODULES)
     assert {name for page in PAGES for name in TABLE.findall(page.read_text())} == set(MODULES)
 
 
