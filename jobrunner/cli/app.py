@@ -38,7 +38,7 @@ class ErrorReportingGroup(TyperGroup):
 
     def invoke(self, ctx: Any) -> Any:
         try:
-            with name_in_errors("<stdout>"):
+            with name_in_errors("<stdout>"):  # An OSError without a file name is attributed to stdout.
                 result = super().invoke(ctx)
                 sys.stdout.flush()
             return result

@@ -89,7 +89,7 @@ def open_client(where: ClusterOptions, *, config: Path | None = None, sets: Sequ
     settings = settings_of(where, config=config or located.settings_file, sets=sets)
     settings = with_ca_beside(where.token_file or os.environ.get(TOKEN_FILE), located.token, settings)
     client = Client._with_valid_settings(located.addresses, located.token, located.cluster_id, settings)
-    client._connection.options = where.arguments().strip()
+    client._connection.options = where.arguments().strip()  # For commands that messages suggest.
     return client
 
 
@@ -106,7 +106,7 @@ def resolve_id(client: "Client", text: str) -> JobId | TaskId | AttemptId:
 
 
 def settings_of(where: ClusterOptions, *, config: Path | None, sets: Sequence[str]) -> Settings:
-    """Load settings from `config`, overridden by the environment and then by `sets`. Raises SpecError."""
+    """Load settings from `config`, overridden by the environment and then by `sets` (--set). Raises SpecError."""
     settings = load_settings(config, sets)
     if where.connect_timeout_s is None:
         return settings

@@ -1,4 +1,4 @@
-"""Loading of the Job from the file or module named by TARGET."""
+"""Loading of the Job from the file or module named by TARGET, the first argument of `run` and `submit`."""
 
 import importlib
 import importlib.util
@@ -43,7 +43,7 @@ def load_target(text: str) -> JobTarget:
     else:
         module = _from_module(source)
         label = source.rpartition(".")[2]
-    if ignored := ", ".join(configured_options()):
+    if ignored := ", ".join(configured_options()):  # The options that the user's code has passed to `configure`.
         logging.getLogger(__name__).warning("%s configures %s, but commands take only their flags", source, ignored)
     if name != DEFAULT_NAME:
         label = name
@@ -88,13 +88,13 @@ def _from_file(path: Path) -> ModuleType:
     module = importlib.util.module_from_spec(spec)
     sys.modules[name] = module  # Dataclasses and pickle look the module up by name.
     try:
-        with redirect_stdout(sys.stderr), unescaped_output():
+        with redirect_stdout(sys.stderr), unescaped_output():  # The user's code may print terminal escape codes.
             loader.exec_module(module)
     except KeyboardInterrupt:
         raise
     except BaseException as error:
         raise _user_error(str(path), error) from error
-    add_job_file(str(path))
+    add_job_file(str(path))  # Ship the file with the job, even if it is among installed packages.
     return module
 
 

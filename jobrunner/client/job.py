@@ -98,7 +98,7 @@ class Step:
 
     def _check_builtin_reducers(self) -> None:
         """Reject combinations that would pass one reducer's partial results to a different function as values."""
-        refuse_field("reduce", self.reduce)
+        refuse_field("reduce", self.reduce)  # A reducer that names a field, such as Sum("cents"), is for datasets.
         refuse_field("combine", self.combine)
         if self.sort_values and isinstance(self.reduce, BuiltinReducer):
             raise SpecError(
@@ -503,7 +503,7 @@ def changed_job(job: Job, **changes: Any) -> Job:
 
 
 def _check_dataset_options(graph: JobGraph, format: OutputFormat) -> None:
-    if graph.dataset_summary:
+    if graph.dataset_summary:  # Only a dataset has a summary, and it may use the options below.
         return
     refuse_policy(format._row_policy(), "in the output_format of a Job; use a dataset's write_delta or write_iceberg")
     if format._merge_rule() is None:

@@ -89,7 +89,7 @@ def serve_master_of(directory: ClusterDir, master_id: int, address: BindAddress,
 
     raise_descriptor_limit()
     sys.setswitchinterval(SWITCH_INTERVAL_S)
-    directory.refresh_member(master_id)
+    directory.refresh_member(master_id)  # Prefer the UUID in master-N/ to the one in cluster.json.
     config = _master_config(directory, master_id)
     serving = serve_master(config, address.host, address.port, load_web=load_master_web, handle_sigint=handle_sigint)
     file = config.directory / MEMBER_FILE
@@ -131,8 +131,8 @@ def serve_worker_of(
 ) -> int:
     """Run worker `number` of a cluster directory in this process, using an already started fork server.
 
-    Return the exit status, which is RESTART_STATUS if the worker's directory was a copy or was deleted while the
-    cluster directory remains.
+    Return the exit status, which is RESTART_STATUS if the worker's directory is a copy of another worker's, or was
+    deleted while the cluster directory remains.
     """
     with gc_paused():
         from jobrunner.protocol.rpc.listener import raise_descriptor_limit
@@ -144,7 +144,7 @@ def serve_worker_of(
     worker_directory = directory.path / f"worker-{number}"
     worker_directory.mkdir(mode=0o700, exist_ok=True)
     file = directory.file
-    if file.reserved is None:  # Otherwise this is a worker on Ray, which gets its slots from the scaler later.
+    if file.reserved is None:  # Otherwise this is a worker on Ray, whose slots are added on demand.
         slots = directory.worker_slots(settings)
         capacity, gpus = worker_capacity(settings, slots=slots, number=number, workers=max(1, len(file.workers)))
     else:
@@ -296,7 +296,7 @@ def run_worker(config: Path, number: int | None, options: WorkerOptions) -> int:
 
     settings = _worker_settings(directory, number, options)
     address = worker_address(directory, settings)
-    fork_server = start_fork_server(may_fork=has_hash_seed())
+    fork_server = start_fork_server(may_fork=has_hash_seed())  # Fork only if this process has the tasks' hash seed.
     number = _claim_number(directory, number)  # After the fork, so that no child inherits the lock.
     import_http()
     status = run_logged(lambda: serve_worker_of(directory, number, settings, address, fork_server, handle_sigint=True))
@@ -315,7 +315,7 @@ def _worker_settings(directory: ClusterDir, number: int | None, options: WorkerO
         settings = replace(settings, worker=replace(settings.worker, host=host, port=port))
         environ = {}
     settings = override_worker(settings, {"port": options.port, "slots": options.slots}, environ)
-    # `worker_address` validates the addresses, which saves starting the settings validator for them.
+    # `worker_address` validates the addresses, so they skip the settings validator, which is slow to start.
     worker = settings.worker
     return replace(settings, worker=replace(worker, host=options.host or worker.host, bind=options.bind or worker.bind))
 

@@ -156,8 +156,7 @@ class ClusterDir(msgspec.Struct, frozen=True):
         return self.file.cluster_id
 
     @property
-    def addresses(self) -> list[str]:
-        """The addresses of the masters."""
+    def addresses(self) -> list[str]:  # Of the masters.
         recorded = [daemon.address for daemon in self.file.masters]
         return list(dict.fromkeys([*recorded, *self.seeds]))
 
@@ -205,7 +204,6 @@ class ClusterDir(msgspec.Struct, frozen=True):
         return {MemberId(daemon.member): (daemon.id, daemon.address) for daemon in self.file.masters}
 
     def master(self, master_id: int) -> Daemon:
-        """Return the master with this id. Raises SpecError if there is none."""
         for daemon in self.file.masters:
             if daemon.id == master_id:
                 return daemon
@@ -282,7 +280,6 @@ class ClusterDir(msgspec.Struct, frozen=True):
     # cluster.json is the commit point, and `install_staged` renames them. After a crash, the next command does that.
 
     def staged(self, master_id: int) -> Path:
-        """Return the staging path for a master's new directory."""
         return self.path / f".master-{master_id}.{self.master(master_id).member}"
 
     def drop_staged(self) -> None:
@@ -333,7 +330,7 @@ def create_cluster_dir(
     check_new_group(settings.cluster, len(addresses) or settings.cluster.masters)
     claim_directory(path, settings)
     host = canonical_host(settings.cluster.host)
-    ui_address(settings.web)
+    ui_address(settings.web)  # Only validates the setting.
     check_hosts([host, *(address.rpartition(":")[0] for address in addresses)], settings)
     if addresses:
         ports = free_ports(host, workers)

@@ -38,7 +38,7 @@ from jobrunner.cluster.addresses import BindAddress
 from jobrunner.cluster.directory import CLUSTER_FILE, ClusterDir, create_cluster_dir
 from jobrunner.cluster.prefork import import_shared_modules, take_fork_server
 from jobrunner.cluster.web.access.run_link import run_link
-from jobrunner.engine.resume.retention import cache_store, expire
+from jobrunner.engine.resume.retention import cache_store, expire  # The finished work in the user's cache.
 from jobrunner.protocol.rpc.address import split_address
 from jobrunner.support.errors import JobrunnerError, Unavailable
 from jobrunner.support.ids import JobId
@@ -89,7 +89,7 @@ class EmbeddedCluster:
         self._supervisor = supervisor
         self._pids = pids
         self._directory_lock = directory_lock
-        self._retention: ResumeSection | None = None  # Set once there is a job.
+        self._retention: ResumeSection | None = None  # Limits on finished work. Set once there is a job.
         self._job_count = 0
         self._watcher: threading.Thread | None = None
         self._on_failure: Callable[[str], None] | None = None
@@ -107,7 +107,6 @@ class EmbeddedCluster:
 
     @property
     def is_deleted(self) -> bool:
-        """True if the cluster directory has been deleted."""
         return not (self.directory / CLUSTER_FILE).exists()
 
     @property

@@ -24,6 +24,7 @@ if TYPE_CHECKING:
 class EmbeddedSpec(msgspec.Struct, frozen=True, kw_only=True):
     """The configuration of an embedded cluster. A cluster is reused only by a run with an equal configuration."""
 
+    # What the cluster inherits from this process, such as its environment, working directory and installed packages.
     inherited_state: InheritedState | None  # None for a cluster that must be new, and that serves one run.
     settings: Settings
     masters: int | None

@@ -48,20 +48,20 @@ def cluster_up(directory: Path, settings: Settings, *, workers: int, slots: int 
     logs, after stopping the daemons that this call started. If the cluster accepts jobs although some daemons fail to
     start, the others keep running and the error notes this.
     """
-    refuse_during_import()
+    refuse_during_import()  # A worker that imports the user's script must not start another cluster.
     directory = directory.absolute()
     with locked(directory):
         if (directory / CLUSTER_FILE).exists():
             cluster = ClusterDir.read(directory)
             cluster.check_local()
-            cluster.check_rules(settings)
+            cluster.check_rules(settings)  # The consensus protocol and the commit quorum cannot change.
             mark_kept(directory)  # If a killed `jobrunner run` left this directory, later runs must not delete it.
             _add_workers(cluster, workers)
         else:
             cluster = create_cluster_dir(directory, settings, workers=workers, slots=slots or 0)
-        cluster.install_staged()
+        cluster.install_staged()  # Move into place any master directories that an interrupted recovery has left.
         for daemon in cluster.file.masters:
-            if not daemon.founded:
+            if not daemon.founded:  # Its data directory has never been created.
                 cluster.init_master(daemon.id)
         cluster.write()
         started: list[Daemon] = []
@@ -156,7 +156,7 @@ def start_daemons(cluster: ClusterDir, daemons: Sequence[tuple[str, Daemon]]) ->
 
 def _prepare_daemon(cluster: ClusterDir, role: str, daemon: Daemon) -> None:
     """Start the shell that will exec the daemon."""
-    daemon.move_to(cluster.path)
+    daemon.move_to(cluster.path)  # Update its command line, in case the directory or the interpreter has moved.
     daemon_directory = cluster.path / f"{role}-{daemon.id}"
     daemon_directory.mkdir(mode=0o700, exist_ok=True)
     env = environment_with_hash_seed()  # Without the seed, a worker would have to re-execute itself.

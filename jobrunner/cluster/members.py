@@ -149,7 +149,7 @@ def remove_master(directory: Path, id_or_member: str, *, timeout_s: float, log: 
 def _read_local_cluster(directory: Path) -> ClusterDir:
     cluster = ClusterDir.read(directory)
     cluster.check_local()
-    cluster.check_rules(cluster.settings())
+    cluster.check_rules(cluster.settings())  # The consensus protocol and the commit quorum must be unchanged.
     return cluster
 
 
@@ -202,7 +202,7 @@ def _master_to_add(cluster: ClusterDir, members: list[MasterMember], master_id: 
     if master_id is None:
         voter_ids = {member.id for member in members if member.votes}
         for entry in cluster.file.masters:
-            is_unfinished = entry.joins and not _is_voter(entry, members)
+            is_unfinished = entry.joins and not _is_voter(entry, members)  # `joins`: added to a running group.
             if is_unfinished and entry.id not in voter_ids:  # Otherwise it replaces a lost voter.
                 return entry
         return add_master_entry(cluster, _free_master_id(cluster, members))

@@ -30,7 +30,7 @@ class InheritedState(msgspec.Struct, frozen=True, kw_only=True):
     directory: tuple[str, int] | None  # The working directory, with its inode in case it is recreated.
     temporary_directory: str
     packages: list[tuple[str, dict[str, int] | None]]  # The installation times for each entry of `sys.path`.
-    attributes: list[str]
+    attributes: list[str]  # The user, umask, priority, resource limits and CPUs.
 
     @classmethod
     def read(cls) -> "InheritedState":
@@ -102,7 +102,7 @@ def take_fork_server(*, shares_hash_seed: bool) -> ForkServerHandle:
 
 
 def _start(shares_hash_seed: bool, preload: Sequence[str] = ()) -> ForkServerHandle:
-    refuse_during_import()
+    refuse_during_import()  # A module that a worker is importing must not start a cluster.
     if shares_hash_seed and portability.can_fork():
         with fast_imports():
             import_shared_modules()

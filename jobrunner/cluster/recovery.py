@@ -69,7 +69,7 @@ class _ReplayedState:
 
 
 class Recovery:
-    """The selection of the best log in a stopped cluster. Only `make_new_group` modifies anything.
+    """The selection of the most recent usable log in a stopped cluster. `make_new_group` recovers from that log.
 
     A log is not used if its master was stopped by the corruption check: faulty memory may have changed entries before
     they were checksummed. That log still counts in `has_quorum`.
@@ -82,12 +82,12 @@ class Recovery:
         self.cluster = cluster
         _check_stopped(cluster)
         _check_unreachable(cluster)
-        cluster.install_staged()
+        cluster.install_staged()  # Finishes an interrupted recovery by moving its new master directories into place.
         self.settings = cluster.settings()
         daemons = (*cluster.file.masters, *cluster.file.workers)
         # True if the daemons are started by hand or by a service manager, and not by `cluster up`.
         self.is_started_by_operator = cluster.file.ray is None and not any(daemon.pid for daemon in daemons)
-        cluster.check_rules(self.settings)
+        cluster.check_rules(self.settings)  # The consensus protocol and the commit quorum must be unchanged.
         self.masters = [_examine_master(cluster, daemon.id) for daemon in cluster.file.masters]
         usable = [master for master in self.masters if not master.problem]
         if not usable:
@@ -165,8 +165,8 @@ class Recovery:
         for daemon in cluster.file.masters:
             daemon.member = uuid.uuid4().hex
             daemon.pid = 0
-            daemon.founded = True
-            daemon.joins = False
+            daemon.founded = True  # It has had a directory, so it must not vote if that is ever missing.
+            daemon.joins = False  # It is an initial member, and does not join a running group.
         snapshot = _snapshot(cluster, replayed.state, index=log.last_index, epoch=_highest_term(self.masters))
         for daemon in cluster.file.masters:
             cluster.make_member(daemon.id, cluster.staged(daemon.id), snapshot)

@@ -4,9 +4,9 @@ Every process of a run holds a lock on the directory for its lifetime. The `temp
 disposable once the lock is free. A failed run deletes that file to keep its directory.
 
 The run keeps its finished work in the user's cache. If the cache is on another file system, map output cannot be
-hard-linked there. It then stays in this directory, and moves to the cache only if the job does not commit.
+hard-linked there. The work then stays in this directory, and moves to the cache only if the job does not commit.
 
-`temporary` also records the run's job and output. The job's only masters used this directory, so a free lock proves
+`temporary` also records the run's job and output. All of the job's masters ran in this directory, so a free lock proves
 that the job is dead and its staged files can be deleted.
 """
 

@@ -4,7 +4,8 @@ The masters only decide which step is next. Any worker may run or repeat any ste
 
 A worker may lack a mount, or resolve the same URL to a different store, so that all of the job's files appear deleted.
 An outcome that depends on a missing file is therefore reported only with proof of access: the worker must see the
-sentinel (a marker that the submitter creates at the output) or the job's own output. Otherwise it raises StageGone.
+sentinel (a marker that the submitter creates at the output) or the job's own output. Otherwise it raises StageGone,
+which means that the staging directory is deleted or invisible from this host.
 """
 
 from abc import ABC, abstractmethod

@@ -21,7 +21,7 @@ def verify(url: str) -> VerifyReport:
 
 
 def recover(url: str) -> list[RecoveryResult]:
-    """Finish the commits that were decided but interrupted, and return a result for each job with files left."""
+    """Finish interrupted commits that the masters had decided on. Return a result for each job with files left."""
     with storage_errors(f"cannot access {url}", brief=True):
         return committer_at(url).open_location(url).recover()
 
@@ -38,7 +38,7 @@ class OutputGarbage:
     def deletable(self, running: Container[str]) -> list[Leftover]:
         """Return the leftovers that neither `recover` nor the `running` jobs need."""
         needed = {leftover.job for leftover in self.leftovers if leftover.is_decided or leftover.job in running}
-        # Unfinished uploads have no job id, so they can be deleted only if no job is needed.
+        # Unfinished uploads have no job id, so they can be deleted only if no job's files must be kept.
         return [leftover for leftover in self.leftovers if leftover.job not in needed and (leftover.job or not needed)]
 
     def delete(self, leftover: Leftover) -> None:

@@ -108,7 +108,7 @@ class Manifest(msgspec.Struct, frozen=True, omit_defaults=True):
     formats: list[plan_values.FormatEntry] = []  # One per output.
     row_schemas: list[RowSchema] = []  # One per output that has rows instead of pairs.
     limit: int = 0  # If not 0, the job read only this many records of each input.
-    earlier_code: list[plan_values.EarlierCode] = []  # The tasks that could reuse output of since-changed code.
+    earlier_code: list[plan_values.EarlierCode] = []  # Tasks allowed to reuse the output of an older job's code.
     key: JobKey | None = None  # Set if the job had a `job_id`.
 
     @property
@@ -167,7 +167,7 @@ def record_of(plan: plan_values.CommitPlan, winners: Winners) -> CommitRecord:
 
 
 def report_of(record: CommitRecord) -> RunReport:
-    """Return the job's final report, which is valid once the record is published."""
+    """Return the job's final report, valid once the record is published. Only result rows count as written."""
     files = (file for winner in record.winners for file in winner.files)
     rows = sum(file.records for file in files if file.output not in RESERVED_OUTPUTS)
     return make_report(record.job, record.key, record.output, record.counters, rows_written=rows)
@@ -307,7 +307,7 @@ def _row_schemas(record: CommitRecord) -> list[RowSchema]:
             columns[output] = header
             continue
         known_types = columns.get(output, {})
-        if not known_types and WHOLE_ROW not in header:
+        if not known_types and WHOLE_ROW not in header:  # WHOLE_ROW marks JSON Lines, which has no header.
             known_types = dict.fromkeys(header, "null")  # The header determines the order of the columns.
         columns[output] = merge_text_types(known_types, json.loads(types))
     return [RowSchema(output, encode_schema(types)) for output, types in sorted(columns.items())]
@@ -361,7 +361,7 @@ def listed_names(data: bytes) -> set[str]:
 
 
 def listed_directories(names: Iterable[str]) -> set[str]:
-    """Return the subdirectories with part files among the result of `listed_names`."""
+    """Return the subdirectories with part files among the result of `listed_names`, except `_jobrunner/`."""
     return directories_of(name for name in names if not name.startswith(f"{ROOT}/"))
 
 

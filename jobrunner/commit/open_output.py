@@ -29,7 +29,7 @@ def open_output(
         url: The path or URL of the directory, or the identifier of an Iceberg table.
         name: Selects one of a job's named outputs. "bad_records" selects the records that `on_error="keep"` has kept,
             which for a table includes those of all jobs. Each is a dict with `job_id`, `function`, `file`, `byte`,
-            `line`, `reason`, `record` and `is_cut`.
+            `line`, `reason`, `record` and `is_cut`, which is true if `record` was truncated.
         format: Needed for a custom format that no entry point registers, and as `Iceberg(catalog=...)` for an
             identifier outside the default catalog.
 

@@ -1,4 +1,4 @@
-"""The interface through which `recover` finishes decided commits, and `gc` lists and deletes leftovers.
+"""The interface through which the command `recover` finishes decided commits, and `gc` lists and deletes leftovers.
 
 COMMIT.json exists only once the masters have decided to commit, so finishing such a job is always safe, even while the
 cluster runs. Staging files without COMMIT.json may belong to a running job; delete them only if none is running.

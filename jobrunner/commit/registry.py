@@ -15,10 +15,10 @@ DATABASE = "database"  # For PostgreSQL and SQLite. The output format selects it
 
 # The module and class of each committer that is imported on demand. Local outputs need none of them.
 _ON_DEMAND = {
-    "rename": ("directory.hdfs_committer", "RenameCommitter"),
-    "multipart": ("object_store.committer", "ObjectStoreCommitter"),
-    "move": ("object_store.committer", "ObjectStoreCommitter"),
-    "manifest": ("object_store.committer", "ManifestCommitter"),
+    "rename": ("directory.hdfs_committer", "RenameCommitter"),  # For HDFS.
+    "multipart": ("object_store.committer", "ObjectStoreCommitter"),  # For S3.
+    "move": ("object_store.committer", "ObjectStoreCommitter"),  # For GCS.
+    "manifest": ("object_store.committer", "ManifestCommitter"),  # For any object store.
     TABLE: ("lakehouse.committer", "LakehouseCommitter"),
     DATABASE: ("database.committer", "DatabaseCommitter"),
 }

@@ -77,7 +77,7 @@ class TextLines(msgspec.Struct, LineFormat, frozen=True, kw_only=True):
 
     @property
     def _chooses_splits(self) -> bool:
-        return not self.combines_files
+        return not self.combines_files  # If True, `_split_starts` overrides the planner's choice of splits.
 
     def read(self, stream: BinaryIO, byte_range: ByteRange) -> RecordReader:
         return _TextReader(stream, byte_range, self)
@@ -197,6 +197,7 @@ class SequenceLines(msgspec.Struct, SeekingFormat, frozen=True, kw_only=True):
             for key, value in pairs:
                 key = self._text(key, header.key)
                 value = self._text(value, header.value)
+                # Without a mapper program, CR separates the key from the value, and LF ends the record.
                 if self.separator == INTERNAL_SEPARATOR and re.search(b"[\r\n]", key + value):
                     url = byte_range.file.url
                     problem = f"the record with key {key!r:.100} has a line break, which requires a -mapper program"

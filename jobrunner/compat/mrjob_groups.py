@@ -36,7 +36,7 @@ class Grouper:
     """Groups a mapper's (str, int) pairs. It stops at any other pair, or once `printed` (the job's stdout) has data."""
 
     def __init__(self, pairs: Iterator[tuple[Any, Any]], bytes_max: int, printed: Sized) -> None:
-        self.rest = pairs
+        self.rest = pairs  # The pairs not yet grouped, which the caller must process once `is_done` is set.
         self.is_done = False
         self._bytes_max = bytes_max
         self._printed = printed

@@ -25,7 +25,7 @@ from jobrunner.compat.mrjob_tasks import Script, StepFunction
 from jobrunner.compat.programs import Program
 from jobrunner.compat.properties import Properties, warn_ignored
 from jobrunner.compat.steps import HadoopStep, SideFiles, StepPhase, choose_class, class_name
-from jobrunner.compat.workspace import Filter
+from jobrunner.compat.workspace import Filter  # A function from blocks of lines to blocks of lines.
 from jobrunner.data.formats.inputs import FileInputFormat
 from jobrunner.engine.shipping.loading.fingerprint import nested_code
 from jobrunner.engine.shipping.packing.local_modules import find_modules
@@ -237,7 +237,7 @@ class _StepTranslator:
             reducers=reducers,
             partitioner=partitioner,
             output_format=self._output_format,
-            keeps_lines=properties.values.keys().isdisjoint(_SEPARATORS),
+            keeps_lines=properties.values.keys().isdisjoint(_SEPARATORS),  # Do not rebuild lines from key and value.
             file_scheme="file://",
         )
 
@@ -267,7 +267,7 @@ class _StepTranslator:
 
     def input_format(self, first: HadoopStep) -> FileInputFormat:
         if self._runner._uses_input_manifest():
-            return UnreadFiles()
+            return UnreadFiles()  # Gives each file a task. The mapper opens the file itself.
         kind = self._choose_class("HADOOP_INPUT_FORMAT", self._job.hadoop_input_format(), steps.INPUT_FORMATS)
         separator = steps.mapper_separator(kind, first.properties)
         return steps.input_format(kind, first.properties, separator=separator, splits_at_cr=False)

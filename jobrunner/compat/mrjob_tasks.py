@@ -1,7 +1,7 @@
 """The mapper, combiner and reducer of an MRJob as filters, which transform blocks of lines in the task's own process.
 
 As under mrjob's `local` runner, each task executes the script as `__main__`, and every pair passes through the job's
-protocols. Protocols are the bottleneck, so this module has equivalent fast paths for mrjob's built-in protocols.
+protocols (mrjob's line encodings). These are the bottleneck, so the built-in ones have equivalent fast paths here.
 """
 
 import bz2
@@ -169,17 +169,17 @@ class StepFunction(msgspec.Struct, frozen=True):
                 combiner = _FunctionRun(self.combiner, workspace)
             if combiner is not None and combiner.groups_by_first_field:
                 results = combiner.call(combiner.report_progress((key, iter(values)) for key, values in groups))
-                yield from map(CombinedBlock, combiner.encoded(results))
+                yield from map(CombinedBlock, combiner.encoded(results))  # Marks the blocks as already combined.
             else:
                 yield from run.encoded_groups(groups)
         return grouper.rest
 
     def new_job(self, workspace: Workspace) -> MRJob:
-        """Return a new instance of the job. The first call of an attempt enters the workspace and runs the script."""
+        """Return a new MRJob. An attempt's first call enters the attempt's private directory and runs the script."""
         arguments = [f"--step-num={self.step}", f"--{self.role}", *self.arguments]
         if self.is_raw:
             arguments += [self._local_file(workspace.input_file, workspace), workspace.input_file]
-        if "mrjob" in workspace.loaded:
+        if "mrjob" in workspace.loaded:  # The job's class, which an earlier call of this attempt has cached.
             with _patched(sys, argv=[sys.argv[0], *arguments]):
                 return workspace.loaded["mrjob"]()
         workspace.callback(os.environ.update, dict(os.environ))  # Callbacks run in reverse order.
@@ -215,14 +215,12 @@ class StepFunction(msgspec.Struct, frozen=True):
 
 
 class _FunctionRun:
-    """One run of a StepFunction, with its own instance of the job."""
-
     def __init__(self, function: StepFunction, workspace: Workspace) -> None:
         self._role = function.role
         self._step = function.step
         self._task = workspace.task
         self._stdout = _CapturedStdout()
-        self._stderr = workspace.reporter()
+        self._stderr = workspace.reporter()  # Parses Hadoop's "reporter:" lines, which update counters.
         self.printed = self._stdout.pieces
         self._text_stdout = _text_stream(self._stdout, "strict")
         self._text_stderr = _text_stream(self._stderr, "backslashreplace")

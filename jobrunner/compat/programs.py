@@ -19,7 +19,7 @@ from typing import IO, cast
 import msgspec
 
 from jobrunner.compat.lines import whole_lines, with_newlines
-from jobrunner.compat.workspace import Workspace
+from jobrunner.compat.workspace import Workspace  # An attempt's directories, environment and cleanup callbacks.
 from jobrunner.protocol.secret_masking import mask_command
 from jobrunner.support.errors import TaskError
 from jobrunner.support.system import portability
@@ -28,7 +28,7 @@ _READ_BYTES = 1 << 20
 _BYTES_PER_S = 300e6  # `_ProgramRun._let_pipes_fill` sleeps as long as a pipe takes to fill at this speed.
 _POLL_S = 0.1
 _CHILD_GRACE_S = 5.0  # How long children may outlive a program. A shell does not wait for `>(command)`.
-_DRAIN_CHECKS = 4  # Enough to empty the pipes of a program that has exited.
+_DRAIN_CHECKS = 4  # This many rounds of reading empty the pipes of a program that has exited.
 _WORD = re.compile(r"""'([^']*)'?|"([^"]*)"?|([^ '"]+)""")
 
 
@@ -68,7 +68,7 @@ class _ProgramRun:
     def __init__(self, program: Program, workspace: Workspace) -> None:
         self._program = program
         self._workspace = workspace
-        self._stderr = workspace.reporter()
+        self._stderr = workspace.reporter()  # Logs stderr, and interprets Hadoop's "reporter:" lines.
         self._timeout_s = workspace.task.plan.attempt.timeout_ms / 1000
         self._process = self._start()
         self._group_has_ended = False  # Once true, the id of the process group may be reused.

@@ -1,4 +1,4 @@
-"""Translation of Hadoop jobs, each a step with its filters and properties, into one jobrunner job."""
+"""Translation of Hadoop jobs, each described by a `HadoopStep`, into the steps of one jobrunner job."""
 
 import contextlib
 import os
@@ -55,7 +55,7 @@ def choose_class(option: str, name: str | None, allowed: Sequence[str]) -> str:
 
 def input_format(kind: str, properties: Properties, *, separator: bytes | None, **options: Any) -> FileInputFormat:
     """Return the format for one of INPUT_FORMATS. `separator` joins key and value, or is None to omit the key."""
-    properties.text("mapreduce.input.fileinputformat.input.dir.recursive")  # Directories are always read recursively.
+    properties.text("mapreduce.input.fileinputformat.input.dir.recursive")  # Always on, so avoid an "ignored" warning.
     bytes_min = max(1, properties.integer("mapreduce.input.fileinputformat.split.minsize", 1, least=0))
     if kind.startswith("Sequence"):
         return SequenceLines(separator=separator, as_text="AsText" in kind, split_bytes_min=bytes_min)
@@ -86,7 +86,7 @@ class SequenceParts(SequenceFile, frozen=True):
 
 
 class StepPhase(msgspec.Struct, frozen=True):
-    """A mapper or reducer. `is_text` is false for a Java class, whose lines have INTERNAL_SEPARATOR."""
+    """A mapper or reducer. `is_text` is false for an emulated Java class, which puts a CR between key and value."""
 
     filters: tuple[Filter, ...] = ()  # Programs or functions through which the lines pass, as in a Unix pipeline.
     is_text: bool = True
@@ -164,7 +164,7 @@ class HadoopStep(msgspec.Struct, frozen=True, kw_only=True):
 
     def _sink(self, fields: FieldSplit, *, is_last: bool) -> Any:
         if not is_last:
-            return next_step
+            return next_step  # A sink turns the last filter's lines into pairs. This one keeps their order.
         if self.output_format == "SequenceFileOutputFormat":
             return OutputSink(fields)
         if self.keeps_lines:

@@ -32,7 +32,7 @@ def streaming_job(line: CommandLine, files: SideFiles, *, runs_here: bool = Fals
     if line.value("inputreader"):
         raise SpecError("-inputreader is not supported; to read XML or other records, use Job with a custom format")
     properties = _properties(line)
-    properties.check_references()
+    properties.check_references()  # Rejects ${...} references to values that only Hadoop has.
     _add_files(line, files)
     commands = _CommandParser(line, properties, files, runs_here=runs_here)
     ignored = [f"-{name}" for name in (*IGNORED, *IGNORED_FLAGS) if name in line.values]
@@ -43,7 +43,7 @@ def streaming_job(line: CommandLine, files: SideFiles, *, runs_here: bool = Fals
         reducer = commands.phase("reducer")
     mapper = commands.phase("mapper")
     combiner = StepPhase()
-    if reducer is not None and aggregate not in reducer.filters:
+    if reducer is not None and aggregate not in reducer.filters:  # `aggregate` emulates Hadoop's reducer of that name.
         combiner = commands.phase("combiner")
     elif line.value("combiner"):
         ignored.append("-combiner")
@@ -99,7 +99,7 @@ def _input_format(line: CommandLine, step: HadoopStep) -> FileInputFormat:
     properties = step.properties
     mapper = step.mapper
     kind = choose_class("-inputformat", line.value("inputformat"), steps.INPUT_FORMATS)
-    if mapper.is_text:
+    if mapper.is_text:  # The mapper is a program, not an emulated Java class.
         return steps.input_format(kind, properties, separator=steps.mapper_separator(kind, properties))
     has_text_keys = kind in ("KeyValueTextInputFormat", "SequenceFileAsTextInputFormat")
     if kind == "SequenceFileInputFormat" or (step.reducer and not (has_text_keys or mapper.filters)):

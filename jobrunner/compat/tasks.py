@@ -5,7 +5,7 @@ The shuffle sorts one pair for each key of a chunk of map output, not one for ea
 
     value = a block of the key's lines, as the reducer reads them │ how often the block repeats (4 bytes)
 
-Between steps, a value is just a block.
+Between steps, a value is just a block. A `Workspace` holds the directories and the environment of one attempt.
 """
 
 from __future__ import annotations
@@ -175,4 +175,4 @@ class Pipeline(msgspec.Struct, frozen=True):
             blocks = map(block_of, columns)
         with Workspace(self.task_setup) as workspace:
             yield from self.sink(_apply_filters(blocks, self.filters, workspace), workspace)
-            workspace.refuse_extra_output()
+            workspace.refuse_extra_output()  # Fail if a program has written files to Hadoop's task output directory.

@@ -52,7 +52,7 @@ class Workspace(contextlib.ExitStack):
         self.directory = os.path.join(self.task.scratch_directory, "work")
         self.temporary = os.path.join(self.task.scratch_directory, "tmp")
         self._extra_output = os.path.join(self.task.scratch_directory, "output")
-        self.loaded: dict[str, Any] = {}  # State that filters cache for the duration of this attempt.
+        self.loaded: dict[str, Any] = {}  # State that filters (mappers, combiners, reducers) cache in this attempt.
         self._setup = setup
         self._log = sys.stderr
         for directory in (self.directory, self.temporary, self._extra_output):

@@ -393,7 +393,7 @@ class Driver:
         self._handle(lambda: self._engine.peer_connected(member))
 
     def report_unreachable(self, member: MemberId) -> None:
-        # The transport calls this inside `send`, so a cycle is already running.
+        """Handle a dropped message to `member`. This only pauses replication to it, so no cycle is needed."""
         self._engine.report_unreachable(member)
 
     def usage(self) -> ConsensusUsage:

@@ -1,4 +1,4 @@
-"""The operators of `checks=` and `min_rows=`.
+"""The operators of `checks=` and `min_rows=`. A check is a dataset of offending rows, which must be empty.
 
     each check ─► RecordFindings ─► CheckVerdict, in one task ─(broadcast)─► the stages that write
 

@@ -102,7 +102,7 @@ class Dataset(Generic[T]):
 
     def __init__(self, node: Node) -> None:
         self._node = node
-        self._runs = results.Runs(node)
+        self._runs = results.Runs(node)  # Runs the plan, and keeps the last run's statistics for `explain`.
 
     def __repr__(self) -> str:
         return f"<Dataset: {nodes.summary(self._node)}>"
@@ -134,7 +134,7 @@ class Dataset(Generic[T]):
         __iter__ = None  # Python would otherwise iterate through `__getitem__`.
 
         def __getattr__(self, name):
-            raise missing_attribute_error(self, name, DATASET_FIXES)
+            raise missing_attribute_error(self, name, DATASET_FIXES)  # Suggests jobrunner's name for the method.
 
         def __getitem__(self, key):
             raise TypeError('a Dataset has no [...]; use select() or filter(), and col("name") for a column')
@@ -1321,7 +1321,7 @@ def _check_pandas(method: str) -> None:
 
 
 def _whole_record_key(method: str) -> nodes.Key:
-    return nodes.Key(method, (None,))
+    return nodes.Key(method, (None,))  # The field None stands for the whole record.
 
 
 def _check_join_options(*, how: object, broadcast: object, suffix: object) -> None:

@@ -52,9 +52,9 @@ def first_rows(url: str, count: int, *, format: str | None, settings: Settings) 
             format = _detect_format(url) if output is None else _format_name(output)
         resolved_format = input_format(format)
         scan = open_scan(Input(url, resolved_format), settings)
-        if scan is None:
+        if scan is None:  # The format has no known columns.
             return _table_of_records(_records(url, resolved_format, settings), count, is_pair=False)
-        batches = scan.narrow(scan.schema.names, []).read()
+        batches = scan.narrow(scan.schema.names, []).read()  # All columns, and no filter.
         return pa.Table.from_batches(HeadRows(count).run(batches), scan.schema)
     except TaskError as error:  # TaskError would wrongly suggest that a job has run.
         raise SpecError(error.message) from error
@@ -94,7 +94,7 @@ def _detect_format(url: str) -> str:
     files, problems = list_first(url, _FILES_EXAMINED)
     refuse_inputs(problems)
     for file in files:
-        name = (file.link or file.url).partition("?")[0].lower()
+        name = (file.link or file.url).partition("?")[0].lower()  # `link` is the path of a symlink to the file.
         if compression_of(name) or is_zip(name):
             name = os.path.splitext(name)[0]
         if format := _FORMAT_BY_EXTENSION.get(os.path.splitext(name)[1]):

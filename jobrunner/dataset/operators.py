@@ -317,7 +317,7 @@ class Apply(Operator, frozen=True):
     limits: CallLimits | None = None
     policy: ErrorPolicy | None = None
 
-    method: ClassVar[str]
+    method: ClassVar[str]  # The name of the Dataset method, for messages.
     may_yield: ClassVar[bool] = True  # Whether one call may keep yielding results for a long time.
     dropped: ClassVar[tuple[object, ...]] = ()  # What to emit in place of a record that the error policy skips.
 
@@ -333,7 +333,7 @@ class Apply(Operator, frozen=True):
 
     def start(self, items: Iterator[Any], hook_calls: list[Iterator[object]]) -> Iterator[object]:
         prepare = partial(prepare_callable, role=self.method)
-        timeout_s = self.policy.timeout_s if self.policy else 0.0
+        timeout_s = self.policy.timeout_s if self.policy else 0.0  # A timeout isolates calls in a child process.
         function = with_limits(prepare_with_isolation(self.function, self.method, prepare, timeout_s), self.limits)
         calls = TimedCalls(function.call, function.label, returns_iterable=self.may_yield)
         if function.is_concurrent:
@@ -351,7 +351,7 @@ class Apply(Operator, frozen=True):
             return results
         setup_results = self._results_of(function.setup)
         close_results = self._results_of(function.close)
-        hook_calls += [setup_results, close_results]
+        hook_calls += [setup_results, close_results]  # `_finish` runs them if a limit stops early.
         return chain(setup_results, results, close_results)
 
     def apply(self, call: Callable[..., Any], items: Iterator[Any]) -> Iterator[object]:
@@ -725,7 +725,7 @@ class ToPickles(Operator, frozen=True):
     """Emit each record as a line with its pickle in Base64. The first also has the job id and the class numbering."""
 
     def run(self, items: Iterator[object]) -> Iterator[tuple[bytes, str]]:
-        header = msgspec.json.encode([task().job, *class_order()])
+        header = msgspec.json.encode([task().job, *class_order()])  # Pickles refer to the job's classes by number.
         lines = map(base64.b64encode, map(RowPickler().dump, items))
         first = (b"%b %b" % (header, line) for line in islice(lines, 1))
         return zip(chain(first, lines), repeat(""))

@@ -153,7 +153,7 @@ def parse_key(method: str, key: object) -> Key:
     if isinstance(key, str | Expression):
         return Key(method, (parse_field(key),))
     if callable(key) and not is_async(key):
-        note_variables(key)
+        note_variables(key)  # To detect later that the function uses a loop variable that has changed since.
         return Key(method, function=key)
     if isinstance(key, list | tuple) and key and all(isinstance(field, str | Expression) for field in key):
         fields = tuple(map(parse_field, key))
@@ -515,7 +515,7 @@ def depends_on_order(node: Node, *, is_ordered: bool) -> list[bool]:
     match node:
         case AggregateNode():
             return [any(map(_reducer_depends_on_order, node.reducers.values()))]
-        case DistinctNode(key=Key(fields=(None,))):
+        case DistinctNode(key=Key(fields=(None,))):  # The key is the whole record, so duplicates are interchangeable.
             return [False]
         case KeyedNode() | LimitNode() | SampleNode() | ShuffleNode():
             return [True]

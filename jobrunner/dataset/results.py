@@ -111,7 +111,7 @@ def _expecting_run(root: Node, options: Mapping[str, object]) -> AbstractContext
 def _start_cluster_if_needed(root: Node, options: CollectOptions) -> AbstractContextManager[None]:
     if needs_cluster(root, options) or looks_large(reads_of(root)):
         return _expecting_run(root, options)
-    return tails  # Start no cluster, and only cache footers and small files.
+    return tails  # Start no cluster. This context only caches the footers and small files that are read.
 
 
 class Runs:
@@ -139,7 +139,7 @@ class Runs:
                 self._remember(deferred.compiled, result)
             return result
 
-    @traffic.planning()
+    @traffic.planning()  # Counts the storage traffic of planning as part of the job's.
     def count(self, options: CollectOptions) -> int:
         options = collect_options(options)
         with _start_cluster_if_needed(self._node, options):
@@ -305,13 +305,13 @@ def _scan_in_process(plan: ResolvedPlan) -> pa.Table:
 
 @planning_lock()
 def _unpickle(job: Job, writer_job_id: str | None, lines: list[str]) -> list[Any]:
-    """Decode lines of Base64 pickles. The first line of each part has a header that says how classes are numbered."""
+    """Decode lines of Base64 pickles. They refer to classes by numbers, which a header in each part defines."""
     from jobrunner.engine.shipping.packing.pickling import snapshot_of
 
     if not lines:
         return []
     headers = [json.loads(line.rpartition(" ")[0]) for line in lines if line.startswith("[")]
-    # A header starts with a job id. That of the job that committed the output also applies to the parts it has reused.
+    # A header starts with a job id. The header of the committing job also applies to parts reused from earlier runs.
     _, order, memo_size = max(headers, key=lambda header: (header[0] == writer_job_id, header[0]))
     register_classes(snapshot_of(job._graph).classes)
     order_classes(tuple(order), memo_size)

@@ -36,7 +36,7 @@ _LOCAL_OPTIONS = {"settings", "mappers", "reducers", "limit", "params", "max_err
 _CLUSTER_SECTIONS = ("cluster", "worker", "attempt", "web", "notify")  # Sections of the settings.
 
 
-@planning_lock()  # Wait for inline tasks in other threads, which also set IN_TASK.
+@planning_lock()  # Wait for inline tasks in other threads, which also set the variable IN_TASK.
 def needs_cluster(root: Node, options: CollectOptions) -> bool:
     """Return whether a query's options, functions or sources prevent running it as a small query. Raises SpecError."""
     option_names = {name for name, value in options.items() if value is not None}
@@ -91,12 +91,13 @@ def _source_bytes(source: PrunedSource) -> int:
 
 def unscanned_bytes(job: Job, inputs: Iterable[PlannedInput]) -> int:
     """Return the cost, in bytes, of reading those sources of a planned job that have no schema."""
+    # A dataset wraps the format of each source that has a schema. `_underlying` is the unwrapped format.
     is_scanned = [source.format._underlying is not source.format for source in job._graph.sources]
     return sum(_input_bytes(planned) for planned in inputs if not is_scanned[planned.source])
 
 
 def _input_bytes(planned: PlannedInput) -> int:
-    if not isinstance(planned, InputFile):
+    if not isinstance(planned, InputFile):  # A split that carries its own data, in a large blob if `is_stored`.
         return _TOO_LARGE_BYTES if planned.is_stored else len(planned.data) + planned.data_bytes
     if planned.bytes == UNSIZED:
         return _TOO_LARGE_BYTES

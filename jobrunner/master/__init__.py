@@ -14,7 +14,7 @@
     state/            the replicated state, its commands and its snapshot format
     locks/            sessions, the winner of each partition, named locks and the key-value store
     external_locks/   locks on outputs in ZooKeeper, etcd or Consul
-    notifications/    webhooks and lineage
+    notifications/    webhooks and OpenLineage events
 
 The leader can be replaced at any time, so anything durable goes through the log. A tick visits only workers that have
 changed, so the cost per task is independent of cluster size.

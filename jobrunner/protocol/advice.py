@@ -179,7 +179,7 @@ def _slow_fetch(status: JobStatus, timeline: Timeline) -> _Finding | None:
 
 def _idle_slots(status: JobStatus, timeline: Timeline) -> _Finding | None:
     if not timeline.is_split_by_size or any(stage.resources != TaskResources() for stage in status.stages):
-        return None
+        return None  # More tasks are impossible, or tasks request resources and so may need several slots.
     tasks_by_stage = {
         str(stage.name): stage.tasks for stage in status.stages if stage.kind is TaskKind.MAP and not stage.edges
     }

@@ -172,7 +172,7 @@ def choose_slices(
     range_count = max(1, tasks - sum(piece.pieces - 1 for piece in hot))
 
     non_empty = [partition for partition, size in enumerate(estimates) if size]
-    if rule.coalesces:
+    if rule.coalesces:  # The stage may have fewer tasks than partitions.
         range_count = max(1, min(range_count, len(non_empty)))
     if range_count == partitions:
         return []
@@ -226,7 +226,7 @@ def _hot_partitions(
 ) -> list[Slice]:
     """Return the first slice of each hot partition, in which one join side has enough bytes for two tasks or more."""
     hot = dict[int, Slice]()
-    for edges in rule.sides:
+    for edges in rule.sides:  # Each join side that may be split, as indexes into the stage's edges.
         side = PartitionSizes.combine([sizes[edge] for edge in edges])
         pieces_max = sum(maps[edge] for edge in edges)
         for partition, size in side.bytes.items():
@@ -271,7 +271,7 @@ def shares_of(
     """Return the edges and shares that a task reads, in order. None means the task's partition of every output.
 
     `tasks_of` returns the number of tasks of a parent. Each edge has one share: a range of partitions and of maps.
-    Header rows have the key None, and every task needs them. If the stage has any, a task that reads only some maps of
+    Header rows are a map's metadata for every reduce task, such as its key types. A task that reads only some maps of
     an edge first reads the headers of all its maps, which are in an extra last partition.
     """
     headers = list[tuple[Edge, PartitionShare | None]]()

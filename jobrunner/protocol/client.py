@@ -54,7 +54,7 @@ class LargeBlob(Value, frozen=True):
     bytes: Natural
 
 
-SOURCES_MAX = 20
+SOURCES_MAX = 20  # The number of a job's input URLs that are kept for display.
 
 
 EDGES_MAX = 12  # Per stage. The map output locations of all edges of an attempt must fit one packet to its slot.
@@ -87,7 +87,7 @@ class StageSpec(Value, frozen=True, omit_defaults=True):
     first_split: Natural = 0  # Task N reads split `first_split + N` of the job, if the stage reads splits.
     output: str = MAIN_OUTPUT  # The output that a final stage writes.
     is_side: bool = False  # The stage runs no function, and writes the rows that its parent has stored for it.
-    balancing: BalancingRule | None = None  # None: task N of a reduce stage reads partition N.
+    balancing: BalancingRule | None = None  # How to coalesce or split partitions. None: reduce N reads partition N.
     resources: ResourceRequest = ResourceRequest()  # What each task requests.
 
     @property
@@ -156,7 +156,7 @@ def may_have_fewer_tasks(stages: Sequence[StageSpec], name: StageName) -> bool:
 
 def _check_balancing(stage: StageSpec, rule: BalancingRule, stages: Sequence[StageSpec]) -> None:
     shuffles = {position for position, edge in enumerate(stage.edges) if edge.kind == EdgeKind.SHUFFLE}
-    positions = [position for side in rule.sides for position in side]
+    positions = [position for side in rule.sides for position in side]  # A join side lists its edges.
     are_sides_valid = all(rule.sides) and shuffles.issuperset(positions) and len(set(positions)) == len(positions)
     if not shuffles or stage.is_side or not are_sides_valid:
         raise SpecError(f"stage {stage.name} has a rule for balancing that does not fit its edges")
@@ -321,7 +321,7 @@ class OutputTotals(Value, frozen=True):
     def _plus(self, files: Iterable[OutputFile], sign: int = 1) -> "OutputTotals":
         counted = [file for file in files if file.records and file.output not in RESERVED_OUTPUTS]
         return OutputTotals(
-            files=self.files + sign * sum(file.count or 1 for file in counted),
+            files=self.files + sign * sum(file.count or 1 for file in counted),  # An entry may stand for many files.
             records=self.records + sign * sum(file.records for file in counted),
             bytes=self.bytes + sign * sum(file.bytes for file in counted),
         )
@@ -355,7 +355,7 @@ class ListJobs(Message, frozen=True):
     since_ms: int = 0  # Submitted at this time or later.
     until_ms: int | None = None  # Submitted before this time.
     limit: Natural = 0
-    repeated_by: JobKey | None = None  # Only jobs that a submission with this key would repeat.
+    repeated_by: JobKey | None = None  # Only runs with the same `job_id`, inputs and parameters as this key.
 
 
 class FindJobs(Message, frozen=True):
@@ -374,7 +374,7 @@ class AttemptInfo(Value, frozen=True):
     attempt: AttemptId
     token: Token
     kind: TaskKind
-    state: str  # "running", or an EndCause.
+    state: str  # "running", or how it ended (an EndCause).
     worker: str  # The worker's address. It may no longer be running.
     message: str
     traceback: str

@@ -1,7 +1,7 @@
 """The locations of a stage's map outputs: their encoding, and a worker's copy of them.
 
 Every worker needs every location, so the leader encodes the whole table once and sends the same bytes to all workers,
-in parts that fit in a frame. After that, a worker asks only for the rows that have changed since its version.
+in parts that fit in a message. After that, a worker asks only for the rows (one per map) changed since its version.
 
 A column is stored as byte planes: the lowest byte of each value, then the next byte of each, and so on. The high planes
 are nearly constant, so a row takes about 11 bytes, 8 of them for its digest.
@@ -27,13 +27,13 @@ class EncodedRows(msgspec.Struct, frozen=True, array_like=True):
 
     version: int  # The table's version after these rows are applied.
     count: int
-    partition: bytes | None  # None: the rows are the whole table.
+    partition: bytes | None  # The map number of each row, or None if the rows are the whole table.
     owners: list[tuple[SessionId, str, str]]  # The live sessions in `owner`, with their directories and addresses.
     fallback: OutputPlace  # The place of an output whose owner is not in `owners`.
     is_done: bytes  # 0 if the task must run again. Its output is then missing, whoever its owner is.
-    owner: bytes
+    owner: bytes  # The session id of the worker that stores the output.
     attempt: bytes
-    token: bytes
+    token: bytes  # The attempt's fencing token.
     size_bits: bytes  # The bit length of the output's size. The exact size would make a row a quarter larger.
     digest: bytes  # Uncompressed little-endian values, since hashes do not compress.
 

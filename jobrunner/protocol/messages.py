@@ -26,7 +26,7 @@ class LeaderChanged(Message, frozen=True):
 
     epoch: Epoch
     address: str  # "" while there is no leader.
-    beacon_ms: int = 0  # The interval between these repetitions (beacons). 0: session.beacon_ms.
+    beacon_ms: int = 0  # The interval between these repetitions (beacons). 0 means the setting session.beacon_ms.
 
 
 AnyMessage = (

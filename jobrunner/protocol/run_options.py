@@ -359,7 +359,7 @@ class SubmitOptions(DataOptions, JobOptions):
 class RunOptions(SubmitOptions, LaunchOptions):
     """The `**options` of `Job.run`, `Client.submit` and the methods that run a dataset.
 
-    `configure` sets defaults for the first two groups. By default, a job runs on a temporary cluster on this machine.
+    `configure` sets defaults for "Where" and "Tasks". By default, a job runs on a temporary cluster on this machine.
 
     Where:
         - `cluster`: A running cluster, as its directory, "host:port,..." or a `Client`.

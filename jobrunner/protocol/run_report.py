@@ -59,7 +59,7 @@ def as_repeat(report: RunReport) -> RunReport:
 
 
 class Commit(Value, frozen=True):
-    """An output's record of a committed job. `key` is None if the job had no key, or if its digests are lost."""
+    """An output's record of a committed job. `key` is None if the job had no `job_id`, or its manifest is gone."""
 
     key: JobKey | None
     report: RunReport

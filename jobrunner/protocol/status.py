@@ -373,7 +373,7 @@ def base_job_status(submit: SubmitJob, tally: JobTally, state: JobState, stages:
         error=None,
         cleaned_up=False,
         version=0,
-        warnings=submit.not_promised,
+        warnings=submit.not_promised,  # The guarantees that the output's store lacks.
         notes=tally.sorted_notes(),
         traffic=add_traffic(submit.traffic, tally.traffic),
         phases=tally.phases({stage.name: stage.kind for stage in stages}),

@@ -45,7 +45,7 @@ _LEDGER_FULL_WARNING = (
 
 
 class PhaseTotals(Value, frozen=True):
-    """Totals for one phase over all winning attempts. `bytes` is null if the phase does no I/O."""
+    """Totals for one phase, such as "fetch", over all winning attempts. `bytes` is null if the phase does no I/O."""
 
     seconds: float
     bytes: int | None
@@ -75,14 +75,14 @@ class StageTally(msgspec.Struct, array_like=True):
     bytes: int = 0
     input_rows: int = 0
     input_bytes: int = 0
-    reused: int = 0
-    reruns: dict[str, int] = {}
+    reused: int = 0  # Tasks that copied the finished work of an earlier attempt.
+    reruns: dict[str, int] = {}  # Tasks whose finished work could not be reused, by reason.
     phase_us: dict[str, int] = {}
     phase_bytes: dict[str, int] = {}
     provisional_errors: dict[str, str] = {}  # Each message, with a detail to append to it.
     dismissed: dict[str, None] = {}  # An ordered set.
     functions: dict[str, FunctionTime] = {}  # By role and name.
-    filtered_rows: int = 0
+    filtered_rows: int = 0  # Rows dropped early because their key cannot match in a join.
 
     def add_first_run(self, notes: AttemptNotes) -> None:
         """Add the notes that describe an attempt rather than its output."""
@@ -183,7 +183,7 @@ class JobTally(msgspec.Struct, array_like=True):
     traffic: StoreTraffic | None = None  # Summed over all attempts, including failed attempts and commit tasks.
 
     def add(self, report: MapResult | OutputResult | BlockOffer, *, is_rerun: bool = False) -> bool:
-        """Add a finished task, or replace its counts if it was added before.
+        """Add a finished task, or with `is_rerun` replace its counts. A BlockOffer is map output found at startup.
 
         Return whether the tally has new names, such as those of counters or warnings, and so may have outgrown a limit.
         """

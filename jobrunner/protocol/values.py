@@ -197,7 +197,7 @@ class WorkerLoad(Value, frozen=True):
     load: float = 0.0  # One-minute load average.
 
 
-ROW_COST_BYTES = 32  # The cost of a row. Size alone would underrate a hot key, whose rows compress well.
+ROW_COST_BYTES = 32  # Added per row when partitions are ranked, because the rows of a hot key compress well.
 PARTITIONS_MAX = 32  # Partitions reported per attempt, largest first. Totals are exact up to this many reducers.
 KEYS_MAX = 16  # Keys reported per attempt.
 SHOWN_MAX = 10  # Partitions and keys that `status` shows.
@@ -267,7 +267,7 @@ class LogChunk(Value, frozen=True):
     data: bytes
     offset: int
     total: int
-    origin: str = "worker"  # Or "store", or "tail" for the final bytes of a failed attempt, which the masters keep.
+    origin: str = "worker"  # Or "store" (`worker.logs_url`), or "tail" (what the masters keep of a failed attempt).
 
     def http_headers(self) -> dict[str, str]:
         values = {"from": self.origin, "offset": self.offset, "size": self.total}

@@ -52,7 +52,7 @@ class HeldAttempt(Value, frozen=True, omit_defaults=True):
     running: bool  # False until it gets a slot. Stays True after it ends, until its report is acknowledged.
     waits: bool = False  # It waits for map output, or is ready to start while an attempt of its stage waits here.
     run_ms: Natural = 0  # Run time so far, without waits for map output. 0 if it is waiting or has ended.
-    delay: str = ""  # The wait reason, if a store or an installation is delaying the attempt.
+    delay: str = ""  # The wait reason, if remote storage or a package installation is delaying the attempt.
 
 
 class WorkerHeartbeat(Message, frozen=True):
@@ -102,7 +102,7 @@ class MapResult(Value, tag=True, frozen=True):
     ran_ms: Natural = 0  # The attempt's duration, rounded up.
     read_bytes: Natural = 0  # Bytes read from the job's input or from other tasks' output.
     notes: AttemptNotes = msgspec.field(default_factory=AttemptNotes)
-    traffic: StoreTraffic | None = None
+    traffic: StoreTraffic | None = None  # Statistics of its requests to remote storage.
 
 
 class OutputResult(Value, tag=True, frozen=True):
@@ -371,8 +371,8 @@ class Start(Value, tag=True, frozen=True, omit_defaults=True):
     kind: TaskKind
     plan: Hash
     inputs: tuple[EdgeInput, ...] = ()  # The map output that it reads, in the order of its stage's edges.
-    schema: str = ""  # Tables only: the schema of the files that winning attempts have written.
-    size: AttemptSize = AttemptSize()
+    schema: str = ""  # For output with typed columns: the schema of the files that winning attempts have written.
+    size: AttemptSize = AttemptSize()  # The slots, memory and GPUs that it occupies.
     check: int = 0  # The paths whose access to check first, as a bit mask. Bit 0 is the output, and the inputs follow.
     schemas: dict[str, str] = msgspec.field(default_factory=dict)  # Like `schema`, for the rows of other outputs.
     earlier: EarlierAttempt | None = None  # If set, copy that attempt's output or fail with LOST_INPUT.

@@ -15,8 +15,7 @@ MemberId = NewType("MemberId", str)  # UUID (32 hex digits) of a master's direct
 DirectoryId = NewType("DirectoryId", str)  # UUID (32 hex digits) of a worker's directory.
 SessionId = NewType("SessionId", int)  # A worker's session. Drawn from the same counter as `Token`.
 ClientId = NewType("ClientId", int)  # A client's session for locks and keys. Drawn from that counter too.
-# A strictly increasing fencing token. Each assignment has one, which appears in every file name that the attempt
-# writes.
+# A strictly increasing fencing token. Each attempt has one, which appears in the name of every file that it writes.
 Token = NewType("Token", int)
 Epoch = NewType("Epoch", int)  # One per leadership. Strictly increasing.
 Hash = NewType("Hash", str)  # SHA-256 of a blob, 64 hex digits.

@@ -171,7 +171,7 @@ def check_row_format(
         AssertionError: The format violates the contract.
     """
     format = pickle.loads(pickle_code(output_format(format)))
-    rows = capture_rows(rows)
+    rows = capture_rows(rows)  # Copies them to plain dicts.
     assert isinstance(format, OutputFormat)
     _require(bool(rows) and not format.partitioning(), "the format cannot be tested without rows, or with partitions")
     _require(format._writes_rows(), f"{type(format).__name__} does not implement open_rows()")
@@ -200,8 +200,8 @@ class _ScratchPart:
         self.path = path
         self._format = format
         self._reader = reader
-        self._types: list[Any] = []
-        self._columns: dict[str, Any] | None = None  # Set for rows.
+        self._types: list[Any] = []  # The types of the keys and values, as a manifest would record them.
+        self._columns: dict[str, Any] | None = None  # The type of each field, if the part has rows instead of pairs.
 
     def round_trip_rows(self, buffer: RowBuffer, batches: list[pa.RecordBatch]) -> list[object]:
         file = io.BytesIO()

@@ -42,7 +42,7 @@ logger = logging.getLogger(__name__)
 
 
 _URL = "<records>"
-_SETTINGS = Settings(output=OutputSection(regroup_bytes=0))
+_SETTINGS = Settings(output=OutputSection(regroup_bytes=0))  # Do not shuffle rows by partition directory.
 
 
 @planning_lock()
@@ -112,7 +112,7 @@ def run_inline(
 
 
 def _run(request: JobRequest) -> tuple[LocalJob, "_WrittenRecords"]:
-    snapshot = snapshot_of(request.graph)
+    snapshot = snapshot_of(request.graph)  # All values that the job's functions can reach.
     with locked_temporary_directory() as root:
         # Planning advances the random generators. Restore them, since real workers would start from the earlier state.
         with preserve_random_state(), adopting_generators(snapshot.generators.values()):
@@ -127,7 +127,7 @@ def _run(request: JobRequest) -> tuple[LocalJob, "_WrittenRecords"]:
                 local.run(built.plan)
         except UserCodeError as wrapper:
             raise wrapper.error from wrapper.error.__cause__
-    advance_generators(snapshot.values())
+    advance_generators(snapshot.values())  # So that the next run draws other random numbers.
     return local, written
 
 

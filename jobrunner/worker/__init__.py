@@ -10,11 +10,11 @@
     daemon/              the agent, which performs the core's actions, and its session, cache and HTTP server
     process/             fork servers, slots, and the pool that supervises them
     directory            the on-disk layout, the agent's configuration, and background cleanup
-    logs                 attempt logs, replay files and the log store
+    logs                 attempt logs, the files for `jobrunner replay`, and shared storage for logs
     resources            CPUs, memory limits and GPUs
 
 Slots execute user code through `jobrunner.engine.runtime`. To start a worker, call `start_fork_server()` before the
-process has threads or an event loop, then `run_worker_process(config, fork_server, load_web)`.
+process has threads or an event loop, then pass its result to `run_worker_process`.
 
 The agent never runs or unpickles user code, and a slot never contacts a master.
 

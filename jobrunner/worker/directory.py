@@ -2,7 +2,7 @@
 
     worker-N/directory.json          {"uuid", "cluster_id"}; replaced only if the directory turns out to be a copy
     worker-N/blobs/<hash>            plans, code and large blobs, verified against their hash
-    worker-N/responses/<job>/...     large MapOutputs and Winners, as files that slots read
+    worker-N/responses/<job>/...     long lists of map output locations and of winners, as files that slots read
     worker-N/scratch/<job>/slot-1/   per slot; emptied after each attempt, deleted after the slot exits
     worker-N/blocks/<job>/...        block files (map output)
     worker-N/finished/...            finished work of running and failed jobs; see the package `resume`
@@ -176,7 +176,7 @@ def delete_attempt(directory: Directory, start: Start, plan: JobPlan | None) -> 
     if plan is not None and plan.find_stage(attempt.stage) is not None:
         with contextlib.suppress(OSError, JobrunnerError):
             committer = committer_named(plan.output.commit)
-            if committer.discards_eagerly:
+            if committer.discards_eagerly:  # Otherwise the files stay until the job's cleanup.
                 committer(plan).discard_attempt(plan.output_partition(attempt), attempt.attempt, start.token)
 
 

@@ -52,8 +52,8 @@ def find_gpus(setting: str, environ: Mapping[str, str] = os.environ, devices: st
 #                          still over after a second, or over twice the limit ─► the slot is killed
 #     slot, when warned:   releases freed memory; raises MemoryError if it is still over the limit
 #
-# The slot is warned first because its MemoryError gives the user a traceback and the record. Memory-mapped files
-# are not counted, since the kernel can evict them. Pages shared with the fork server are counted.
+# The slot is warned first because its MemoryError gives the user a traceback and the current input record.
+# Memory-mapped files are not counted, since the kernel can evict them. Pages shared with the fork server are counted.
 
 MEMORY_SIGNAL = signal.SIGUSR2
 GRACE_S = 1.0  # Delay between the warning and the kill, so that the slot can report its error.

@@ -57,7 +57,7 @@ def logs(
     with open_client(where) as client:
         subject = resolve_id(client, id_text)
         handle = client.job(subject if isinstance(subject, str) else subject.job)
-        fallbacks = []
+        fallbacks = []  # Workers that can read another worker's logs from the shared `worker.logs_url`.
         if client.settings.worker.logs_url:
             fallbacks = [worker.address for worker in client.cluster().workers if worker.state != WorkerState.LOST]
         files = WorkerFiles(located.token, client.settings, located.directory, fallbacks)
@@ -79,7 +79,7 @@ class LogPrinter(msgspec.Struct):
     """A printer of new log data that adds a heading whenever the stream changes."""
 
     has_attempts: bool = False
-    offsets: dict[tuple[AttemptId, str], int] = msgspec.field(default_factory=dict)
+    offsets: dict[tuple[AttemptId, str], int] = msgspec.field(default_factory=dict)  # Bytes printed, by stream.
     heading: str = ""
     tracebacks: dict[str, AttemptId] = msgspec.field(default_factory=dict)  # The first attempt with each traceback.
 

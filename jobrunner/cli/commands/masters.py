@@ -10,7 +10,7 @@ import typer
 from jobrunner.cli.discovery import ClusterOptions, existing_directory, open_client, settings_of
 from jobrunner.cli.options import ConfigOpt, ConnectTimeoutOpt, DirOpt, JsonOpt, SetOpt, StaleOpt, takes_cluster
 from jobrunner.cli.output.formatting import masters_text, to_json
-from jobrunner.client.remote.cluster_connection import HOME
+from jobrunner.client.remote.cluster_connection import HOME  # The default cluster directory.
 from jobrunner.cluster.directory import locked, write_private
 from jobrunner.support.errors import SpecError
 from jobrunner.support.system.clock import rfc3339, wall_ms

@@ -168,7 +168,6 @@ def _check_can_print(*, as_json: bool, is_remote: bool) -> None:
 
 
 def _output_of(arguments: JobArguments) -> AbstractContextManager[object]:
-    """Return a context manager that yields the --output, or else a temporary directory."""
     if "output" in arguments.options:
         return nullcontext(arguments.options["output"])
     from jobrunner.cluster.run_directory import temporary_output
@@ -262,7 +261,7 @@ def _report_outcome(outcome: Outcome, *, as_json: bool, prints: bool = False, sh
         if reason := describe_no_op_run(status.report):
             print(f"jobrunner: {reason}", file=sys.stderr)
     try:
-        result_of(status)
+        result_of(status)  # Raises unless the job has committed.
     except JobrunnerError as error:
         _explain_failure(error, outcome)
         raise

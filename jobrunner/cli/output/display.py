@@ -63,7 +63,7 @@ class LiveDisplay:
         self._bars: dict[str, TaskID] = {}
 
     def show(self, status: JobStatus) -> None:
-        status = by_operation(status)
+        status = by_operation(status)  # For a dataset, merge the stages of each operation into one bar.
         for index, stage in enumerate(status.stages):
             if stage.name not in self._bars:
                 if index == 0:

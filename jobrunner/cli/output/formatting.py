@@ -121,7 +121,7 @@ def job_summary_line(status: JobStatus) -> str:
     if status.finished_at is not None:
         seconds = f" in {_seconds_between(status.submitted_at, status.finished_at):.1f} s"
     trial = ""
-    if note := limit_note_of(status):
+    if note := limit_note_of(status):  # Only a trial has this note.
         trial = f", {note}"
     return f"job {status.id} {status.state.value}{seconds}{trial}: its output is {status.output}"
 
@@ -413,7 +413,7 @@ def _lock_rows(info: LockInfo) -> list[tuple[str, str, str, str, str, str]]:
     waiting = str(info.waiting)
     if info.job:
         return [(info.name, info.mode, "", "", f"job {info.job}", waiting)]
-    owners = info.holders or info.delayed_by
+    owners = info.holders or info.delayed_by  # During a lock delay, show the holders that were lost.
     if not owners:
         return [(info.name, info.mode, "", "", "", waiting)]
     return [

@@ -41,7 +41,7 @@ def waiting_text(status: JobStatus, now_ms: int | None = None) -> str:
         return ""
     if text and now_ms is not None and status.waiting_since:
         text += f", for {format_age(now_ms - parse_rfc3339(status.waiting_since))}"
-    if status.waiting_behind:
+    if status.waiting_behind:  # Who holds the resource that the job waits for.
         return f"{text}; {status.waiting_behind}"
     return text
 
@@ -82,8 +82,8 @@ class PlainDisplay:
         self._shown_at = 0.0
 
     def show(self, status: JobStatus) -> None:
-        status = by_operation(status)
-        # Ignore other jobs' slot counts, which change constantly.
+        status = by_operation(status)  # Merges the stages of each dataset operation into one.
+        # Compare lines without `waiting_behind`, which has other jobs' slot counts and so changes constantly.
         line = progress_line(msgspec.structs.replace(status, waiting_behind=None))
         failures = [stage.attempts.get(end, 0) for stage in status.stages for end in ("failed", "lost")]
         waiting = status.waiting_for if waiting_text(status) else ""

@@ -62,7 +62,7 @@ def find_source(cluster_directory: Path, job: JobId) -> ReplaySource | None:
 
 def download_source(client: Client, token: str, attempt: AttemptId, scratch: Path) -> ReplaySource:
     """Copy the job's files to `scratch` from a worker on which it failed. Raises SpecError or Denied."""
-    if client.grant is not None:  # Workers check this too, but a refusal would look like a lost worker.
+    if client.grant is not None:  # A personal token. Workers check it too, but a refusal would look like a lost worker.
         client.grant.require(AccessRole.SUBMIT)
         owner = client.job(attempt.job).status().user
         if owner != client.grant.user:

@@ -27,7 +27,7 @@ def plan_replay(
     """
     history = None
     if plan.stage(attempt.stage).edges:
-        history = _history(plan, stores)
+        history = _history(plan, stores)  # The records of finished tasks, whose output the attempt can read.
     if job is not None:
         plan, code = _with_code(plan, code, job.compiled(reducers=plan.given_reducers), history)
     if plan.resume is None:
@@ -62,15 +62,15 @@ def _with_code(plan: JobPlan, code: bytes, job: JobGraph, history: History | Non
         if actual != expected:
             submitted = f"the submitted job has {', '.join(expected) or 'none'}"
             raise SpecError(f"the job in --code has the {aspect} {', '.join(actual) or 'none'}, but {submitted}")
-    # The shipped files stay as they were submitted, since they may have come from the command line.
+    # Side files stay as they were submitted, since they may have come from the command line.
     job = replace(job, files=(), archives=(), requirements=())
     submitted_code = open_code(code)
-    snapshot = snapshot_of(job)
+    snapshot = snapshot_of(job)  # The new code and the global values that it uses.
     bundle = open_code(pack_job(job, snapshot=snapshot, in_place=True))
     code = pack_code(replace(bundle, files=submitted_code.files, requirements=submitted_code.requirements, versions={}))
     if plan.resume is not None:
         resume = replace(plan.resume, run=new_id())
-        plan = JobCodeFingerprints(job, snapshot, code).added_to(plan, resume, history)
+        plan = JobCodeFingerprints(job, snapshot, code).added_to(plan, resume, history)  # So changed stages run again.
     return plan, code
 
 

@@ -120,7 +120,7 @@ class Client:
     def _set_up(self, addresses: tuple[str, ...], token: str | None, cluster_id: str, settings: Settings) -> None:
         if token is None:
             token = default_token()
-            settings = with_ca_beside(os.environ.get(TOKEN_FILE), token, settings)
+            settings = with_ca_beside(os.environ.get(TOKEN_FILE), token, settings)  # Use a ca.pem next to the token.
         self.addresses = addresses
         self.settings = settings
         self.grant = claims_of(token)
@@ -153,7 +153,7 @@ class Client:
         else:
             settings = checked_settings(settings, cluster.path / SETTINGS_FILE)
         client = cls._with_valid_settings(cluster.addresses, cluster.token, cluster.cluster_id, settings)
-        client._connection.options = f"--dir {quote(str(directory))}"
+        client._connection.options = f"--dir {quote(str(directory))}"  # For commands that messages suggest.
         return client
 
     def __enter__(self) -> Self:
@@ -238,7 +238,7 @@ class Client:
         return self._connection.run(pages)
 
     def _work_stores(self, user: str, output: str) -> "ClusterStores":
-        """Return the workers' stores of finished work, for resuming a job of this user and output."""
+        """Return the workers' stores of finished work, and when `user`'s last job to commit `output` was submitted."""
         from jobrunner.engine.resume.submitter.resumption import ClusterStores
 
         certificates = client_certificates(self.settings.cluster)

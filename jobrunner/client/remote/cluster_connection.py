@@ -267,7 +267,7 @@ def read_token(path: Path) -> str:
 
 def with_ca_beside(token_file: Path | str | None, token: str, settings: Settings) -> Settings:
     """Return settings in which `cluster.tls_ca` defaults to the `ca.pem` beside the file of a personal token."""
-    if not token_file or claims_of(token) is None or settings.cluster.tls_ca:
+    if not token_file or claims_of(token) is None or settings.cluster.tls_ca:  # The cluster token has no claims.
         return settings
     path = Path(token_file).absolute().with_name("ca.pem")
     if not path.is_file():

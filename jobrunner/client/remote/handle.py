@@ -33,7 +33,7 @@ from jobrunner.protocol.client import (
 from jobrunner.protocol.operations import by_operation
 from jobrunner.protocol.run_report import RunReport, describe_no_op_run
 from jobrunner.protocol.secret_masking import HIDDEN
-from jobrunner.protocol.status import STORE_DELAY, JobHistory, JobStatus, limit_note_of
+from jobrunner.protocol.status import STORE_DELAY, JobHistory, JobStatus, limit_note_of  # Only a trial has that note.
 from jobrunner.protocol.values import TaskKind, parse_priority
 from jobrunner.support.encoding.terminal import escape_controls
 from jobrunner.support.errors import CorruptData, JobEnded, JobKilled, JobrunnerError, SpecError, TaskError
@@ -377,7 +377,7 @@ def _resume_note(command: str) -> str:
 
 def reuse_report(status: JobStatus) -> Iterator[str]:
     """Yield lines about the finished work that a job has reused or rejected."""
-    status = by_operation(status)
+    status = by_operation(status)  # Merges the stages of each dataset operation.
     reused = [f"{stage.reused} of {stage.tasks} in {stage.name}" for stage in status.stages if stage.reused]
     if reused:
         yield f"reused finished tasks: {', '.join(reused)}"

@@ -57,7 +57,7 @@ class Destination(Protocol):
     grant: Grant | None  # The user and role of a personal token, or None with the cluster's token.
 
     def slots(self) -> int: ...
-    def _work_stores(self, user: str, output: str) -> "ClusterStores": ...
+    def _work_stores(self, user: str, output: str) -> "ClusterStores": ...  # Where finished work is kept.
 
 
 def submit(cluster: Destination, request: JobRequest) -> JobHandle:
@@ -76,7 +76,7 @@ def submit(cluster: Destination, request: JobRequest) -> JobHandle:
     if running := _find_running(cluster, request):
         return running
     try:
-        with unless_repeated(request, cluster.settings, is_active):
+        with unless_repeated(request, cluster.settings, is_active):  # Raises IdleRun if the key has committed.
             built = prepare(
                 request, cluster.settings, slots=cluster.slots, one_host=one_host, stores=cluster._work_stores
             )

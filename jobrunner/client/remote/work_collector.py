@@ -31,11 +31,11 @@ class WorkCollector:
 
     def add_cluster(self, client: Client) -> None:
         """Also search a cluster's workers, but keep the work of its running jobs. Raises Denied or Unavailable."""
-        if client.grant is not None:
+        if client.grant is not None:  # The client has a personal token, which names a user and a role.
             client.grant.require(AccessRole.SUBMIT)
             self._users.add(client.grant.user)
         self._running = running_jobs(client)
-        self._stores += client._work_stores(this_user(), "").stores
+        self._stores += client._work_stores(this_user(), "").stores  # One store for each live worker.
 
     def add_stopped_cluster(self, directory: Path) -> None:
         self._stores += stores_in_cluster_directory(directory)
@@ -53,7 +53,7 @@ class WorkCollector:
                 warn(f"{store}: {error.strerror or error}")
 
     def _collect_lineage(self, store: WorkStore, lineage: str, *, delete: bool) -> str:
-        history = History(lineage)
+        history = History(lineage)  # The records of the lineage's runs and finished tasks.
         history.add(store)
         owner = f"job {history.latest.job} with output {history.latest.output}" if history.runs else lineage
         line = f"{owner}: {len(history.tasks)} finished tasks in {store}"

@@ -20,7 +20,7 @@ class WorkerFiles(msgspec.Struct, frozen=True):
     token: str
     settings: Settings
     cluster_directory: Path | None = None
-    fallback_workers: Sequence[str] = ()  # The addresses of workers that can read `worker.logs_url`.
+    fallback_workers: Sequence[str] = ()  # Addresses of workers that can read the log store (`worker.logs_url`).
 
     def open(self, address: str, path: str) -> BinaryIO:
         """Request `path` from the worker at `address`, and return the body as a stream. Raises OSError."""

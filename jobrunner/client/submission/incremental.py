@@ -3,7 +3,8 @@
     list the sources ─► drop the files that the table has loaded ─► drop those that filters rule out ─► NewFiles
 
 Each source is listed here and nowhere else, so the job reads exactly the files that it records. The *record* is the
-table's list of loaded files, which the publisher checks again (see `commit/lakehouse/loaded_files.py`).
+table's list of loaded files. It is stored in files called *segments*, and the publisher checks it again (see
+`commit/lakehouse/loaded_files.py`).
 """
 
 import logging
@@ -78,8 +79,6 @@ class _ListingArguments(msgspec.Struct, frozen=True):
 
 
 class _Difference(msgspec.Struct, frozen=True):
-    """The result of comparing a listing with the record."""
-
     new: list[InputFile]
     changed: dict[str, str]  # A description of each file's change, by URL.
 
@@ -148,7 +147,7 @@ def with_new_files(request: JobRequest, settings: Settings) -> JobRequest:
         if source.incremental is None:
             return source
         if isinstance(source.format, LakehouseFormat):
-            tables = find_increments(source, loaded.tables, snapshot)
+            tables = find_increments(source, loaded.tables, snapshot)  # The new data of each source table.
             return replace(source, incremental=replace(source.incremental, tables=tables))
         return replace(
             source, incremental=replace(source.incremental, files=differences[_ListingArguments.of(source)].new)

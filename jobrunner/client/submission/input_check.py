@@ -71,6 +71,7 @@ class StoredFiles:
         return format._split_starts(file, context)
 
     def compressed_text(self, file: InputFile, codecs: Container[str]) -> tuple[str, int] | None:
+        """Return the codec and the estimated uncompressed size, or None unless the file is found to use `codecs`."""
         if is_file_server(file.url) or not has_ranges(file.url):
             return None
         try:
@@ -244,6 +245,7 @@ def _log_warnings(warnings: Sequence[str]) -> None:
 
 
 def _with_partition_parents(directories: Sequence[InputDirectory]) -> list[InputDirectory]:
+    """Add the ancestors of partition directories. `named` holds the files that the user has named one by one."""
     result = list(directories)
     seen = {(directory.url, bool(directory.named)) for directory in directories if directory.has_input}
     for directory in result:  # Also visits what this loop appends.
@@ -259,7 +261,7 @@ class _Checker:
     """Checker for the directories of one listing. Thread-safe."""
 
     def __init__(self, listing: Listing) -> None:
-        self._names_by_url = {
+        self._names_by_url = {  # The entries of each directory that was listed, to match a glob or to be read in full.
             directory.url: directory.seen for directory in listing.directories if directory.seen is not None
         }
         self._names_by_url |= {
@@ -416,7 +418,6 @@ class _Checker:
         return url in self._files() or any(other.startswith(f"{url}/") for other in self._files())
 
     def _part_files(self, url: str, parts: Sequence[Part]) -> dict[str, InputFile]:
-        """Return the existing part files, keyed by part name."""
         urls = {part.name: f"{url}/{part.path or part.name}" for part in parts}
         files = {name: self._files().get(path) for name, path in urls.items()}
         unlisted = [name for name, file in files.items() if file is None]  # Hidden, missing, or links.

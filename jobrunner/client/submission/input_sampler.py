@@ -33,7 +33,7 @@ SAMPLES = 128  # The number of input ranges to sample. With more reducers, there
 SAMPLE_BYTES = 16_384
 SAMPLE_ROWS_MAX = 2_000  # Records per sample, unless there are few samples for many reducers.
 _KEYS_MAX = 200_000  # With many reducers, the limit grows to `_KEYS_PER_PART` for each reducer.
-_KEYS_PER_PART = 2 * SAMPLE_KEYS_PER_PART
+_KEYS_PER_PART = 2 * SAMPLE_KEYS_PER_PART  # In these names, PART means a partition.
 _KEY_BYTES_MAX = 256 << 20  # The total size of the sampled keys. Larger samples are downsampled evenly.
 _KEY_OVERHEAD_BYTES = 48  # Approximate memory of a bytes object and its list entry, without the data.
 # An unsplittable file is costly to open, so its sample serves this many partitions.
@@ -52,7 +52,7 @@ def sample_cuts(
 ) -> list[bytes]:
     """Return the encoded first key of each partition but the first. Runs the map function in this process.
 
-    `whole_files` means that some files are unsplittable.
+    `whole_files` means that some files are unsplittable. Samples then start at the beginning of each file.
     Raises SpecError if the map function raises or the input cannot be read.
     """
     whole_files = whole_files or getattr(plan.format, "has_large_blocks", True)
@@ -63,7 +63,7 @@ def sample_cuts(
         with tempfile.TemporaryDirectory(prefix="jobrunner-sample-") as scratch:
             task = Task(AttemptId(job, StageName("map"), 0, 0), params, scratch)
             task.write_named = lambda name, row: None  # Discard rows for named outputs: the real tasks write them.
-            with running(task), new_slot():
+            with running(task), new_slot():  # Whatever `setup_slot()` loads is released after the block.
                 bad_records = BadRecords(plan, quiet=True)  # The tasks report bad records.
                 sample = _SampledInput(plan, files, ranges, rows_max, task, bad_records)
                 runner = MapRunner(sample, prepare_map(functions), task, name="sample")
@@ -188,7 +188,7 @@ def _mapped_keys(source: MapRunner) -> Iterator[bytes]:
                     yield from column_keys(column).encoded.to_pylist()
             return
         for pairs in chunks(source.results()):
-            if source.function.allows_bare_keys:
+            if source.function.allows_bare_keys:  # A function that feeds Count() may emit keys without values.
                 keys = counted_keys(pairs)
             else:
                 keys, _ = unzip(pairs)

@@ -54,7 +54,7 @@ def clean_up_leftovers(
             else:
                 output = canonical_url(url)
             location = choose_committer(output, settings.output.commit).open_location(output)
-        for path, killed_run in killed_runs_of(output):
+        for path, killed_run in killed_runs_of(output):  # `path` is the directory of the run's embedded cluster.
             location.discard(killed_run.job)
             forget_job(path)
         leftovers = [leftover for leftover in location.leftovers() if leftover.job != job]
@@ -89,7 +89,7 @@ def _describe(leftover: Leftover, output: str) -> str:
     gc = f"`jobrunner gc {output} --delete`"
     if not leftover.job:
         return f"there are {len(leftover.uploads)} unfinished uploads; if no other job runs there, {gc} deletes them"
-    if leftover.is_decided:
+    if leftover.is_decided:  # Its winners are on record, so `recover` can publish them.
         return (
             f"job {leftover.job} has not finished its commit. Its files in {leftover.path} are kept, with any output "
             f"that it replaces: see `jobrunner recover {output}` and `jobrunner gc {output}`"

@@ -86,11 +86,11 @@ def make_request(job: JobDefinition, *, command: str | None = None, **arguments:
 
     `command` is the submitting command that `status` displays. It defaults to this program, without its arguments.
     """
-    refuse_during_import()
+    refuse_during_import()  # A worker that imports the user's script must not submit the job again.
     if not isinstance(job, JobDefinition):
         raise SpecError(f"the job must be a Job, such as Job(map=...), not {job!r}")
     options = resolve_options(SubmitOptions, arguments)
-    refuse_read_outside(options["params"] or ())
+    refuse_read_outside(options["params"] or ())  # Fails if param() has returned their defaults outside a task.
     if "mode" in arguments:
         job = _with_mode(job, options["mode"])
     graph = _with_incremental(_with_given_input(job._graph, options), options)
@@ -148,7 +148,7 @@ def prepare(
     graph = request.graph
     target = target or _check_output(request, settings)
     resumption = _resumption(request, target.url, settings, stores)
-    planned_slots = resumption.planned_slots(slots)
+    planned_slots = resumption.planned_slots(slots)  # Like `slots`, but a resumed run may keep its earlier count.
     if request.limit:
         check_trial_output(request, target)
 
@@ -181,12 +181,12 @@ def prepare(
     elif len(plan.inputs) + len(plan.splits) > settings.limits.plan_entries_max:
         from jobrunner.client.submission.stored_listing import with_stored_listing
 
-        plan = with_stored_listing(plan, spools)
+        plan = with_stored_listing(plan, spools)  # Moves the files and splits from the plan to large blobs.
     sources = _shown_sources(request)
     built = build_job(request, settings, plan, code, shown_sources=sources, submitted_ms=wall_ms())
     submit = msgspec.structs.replace(built.submit, traffic=traffic.since_planning_started())
     built = msgspec.structs.replace(built, submit=submit)
-    refuse_read_outside(request.params)  # Planning has called the methods of custom formats.
+    refuse_read_outside(request.params)  # Check again: planning ran custom formats, which may call param().
     _log_plan_warnings(request, plan)
     return built if one_host else _with_split_locations(built, settings)
 
@@ -410,7 +410,7 @@ def sentinel(plan: "JobPlan") -> Iterator[None]:
     try:
         yield
     except JobrunnerError as error:
-        if not isinstance(error, Unknown):
+        if not isinstance(error, Unknown):  # Unknown means that the masters may have accepted the job.
             with contextlib.suppress(OSError):
                 committer.delete_sentinel()
         raise
@@ -436,7 +436,7 @@ def _resumption(
     work = None
     if options["resume"]:
         work = stores(request.user, output) if stores else ClusterStores()
-    scope = scope_for(request.user, output, request.name)
+    scope = scope_for(request.user, output, request.name)  # The name prefix of the lineages that may be resumed.
     return Resumption(scope, retention, checkpoint, work, ignores_code=options["ignore_code_changes"])
 
 
@@ -488,7 +488,7 @@ def _list_input(
     prelisted = {index: source.incremental.files for index, source in enumerate(sources) if source.incremental}
     warnings = list[str]()
     for index, source in enumerate(sources):
-        if scan_listing := source.format._scan_listing:
+        if scan_listing := source.format._scan_listing:  # A dataset has already listed and chosen its files.
             prelisted[index] = scan_listing.files
             warnings += scan_listing.warnings
     pipes = [url for url in chain.from_iterable(file_urls) if pipe_name(url)]
@@ -501,7 +501,7 @@ def _list_input(
     listing = msgspec.structs.replace(listing, warnings=warnings)
     listed = check_directories(listing, refuses=settings.input.directory_checks == "fail").files
     files = list[PlannedInput]()
-    bytes_max = logged_bytes_max(settings.limits)
+    bytes_max = logged_bytes_max(settings.limits)  # The data of splits beyond this size goes to a large blob.
     for index, (urls, format) in enumerate(request.sources()):
         if isinstance(format, FileInputFormat):
             files += [file for file in listed if file.source == index]
@@ -576,5 +576,5 @@ def _with_split_locations(built: "BuiltJob", settings: Settings) -> "BuiltJob":
     from jobrunner.data.storage.locations import locate_files
     from jobrunner.engine.planner.locations import with_locations
 
-    extents = locate_files(built.plan.inputs)
+    extents = locate_files(built.plan.inputs)  # The hosts that store each range of the files, for locality.
     return with_locations(built, extents, bytes_max=settings.limits.job_bytes_max)

@@ -72,7 +72,7 @@ def locate_output(request: JobRequest, settings: Settings) -> str:
     return committer.locate(output_request)
 
 
-@planning_lock()
+@planning_lock()  # Only one thread of a process may plan at a time.
 def _find_commit(request: JobRequest, settings: Settings) -> Commit | None:
     if request.key is None:
         return None

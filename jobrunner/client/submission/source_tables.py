@@ -16,7 +16,7 @@ from jobrunner.support.spec.plan_values import TablePosition
 def find_increments(
     source: Source, loaded: Mapping[str, TablePosition], output: TableSnapshot | None
 ) -> list[TableIncrement]:
-    """Return the new data in each table of a source, given the positions already `loaded`. Raises SpecError."""
+    """Return each table's new data. `loaded` has the last version read (position), by table id. Raises SpecError."""
     format = source.format
     assert isinstance(format, LakehouseFormat) and source.incremental is not None
     increments = []
@@ -66,7 +66,7 @@ def positions_to_record(increments: Iterable[TableIncrement]) -> dict[str, tuple
                 "another version; write one of them to a new table"
             )
     advanced = [increment for increment in by_id.values() if increment.end != increment.start]
-    return {
+    return {  # Version -1 is an Iceberg table without snapshots.
         increment.table_id: (increment.start, increment.end) for increment in advanced if increment.end.version >= 0
     }
 

@@ -1,4 +1,4 @@
-"""Moving a long listing from the plan to large blobs. See `planner.plan.StoredListing`."""
+"""Moving a long list of input files and splits from the plan to large blobs. See `planner.plan.StoredListing`."""
 
 from collections.abc import Iterable
 
@@ -12,7 +12,7 @@ from jobrunner.support.ids import Hash
 
 
 def with_stored_listing(plan: JobPlan, spools: BlobSpools) -> JobPlan:
-    """Store the plan's files and splits in `spools`, and return a plan that refers to them. Raises SpecError."""
+    """Store the plan's files and splits as large blobs, and return a plan that refers to them. Raises SpecError."""
 
     def store(name: str, chunks: Iterable[bytes]) -> Hash:
         spool = spools.create(name)
@@ -21,12 +21,12 @@ def with_stored_listing(plan: JobPlan, spools: BlobSpools) -> JobPlan:
 
     records = [encode_split(plan.split(number)) for number in range(len(plan.splits))]
     journal = None
-    if plan.resume is not None and plan.resume.bytes_max:
+    if plan.resume is not None and plan.resume.bytes_max:  # Finished work is kept locally, for a later run to resume.
         journal = store("<record of the run>", [encode_records(run_of(plan))])
     listing = StoredListing(
         splits=store("<splits>", pack_records(records)),
         whole=store("<list of files>", [encode_listing(plan)]),
         journal=journal,
-        path_files=plan.path_files,
+        path_files=plan.path_files,  # One file of each input path, with which workers check their access.
     )
     return replace(plan, listing=listing)

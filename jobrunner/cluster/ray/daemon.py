@@ -236,7 +236,7 @@ class WorkerSpec(msgspec.Struct, frozen=True):
 
 
 class WorkerActor:
-    """An elastic worker. If a signal kills it, it restarts with its map output. If it exits, the scaler replaces it."""
+    """An elastic worker. If a signal kills it, it restarts with its map output. If it exits, the actor is replaced."""
 
     def __init__(self, files: ClusterFiles, spec: WorkerSpec) -> None:
         self._spec = spec
@@ -261,7 +261,7 @@ class WorkerActor:
         return await asyncio.shield(asyncio.wrap_future(self._daemon.ended))
 
     async def stop(self, wants_logs: bool = False) -> dict[str, bytes]:
-        """Stop the worker and delete its files. With `wants_logs`, return its logs and replay files by path."""
+        """Stop the worker and delete its files. With `wants_logs`, return its logs and job files by path."""
         self._daemon.stop()
         logs = {}
         bytes_left = _LOG_BYTES_MAX if wants_logs else 0

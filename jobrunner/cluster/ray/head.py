@@ -71,7 +71,7 @@ def _init(address: str, settings: Settings, **options: object) -> None:
     """Call ray.init(), but keep this process's SIGTERM handler."""
     handler = signal.getsignal(signal.SIGTERM)
     # Ray puts the working directory on the module search path of every actor.
-    safe_directory = chdir("/") if other_writers(os.curdir) else nullcontext()
+    safe_directory = chdir("/") if other_writers(os.curdir) else nullcontext()  # Other users could plant code there.
     try:
         with redirect_stdout(sys.stderr), safe_directory:
             import_ray().init(

@@ -51,7 +51,7 @@ class RayWorkers:
         """Stop the workers. If the cluster's directory is kept, their logs are copied there."""
         self.scaler.stop()
         with contextlib.suppress(BrokenPipeError):
-            os.write(self._janitor_pipe, b"\n")
+            os.write(self._janitor_pipe, b"\n")  # Tells the janitor process that no cleanup is needed.
         self.close_descriptors()
 
     def close_descriptors(self) -> None:

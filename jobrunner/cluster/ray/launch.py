@@ -83,7 +83,7 @@ def ray_up(directory: Path, address: str, settings: Settings) -> tuple[ClusterDi
         start_masters(cluster)
         for problem in wait_until_ready(cluster):
             raise problem
-        _start_scaler(cluster)
+        _start_scaler(cluster)  # The actor that adds and removes workers as demand changes.
         warnings = []
         current = cluster.settings()
         if (current.ray.workers_max, current.worker.slots) != (settings.ray.workers_max, settings.worker.slots):

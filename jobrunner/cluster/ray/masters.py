@@ -37,7 +37,7 @@ _NODE_CHARS = 12  # An actor's name includes this many trailing characters of it
 
 
 def choose_node(nodes: Mapping[str, RayNode], occupied: Sequence[str]) -> str | None:
-    """Return the best node for another master, or None if all are draining. `occupied` has the other masters' nodes."""
+    """Return the best node for a master, or None if Ray is removing all. `occupied` has the other masters' nodes."""
 
     def rank(id: str) -> tuple[bool, bool, int, bool, float]:
         node = nodes[id]
@@ -117,7 +117,7 @@ def _start_first_masters(cluster: ClusterDir) -> None:
         daemon.address = address
     results_of([actor.create.remote(ClusterFiles.read(cluster)) for actor in actors])
     for daemon in cluster.file.masters:
-        daemon.founded = True
+        daemon.founded = True  # Its directory has been created.
     cluster.write()
 
 
@@ -133,7 +133,7 @@ def _master_id_of(name: str) -> int:
 
 def _stop_actor(actor: Actor, *, deletes: bool) -> None:
     ray = import_ray()
-    ray.wait([actor.stop.remote(deletes)], timeout=2 * _CALL_TIMEOUT_S)
+    ray.wait([actor.stop.remote(deletes)], timeout=2 * _CALL_TIMEOUT_S)  # `deletes`: also delete its directory.
     ray.kill(actor)
 
 
@@ -232,7 +232,7 @@ class MasterReplacer:
         await promote(self._cluster, group, daemon, check_alive)
 
     def _write_seeds(self) -> None:
-        """Let commands find the masters without Ray, if the directory of `cluster up` is on this node."""
+        """Write the masters' addresses to the directory of `cluster up`, if it is here, so commands need no Ray."""
         with contextlib.suppress(OSError, JobrunnerError):
             operator_copy = ClusterDir.read(self._operator_directory)
             addresses = self._cluster.addresses

@@ -43,7 +43,7 @@ class PoolLimits(msgspec.Struct, frozen=True, kw_only=True):
     slots_min: int = 0  # The number of slots to keep even without tasks.
     idle_s: float = 10.0  # How long an unneeded reservation is kept.
     drain_margin_s: float = 5.0  # How long before the removal of its node a worker is stopped.
-    worker_resources: Mapping[str, float] = {}
+    worker_resources: Mapping[str, float] = {}  # Ray resources for each worker, divided among its `slots`.
     driver_node: str = ""  # An idle worker stays there, because Ray cannot remove that node anyway.
 
     def bundle(self, request: ResourceRequest) -> dict[str, float]:
@@ -141,7 +141,7 @@ class WorkerPool:
     def adjust(self, demand: SlotDemand, nodes: Mapping[str, RayNode], now: float) -> list[PoolWorker]:
         """Add and remove members after `observe`. Return the workers that are stopped."""
         needed_slots = Counter(dict(demand.tasks))
-        if needed_slots.keys() <= {ResourceRequest()}:  # Spare slots must not block tasks with other requests.
+        if needed_slots.keys() <= {ResourceRequest()}:  # `slots_min` must not block tasks with other requests.
             needed_slots |= Counter({ResourceRequest(): self.limits.slots_min})
         for worker in self.workers:
             is_draining = worker.usage is not None and worker.usage.is_draining

@@ -11,7 +11,7 @@ class ReservationActor:
         self._request = request
 
     async def describe(self) -> tuple[bytes, str, tuple[str, ...], str]:
-        """Return the encoded ResourceRequest, followed by the fields of a ResourceGrant."""
+        """Return the encoded ResourceRequest, and what Ray has granted: the node, GPUs and thread count."""
         node = ray.get_runtime_context().get_node_id()
         gpus = tuple(sorted(map(str, ray.get_gpu_ids())))
         return self._request, node, gpus, os.environ.get("OMP_NUM_THREADS", "")

@@ -193,7 +193,7 @@ class Scaler:
         timeout_s = self._settings.limits.connect_timeout_ms / 1000 + self._settings.cluster.start_timeout_ms / 1000
         if worker.grant.node not in self._nodes:
             self._pool.lost(worker)
-        elif worker.usage is not None:
+        elif worker.usage is not None:  # The masters report usage only for workers that have a session.
             if worker.request in self._failures and worker.usage.slots:  # The job can go on with this worker.
                 self._failures[worker.request] = _StartFailure(retry_at=self._failures[worker.request].retry_at)
             if worker.is_leaving and not worker.usage.is_draining:
@@ -204,7 +204,7 @@ class Scaler:
             self._fail(worker, f"it did not reach the masters at {addresses} within {timeout_s:g} s", now)
 
     def _adopt(self, demand: SlotDemand, now: float) -> None:
-        """Take over the actors of an earlier scaler. Unplaced actors are killed and requested again."""
+        """Take over the actors of an earlier scaler. Actors that do not respond are killed and requested again."""
         workers = actors_of(self._cluster, "worker")
         reservations = actors_of(self._cluster, "slot")
         descriptions = call_actors(workers | reservations, "describe", timeout_s=_CALL_TIMEOUT_S)
@@ -285,7 +285,7 @@ class Scaler:
                     self._fail(member, describe_error(error), now)
 
     def _reserve(self, reservation: SlotReservation) -> None:
-        resources = self._pool.limits.bundle(reservation.request)
+        resources = self._pool.limits.bundle(reservation.request)  # The Ray resources of one slot.
         labels = json_setting(self._settings.ray, "worker_labels")
         actor = self._actors[reservation] = create_actor(
             self._cluster,

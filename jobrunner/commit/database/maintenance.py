@@ -17,7 +17,7 @@ class DatabaseLocation:
         self._address, self._table = parse_output_url(url)
 
     def _jobs(self) -> dict[JobId, tuple[DatabaseJob, JobRowState]]:
-        """Return the jobs that are not cleaned up."""
+        """Return the jobs that are not cleaned up, according to JOBS, jobrunner's bookkeeping table in each schema."""
         address = self._address
         if not database_exists(address):
             return {}
@@ -80,7 +80,7 @@ class DatabaseLocation:
         return recovered
 
     def delete_lone_sentinel(self, job: JobId) -> None:
-        self.discard(job)
+        self.discard(job)  # A database has no separate sentinel: workers look for the job's staging area.
 
 
 _OUTCOMES = {JobRowState.COMMITTED: RecoveryOutcome.PUBLISHED, JobRowState.ABORTED: RecoveryOutcome.WITHDRAWN}

@@ -31,7 +31,7 @@ class SqlMerge:
 
     def __init__(self, session: DatabaseSession, rule: MergeRule, columns: Sequence[TargetColumn]) -> None:
         self._session = session
-        self._rule = rule  # Of the rows with one key (`on`), the greatest `sequence_by` wins. `delete_if` deletes it.
+        self._rule = rule  # Per key (`on`), the greatest `sequence_by` wins. A true `delete_if` deletes the key.
         self._columns = columns
         self._stored_columns = [column for column in columns if column.name != rule.delete_if]
         self._value_names = [quoted(column.name) for column in self._stored_columns if column.name not in rule.on]

@@ -1,4 +1,4 @@
-"""PostgreSQL's sessions and staging area.
+"""PostgreSQL output: attempts store their rows in a staging table, and one transaction copies them to the user's table.
 
 No process waits for a connection while it holds another, because a pool such as PgBouncer may have only one left. A
 connection can do nothing else during a COPY, so rows enter and leave the staging table through a temporary file.
@@ -120,7 +120,7 @@ class PostgresSession(DatabaseSession):
         self.connection.close()
 
     def execute(self, template: str, *values: object) -> list[tuple[Any, ...]]:
-        return self.run(self.expand_template(template), *values)
+        return self.run(self.expand_template(template), *values)  # Fills in table names, such as {table}.
 
     def run(self, statement: str, *values: object) -> list[tuple[Any, ...]]:
         """Run a statement in the open transaction, or else in a new transaction, and return its rows."""
@@ -164,7 +164,7 @@ class PostgresSession(DatabaseSession):
         return TableStaging(self.table.schema, job, lambda: contextlib.nullcontext(self))
 
     def schemas_with_jobs(self) -> list[str]:
-        return [schema for (schema,) in self.execute(_SCHEMAS, JOBS)]
+        return [schema for (schema,) in self.execute(_SCHEMAS, JOBS)]  # JOBS is the table that records commits.
 
     def create_jobs_table(self) -> None:
         if self.table.schema not in self.schemas_with_jobs():
@@ -263,7 +263,7 @@ class PostgresSession(DatabaseSession):
         indexes = self.execute(_UNIQUE_INDEXES, self.table.sql)
         return [{name: quoted(name) + collation for name, collation in key.items()} for (key,) in indexes]
 
-    def indexed_rows_sql(self) -> str:
+    def indexed_rows_sql(self) -> str:  # The rows that the table's indexes cover, so not those of inheriting tables.
         [(is_plain,)] = self.execute("SELECT relkind = 'r' FROM pg_class WHERE oid = to_regclass($1)", self.table.sql)
         return f"ONLY {self.table.sql}" if is_plain else self.table.sql
 
@@ -296,7 +296,7 @@ class PostgresSession(DatabaseSession):
 
 
 class TableStaging:
-    """An unlogged table with each attempt's output (part). Each call connects, so tasks hold no idle connections."""
+    """An unlogged table with each attempt's part, by fencing token. Each call connects, so no connection sits idle."""
 
     def __init__(self, schema: str, job: JobId, connect: Callable[[], AbstractContextManager[PostgresSession]]) -> None:
         self._connect = connect
@@ -322,7 +322,7 @@ class TableStaging:
         with self._session() as session:
             return session.exists(self._name)
 
-    def open_new(self, token: int, send: Send) -> WritableFile:
+    def open_new(self, token: int, send: Send) -> WritableFile:  # `send` runs a request with retries.
         if not send(lambda: self.put(token, 0, b"")):  # The empty chunk 0 reserves the token.
             raise FileExistsError(errno.EEXIST, "the part exists", self.location)
         return _ChunkSink(lambda position, data: send(lambda: self.put(token, position, data)))

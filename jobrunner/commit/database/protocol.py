@@ -5,8 +5,8 @@
 
 A job has a row in the bookkeeping table `_jobrunner_jobs`, and a staging area with each attempt's output (part).
 Publishing and aborting both start by updating the job's row if its state is "running". The row lock serializes them, so
-only the first has an effect. The rows of the table are added in the same transaction. After any error, even in COMMIT
-itself, the next try reads the outcome from the row.
+only the first has an effect. Publishing inserts the output in the same transaction. After any error, even in COMMIT,
+the next try reads the outcome from the job's row. In SQL, `{jobs}` is the bookkeeping table and `{table}` the output.
 """
 
 import contextlib
@@ -161,7 +161,7 @@ class DatabaseJob:
     # --- the state ---
 
     def begin(self) -> None:
-        """Add the job's row and then its staging area, so that `gc` can find the staging area after a crash."""
+        """Add the job's row and then its staging area, so that `jobrunner gc` can find the area after a crash."""
 
         def run(wait_s: float) -> None:
             with self._session(wait_s, may_create=True) as session:
@@ -239,7 +239,7 @@ class DatabaseJob:
         parts = [winner for winner in winners if winner.files]
         staging = session.staging(self.job)
         # PostgreSQL empties an unlogged table when it recovers from a crash, so a sealed part may be gone.
-        sizes = staging.sizes()
+        sizes = staging.sizes()  # By the fencing token of the attempt that wrote each part.
         for winner in parts:
             if sizes.get(winner.token) != winner.files[0].bytes:
                 raise self._lost_rows_error(winner)
@@ -285,7 +285,7 @@ class DatabaseJob:
         session.execute("UPDATE {jobs} SET job_key = $2, record = $3 WHERE job = $1", self.job, key, record)
 
     def _create(self, session: DatabaseSession, target: DatabaseTarget, columns: Sequence[TargetColumn]) -> None:
-        if target.columns is not None:
+        if target.columns is not None:  # The table existed when the job was planned.
             raise self._refusal("the table was dropped while the job ran")
         if not columns:
             fix = "create the table first, or give the dataset a schema"

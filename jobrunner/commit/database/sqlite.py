@@ -106,7 +106,7 @@ class SqliteSession(DatabaseSession):
             raise self.cascade_error(dependents[0][0])
 
     def check_replication(self) -> None:
-        pass
+        pass  # SQLite has no replication.
 
     def lock(self, *, excludes_writers: bool) -> tuple[TargetColumn, ...] | None:
         return self.columns()  # The transaction has locked the whole file.
@@ -188,7 +188,7 @@ class DirectoryStaging:
     def exists(self) -> bool:
         return is_directory(self.location)
 
-    def open_new(self, token: int, send: Send) -> WritableFile:
+    def open_new(self, token: int, send: Send) -> WritableFile:  # `send` adds the caller's retries.
         return cast(WritableFile, send(lambda: PosixDisk().open_new(f"{self.location}/{token}")))
 
     def size(self, token: int) -> int:

@@ -202,7 +202,7 @@ class DirectoryAttempt(AttemptFiles):
 
     def create(self, file_name: str, output: str = "main") -> OutputWriter:
         assert not self._is_sealed and is_part_name(file_name), file_name
-        path = os.path.join(self.path, hidden_name(file_name))
+        path = os.path.join(self.path, hidden_name(file_name))  # A name that globs such as *.csv do not match.
         try:
             sink = self._disk.open_new(path)
         except FileNotFoundError as error:
@@ -242,7 +242,7 @@ def open_attempt(paths: StagingPaths, disk: Disk, *, partition: int, attempt: in
     """
     path = paths.attempt(partition=partition, attempt=attempt, token=token)
     try:
-        disk.claim(path)
+        disk.claim(path)  # An exclusive mkdir.
     except FileExistsError as error:
         raise Refused(f"{path} exists: this attempt has run before") from error
     except FileNotFoundError as error:

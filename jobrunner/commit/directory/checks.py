@@ -1,6 +1,6 @@
 """Pre-submission validation of a local output. Runs in the client, because masters never open user URLs.
 
-These checks only serve to fail fast. Safety comes from the path lock and the rename that publishes the output.
+These checks only serve to fail fast. Safety comes from the masters' lock on the path, and the publishing rename.
 """
 
 import fnmatch
@@ -39,7 +39,7 @@ def check_output(url: str, mode: FileMode, inputs: Iterable[str] = ()) -> str:
     `inputs` are files, directories, globs and URLs, either as the user gave them or as listed.
     """
     output = canonical_output(url)
-    staging_paths(output, _ANY_JOB)
+    staging_paths(output, _ANY_JOB)  # Raises if the staging directory's name would be too long.
     check_placement(output, inputs)
     _check_existing(output, mode)
     return output
@@ -49,7 +49,7 @@ def check_placement(output: str, inputs: Iterable[str]) -> None:
     """Raise SpecError if a directory cannot be created at this path, or overlaps the inputs or other data."""
     _check_inputs(output, inputs)
     _check_parent(output)
-    refuse_nested(output)
+    refuse_nested(output)  # It must not be inside another output or a table.
 
 
 def _check_existing(output: str, mode: FileMode) -> None:

@@ -100,7 +100,7 @@ class DirectoryCommitter(OutputCommitter):
     def delete_sentinel(self) -> None:
         staging.delete_sentinel(self.paths, self._disk)
 
-    def prove_access(self) -> None:
+    def prove_access(self) -> None:  # Raises StageGone unless this host sees the same storage as the submitter.
         paths = self.paths
         disk = self._disk
         # Look for the sentinel first. In the other order, the job could be published and cleaned up between the two

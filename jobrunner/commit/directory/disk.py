@@ -34,8 +34,6 @@ _ROUNDS_MAX = 1000  # Retry limit for deleting a tree that other processes are m
 
 
 class WritableFile(Protocol):
-    """A file open for writing."""
-
     def write(self, data: memoryview) -> None: ...
     def sync(self) -> None:
         """Make all data durable."""
@@ -102,7 +100,7 @@ class Disk(Protocol):
 
     @property
     def must_verify(self) -> bool:
-        """True if the caller must check the result of a rename."""
+        """True if a rename may report success without effect, as on HDFS, so that the caller must check it."""
 
     def mkdir(self, path: str) -> None: ...
     def claim(self, path: str) -> None:

@@ -17,7 +17,7 @@ from jobrunner.support.spec.plan_values import CommitPlan, OutputTarget
 class RenameCommitter(DirectoryCommitter):
     """A committer that publishes by renaming a directory on HDFS."""
 
-    discards_eagerly = False
+    discards_eagerly = False  # The files of rejected attempts stay until the job's cleanup.
 
     def __init__(self, plan: CommitPlan) -> None:
         tree, path = open_tree(plan.output.url)
@@ -29,7 +29,7 @@ class RenameCommitter(DirectoryCommitter):
 
     @classmethod
     def validate(cls, request: OutputRequest) -> OutputTarget:
-        target = check_tree_output(request.url, request.mode, request.inputs)
+        target = check_tree_output(request.url, request.mode, request.inputs)  # None if renames are unreliable.
         return target or ObjectStoreCommitter.validate(request)
 
     @classmethod
@@ -41,7 +41,7 @@ class RenameCommitter(DirectoryCommitter):
         output = canonical_url(url)
         check_store_url(output)
         store, path = open_store(output)
-        if store.list_files(f"{path}/{ROOT}"):  # The job used the manifest protocol.
+        if store.list_files(f"{path}/{ROOT}"):  # Only the object store protocol creates this directory.
             return ObjectStoreCommitter.open_location(url)
         tree, _ = open_tree(output)
         return DirectoryLocation(path, RenameDisk(tree, can_replace=False))  # Safe without probing the server.

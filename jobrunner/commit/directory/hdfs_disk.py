@@ -29,9 +29,9 @@ _MODES = {True: stat.S_IFDIR | 0o755, False: stat.S_IFREG | 0o644}  # Keyed by `
 
 
 class RenameDisk:
-    """A Disk backed by a FileTree."""
+    """The file operations of the directory committer (its `Disk` interface), on an HDFS client (a `FileTree`)."""
 
-    must_verify = True
+    must_verify = True  # The publisher must check the output after renaming it.
 
     def __init__(self, tree: FileTree, *, can_replace: bool) -> None:
         self._tree = tree
@@ -120,10 +120,7 @@ class RenameDisk:
             raise FileNotFoundError(errno.ENOENT, os.strerror(errno.ENOENT), parent)
 
     def _clear_target(self, source: str, target: str) -> None:
-        """Delete an empty target and reject any other.
-
-        A rename can then move into a directory only if that directory appears after this check.
-        """
+        """Delete an empty target and reject any other, so a rename can only move into a directory created later."""
         entry = self._tree.info(target)
         if entry is None or self._tree.info(source) is None:
             return

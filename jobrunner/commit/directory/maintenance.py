@@ -1,6 +1,8 @@
 """`recover` and `gc` on a file system with atomic renames. paths.py describes the directories.
 
 A job is "decided" once its COMMIT.json lists the winners. Its trash is its staging directory, renamed for deletion.
+An instance directory, commit/<random name>/ in the staging directory, holds final/ (the new output) and old/ (the
+replaced output, or PLACEHOLDER if there was none). `paths.record` is COMMIT.json.
 """
 
 import contextlib

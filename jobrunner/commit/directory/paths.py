@@ -149,7 +149,7 @@ def part_name(partition: int, extension: str) -> str:
 def is_part_name(name: str) -> bool:
     """Return True for a name of the form [OUTPUT/][COLUMN=VALUE/...]FILE, in which no component is hidden."""
     *directories, file = components = name.split("/")
-    if directories and directories[0] in RESERVED_OUTPUTS:
+    if directories and directories[0] in RESERVED_OUTPUTS:  # jobrunner's own outputs, whose names are hidden.
         visible = components[1:]
     else:
         visible = components

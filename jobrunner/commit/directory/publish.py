@@ -151,7 +151,7 @@ class Publisher:
         if self._record.mode != "error":
             # This must follow the sync. If a power failure undid the rename, a retraction would restore an old output
             # whose files had hidden names.
-            hide_replaced_output(self._paths, self._disk)
+            hide_replaced_output(self._paths, self._disk)  # Renames its files, so that globs do not match them.
         failpoint("commit.publish.reported")
 
     def _publish_once(self) -> bool:

@@ -90,7 +90,7 @@ def staging_gone(paths: StagingPaths, disk: Disk) -> StageGone:
 
 
 def find_instance(paths: StagingPaths, disk: Disk) -> InstanceDirectory | None:
-    """Return the `commit/<instance>/` directory, or None if the staging directory is gone."""
+    """Return `commit/<random name>/`, which holds the new output (final/) and the replaced one (old/), or None."""
     try:
         names = disk.list(paths.commit)
     except (FileNotFoundError, NotADirectoryError):
@@ -109,15 +109,15 @@ def find_instance(paths: StagingPaths, disk: Disk) -> InstanceDirectory | None:
 def clean_up(paths: StagingPaths, disk: Disk) -> bool:
     """Delete all of the job's files except its output. Return True if the sentinel was found.
 
-    The staging directory is first renamed to the trash path, which fences stale steps. If the job moved an old output
-    away but never published its own, the old output is restored.
+    The staging directory is first renamed to the trash path, so that delayed operations on it fail. If the job moved an
+    old output away but never published its own, the old output is restored.
     """
     for _ in range(_ROUNDS_MAX):
         if disk.stat(paths.staging) is not None:
             move_to_trash(paths, disk)
         failpoint("commit.cleanup.trash")
         with contextlib.suppress(FileNotFoundError):
-            # If a retraction died after its fence, the trash holds the only copy of the old output.
+            # If a retraction died after that rename, the trash holds the only copy of the old output.
             restore_old_output(paths, disk)
             disk.remove_tree(paths.trash)
         if disk.stat(paths.staging) is None and disk.stat(paths.trash) is None:
@@ -148,7 +148,7 @@ def restore_old_output(paths: StagingPaths, disk: Disk) -> bool:
         if isinstance(disk, PosixDisk) and _has_link(instance.old, below=paths.parent):
             continue  # Publishers create no symlinks. Following this link could move another user's directory.
         is_occupied = bool(disk.list(os.path.dirname(instance.old)))
-        if is_occupied and disk.list(instance.old) not in ([], [PLACEHOLDER]):
+        if is_occupied and disk.list(instance.old) not in ([], [PLACEHOLDER]):  # A placeholder means no old output.
             if not rename_unless_occupied(disk, instance.old, paths.output):
                 disk.rename(instance.old, paths.fallback_output)
             # The trash is deleted next. A power failure must not keep that deletion and undo this rename.

@@ -5,7 +5,7 @@ TABLE/_jobrunner/table/staging/JOB/SUBMITTED        the sentinel, with the table
                                    GATE             exists while the job may start a transaction
                                    COMMIT.json      the winners; written before the first transaction
                                    transactions/    a file for each state that a transaction has reached
-                                   attempts/        each attempt's start marker, file listing and merge read set
+                                   attempts/        each attempt's start marker, file listing and what a merge has read
 TABLE/_jobrunner/table/commits/JOB.json             the manifest of a committed job
 TABLE/_jobrunner/table/loaded/                      the record of the files that incremental sources have loaded
 

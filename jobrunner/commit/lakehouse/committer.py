@@ -142,7 +142,7 @@ class LakehouseCommitter(OutputCommitter):
         address = request.format._address(request.url)
         location = TableLocation(cls.locate(request))
         if not request.needs_lock:
-            location.recover_key(address, key)
+            location.recover_key(address, key)  # Finish any interrupted commit of an earlier run with this key.
         return location.find_commit(address, key)
 
     @classmethod
@@ -218,7 +218,7 @@ class LakehouseCommitter(OutputCommitter):
         return LakehouseAttempt(job, token)
 
     def publish(self, winners: Winners) -> RunReport:
-        record = record_of(self._plan, winners)
+        record = record_of(self._plan, winners)  # The commit record, which lists the winners' files.
         report = report_of(record)
         if self._is_empty_first_load(report):
             self.prove_access()
@@ -238,7 +238,7 @@ class LakehouseCommitter(OutputCommitter):
 
     def stored_commit(self) -> Commit | None:
         key = self._plan.output.key
-        with mandatory_step(self._plan.output.url):
+        with mandatory_step(self._plan.output.url):  # Errors become StorageFailed, so the masters repeat the task.
             commit = self._job.stored_commit()
             if commit is not None or key is None:
                 return commit
@@ -281,6 +281,7 @@ class LakehouseAttempt(AttemptFiles):
     def seal(self) -> list[OutputFile]:
         files = self._finish_files(self._job.directory.url)
         self._job.directory.sync_names(self._paths)
+        # With many or partitioned files, store their list and report only summaries to the masters.
         files = summarize(files, lambda data: self._job.directory.put(self._job.listing_path(self._token), data))
         self._job.check_gate()  # If cleanup has finished, this attempt must delete its own files.
         self._is_sealed = True

@@ -145,7 +145,7 @@ class _Compaction:
         finally:
             with suppress(OSError):
                 self._directory.delete(*(set(self._job.written_files()) - self._sent_paths))
-                self._job.prune()
+                self._job.prune()  # Removes empty directories and unfinished uploads.
         if len(self._transactions) > 1:
             load_snapshot(self._address).delete_unapplied(self._job.job, self._transactions)
         removed_count = len(self._change.removed)
@@ -162,7 +162,7 @@ class _Compaction:
         with closing(OutputWriter(self._directory.open_new(path), path)) as file:
             with closing(DataFileWriter(cast(BinaryIO, file), self._schema, target, _codec(scan.files))) as writer:
                 for batch in read_scan(scan.select(float_columns)) if float_columns else ():
-                    writer.record_nan_columns(batch)
+                    writer.record_nan_columns(batch)  # Columns with NaN must get no min/max statistics.
                 for batch in _row_groups(read_scan(scan)):
                     columns = [conform(batch[field.name], field.type, field.name) for field in self._schema]
                     writer.write_batch(pa.RecordBatch.from_arrays(columns, schema=self._schema))

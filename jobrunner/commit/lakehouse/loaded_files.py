@@ -1,10 +1,10 @@
 """A table's record of the files that incremental sources have loaded into it, and of the versions of source tables.
 
-    the table's versions ──► loaded/RECORD/SEGMENT ──► older segments, each more than twice as large as the next
+    the table's metadata ──► loaded/RECORD/SEGMENT ──► older segments, each more than twice as large as the next
 
 Segments are immutable. A publisher writes a new segment, and its transaction then marks that segment as the newest, so
 the record changes together with the rows. The new segment absorbs any small segments before it. A record of n files
-therefore has at most log2(n) + 1 segments, and a file is rewritten only O(log n) times.
+therefore has at most log2(n) + 1 segments, and a file's entry is rewritten only O(log n) times.
 
 The high bits of a segment's number are its generation, which each load increases by one. The low bits are random, since
 several publishers may try to write the same generation. Once the table has reached a generation, unreferenced segments
@@ -83,7 +83,7 @@ class _Segment(msgspec.Struct, frozen=True):
     files: int
     blocks: list[bytes]  # Each is a compressed dict of versions by `file_key`.
     older: list[_SegmentLink]  # All other segments of the record, from the oldest.
-    tables: dict[str, TablePosition]  # How far each source table was read, by id. Only the newest segment's counts.
+    tables: dict[str, TablePosition]  # How far each source table was read, by id. Ignored in older segments.
     commit: tuple[JobId, int]  # The job that wrote the segment, and the base version of its commit.
 
     def links(self) -> list[_SegmentLink]:

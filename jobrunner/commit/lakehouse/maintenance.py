@@ -1,7 +1,7 @@
 """`recover`, `gc`, `verify` and `open_output` for tables. They take the URL of the table's directory.
 
-For an Iceberg table, jobrunner's files there name the catalog and the identifier.
-A job's gate is a file that exists while it may commit. A job is "decided" if `recover` can publish its COMMIT.json.
+The catalog and identifier of an Iceberg table are read from the files that jobrunner keeps in that directory.
+A job's gate is a file that exists while the job may commit. A job is "decided" if `recover` can publish it.
 """
 
 import contextlib
@@ -86,7 +86,7 @@ def _submitted_address(directory: TableDirectory, sentinel: str) -> TableAddress
     address = read_json(directory, sentinel, TableAddress)
     if address is None:
         return None
-    return trusted_address(address, f"{directory.url}/{sentinel}")
+    return trusted_address(address, f"{directory.url}/{sentinel}")  # Drops unsafe catalog properties.
 
 
 def location_of(url: str, format: object = None) -> str:

@@ -29,7 +29,7 @@ _Deletions = tuple[bytes, tuple[str, ...]]  # A file's deletion vector and posit
 def plan_merge(
     target: LakehouseTarget, rule: MergeRule, snapshot: TableSnapshot | None
 ) -> tuple[LakehouseTarget, bytes]:
-    """Return the target of a merge, and its encoded `TableFiles`. Raises SpecError, and the library's errors."""
+    """Return a merge's target, and the encoded list of files to search. Raises SpecError, and the library's errors."""
     from jobrunner.data.formats.lakehouse.merging import NO_FILES, table_files
 
     if target.mode == "overwrite":

@@ -15,6 +15,8 @@ the fence too, so each transaction records a state that determines the outcome i
     ended      it can never be applied            the job fails, and its files are deleted
     rejected   a duplicate may still be applied   the job fails, and keeps its files
     open       it may still be applied            the outcome is unknown
+
+A segment is one file of the table's list of the input files that incremental jobs have loaded (see loaded_files.py).
 """
 
 import contextlib
@@ -153,8 +155,7 @@ class TableJob:
             return f"{self.staging}/attempts/{token}.footprint"
         return f"{self.data}/{name.removesuffix('.parquet')}-{token}.parquet"
 
-    def written_files(self) -> list[str]:
-        """Return the files of all attempts."""
+    def written_files(self) -> list[str]:  # Of all attempts.
         paths = self.data, self.bad_records
         data_files, bad_record_files = map_urls(self.directory.files, paths, urls=[self.directory.url])
         return data_files + bad_record_files
@@ -632,7 +633,7 @@ def check_table(
         if written.table_id:
             raise SpecError(f"{address} was dropped while the job ran")
         return None
-    if target.mode == "error" and not snapshot.is_placeholder():  # A placeholder only records an abort.
+    if target.mode == "error" and not snapshot.is_placeholder():  # A table that was created only by a fence.
         raise SpecError(f"{address} was created while the job ran, and the mode is error")
     current = snapshot.layout(target.mode)
     if snapshot.location != location or written.table_id not in ("", current.table_id):

@@ -66,8 +66,8 @@ def check_store_output(
     return OutputTarget(
         url=output,
         commit=capabilities.kind,
-        can_create=capabilities.create,
-        can_swap=capabilities.swap,
+        can_create=capabilities.create,  # Of several concurrent creations of a file, exactly one succeeds.
+        can_swap=capabilities.swap,  # A file can be replaced or deleted on condition that it is unchanged.
         can_withdraw=capabilities.withdraw,  # A staged file can be cancelled, so that it is never published.
         not_promised=caveats(capabilities),
     )
@@ -144,7 +144,7 @@ def _check_tree(tree: FileTree, path: str, shown: str, mode: FileMode, *, can_re
             "remove another job's output; choose another output"
         )
     disk = RenameDisk(tree, can_replace=can_replace)
-    current = inspect_output(path, disk)
+    current = inspect_output(path, disk)  # `job` is the job that committed it. Foreign files are not from that job.
     if current.job is not None and mode == "error":
         raise SpecError(describe_existing(shown, current))
     if current.job is None and not current.is_free:

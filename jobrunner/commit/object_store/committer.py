@@ -1,4 +1,4 @@
-"""The steps of a job that writes to an object store: `multipart` on S3, `move` on GCS, and `manifest` on any."""
+"""The commit steps on an object store, which complete uploads (S3), move files (GCS), or only write a manifest."""
 
 import time
 import uuid

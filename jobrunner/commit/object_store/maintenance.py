@@ -38,7 +38,8 @@ class StoreLocation(msgspec.Struct, frozen=True):
         for job in sorted(jobs):
             paths = self._paths(job)
             staged = [file for file in files if file.startswith(f"{paths.staging}/")]
-            # A lone COMMIT.json comes from a stale publisher that resumed after cleanup.
+            # Setup writes `marker`, and `replaced` is the old output's manifest. Without either, COMMIT.json (`record`)
+            # comes from a stale publisher that resumed after cleanup.
             is_decided = paths.record in staged and (paths.marker in staged or paths.replaced in staged)
             leftovers.append(
                 Leftover(job, len(staged), is_decided=is_decided, path=f"{shown_url(self.url)}/{ROOT}/{job}")
@@ -54,6 +55,8 @@ class StoreLocation(msgspec.Struct, frozen=True):
         concurrently(self.url, *(partial(self.store.withdraw, upload) for upload in leftover.uploads))
 
     def discard(self, job: JobId) -> None:
+        """Delete the files of a job whose masters are gone for good, unless `recover` needs them."""
+
         def is_undecided() -> bool:
             return any(leftover.job == job and not leftover.is_decided for leftover in self.leftovers())
 
@@ -83,6 +86,7 @@ class StoreLocation(msgspec.Struct, frozen=True):
         return [self._recover_job(leftover) for leftover in self.leftovers() if leftover.job]
 
     def recover_key(self, key: str) -> None:
+        """Finish the decided commits of jobs with this key, and free the output's lock if one has abandoned it."""
         for leftover in self.leftovers():
             if not leftover.job:
                 continue
@@ -94,9 +98,9 @@ class StoreLocation(msgspec.Struct, frozen=True):
                 with contextlib.suppress(FileNotFoundError):  # Its own cluster has finished it.
                     self._recover_job(leftover)
             elif find_lock_holder(self._paths(JobId("")), self.store) == leftover.job:
-                # The job stopped after taking the lock and before writing COMMIT.json. It has released nothing, but its
+                # The job stopped after taking the lock and before writing COMMIT.json. No file is visible yet, but its
                 # lock would block every rerun. Keep its files: if it is only paused, its cluster needs them.
-                retract_store(paths, self.store, can_swap=False)
+                retract_store(paths, self.store, can_swap=False)  # No conditional deletes are needed.
 
     def manifest(self) -> Manifest | None:
         return inspect_store_output(self._paths(JobId("")), self.store).manifest

@@ -203,14 +203,14 @@ class StorePublisher:
         """Try to publish. Return False if another process interfered and the caller should retry."""
         paths = self._paths
         store = self._store
-        reservation = read_reservation(paths, store)
+        reservation = read_reservation(paths, store)  # "" if the store has none; None after retraction or cleanup.
         if reservation:  # Without a reservation, no files are released, so the lock is not needed.
             lock_output(paths, store)
         current = inspect_store_output(paths, store)
         if current.job == paths.job:
             self._delete_late_records()
             return True
-        if not current.is_free:
+        if not current.is_free:  # The output has a _SUCCESS.
             # Read STAGE.json after the output. Otherwise a publisher could pause between the reads until its job is
             # over, and then mistake a later job's output for the output that it should replace.
             reservation = read_reservation(paths, store)
@@ -258,7 +258,7 @@ class StorePublisher:
         return self._write_success(staged, current)
 
     def _read_listings(self) -> bool:
-        """Complete the record and encode the manifest. Return False if the job was cleaned up meanwhile."""
+        """Add the attempts' full file lists to the record, and encode the manifest. Return False after a cleanup."""
         paths = self._paths
         store = self._store
         try:

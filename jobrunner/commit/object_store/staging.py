@@ -25,7 +25,7 @@ from jobrunner.support.spec.plan_values import OutputPlan
 
 
 class Marker(msgspec.Struct, frozen=True):
-    """STAGE.json. `reserved` is the upload or object from which this job's _SUCCESS is released.
+    """STAGE.json. `reserved`, the reservation, is the staged upload or object that will become this job's _SUCCESS.
 
     It is empty if the store cannot withdraw reservations, in which case nothing is reserved.
     """
@@ -42,6 +42,7 @@ _decoder = msgspec.json.Decoder(Marker)
 def set_up_store(paths: StorePaths, store: ObjectStore, output: OutputPlan, prove_access: Callable[[], None]) -> None:
     """Reserve _SUCCESS if the store can withdraw reservations, and write STAGE.json.
 
+    `prove_access` raises unless this worker sees the same store as the submitter.
     Raises CommitRefused if the plan relies on conditional requests, and the store ignores this worker's conditions.
     """
     reserved = ""
@@ -123,7 +124,7 @@ def inspect_store_output(paths: StorePaths, store: ObjectStore) -> StoreOutputSt
     try:
         data, version = store.read(paths.success)
     except FileNotFoundError:
-        return StoreOutputState(is_free=True)
+        return StoreOutputState(is_free=True)  # No output is published here.
     try:
         manifest = decode_manifest(data, where=paths.success)
     except CorruptData:
@@ -147,7 +148,7 @@ def withdraw_success(paths: StorePaths, store: ObjectStore, reserved: str | None
 
 
 def withdraw_unpublished(paths: StorePaths, store: ObjectStore) -> None:
-    """Withdraw a published job's unreleased files, which losing attempts wrote or COMMIT.json omits."""
+    """Withdraw a published job's files that are not among the winners' files, which COMMIT.json lists."""
 
     def read_winners() -> Sequence[Winner]:
         try:

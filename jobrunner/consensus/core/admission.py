@@ -1,7 +1,7 @@
 """Admission check that decides whether a starting master may vote.
 
-Consensus is safe only if members remember their votes and acknowledgements. A directory that has lost its state must
-therefore never vote under its old UUID, regardless of the command line.
+Consensus is safe only if members remember their votes and acknowledgements. A master is identified by the UUID of its
+data directory. If it has lost its state, it must never vote under its old UUID, regardless of the command line.
 
     new directory ─► queries the other masters ─┬─ they are new as well ──► BOOTSTRAP: form the group and vote
                                                 ├─ one knows of a group ──► JOIN: as a learner, under a new UUID

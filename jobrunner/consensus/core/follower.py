@@ -1,6 +1,6 @@
 """Follower rules: how the leader's messages change the log.
 
-The term proves that the sender is the leader. If the sender is in no local configuration, the local log is behind.
+The term proves that the sender is the leader, even if this member's log is too far behind to list it as a member.
 """
 
 from jobrunner.consensus.core.messages import (
@@ -41,7 +41,7 @@ def accept_leader(me: MemberState, sender: MemberId, commit: int = 0) -> None:
 
 def on_append(me: MemberState, sender: MemberId, message: Append) -> None:
     accept_leader(me, sender, message.commit)
-    if me.installing:
+    if me.installing:  # A received snapshot is being saved, and will replace the log.
         return
     if message.prev_index < me.commit_index:  # A stale message. Committed entries are identical everywhere.
         me.send_after_save(sender, AppendReply(me.term, me.commit_index))

@@ -280,7 +280,7 @@ def check_for_lost_append(me: MemberState, member: MemberId, progress: Progress)
         return
     if progress.match >= me.log.last_index or (progress.bulk and progress.inflight):
         # An empty append is rejected if an earlier one was lost, but also if it overtakes a message on the bulk
-        # connection. Bulk messages are therefore retried only on timeout.
+        # connection, which carries large entries. Bulk messages are therefore retried only on timeout.
         return
     if me.now_ms - progress.loss_checked_ms < me.settings.heartbeat_ms // 2:
         return  # Rate limit, because reads cause many heartbeats.
@@ -309,7 +309,7 @@ def limit_compaction(me: MemberState, role: Leader, index: int, *, first: int) -
     """Return the highest index, at most `index`, up to which the log may be compacted.
 
     A responsive member still needs the entries after its match index, or after the snapshot it is receiving. Otherwise
-    a busy group would send it snapshots forever. Nothing is kept for a member that has not reached `first`.
+    a busy group would send it snapshots forever. To bound the log, members behind the index `first` are ignored.
     """
     for progress in role.progress.values():
         if _is_responsive(me, progress):

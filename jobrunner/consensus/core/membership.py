@@ -11,7 +11,7 @@ single-server membership changes", 2015).
 A member is identified by the UUID of its directory, which is never reused. If a disk is lost, a new member replaces the
 old one. A new member starts as a learner, which receives the log but does not vote.
 
-Sources: thesis, chapter 4; hashicorp/raft, configuration.go.
+Sources: Ongaro's Raft thesis, chapter 4; hashicorp/raft, configuration.go.
 """
 
 from collections.abc import Mapping

@@ -40,7 +40,7 @@ class Progress(msgspec.Struct):
     loss_checked_ms: int = _NEVER_MS  # Time of the last probe for lost messages.
     heartbeat_round: int = 0  # The highest heartbeat round acknowledged.
     heard_ms: int = _NEVER_MS  # Time of the last response of any kind.
-    catch_up_index: int = 0  # The goal of the current catch-up round: the leader's last index at its start.
+    catch_up_index: int = 0  # The leader's last index when this catch-up round began. Reaching it ends the round.
     catch_up_begun_ms: int = 0  # Start time of the current round.
     catch_up_ms: int | None = None  # Duration of the previous round.
 

@@ -41,4 +41,4 @@ class Ready(msgspec.Struct, frozen=True):
     send_now: tuple[OutgoingMessage, ...] = ()
     save: SaveRequest | None = None
     after_persist: tuple[OutgoingMessage, ...] = ()
-    reads: tuple[ReadState, ...] = ()
+    reads: tuple[ReadState, ...] = ()  # Linearizable reads for which a quorum has confirmed the leadership.

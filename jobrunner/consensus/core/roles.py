@@ -1,6 +1,6 @@
 """The roles of a member (follower, contender, leader), and the leader's ReadIndex queue.
 
-Each role has its own fields, and a role change replaces the whole object. Times are on the engine's clock.
+Each role has its own fields, and a role change replaces the whole object. Times are on the consensus engine's clock.
 """
 
 from collections import deque
@@ -20,7 +20,7 @@ from jobrunner.support.ids import MemberId
 # One round runs at a time, and reads that arrive meanwhile share the next one. Each regular heartbeat also starts a
 # round, so a lost reply delays a read by at most one heartbeat interval.
 #
-# Source: thesis, 6.4.
+# Source: Ongaro's Raft thesis, 6.4.
 
 
 class ReadState(msgspec.Struct, frozen=True):

@@ -28,7 +28,7 @@ class RandomSource(Protocol):
 def quorums_in(log: Log, commit_index: int, commit_quorum: int) -> Quorums:
     """Return the quorums among the latest voters of a log that is known to be committed up to `commit_index`."""
     latest = log.memberships.current
-    if not commit_quorum or latest.index <= commit_index:
+    if not commit_quorum or latest.index <= commit_index:  # A `commit_quorum` of 0 means a majority.
         return quorums_of(len(latest.voters), commit_quorum)
     earlier_voters = log.memberships.at(latest.index - 1).voters or latest.voters
     return quorums_during_change(len(earlier_voters), len(latest.voters), commit_quorum)
@@ -47,7 +47,7 @@ class MemberState:
         rng: RandomSource,
         snapshot: SnapshotReader | None = None,
     ) -> None:
-        """Initialize from durable state. If there is a `snapshot`, the machine and `log` must already reflect it."""
+        """Initialize from durable state. If there is a `snapshot`, the state machine and `log` must reflect it."""
         assert log.first_index - 1 <= state.commit <= log.last_index, (state, log.last_index)
         self.member = member
         self.log = log
@@ -66,8 +66,8 @@ class MemberState:
         self.after_persist: list[OutgoingMessage] = []
         self.incoming: IncomingSnapshot | None = None
         self.received_snapshot: Snapshot | None = None  # Complete, and waiting to be saved or being saved.
-        self.reads_ready: list[ReadState] = []
-        self.reads_requested = 0
+        self.reads_ready: list[ReadState] = []  # Linearizable reads for which a quorum has confirmed the leader.
+        self.reads_requested = 0  # Also the id of the latest read.
         self.elections = 0  # Elections started by this process.
         self._acknowledged: dict[MemberId, tuple[int, int]] = {}  # From earlier terms as leader. See `acknowledged_by`.
         is_only_voter = list(self.voters) == [member]
@@ -179,4 +179,4 @@ class MemberState:
         return self.now_ms + self.settings.election_ms
 
     def on_leader_known(self) -> None:
-        """Handle evidence that this term has a leader, which may be this member."""
+        """Handle evidence that this term has a leader, which may be this member. A protocol may override this."""

@@ -30,7 +30,7 @@ def end_position(me: MemberState) -> CopyPosition:
 
 
 def _position_after(me: MemberState, index: int, term: int) -> CopyPosition:
-    if me.incoming is None:
+    if me.incoming is None:  # No snapshot is partly received.
         return CopyPosition(index, term)
     return CopyPosition(index, term, me.incoming.index, len(me.incoming.data))
 
@@ -38,7 +38,7 @@ def _position_after(me: MemberState, index: int, term: int) -> CopyPosition:
 def read_piece(me: MemberState, position: CopyPosition) -> Append | SnapshotChunk:
     """Return the next piece for a requester at `position`, which must be behind the local log."""
     log = me.log
-    index, _ = log.conflict_hint(position.after_index, position.after_term)
+    index, _ = log.conflict_hint(position.after_index, position.after_term)  # The last entry that may be shared.
     term = log.term_at(index)
     if term is not None:
         entries = tuple(log.slice(index + 1, log.last_index, me.settings.bulk_bytes_max))

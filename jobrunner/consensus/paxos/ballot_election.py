@@ -35,7 +35,7 @@ def start(me: PaxosState) -> None:
         me.role = Follower(me.now_ms + me.settings.heartbeat_ms)
         return
     me.replies.clear()
-    me.role = Elector(me.now_ms, lost_leader=me.leader)
+    me.role = Elector(me.now_ms, lost_leader=me.leader)  # The role of a member that is looking for a leader.
     send_heartbeats(me, me.role)
 
 
@@ -175,7 +175,7 @@ def _check_handover(me: PaxosState) -> None:
 def offer_handover(me: PaxosState, role: Leader) -> None:
     """Ask the preferred leaders that are up to date to take over, unless this member is a preferred leader.
 
-    Unlike a transfer, an offer does not block proposals, because it may keep failing while the target lacks a quorum.
+    Unlike a leadership transfer, an offer does not block proposals: it may keep failing if the target lacks a quorum.
     """
     settings = me.settings
     this_member = me.members.get(me.member)
@@ -185,7 +185,7 @@ def offer_handover(me: PaxosState, role: Leader) -> None:
         return
     for member in _rank(me, [voter for voter in me.voters.values() if voter.master_id in settings.preferred_leaders]):
         if role.progress[member].is_caught_up(me.log.last_index, me.now_ms, within_ms=settings.election_ms):
-            me.send(member, TimeoutNow(me.term))
+            me.send(member, TimeoutNow(me.term))  # As in Raft, this asks the member to take over.
             postpone_handover(me)
 
 

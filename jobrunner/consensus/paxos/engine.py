@@ -37,7 +37,7 @@ class PaxosEngine(PaxosState, Engine):
 
     def on_deadline(self) -> None:
         match self.role:
-            case Elector() as role:
+            case Elector() as role:  # This member knows no leader, and is looking for one.
                 ballot_election.send_heartbeats(self, role)
             case Proposer() as role:
                 prepare.retry(self, role)
@@ -51,7 +51,7 @@ class PaxosEngine(PaxosState, Engine):
                 prepare.on_acceptor_gone(self, role, member)
             case Follower(leader=leader) if leader == member:
                 ballot_election.start(self)
-            case Acceptor() if self.vote == member:
+            case Acceptor() if self.vote == member:  # This member was waiting for the lost peer to start leading.
                 ballot_election.start(self)
 
     def on_peer_connected(self, member: MemberId) -> None:
@@ -66,7 +66,7 @@ class PaxosEngine(PaxosState, Engine):
 
     def on_saved(self, *, installed: bool) -> None:
         if isinstance(self.role, Proposer):
-            if installed:
+            if installed:  # A snapshot was saved. It came from the donor, the member whose log is being adopted.
                 self.role.donor = None  # Fetch the entries after the snapshot now.
             prepare.advance(self, self.role)
 

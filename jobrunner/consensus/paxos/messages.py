@@ -4,7 +4,7 @@ from jobrunner.consensus.core.messages import Append, ConsensusMessage, Count, M
 
 
 class LogReport(ConsensusMessage, frozen=True):
-    """A message that states where the sender's log ends. `last_term` is its accepted round."""
+    """A message that states where the sender's log ends. `last_term` is the ballot of its last entry."""
 
     last_index: Count
     last_term: Count
@@ -23,6 +23,7 @@ class BallotReply(LogReport, frozen=True, tag=22):
     """The response to a BallotRequest. It proves that the link works both ways, and that the sender can promise."""
 
     available: bool  # The sender neither has a leader nor expects one.
+    # An election quorum has recently told the sender that it has no leader either.
     quorum_connected: bool  # Stays true during the prepare phase, because a slow disk delays the sender's Prepare.
     voters: tuple[Member, ...]  # According to the sender's log.
     election_quorum: Count
@@ -39,12 +40,12 @@ class Promise(LogReport, frozen=True, tag=24):
 
 
 class SuffixRequest(ConsensusMessage, frozen=True, tag=25):
-    """A request for the next piece of a promised log. The fields after `term` are a `suffix.CopyPosition`."""
+    """A request for the next piece of the log of a member that has promised. The fields say where to continue."""
 
     after_index: Count
     after_term: Count
     snapshot_index: Count
-    offset: Count
+    offset: Count  # The bytes already received of the snapshot at `snapshot_index`.
 
 
 class Suffix(ConsensusMessage, frozen=True, tag=26):

@@ -6,7 +6,8 @@
     SuffixRequest(position)  ──────────►  only the acceptor with the most up-to-date log, if that is ahead
                              ◄──────────  Suffix(entries, or a snapshot chunk)
 
-The candidate leads once its log is at least as up to date as the promised logs of an election quorum.
+The candidate leads once its log is at least as up to date as the promised logs of an election quorum. The
+acceptor whose log it copies is the *donor*. The code is partly shared with Raft, so a ballot is stored as `term`.
 
 Safety. Suppose that a commit quorum accepts entry e in ballot T, and that the leaders between T and U have e.
 
@@ -40,7 +41,7 @@ def on_prepare(me: PaxosState, sender: MemberId, message: Prepare) -> None:
     if message.term < me.term:
         me.send_after_save(sender, HeartbeatReply(me.term))
         return
-    if me.installing:  # The candidate repeats its request.
+    if me.installing:  # A snapshot is replacing the log. The candidate will repeat its request.
         return
     if message.term > me.term:
         me.become_follower(None)

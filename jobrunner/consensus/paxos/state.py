@@ -13,8 +13,8 @@ from jobrunner.support.ids import MemberId
 class Elector(Contender):
     """A member without a leader. It sends a round of heartbeats at each deadline."""
 
-    lost_leader: MemberId | None = None
-    connected_ms: int | None = None  # The time at which it became quorum-connected.
+    lost_leader: MemberId | None = None  # The leader that it last followed.
+    connected_ms: int | None = None  # When it learned that an election quorum has no leader either.
 
 
 class Proposer(Contender):
@@ -42,5 +42,5 @@ class PaxosState(MemberState):
 
     @property
     def log_end(self) -> tuple[int, int]:
-        """The local counterpart of `LogReport.end`."""
+        """A sort key for this member's log, which is greater for a more up-to-date log."""
         return self.log.last_term, self.log.last_index

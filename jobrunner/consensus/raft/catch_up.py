@@ -34,7 +34,7 @@ Safety. A copy is not an append: no leader sends it and it is never acknowledged
 Source: MongoDB, where members replicate from any member that is ahead (Zhou and Mu, NSDI 2021).
 """
 
-from jobrunner.consensus.core import suffix
+from jobrunner.consensus.core import suffix  # Copies the end of a log, in pieces of entries or of a snapshot.
 from jobrunner.consensus.core.membership import MEMBERS_MAX
 from jobrunner.consensus.raft.messages import PreVoteReply, PreVoteRequest
 from jobrunner.consensus.raft.state import RaftState
@@ -73,7 +73,7 @@ def donors(me: RaftState) -> list[MemberId]:
 
 
 def copy_from_donor(me: RaftState, reply: PreVoteReply) -> PreVoteRequest | None:
-    """Copy the data in `reply`. Return the next request for the same donor, or None."""
+    """Copy the data in `reply`, unless a snapshot is being installed. Return the next request to send, or None."""
     if me.installing or not me.log.is_behind(reply.last_index, reply.last_term):
         return None
     assert reply.missing is not None

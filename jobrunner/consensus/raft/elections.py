@@ -6,7 +6,7 @@ that log may add the candidate. Other requests from unknown members are ignored,
 were removed, or their directory was recreated.
 
 Only a member that is a voter according to its own log starts an election. The one exception is a voter whose removal is
-in its log but uncommitted, because it may be the only member with the log that the others need (thesis, 4.2.2).
+in its log but uncommitted, because it may be the only member with the log that the others need (Raft thesis, 4.2.2).
 
 A pre-vote also copies missing entries (`catch_up.py`), which may promote the requester or undo its promotion. Learners
 therefore send pre-vote requests too, but only to members that are ahead, and `may_campaign` is checked again before the
@@ -88,7 +88,7 @@ def on_leader_gone(me: RaftState, member: MemberId) -> None:
     role = me.role
     if isinstance(role, Follower) and role.leader == member and not role.disconnected:
         role.disconnected = True
-        me.quick_election_until_ms = me.now_ms + me.settings.election_ms
+        me.quick_election_until_ms = me.now_ms + me.settings.election_ms  # Until then, election timeouts are short.
         role.deadline_ms = min(role.deadline_ms, me.early_deadline())
 
 
@@ -140,7 +140,7 @@ def is_outsider(me: RaftState, sender: MemberId, message: ElectionMessage) -> bo
 def on_pre_vote_request(me: RaftState, sender: MemberId, message: PreVoteRequest) -> None:
     """Handle a pre-vote request. Either no live leader is known, or `message.term` is not above the current term."""
     role = me.role
-    if message.term <= me.term or me.installing:
+    if message.term <= me.term or me.installing:  # `installing`: a snapshot is replacing the log.
         me.send(sender, PreVoteReply(me.term, False))
         return
     assert not isinstance(role, Leader), "a leader rejects pre-votes for later terms"

@@ -16,7 +16,7 @@ class RaftEngine(RaftState, Engine):
 
     def campaign(self) -> None:
         if not isinstance(self.role, Leader):
-            self.quick_election_until_ms = self.now_ms + 4 * self.settings.election_ms
+            self.quick_election_until_ms = self.now_ms + 4 * self.settings.election_ms  # Shortens the timeouts.
             elections.start_pre_vote(self)
 
     def on_deadline(self) -> None:
@@ -45,10 +45,10 @@ class RaftEngine(RaftState, Engine):
 
     def on_election_message(self, sender: MemberId, message: ConsensusMessage) -> None:
         assert isinstance(message, ElectionMessage), message
-        if elections.is_outsider(self, sender, message):
+        if elections.is_outsider(self, sender, message):  # Most messages from non-members are ignored.
             return
         if isinstance(message, PreVoteRequest):  # Record even a rejected request: the leader may fail soon.
-            catch_up.record_donor(self, sender, message)
+            catch_up.record_donor(self, sender, message)  # A donor has a newer log, which this member may copy.
         if message.term < self.term:  # Reply, so that a stale candidate learns the current term.
             if isinstance(message, PreVoteRequest):
                 self.send(sender, PreVoteReply(self.term, False))

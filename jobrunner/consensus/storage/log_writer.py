@@ -30,7 +30,7 @@ LOOP_SAVE_BYTES_MAX = 262_144  # Larger saves use the thread.
 
 
 class DurableSave(msgspec.Struct, frozen=True):
-    """A durable save, the messages that were waiting for it, and the snapshot that it installed, if any."""
+    """A synced write of Raft state and entries, the messages to send `after` it, and any snapshot that it installed."""
 
     save: SaveRequest
     after: tuple[OutgoingMessage, ...]

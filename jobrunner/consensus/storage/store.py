@@ -3,7 +3,7 @@
     DIR/member.json    {"cluster_id", "member", "master_id", "rules"}: written once by `init_store`, after the log
     DIR/00000001.log   segments, numbered consecutively; format in segment.py
     DIR/lock           held while a process has the directory open
-    DIR/founding.json  on a founding member: the new directories seen at bootstrap (master/group/bootstrap.py)
+    DIR/founding.json  random ids of the data directories that started the group (master/group/bootstrap.py)
 
 Each save of state and entries is one frame (a checksummed record), with one write and one sync. The log is append-only:
 conflicting entries are superseded by a later frame. Each new segment starts with the term, vote and commit index, so

@@ -4,10 +4,10 @@
                             │                                                           │
                     inference.type_of                                            types.wider_type
 
-types           families and layouts of Arrow types, and the common type of two types
+types           families (such as all integers) and memory layouts of Arrow types, and the common type of two types
 inference       the type of Python values
 conversion      the conversion of an array to a type
-rows            the only converter of Python values to Arrow, and the capture of rows
+rows            the only converter of Python values to Arrow, and the copying of a user's rows to dicts
 metadata        the metadata of columns: extension types, Hugging Face's features and GeoParquet
 arrow           arrays from buffers and back, without pyarrow's slow imports
 fields          the fields of a dict, a dataclass or a model

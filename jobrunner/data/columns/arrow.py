@@ -24,7 +24,7 @@ Words = np.ndarray[Any, np.dtype[np.uint64]]
 Bytes = np.ndarray[Any, np.dtype[np.uint8]]  # A flat buffer, or a matrix with one row per value.
 Mask = npt.NDArray[np.bool_]
 
-NUMPY = (np.generic, np.ndarray)  # Scalars and arrays.
+NUMPY = (np.generic, np.ndarray)  # The classes of numpy's scalars and arrays, for `isinstance`.
 
 # The maximum number of rows in an operator's output batch, chosen so that keys and row numbers fit in the CPU cache.
 BATCH_ROWS = 1 << 17

@@ -1,4 +1,7 @@
-"""The conversion of arrays to a declared or wider type. A value that does not fit is an error that names its field."""
+"""The conversion of arrays to a declared or wider type. A value that does not fit is an error that names its field.
+
+`path` is that field's dotted name. A *family* is a group of types that differ only in size, unit or memory layout.
+"""
 
 from collections.abc import Callable, Mapping
 from functools import partial

@@ -22,7 +22,7 @@ import numpy as np
 
 from jobrunner.support.errors import TaskError
 
-SIZE_CHECK_PAIRS = 100  # Number of pairs between size checks.
+SIZE_CHECK_PAIRS = 100  # Buffers call `is_large` only once for this many pairs.
 
 IMMUTABLE = frozenset({type(None), bool, int, float, complex, str, bytes, date, datetime, time, timedelta, Decimal})
 MIXED_RESULTS = "a function must yield either rows or (key, value) pairs, not both"

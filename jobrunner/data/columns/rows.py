@@ -138,7 +138,7 @@ def plain_copy(value: Any) -> Any:
         if value.ndim:
             return np.array(value, value.dtype.type)
         return value[()]
-    if kind is Float32List and {float}.issuperset(map(type, value)):
+    if kind is Float32List and {float}.issuperset(map(type, value)):  # A list that was read from a float32 vector.
         vector = np.array(value, np.float32)
         if np.array_equal(vector, value, equal_nan=True):  # A function may have changed the items.
             return vector
@@ -445,9 +445,9 @@ def field_names(rows: Sequence[dict[Any, Any]], path: str = "", *, names_max: in
     if len(names) == len(first_row_names):
         return first_row_names
     ordered: ColumnType = {}
-    for shape in dict.fromkeys(map(tuple, rows)):
-        if not ordered.keys() >= set(shape):
-            ordered = merge_row_types(ordered, dict.fromkeys(shape, "null"))
+    for row_names in dict.fromkeys(map(tuple, rows)):
+        if not ordered.keys() >= set(row_names):
+            ordered = merge_row_types(ordered, dict.fromkeys(row_names, "null"))
     return list(ordered)
 
 

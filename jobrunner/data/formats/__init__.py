@@ -1,7 +1,7 @@
 """Input and output formats: conversion between bytes and records. `storage` provides the bytes.
 
 inputs, outputs    the public interfaces, and the code that calls them
-options            the checks of options that formats share, and the hints of a dataset's planner
+options            the checks of options that formats share, and the internal options that a dataset's planner sets
 registry           formats by name, and their descriptions in plans and manifests
 textual/           text, CSV and JSON Lines
 tabular/           Parquet, Arrow IPC, Avro and ORC

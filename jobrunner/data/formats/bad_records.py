@@ -55,8 +55,8 @@ class BadRecords:
         self.store: Callable[[list[dict[str, str]]], None] = lambda rows: None
         self._quiet = quiet
         self.counters: dict[str, int] = {}
-        self.by_file: dict[str, int] = {}
-        self.calls: dict[str, CallCounts] = {}
+        self.by_file: dict[str, int] = {}  # The number of bad records, by file URL.
+        self.calls: dict[str, CallCounts] = {}  # By function name.
         self._buffer: list[_KeptRecord] = []
         self._buffer_bytes = 0
 

@@ -24,7 +24,7 @@ class ColumnOptions(FileInputFormat):
     __slots__ = ()
     columns: Sequence[str]
     types: dict[str, Any]  # `_check_column_options` replaces each type with its name.
-    _hints: ClassVar[PlannerHints]
+    _hints: ClassVar[PlannerHints]  # Internal options. `path_column` is the value of `include_file_paths=`.
 
     def _check_column_options(self, *other_list_options: str) -> None:
         """Validate the options and normalize them for storage in a plan. Raises SpecError."""
@@ -46,7 +46,7 @@ class ColumnOptions(FileInputFormat):
         return SpecError(f"include_file_paths= must be the name of a new column, not {self._hints.path_column!r:.200}")
 
     def _path_texts(self, file: InputFile) -> dict[str, str | None]:
-        texts = file_columns(file)
+        texts = file_columns(file)  # The partition values in the file's path, as text.
         if self._hints.path_column is None:
             return texts
         if self._hints.path_column in texts:

@@ -263,8 +263,6 @@ _SURROGATE = re.compile("[\ud800-\udfff]")
 
 
 class TextFile(msgspec.Struct, frozen=True):
-    """An open text file."""
-
     file: BinaryIO
     head: bytes = b""  # Text that was already read; `file` is positioned after it.
     encoding: str = "utf-8"

@@ -270,7 +270,7 @@ class InputFormat:
     __slots__ = ()
     preload: ClassVar[tuple[str, ...]] = ()
     _one_record_per_file: ClassVar[bool] = False  # Files are neither split nor opened, and empty files are records too.
-    _required_extra: ClassVar[Extra | None] = None
+    _required_extra: ClassVar[Extra | None] = None  # The optional dependencies that must be installed.
     _has_unsized_work: ClassVar[bool] = False  # If true, size does not predict work, so each slot gets a task.
     _pins_versions: ClassVar[bool] = True  # If false, a later run may read different records from the same split.
 
@@ -378,7 +378,7 @@ class FileInputFormat(InputFormat):
         raise NotImplementedError
 
     def _range_reader(self, byte_range: ByteRange) -> RecordReader:
-        """Return the reader for `open_range`. Formats that do not need the file opened for them override this."""
+        """Return a range's reader. Formats that open files themselves override it. `cut` is how tasks divide a file."""
         is_whole_file = byte_range.end - byte_range.start >= byte_range.file.bytes
         if isinstance(byte_range.file.cut, RecordShares) and not (is_whole_file or self._underlying._can_seek_to_row):
             return _RecordRangeReader(self, byte_range)

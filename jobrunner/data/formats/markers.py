@@ -1,4 +1,4 @@
-"""Sync markers, at which the byte ranges of a binary file start."""
+"""Sync markers: the bytes between the blocks of a file, as in Avro, by which a split finds its first record."""
 
 import hashlib
 from typing import BinaryIO

@@ -1,4 +1,4 @@
-"""The checks of options that built-in formats share, and the hints that a dataset's planner attaches to a format."""
+"""The checks of options that built-in formats share, and the internal options that a dataset's planner sets."""
 
 import inspect
 from collections.abc import Iterable, Sequence
@@ -26,7 +26,7 @@ class PlannerHints(msgspec.Struct, frozen=True, omit_defaults=True):
 
     path_column: str | None = None  # The column that receives each file's path (the option `include_file_paths`).
     typed_columns: tuple[tuple[str, str], ...] | None = None  # CSV: the name and type of each column to read.
-    table_columns: tuple[str, ...] = ()  # CSV: a type error in these columns suggests the output table's `on_error`.
+    table_columns: tuple[str, ...] = ()  # CSV: for these, a type error's message advises the output's `on_error`.
     used_fields: tuple[str, ...] | None = None  # JSON: the reader may omit all other fields.
     path_types: dict[str, str] = {}  # JSON: the destination's types for partition columns.
     wants_long_lists: bool = False  # JSON: each list of records becomes a record batch, so it should be long.

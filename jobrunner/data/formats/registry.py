@@ -70,7 +70,7 @@ def input_format(value: object) -> InputFormat:
     format: InputFormat = _resolve("input_format", value, InputFormat)
     if not isinstance(format, FileInputFormat):
         _require_overrides("input_format", format, InputFormat, "splits", "read_split")
-    elif format._underlying is format:
+    elif format._underlying is format:  # It is not a wrapper around another format.
         _require_overrides("input_format", format, FileInputFormat, "read")
     return format
 
@@ -90,7 +90,7 @@ def output_format(value: object) -> OutputFormat:
 
 
 def require_extras(formats: Iterable[InputFormat | OutputFormat], *, where: str = "") -> None:
-    """Raise SpecError if a format needs an extra that is not installed. `where` is, for example, "on this worker"."""
+    """Raise SpecError if a format needs a pip extra that is missing. `where` is, for example, "on this worker"."""
     for format in formats:
         if format._required_extra:
             format._required_extra.require(f"the format {type(format).__name__.removesuffix('Output')}", where=where)

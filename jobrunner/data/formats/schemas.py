@@ -26,7 +26,7 @@ _PYDANTIC_TYPES = {"AwareDatetime": "timestamp[us, tz=UTC]", "NaiveDatetime": "t
 
 
 def declared_schema(owner: str, schema: SchemaLike) -> pa.Schema | None:
-    """Convert a pyarrow schema, a dict of types, a dataclass or a pydantic model. Raises SpecError."""
+    """Convert a pyarrow schema, dict of types, dataclass or pydantic model. A SpecError names the caller, `owner`."""
     if schema is None or (isinstance(schema, pa.Schema) and len(set(schema.names)) == len(schema)):
         return schema
     try:

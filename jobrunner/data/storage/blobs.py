@@ -142,7 +142,6 @@ class BlobSpool:
         return range(start, self.size)
 
     def finish(self) -> Self:
-        """Compute `hash`, and add the blob to the catalog."""
         self.hash = Hash(self._digest.hexdigest())
         catalog.add(self)
         return self

@@ -35,8 +35,8 @@ _WRONG_VERSION = {"multipart": '"0123456789abcdef0123456789abcdef"', "move": "1"
 class StoreCapabilities(msgspec.Struct, frozen=True):
     """The capabilities of a store.
 
-    `kind`: how the store releases staged files (makes them visible at their final paths), or "manifest" if it
-        cannot do so safely. Files then stay where they were written, and the manifest lists them.
+    `kind`: how the store releases staged files (makes them visible): by completing a "multipart" upload, or by a
+        "move". With "manifest", neither is safe, so files stay where they were written, and the manifest lists them.
     `create`: of several concurrent creates of one file, exactly one succeeds.
     `swap`: a file can be replaced or deleted conditionally on its version.
     `withdraw`: a staged file is released at most once, and never after it was withdrawn (cancelled).
@@ -163,7 +163,7 @@ def _quick_probe(store: ObjectStore, path: str, *, reserves: bool) -> bool:
                 store.delete(path)
             raise
         store.delete(path)
-        return not all(created) and store.honours_create
+        return not all(created) and store.honours_create  # The library must send a conditional request.
 
     def reserve() -> None:
         if reserves:  # Check the permission to start and to cancel a staged file.

@@ -61,10 +61,7 @@ class BadCompression(TaskError):
 
 
 class DecompressedFile:
-    """A sequential reader for a file compressed with the codec `kind`.
-
-    Raises BadCompression, and propagates I/O errors.
-    """
+    """A sequential reader for a file compressed with the codec `kind`. Raises BadCompression or OSError."""
 
     def __init__(self, file: BinaryIO, url: str, kind: str) -> None:
         self._url = url

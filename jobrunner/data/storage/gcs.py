@@ -1,4 +1,4 @@
-"""Google Cloud Storage through gcsfs: a staged file is an object at a temporary path, and releasing it is a move.
+"""Google Cloud Storage via gcsfs: a staged file is an object at a temporary path, which `release` moves into place.
 
 `moveTo` is a single atomic request within a bucket. It removes the source, so a delayed duplicate finds nothing to
 move. gcsfs's `mv` is not used, because it sends no precondition and may copy and delete instead. An object's version is
@@ -47,11 +47,11 @@ def read_range(filesystem: GCSFileSystem, path: str, *, start: int, end: int) ->
 
 class GcsStore(GenericStore):
     kind: Kind = "move"
-    can_withdraw = True
+    can_withdraw = True  # A staged file can be cancelled (withdrawn), so that it is never released.
 
     def __init__(self, filesystem: GCSFileSystem) -> None:
         super().__init__(filesystem, "gs")
-        self.honours_create = True
+        self.honours_create = True  # `create` is a single conditional request.
         self.endpoint = filesystem.base.removesuffix("/storage/v1/")
 
     def call(self, method: str, url: str, *names: str, path: str, **arguments: Any) -> Any:

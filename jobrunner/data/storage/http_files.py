@@ -87,7 +87,6 @@ def _version_of(response: ClientResponse) -> str | None:
 
 
 def download(filesystem: HTTPFileSystem, url: str, file: IO[bytes]) -> None:
-
     async def copy(response: ClientResponse) -> None:
         async for data in response.content.iter_any():
             file.write(data)

@@ -38,13 +38,13 @@ _REQUESTS_MAX = 16  # Concurrent requests.
 
 
 def locate_files(files: Sequence[PlannedInput]) -> dict[int, list[Extent]]:
-    """Return the extents of the files whose hosts are known, keyed by file index."""
-    this_host = DataHost(socket.gethostname(), is_private=True)
+    """Return the extents (byte ranges with their hosts) of the files whose hosts are known, keyed by file index."""
+    this_host = DataHost(socket.gethostname(), is_private=True)  # Other hosts may be unable to read its files.
     hosts = {point: _host_of_mount(mount, this_host) for point, mount in read_mounts().items()}
     extents: dict[int, list[Extent]] = {}
     by_name_node: dict[str, dict[int, InputFile]] = {}
     for index, file in enumerate(files):
-        if not is_external(file) or file.bytes <= 0:
+        if not is_external(file) or file.bytes <= 0:  # External: a file that is not shipped with the job.
             continue
         if is_local(file.url):
             if host := lookup_by_mount(file.url, hosts):

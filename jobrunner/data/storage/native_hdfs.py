@@ -48,7 +48,7 @@ class NativeHdfs(BaseFileSystem):
     """
 
     protocol = "hdfs"
-    has_retry_policy = True
+    has_retry_policy = True  # It retries its own requests, so callers add no retries.
 
     def __init__(self, server: str, **settings: Any) -> None:
         url = urlsplit(server)
@@ -146,11 +146,10 @@ class _RetryingClient:
                     raise TransientError(f"the NameNode is unavailable: {error.strerror}", is_busy=True) from None
                 raise error from None
 
-        return send(self._server + path, request)
+        return send(self._server + path, request)  # Retries with backoff after a TransientError.
 
 
 def _os_error(error: Exception, path: str) -> OSError:
-    """Convert an error of the library, without the NameNode's stack trace."""
     if isinstance(error, FileNotFoundError):
         return FileNotFoundError(errno.ENOENT, os.strerror(errno.ENOENT), path)
     text = str(error)

@@ -107,7 +107,6 @@ def partition_types(name: str, columns: Mapping[str, ColumnType]) -> dict[str, s
 
 
 def typed_values(texts: Mapping[str, str | None], types: Mapping[str, str]) -> dict[str, Any]:
-    """Convert the partition columns of a jobrunner output to their types."""
     return {name: typed_value(text, types.get(name, "string")) for name, text in texts.items()}
 
 

@@ -1,7 +1,7 @@
-"""A cache of listings, probes and table snapshots, so that planning can prefetch them and request each only once.
+"""A cache of listings, table snapshots and tests of a store's features, so that planning requests each only once.
 
 Planning may use a snapshot that is no longer the latest, because the commit checks everything again. Commits never use
-this cache.
+this cache. Planning may fill it ahead of time, to prefetch results.
 """
 
 from collections.abc import Callable, Hashable, Iterator

@@ -55,8 +55,8 @@ class _ByteBudget:
 class _Piece(msgspec.Struct, eq=False):
     start: int
     end: int
-    step: int = 0  # Its group's position in the reading order. Reading a piece discards the pieces of earlier steps.
-    is_streamed: bool = False  # Its step is larger than the window, so it is discarded as soon as it is read.
+    step: int = 0  # Its place in the reading order (see `expect`). Reading a piece discards those of earlier steps.
+    is_streamed: bool = False  # The pieces of its step do not all fit in the window, so each is discarded once read.
 
     @property
     def bytes(self) -> int:

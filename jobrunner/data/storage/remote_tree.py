@@ -47,7 +47,7 @@ class RemoteTree:
         return [_base_name(info) for info in self._listed[directory, ""]]
 
     def may_be_literal(self) -> bool:
-        """Return False if a listing shows that the wildcards in `path` are not part of a literal name."""
+        """Return whether characters such as * in `path` may belong to an actual name, rather than be wildcards."""
         parts = self.path.split("/")
         first = next(number for number, part in enumerate(parts) if glob.has_magic(part))
         if self.lists_by_prefix:

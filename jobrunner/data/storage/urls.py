@@ -1,7 +1,7 @@
 """URL helpers: classification, canonicalization and secret masking.
 
 No log, manifest, status or error may contain a password, signature or key. `refuse_password` rejects passwords at job
-submission, and `shown_url` masks all other secrets.
+submission, and `shown_url` masks all other secrets. A `subject`, such as "output", names the URL in error messages.
 """
 
 import os

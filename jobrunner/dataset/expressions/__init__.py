@@ -1,11 +1,11 @@
 """Expressions on the columns of a dataset, such as `col("price") * (1 - col("discount"))`.
 
     tree, arguments   what the user builds: plain values that ship with the job, and need no pyarrow
-    evaluation        the types and values of expressions for a record batch, and the rows that reach each branch
+    evaluation        the types and values of expressions for a record batch, and the rows in each `when` branch
       arithmetic, comparisons, casts, text, parsing, times, calls     the operations
       arrays, exact_numbers, constants, zones                         the representations of operands
     errors            the exceptions for type mismatches and for rows that fail
 
-An operation's result depends on the values alone, not on the width, unit or layout of their type, because the
+An operation's result depends on the values alone, not on the width, unit or encoding of their type, because the
 types of Python rows are inferred batch by batch. Nothing here knows about datasets, plans or files.
 """

@@ -53,7 +53,7 @@ _PLACES_MAX = 400  # More decimal places than any float or decimal has.
 
 def calculate(symbol: str, left: Operand, right: Operand) -> Operand:
     """Apply an arithmetic operator, such as "+" or "//"."""
-    families = {family(left.type), family(right.type)}
+    families = {family(left.type), family(right.type)}  # A family is a kind of type, such as all integer types.
     if Family.NULL in families:
         if symbol == "/" and families <= _NUMBERS_AND_BOOL | {Family.NULL}:
             return pa.nulls(max(len(left), len(right)), pa.float64())
@@ -101,7 +101,7 @@ def _nonzero_divisors(divisors: Numbers, valid: Mask | None) -> Numbers:
 def _calculate_exactly(symbol: str, left: ScaledIntegers, right: ScaledIntegers) -> ScaledIntegers:
     valid = _valid_in_both(left, right)
     if symbol == "*":
-        bound = left.bound * right.bound
+        bound = left.bound * right.bound  # A limit on the units. `units_up_to` picks a dtype that can hold it.
         return ScaledIntegers(left.units_up_to(bound) * right.units, left.scale + right.scale, bound, valid)
     left, right = to_common_scale(left, right)
     if symbol == "//":
@@ -224,11 +224,11 @@ def _calculate_times(symbol: str, left: Operand, right: Operand) -> Operand:
     unit = common_unit(left.type, right.type)
     if symbol == "+" and left_family is Family.DURATION and right_family in MOMENTS:
         return _calculate_times(symbol, right, left)
-    if symbol == "*" and left_family in EXACT and right_family is Family.DURATION:
+    if symbol == "*" and left_family in EXACT and right_family is Family.DURATION:  # EXACT: integers and decimals.
         return _calculate_times(symbol, right, left)
     if symbol in ("+", "-") and left_family in MOMENTS and right_family is Family.DURATION:
         return _shift(symbol, left, right, unit)
-    if symbol == "-" and (families <= WALL_CLOCK or families == {Family.INSTANT}):
+    if symbol == "-" and (families <= WALL_CLOCK or families == {Family.INSTANT}):  # Neither or both have a zone.
         return exact_array(_calculate_exactly("-", ticks_of(left, unit), ticks_of(right, unit)), pa.duration(unit))
     if families == {Family.DURATION} and symbol not in ("*", "**"):
         if symbol == "/":

@@ -19,13 +19,13 @@ from jobrunner.data.columns.arrow import (
     number_column,
     numbers_of,
     python_values,
-    stored,
+    stored,  # Views the raw value buffer of an array in NumPy.
     text_column,
     validity,
 )
 from jobrunner.data.columns.conversion import first_failure, in_plain_layout
 from jobrunner.data.columns.types import ColumnTypeError
-from jobrunner.dataset.expressions.errors import Mismatch, NoResult
+from jobrunner.dataset.expressions.errors import Mismatch, NoResult  # Errors for a wrong type, and for a failing row.
 from jobrunner.support.system.imports import pc
 
 Numbers = npt.NDArray[Any]

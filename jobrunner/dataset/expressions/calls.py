@@ -25,7 +25,7 @@ _REPORT_INTERVAL_S = 0.001  # If the calls between two reports take longer than 
 def call_for_rows(function: UserFunction, columns: Sequence[pa.Array], length: int, data_type: pa.DataType) -> pa.Array:
     """Call a function with the values of each row, and return the results as `data_type`.
 
-    Raises NoResult, whose `__cause__` is the function's exception if it has raised one.
+    Raises NoResult with the index of the row that failed. Its `__cause__` is the function's exception, if any.
     """
     arguments = [convert_rows(python_values, repeated(column, length)) for column in columns]
     if arguments:

@@ -2,6 +2,7 @@
 
 Each function raises Mismatch for wrong types, or NoResult for a row that fails.
 A result never depends on the bit width or time unit of the input type, because Python values preserve neither.
+Integers and decimals are *exact* numbers. `to_exact` represents them as integer `units`, to be divided by 10**scale.
 """
 
 import re
@@ -51,14 +52,14 @@ _NUMBER = re.compile(r"[+-]?(\d+\.?\d*|\.\d+)([eE][+-]?\d{1,3})?", re.ASCII)
 _EXACT_DIGITS = {16: 3, 32: 6, 64: 15}  # The number of decimal digits that a float preserves, by bit width.
 _CASTABLE_PATTERNS = {  # A string can be cast to a type family only if it matches the family's pattern.
     **dict.fromkeys(NUMBERS, r"[+-]?((\d+\.?\d*|\.\d+)(e[+-]?\d+)?|nan.*|inf.*)"),
-    **dict.fromkeys(MOMENTS, r"\d{4}.*"),
+    **dict.fromkeys(MOMENTS, r"\d{4}.*"),  # Dates and timestamps.
     Family.BOOL: "true|false|0|1",
 }
 _NESTED_FAMILIES = frozenset({Family.LIST, Family.STRUCT, Family.OTHER})
 
 
 def cast(array: pa.Array, *, type: pa.DataType, strict: bool = True) -> pa.Array:
-    """Cast an array that has no encoding, such as a dictionary. Unless `strict`, a value that fails becomes null."""
+    """Cast an array that has no dictionary or other encoding. Unless `strict`, a value that fails becomes null."""
     if not strict:
         return _cast_or_null(array, type)
     source = family(array.type)
@@ -88,7 +89,7 @@ def _cast_or_null(array: pa.Array, data_type: pa.DataType) -> pa.Array:
     try:
         return cast(array, type=data_type)
     except NoResult as failure:
-        if failure.is_bad is not None:
+        if failure.is_bad is not None:  # A mask of the rows that have failed.
             good_rows = array_of(np.arange(len(array)), pa.int64(), ~np.asarray(failure.is_bad))
             return _cast_or_null(array.take(good_rows), data_type)
     if is_list(array.type) and is_list(data_type):

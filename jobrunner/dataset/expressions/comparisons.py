@@ -41,17 +41,17 @@ _MIRRORED = {"==": "==", "!=": "!=", "<": ">", "<=": ">=", ">": "<", ">=": "<="}
 # The operator to use if the constant was rounded down to the column's type.
 _AFTER_ROUNDING = {"<": "<=", "<=": "<=", ">": ">", ">=": ">"}
 _INCOMPARABLE = frozenset({Family.LIST, Family.STRUCT, Family.OTHER})
-_INTEGER_BACKED = EXACT | TEMPORAL
+_INTEGER_BACKED = EXACT | TEMPORAL  # The families (kinds of types) that are stored as integers, including decimals.
 
 
 def _check_comparable(families: set[Family]) -> None:
     if families & _INCOMPARABLE:
         raise Mismatch("nested values cannot be compared; use .struct.field(), .list.len() or jr.apply()")
-    if len(families) == 1 or families <= NUMBERS or families <= WALL_CLOCK:
+    if len(families) == 1 or families <= NUMBERS or families <= WALL_CLOCK:  # Dates and timestamps without a zone.
         return
-    if families == {Family.DATE, Family.INSTANT}:
+    if families == {Family.DATE, Family.INSTANT}:  # An instant is a timestamp with a time zone.
         raise Mismatch("a date has no time zone; compare it with .dt.date() of the timestamp")
-    if families <= MOMENTS:
+    if families <= MOMENTS:  # Dates and all timestamps.
         raise Mismatch("only one side has a time zone; give a datetime a tzinfo or none, or cast() a column")
     if families == {Family.TEXT, Family.INSTANT}:
         constant = "datetime(2026, 1, 31, tzinfo=UTC)"
@@ -163,7 +163,7 @@ def _rounded_down(number: Fraction | float, data_type: pa.DataType) -> tuple[pa.
 
 def _compare_with_floats(symbol: str, exact: pa.Array, floats: pa.Array) -> pa.Array:
     """Compare integers or decimals with floats. Rounding keeps the order, so only ties need an exact check."""
-    numbers = to_exact(exact)
+    numbers = to_exact(exact)  # The values are `units / 10**scale`, and no unit exceeds `bound` in magnitude.
     nearest = nearest_floats(numbers)
     float_values = stored(floats, np.float64)
     with np.errstate(invalid="ignore"):
@@ -197,7 +197,7 @@ class ValueSet(msgspec.Struct, frozen=True, eq=False):
 
 
 def make_value_set(constants: Sequence[object], data_type: pa.DataType) -> ValueSet:
-    """Prepare `is_in` for a column that has no encoding, such as a dictionary. Raises Mismatch."""
+    """Prepare `is_in` for a column of plain values, not dictionary-encoded ones. Raises Mismatch."""
     non_null = [value for value in constants if value is not None]
     has_null = len(non_null) < len(constants)
     column_family = family(data_type)

@@ -1,4 +1,4 @@
-"""The conversion of constants to operands."""
+"""The conversion of an expression's Python constants to Arrow arrays, with types that suit the other operands."""
 
 import math
 from collections.abc import Collection

@@ -71,7 +71,7 @@ def _list_length(array: pa.Array) -> pa.Array:
 
 def _list_item(array: pa.Array, *, index: int) -> pa.Array:
     items = _as_list_array(array).flatten()
-    lengths = to_exact(_list_length(array)).units
+    lengths = to_exact(_list_length(array)).units  # A numpy array.
     ends = np.cumsum(lengths)
     starts = ends - lengths
     index = max(-len(items) - 1, min(index, len(items)))
@@ -79,7 +79,9 @@ def _list_item(array: pa.Array, *, index: int) -> pa.Array:
     return items.take(array_of(positions, pa.int64(), (starts <= positions) & (positions < ends)))
 
 
-# Each function takes decoded operands (no dictionaries or extension types), and the call's options as keywords.
+# Each function takes decoded operands (no dictionaries or extension types), and the call's options as keywords. It
+# raises Mismatch for wrong types, and NoResult for a row that it cannot compute. An Operand is an Arrow array, or a
+# DeferredArray: numbers that are converted to Arrow only when an operation needs that.
 _NUMERIC_FUNCTIONS: dict[str, Callable[..., Operand]] = {
     **{symbol: partial(arithmetic.calculate, symbol) for symbol in ARITHMETIC},
     "negate": arithmetic.negate,
@@ -284,7 +286,7 @@ class Evaluator:
                 self._constants[key] = constant_array(value)
             except Mismatch as error:
                 raise ExpressionError(str(error)) from None
-        return self._constants[key].slice(0, min(1, rows.length))
+        return self._constants[key].slice(0, min(1, rows.length))  # A single value stands for all rows.
 
     def _plain_operands(self, call: Call, inputs: list[Operand], rows: _RowSelection) -> list[Operand]:
         if call.name in ("<", "<=", ">", ">=") and any(is_ordered_categorical(operand.type) for operand in inputs):

@@ -53,7 +53,7 @@ class ScaledIntegers(msgspec.Struct, frozen=True, eq=False):
         return ScaledIntegers(self.units_up_to(bound) * factor, self.scale, bound, self.valid)
 
     def divided(self, divisor: int, reason: str) -> "ScaledIntegers":
-        """Divide the units by a positive number. Raises NoResult if there is a remainder."""
+        """Divide the units by a positive number. A remainder raises NoResult, with the row and `reason`."""
         if divisor == 1:
             return self
         units = self.units_up_to(divisor)

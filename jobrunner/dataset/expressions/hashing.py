@@ -22,8 +22,8 @@ def stable_hash(array: pa.Array, *, seed: int) -> pa.Array:
 
 
 def _canonical_bytes(array: pa.Array) -> list[bytes | None]:
-    """Return bytes that are equal for equal values, whatever the width, unit or layout of their type."""
-    array = to_plain(array)
+    """Return bytes that are equal for equal values, whatever the width, unit or encoding of their type."""
+    array = to_plain(array)  # Decodes dictionaries and extension types, and widens floats to float64.
     if array.null_count:
         non_null = iter(_canonical_bytes(array.drop_null()))
         return [next(non_null) if is_valid else None for is_valid in array.is_valid().to_pylist()]

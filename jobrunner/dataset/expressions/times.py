@@ -1,4 +1,8 @@
-"""The methods of `.dt`, and conversions between time units. A *tick* is one unit of a temporal type."""
+"""The methods of `.dt`, and conversions between time units. A *tick* is one unit of a temporal type.
+
+Ticks are held as ScaledIntegers: the integers (`units`), a scale of 0, a `bound` on their magnitude, and a `valid`
+mask. `units_up_to(bound)` returns the integers in a dtype in which results up to `bound` cannot overflow.
+"""
 
 import re
 from collections.abc import Callable
@@ -82,7 +86,7 @@ def _seconds(ticks: ScaledIntegers, data_type: pa.DataType) -> Numbers:
 
 def _local_ticks(array: pa.Array) -> ScaledIntegers:
     ticks = to_exact(array)
-    if family(array.type) is not Family.INSTANT or array.type.tz == "UTC":
+    if family(array.type) is not Family.INSTANT or array.type.tz == "UTC":  # An instant is a timestamp with a zone.
         return ticks
     offsets = utc_offsets(_seconds(ticks, array.type), zone_named(array.type.tz))
     return _add_seconds(ticks, offsets, array.type)

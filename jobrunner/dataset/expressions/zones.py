@@ -27,7 +27,7 @@ _LAST_S = (datetime(9999, 12, 27, tzinfo=UTC) - _EPOCH) // _SECOND
 
 
 def zone_named(name: str) -> tzinfo:
-    """Return the zone of an Arrow type. Raises Mismatch."""
+    """Return the time zone that an Arrow timestamp type names. Raises Mismatch if the name is unknown."""
     if name == "UTC":
         return UTC
     if fixed := _FIXED_OFFSET.fullmatch(name):
@@ -84,7 +84,7 @@ def _offsets_around(local_seconds: Numbers, zone: tzinfo) -> tuple[Numbers, Numb
 
 
 def unique_offsets(local_seconds: Numbers, valid: Mask | None, zone: tzinfo) -> Numbers:
-    """Return the UTC offset of each local time. Raises NoResult for a nonexistent or ambiguous time."""
+    """Return the UTC offset of each local time. Raises NoResult if a `valid` (non-null) one is skipped or repeated."""
     before, after, fits_before, fits_after = _offsets_around(local_seconds, zone)
     is_skipped_or_repeated = (before != after) & (fits_before == fits_after)
     fail_where(is_skipped_or_repeated, valid, f"the clocks of {zone} skip or repeat this local time")

@@ -6,9 +6,9 @@
 
     deferred     postponing compilation until submission, when the output and the new files are known
     destination  reading the sources with the column types of the output table
-    schemas      the schema of each node by `type_rules`, with errors for wrong names and types
+    schemas      the schema of each plan node, with errors for wrong names and types
     hints        the filters that reach each source
-    optimizer    the rules that make a plan cheaper; `pushdown` and `key_filters` are the largest
+    optimizer    the rules that make a plan cheaper, such as moving filters towards the sources
     estimates    upper bounds on the size of a node
     merging      the stages that follow if the rows are merged into a table
     compiler     the choice of operators for each node; `branches` turns chains of operators into stages

@@ -76,7 +76,7 @@ class Branch(msgspec.Struct, frozen=True, eq=False):
     steps: tuple[FieldStep, ...] = ()  # How the operators change the field names. See `dataset/fields.py`.
     tracks_fields: bool = False  # True if a later operation needs the field names that `steps` track.
     resources: tuple[StepResources, ...] = ()  # The distinct resource requests of its user functions.
-    knows_splits: bool = False  # True if the branch restores the `task().split` of an earlier stage.
+    knows_splits: bool = False  # True if `task().split` still tells which input split a stored record came from.
 
     def then(self, operator: Operator, call: CallSite | None = None) -> "Branch":
         earlier = self.operators
@@ -137,7 +137,7 @@ class Branch(msgspec.Struct, frozen=True, eq=False):
 
     @property
     def gives_single_records(self) -> bool:
-        """True if the branch gives one record at a time, rather than batches, chunks or a JSON reader's lists."""
+        """True if the branch gives one record at a time, not batches, lists or chunks (records plus some columns)."""
         if self.operators:
             return self.operators[-1].gives == "records"
         return self.scan is None and not (self.source and type(self.source.format) is JsonLines)
@@ -172,7 +172,7 @@ class Stages:
         operations = dict[str, str]()
         for stage in reversed(graph.stages):
             calls = self._calls.get(stage.name, ())
-            main_calls = [call for call in calls if not call.step]
+            main_calls = [call for call in calls if not call.step]  # `step` is set only for a helper.
             if main_calls or stage.name not in operations:
                 operations[stage.name] = _operation_name(main_calls or calls)
             operations.update(dict.fromkeys((*stage.parents, *stage.broadcasts), operations[stage.name]))
@@ -200,8 +200,8 @@ class Stages:
         if branch.text_columns:
             from jobrunner.dataset.tables.dictionaries import with_late_decoding
 
-            operators = with_late_decoding(operators, branch.text_columns)
-        function = Fused(operators, _input_form(branch), gives, branch.steps)
+            operators = with_late_decoding(operators, branch.text_columns)  # Keep dictionary encoding where possible.
+        function = Fused(operators, _input_form(branch), gives, branch.steps)  # One function for the whole chain.
         if branch.source is not None:
             assert branch.read is not None
             format = input_format(branch.source.format)
@@ -347,7 +347,7 @@ def _input_form(branch: Branch) -> Takes:
         return "records"
     if takes != "chunks":
         return takes
-    # Only JSON readers return lists long enough for chunks. With `apply`, chunks start small in case a limit follows.
+    # Only JSON readers return lists long enough for chunks. `jr.apply` needs small ones, as a limit may follow.
     has_apply = any(operator.functions for operator in branch.operators if operator.takes == "chunks")
     if type(format) is JsonLines and not has_apply:
         return "lists"

@@ -124,6 +124,7 @@ def _output_branches(compiler: Compiler, parts: int | None, *, is_collected: boo
         (branch,) = branches
         if branch.has_task_per_reducer or (branch.has_one_task and parts == 1):
             return branches
+    # With `tasks=0`, the gathering stage has one task per reducer.
     return [compiler.stages.gather(compiler.stages.limit_fan_in(branches), tasks=int(parts == 1))]
 
 
@@ -165,7 +166,7 @@ class Compiler:
         before_limits = _nodes_before_limits(all_nodes)
         function_inputs = {source for node in all_nodes if node.functions for source in node.inputs}
         for node in all_nodes:
-            if isinstance(node, nodes.CheckedNode):
+            if isinstance(node, nodes.CheckedNode):  # The root of a plan with checks, which `after_checks` compiles.
                 continue
             if node.functions:
                 self._compile_with_resources(node, is_before_limit=node in before_limits)
@@ -173,6 +174,7 @@ class Compiler:
                 self._compile(node)
             branches = self._branches_of(node)
             if uses[node] > 1 or any(len(branch.operators) > FUSED_OPERATORS_MAX for branch in branches):
+                # Store the records for later stages. User functions on a source must still see their `task().split`.
                 with_splits = isinstance(node, nodes.ReadNode) and node in function_inputs
                 self._set_branches(node, self.stages.shared(branches, with_splits=with_splits))
         output = nodes.output_of(self.plan.root)
@@ -238,7 +240,7 @@ class Compiler:
         is_ordered = node in self._ordered
         tables = self._input_tables(node)
         result: TypedBranches | Branches
-        if isinstance(node, nodes.KeySetNode):
+        if isinstance(node, nodes.KeySetNode):  # A summary of one join side's keys, used to filter the other side.
             result = [self._table_planner.key_set(node, tables[0])]
         elif isinstance(node, nodes.KeyFilterNode):
             result = self._table_planner.key_filter(node, tables[0], *self._branches[node.inputs[1]])

@@ -70,7 +70,7 @@ class DeferredPlan:
             tuple(user_function for node in nodes.topological(self._root) for user_function in node.functions)
         )
         stages = list[Stage]()
-        output_reads = nodes.reads_of(nodes.output_of(self._root))
+        output_reads = nodes.reads_of(nodes.output_of(self._root))  # Excludes sources that only `checks=` read.
         for node in nodes.reads_of(self._root):
             source = Source(
                 node.source.urls,
@@ -102,11 +102,11 @@ class DeferredPlan:
         return nodes.with_reads(self._root, change)
 
     def with_wanted_files(self, graph: JobGraph, settings: Settings) -> JobGraph:
-        """Drop the new files whose directories the filters rule out. Raises SpecError if a load would lose rows."""
+        """Drop new files in partition directories that filters exclude. Raises SpecError if rows could be missed."""
         root = self._with_submitted_sources(graph)
-        refuse_limits(nodes.output_of(root))
-        refuse_joins(root)
-        conditions = row_conditions(nodes.output_of(root), settings)
+        refuse_limits(nodes.output_of(root))  # The rest of a partly read file would never be loaded.
+        refuse_joins(root)  # Only joins whose result depends on how new rows are divided among runs.
+        conditions = row_conditions(nodes.output_of(root), settings)  # By node, the filter that its rows must pass.
         conditions_with_checks = row_conditions(root, settings) if isinstance(root, nodes.CheckedNode) else {}
         reads = iter(nodes.reads_of(root))
 
@@ -167,7 +167,7 @@ def _matching_files(
 
 
 def _with_copies_for_checks(root: Node, settings: Settings) -> Node:
-    """Copy the nodes that `checks=` apply to extra files, so that those files cannot change the output's types."""
+    """Give `checks=` their own nodes where they read more files than the output, whose types must not be affected."""
     check_files = {}  # For each source, the files that only checks read.
     for read in nodes.reads_of(root):
         if read.incremental is not None and len(read.incremental.read_files) > len(read.incremental.files):

@@ -66,7 +66,7 @@ def resolve_for_destination(root: Node, url: str, table: OutputFormat, settings:
     types_to_parse = {
         name: data_type for name, data_type in types.items() if data_type != pa.string() and name != table.delete_if
     }
-    if table.delete_if is not None:  # In a load without deletions, this column is empty, and so has no inferred type.
+    if table.delete_if is not None:  # A merge's deletion flag. It has no inferred type if a load deletes nothing.
         types[table.delete_if] = pa.bool_()
     root = _with_expected_columns(root, table, types, settings)
     if table._row_policy():  # The table's `on_error` applies only to values that the writer parses.
@@ -84,12 +84,12 @@ def _with_expected_columns(
 ) -> Node:
     """Return a copy of a plan in which each source knows its columns' types in the table, and which may be absent."""
     output = output_of(root)  # A check must not change the types that are written.
-    sequence_by = table.sequence_by or ""
+    sequence_by = table.sequence_by or ""  # The column by which a merge picks the latest row of each key.
     is_text_sequence = sequence_by in types and types[sequence_by] == pa.string()
     sequence_names = _sequence_columns(output, sequence_by, is_text=is_text_sequence)
     targets = _trace_targets(output, types)
     referenced_names = _referenced_columns(root, settings)
-    table_names = _with_earlier_names(root, set(types))
+    table_names = _with_earlier_names(root, set(types))  # The table's columns, also as named before any renaming.
 
     def with_expected(node: nodes.ReadNode) -> nodes.ReadNode:
         format = node.source.format
@@ -97,7 +97,7 @@ def _with_expected_columns(
             referenced_names[node].update(format.columns)
         expected = ExpectedColumns(
             types=_pass_through_columns(targets.get(node, {})),
-            is_lenient=isinstance(table, Database),
+            is_lenient=isinstance(table, Database),  # Accept text such as "007" as a number.
             sequences=frozenset(sequence_names.get(node, ())),
             optional=frozenset(table_names & referenced_names[node]),
         )
@@ -105,7 +105,7 @@ def _with_expected_columns(
             _warn_of_absent_fields(node, format, expected)
             format = _json_with_expected(node, format, expected)
         elif type(format) is Csv and isinstance(table, LakehouseFormat) and not table._row_policy():
-            format = with_hints(format, table_columns=tuple(expected.types))
+            format = with_hints(format, table_columns=tuple(expected.types))  # Type errors then suggest on_error.
         return replace(node, source=dataclasses.replace(node.source, format=format), expected=expected)
 
     return with_reads(root, with_expected)
@@ -127,7 +127,7 @@ def checked_columns(root: nodes.CheckedNode) -> tuple[str, ...] | None:
 
 def fixed_columns(plan: ResolvedPlan) -> tuple[str, ...] | None:
     """Return the output's columns whose types were not inferred from CSV, or None if no type was inferred."""
-    fixed_names = set(plan.unparsed)
+    fixed_names = set(plan.unparsed)  # The columns that stay text until the writer parses them.
     has_inferred_type = False
     for node in reads_of(output_of(plan.root)):
         if _infers_csv_types(node) and node in plan.schemas:
@@ -228,7 +228,7 @@ def _database_types(url: str, database: Database) -> dict[str, pa.DataType]:
 
 
 def _json_with_expected(node: nodes.ReadNode, format: JsonLines, expected: ExpectedColumns) -> JsonLines:
-    """Return a format that applies `expected` itself, since JSON without a schema has no `Scan`. Raises SpecError."""
+    """Return a format that applies `expected` itself, since no scan does for schemaless JSON. Raises SpecError."""
     if format._has_schema:
         return format
     new_files = node.incremental.files if node.incremental else ()

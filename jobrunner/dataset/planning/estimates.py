@@ -1,4 +1,4 @@
-"""Size estimates, from which the submitter decides whether a node is small without running it.
+"""Size estimates, from which the submitter decides whether a node of a dataset's plan is small without running it.
 
 Sizes are upper bounds, so filters do not reduce them. The sizes of tables come from footers and statistics. For sources
 without a schema, only local files are examined, and errors are left for the submission to report.
@@ -80,9 +80,9 @@ class Estimates:
         if node not in self._plan.schemas:
             return None
         if isinstance(node, nodes.ReadNode):
-            return self._plan.pruned_source(node).size
+            return self._plan.pruned_source(node).size  # Without the columns and files that the scan skips.
         inputs = [self._sizes[source] for source in node.inputs]
-        if isinstance(node, nodes.KeyFilterNode):
+        if isinstance(node, nodes.KeyFilterNode):  # A filter of its first input by the keys of a join's other side.
             return inputs[0]
         known_sizes = [size for size in inputs if size is not None]
         size = None

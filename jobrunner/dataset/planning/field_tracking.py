@@ -2,6 +2,7 @@
 
 A field exists even if a filter drops every record that has it. So if a later operation needs to know a field, the names
 are noted before each operation that may drop records, and `FieldStep`s describe how later operations change them.
+A *branch* is a stage that is still being built, to which the planner appends operators.
 """
 
 from msgspec.structs import replace

@@ -50,7 +50,7 @@ def trace_filters(root: Node, origin: Callable[[Node, int, str], Expression]) ->
 
 
 def without_functions(expression: Expression) -> Expression:
-    if functions_in(expression):
+    if functions_in(expression):  # It calls a user's function.
         return UNKNOWN_COLUMN
     return expression
 
@@ -81,7 +81,7 @@ def pushdown_column(node: Node, name: str) -> str | None:
         case nodes.ProjectNode(projection=projection) if name not in projection.unnested:
             return projection.copied_column(name)
         case nodes.FilterNode() | nodes.SortNode() | nodes.DistinctNode(key=nodes.Key(fields=(None,))):
-            return name
+            return name  # The key field None stands for the whole row.
         case nodes.ExplodeNode() if name != node.name:
             return name
         case nodes.AggregateNode(key=key) | nodes.DistinctNode(key=key):

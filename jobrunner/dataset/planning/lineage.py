@@ -1,4 +1,4 @@
-"""The metadata of a result's columns. A column keeps it as long as no operation changes its values."""
+"""The metadata of a result's columns, such as class labels. A column keeps it unless its values are changed."""
 
 import logging
 from collections.abc import Mapping

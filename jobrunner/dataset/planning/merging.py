@@ -1,4 +1,7 @@
-"""The stages that merge the rows of a dataset into a table. `tables/merging.py` describes them."""
+"""The stages that merge the rows of a dataset into a table. `tables/merging.py` describes them.
+
+A *branch* is a stage under construction. Closing it adds the stage to the graph, and returns the stage's name.
+"""
 
 from collections.abc import Sequence
 
@@ -19,7 +22,7 @@ def add_merge_stages(stages: Stages, branches: Sequence[Branch], rule: MergeRule
     """Return the branch with the rows to write: inserted and updated rows, and the other rows of replaced files."""
     call = CallSite("merge", f"on={', '.join(rule.on)}", place)
     converted = []
-    for branch in stages.limit_fan_in(branches):
+    for branch in stages.limit_fan_in(branches):  # Merges branches if one stage could not read them all.
         if branch.gives_batches:
             converted.append(branch.then(NewBatches(rule)))
         else:

@@ -37,7 +37,7 @@ def refuse_limits(root: Node) -> None:
     for node in topological(root):
         is_incremental = isinstance(node, ReadNode) and node.incremental is not None
         if isinstance(node, KeyedNode) or (not is_incremental and streaming_nodes.isdisjoint(node.inputs)):
-            continue
+            continue  # A KeyedNode groups records by key, so its input is read in full.
         streaming_nodes.add(node)
         if isinstance(node, LimitNode):
             raise SpecError(

@@ -4,6 +4,7 @@ A hash shuffle orders its output by reducer, which depends on the size of the cl
 observe that order, as `limit` does, the shuffle partitions by range instead, so its output is in key order.
 
 A *branch* is a stage under construction. Its `steps` track field names, which outlive the records that a filter drops.
+Closing a branch adds its stage to the graph. `limit_fan_in` merges branches until one stage can read them all.
 """
 
 import dataclasses
@@ -253,6 +254,7 @@ class RecordPlanner:
 
 
 def _with_read_steps(branch: Branch, *keys: nodes.Key) -> Branch:
+    """Record which fields the keys read, for the tracking of field names."""
     for key in keys if branch.tracks_fields else ():
         branch = branch.with_step(FieldStep(method=key.method, reads=key.columns or ()))
     return branch
@@ -281,6 +283,7 @@ def _shuffle_steps(node: nodes.KeyedNode, *, is_ordered: bool) -> tuple[Operator
 
 
 def _with_order_check(branch: Branch, node: Node) -> Branch:
+    """Add a run-time check that the node ranks no ordered categorical, whose category order would be ignored."""
     if not branch.gives_batches:
         return branch
     from jobrunner.dataset.planning.type_rules import ordered_fields

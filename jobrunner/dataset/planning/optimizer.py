@@ -84,9 +84,9 @@ def prune_columns(plan: ResolvedPlan) -> ResolvedPlan:
 
 
 def _used_inputs(plan: ResolvedPlan, node: Node, used: _Columns) -> list[_Columns]:
-    reads = node.reads
+    reads = node.reads  # The columns that the node itself needs, or None for whole records.
     schemas = plan.input_schemas(node)
-    if isinstance(node, nodes.CheckedNode):
+    if isinstance(node, nodes.CheckedNode):  # The root of a plan with data quality checks.
         return [None] * len(node.inputs)
     if isinstance(node, nodes.AggregateNode | nodes.KeySetNode):
         return [reads]
@@ -184,7 +184,7 @@ def _join_strategy(
     spec = node.spec
     if spec.how == "outer" or node.broadcast is False:
         return "shuffle"
-    as_records = not plan.joins_tables(node)
+    as_records = not plan.joins_tables(node)  # The join runs on Python records instead of Arrow tables.
     needs_left_fields = as_records and spec.suffix is not None and not spec.is_semi_or_anti
     if node.broadcast or (not needs_left_fields and is_small(right, as_records)):
         return "broadcast right"

@@ -65,7 +65,7 @@ class ResolvedPlan(msgspec.Struct, frozen=True):
         return with_metadata(self.schemas[self.root], metadata) if self.root in self.schemas else None
 
     def joins_tables(self, node: JoinNode) -> bool:
-        """Return whether a join can run on Arrow."""
+        """Return whether a join can run on Arrow: both inputs have schemas, and its keys read only named columns."""
         return node.reads is not None and self.input_schemas(node) is not None
 
     def strategy(self, node: JoinNode) -> JoinStrategy:
@@ -107,13 +107,13 @@ def resolve(
     A source that cannot be read raises UnreadableSourceError, or has no schema if that error is `tolerated`.
     """
     plan = ResolvedPlan(root, schemas={}, scans={})
-    ordered = ordered_nodes(root, is_ordered=needs_result)
+    ordered = ordered_nodes(root, is_ordered=needs_result)  # The nodes whose row order affects the result.
 
     def input_column(node: Node, position: int, name: str) -> str | None:
         # The order of a join's result depends on the sizes of its sides, which skipping files would change.
         if isinstance(node, JoinNode) and position == 0 and node.spec.how != "outer" and node not in ordered:
             return name
-        return pushdown_column(node, name)
+        return pushdown_column(node, name)  # The input column to which a filter on `name` can move, or None.
 
     referenced_names = _named_columns(root, needs_result=needs_result)
     hints = source_hints(root, input_column)

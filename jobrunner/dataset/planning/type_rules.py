@@ -23,7 +23,7 @@ def schema_of(node: Node, inputs: Sequence[pa.Schema | None]) -> pa.Schema | Non
     if isinstance(node, nodes.JoinNode):
         return _join_schema(node.spec, *inputs)
     schema = inputs[0]
-    if isinstance(node, nodes.CheckedNode):
+    if isinstance(node, nodes.CheckedNode):  # Its first input is the result. The others are data checks.
         return schema
     if isinstance(node, nodes.UnionNode):
         if any(source is None for source in inputs):
@@ -52,11 +52,10 @@ def retained_types(node: Node, inputs: Sequence[pa.Schema]) -> pa.Schema:
     elif isinstance(node, nodes.JoinNode):
         left, right = inputs
         fields = [field for field in left if node.spec.how != "outer" or field.name not in node.spec.shared_keys]
-        if (
-            not node.spec.is_semi_or_anti and not node.spec.suffix
-        ):  # With a suffix, the right fields' names are unknown.
+        # With a suffix, the right fields' names are unknown.
+        if not node.spec.is_semi_or_anti and not node.spec.suffix:
             fields += [field for field in right if field.name not in node.spec.shared_keys]
-    elif node.reads is not None:
+    elif node.reads is not None:  # The node reads named columns, not whole records.
         types = {field.name: field.type for field in inputs[0]}
         fields = _unary_schema(node, pa.schema(dict.fromkeys(nodes.named_fields(node), pa.null()) | types)) or ()
         if isinstance(node, nodes.ProjectNode):
@@ -91,7 +90,7 @@ def _unary_schema(node: Node, schema: pa.Schema) -> pa.Schema | None:
     match node:
         case nodes.ProjectNode(projection=projection):
             for name in projection.reads:
-                type_of(name, schema)
+                type_of(name, schema)  # Raises if there is no such column.
             outputs = projection.outputs(schema)
             return pa.schema({name: type_of(expression, schema) for name, expression in outputs.items()})
         case nodes.FilterNode(condition=condition):
@@ -293,7 +292,7 @@ def _join_schema(spec: nodes.JoinSpec, left: pa.Schema | None, right: pa.Schema 
     if left is None or right is None:
         return None
     types = dict(zip(left.names, left.types, strict=True))
-    if spec.how == "outer":  # A shared key has the values of both sides.
+    if spec.how == "outer":  # A shared key (one with the same name on both sides) has the values of both.
         for name in spec.shared_keys:
             try:
                 types[name] = arrow_types.wider_type(types[name], right.field(name).type)

@@ -1,5 +1,6 @@
-"""The map side of `aggregate` for chunks. Rows are pre-aggregated in Arrow if each field has one simple type.
+"""The map side of `aggregate` for chunks, which are batches of Python records.
 
+Rows are *folded* (pre-aggregated) in Arrow if each field has one simple type.
 Tasks may see different types, so their partial results are merged as Python values, like all other rows.
 """
 
@@ -92,7 +93,7 @@ class ChunkFolder:
         keys = _zip_columns(fields, rows, is_tuple=self._key.is_tuple)
         if all(CANONICAL_TYPES.issuperset(map(type, values)) for values in fields):
             return keys
-        return map(canonical, keys)
+        return map(canonical, keys)  # Normalizes missing values and ambiguous datetimes.
 
 
 def _columns_of(batch: pa.RecordBatch) -> list[MixedColumn]:

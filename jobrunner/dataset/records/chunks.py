@@ -87,7 +87,7 @@ class Chunk(msgspec.Struct):
     def replay(self, steps: Steps) -> Iterator[Any]:
         """Yield the rows, so that a failure is reported at each one's input position. `steps` reports progress."""
         cursor = task_cursor()
-        pinned_before = cursor.pinned
+        pinned_before = cursor.pinned  # If set, a failure report shows this position instead of the reader's.
         rows = chain.from_iterable(steps.of([self.rows()]))
         for row, cursor.pinned in zip(rows, map(self.mark, self.numbers.tolist()), strict=True):
             yield row

@@ -37,7 +37,7 @@ class ProjectFields(Operator, frozen=True):
         fields = FieldReader(self.method, projection.reads)
         for chunk in items:
             if not chunk.are_dicts:
-                rows = list(_rows_of(chunk.replay(Steps()), self.method))
+                rows = list(_rows_of(chunk.replay(Steps()), self.method))  # `Steps` reports progress during iteration.
                 chunk = replace(chunk, records=rows, extracted={}, are_dicts=True)
             computed = dict(zip(projection.computed, evaluator.evaluate(chunk), strict=True))
             if not projection.keeps_others:
@@ -94,7 +94,7 @@ class Where(Operator, frozen=True):
         evaluator = ChunkEvaluator(self.method, [self.condition])
         for chunk in items:
             (results,) = evaluator.evaluate(chunk)
-            array = results.simple_array()
+            array = results.simple_array()  # None unless the values convert to Arrow cheaply and without loss.
             if array is not None and array.type == pa.bool_():
                 rows = np.flatnonzero(is_true(array))
             else:
@@ -139,7 +139,6 @@ class Explode(Operator, frozen=True):
     method: str = "explode"
 
     def run(self, items: Iterator[object]) -> Iterator[Fields]:
-
         name = self.name
         for row in _rows_of(items, self.method, [name]):
             values: Any = row.get(name)

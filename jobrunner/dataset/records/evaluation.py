@@ -1,4 +1,4 @@
-"""Expressions on the chunks of rows without a schema. Rows whose fields have the same types form one batch."""
+"""Expressions on chunks, which are lists of rows without a schema. Rows with the same field types form one batch."""
 
 from collections.abc import Sequence
 
@@ -11,7 +11,7 @@ from jobrunner.dataset.expressions.evaluation import Evaluator
 from jobrunner.dataset.expressions.tree import Call, Column, Expression, coalesce, columns_in, rewritten, walk
 from jobrunner.dataset.fields import FieldReader
 from jobrunner.dataset.records.chunks import Chunk
-from jobrunner.dataset.records.mixed_columns import MixedColumn, group_rows_by_codes
+from jobrunner.dataset.records.mixed_columns import MixedColumn, group_rows_by_codes  # Columns with several types.
 from jobrunner.engine.functions.context import task
 from jobrunner.support.encoding.missing_values import is_missing
 from jobrunner.support.errors import Fatal
@@ -21,7 +21,7 @@ _CONDITIONAL_CALLS = ("when", "coalesce", "fill_null")
 
 
 class ChunkEvaluator:
-    """Evaluates expressions in one task. Error messages start with `method`."""
+    """Evaluates expressions in one task. Errors name the Dataset `method`, and `chunk.blame` adds the failing row."""
 
     def __init__(self, method: str, expressions: Sequence[Expression]) -> None:
         self._method = method

@@ -16,9 +16,9 @@ FIELDS_MAX = 10_000
 class NoteFields(Operator, frozen=True):
     """Pass the records through, and save their field names until all `needed_names` have been seen."""
 
-    step: int  # The index of the stage's `FieldStep` to which the names are added.
+    step: int  # Where the names enter the stage's `FieldStep`s, which describe how operations change the fields.
     needed_names: tuple[str, ...] | None  # None if all names are needed.
-    is_certain: bool  # False if a user's function has produced the records. See `KnownFields`.
+    is_certain: bool  # False if a user's function made the records: those dropped later are often error records.
     may_peek: bool  # True if an item can be read without calling a user's function.
 
     def run(self, items: Iterator[object]) -> Iterator[object]:
@@ -53,7 +53,7 @@ class NoteFields(Operator, frozen=True):
 
 
 class NoteChunkFields(NoteFields, frozen=True):
-    takes = gives = "chunks"
+    takes = gives = "chunks"  # Its input and output items are batches of records without a schema.
 
     def names_in(self, item: Any, seen: set[object]) -> Collection[object]:
         rows = item.records if item.are_dicts else [NoteFields.names_in(self, row, seen) for row in item.records]

@@ -75,7 +75,7 @@ class ByOrder(Keyed, frozen=True):
     branch: int = 0  # The index of this stage among the shuffle's inputs. A position starts with it.
 
     def run(self, items: Iterator[object]) -> Iterator[operators.Pair]:
-        families = set[KeyFamily]()
+        families = set[KeyFamily]()  # The kinds of values in each key field, such as text or numbers.
         yield from self._pairs(KeyTypes(families.update).watch(keyed_records(self.key, items)))
         yield None, sorted(families)  # Every reduce task receives the key None first, and checks these key types.
 
@@ -152,7 +152,7 @@ class MapGroups(operators.Apply, frozen=True):
 
         steps = Steps()
         for key, records in items:
-            key = with_original_zones(key)
+            key = with_original_zones(key)  # The shuffle has given ambiguous datetimes a fixed offset.
             if self.is_sorted:
                 records = read_once(steps.of(timed_as_input(_unpickled(iter(records)))))
                 records.key = key
@@ -247,7 +247,7 @@ class Project(Keyed, frozen=True):
             items = values.prepare(items)
             read_value = values.read
         value = None
-        for run in keys.runs(items):
+        for run in keys.runs(items):  # Consecutive records. For some runs, `read` also times the key function.
             read_key = keys.read
             for record in run:
                 try:
@@ -255,7 +255,7 @@ class Project(Keyed, frozen=True):
                 except Exception as error:
                     key = keys.recover(record, error)  # The slow path, as for a missing field. It may replace `read`.
                     read_key = keys.read
-                if type(key) is tuple:
+                if type(key) is tuple:  # `canonical` normalizes missing values and ambiguous datetimes.
                     for item in key:
                         if type(item) not in CANONICAL_TYPES:
                             key = canonical(key)
@@ -293,7 +293,7 @@ class Aggregation(msgspec.Struct, frozen=True):
     has_tuples: bool  # True if each value from `Project` is a tuple of several fields.
     gets_partials: bool = False  # True if some values are already partial results.
 
-    __jobrunner__ = FunctionTraits(functions=())
+    __jobrunner__ = FunctionTraits(functions=())  # Tells the runtime that this is not user code.
 
     @property
     def __name__(self) -> str:

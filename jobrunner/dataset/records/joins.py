@@ -360,7 +360,7 @@ class JoinSide(Operator, frozen=True):
             if is_null(key):
                 if not keeps_unmatched:
                     continue
-                key = LastKey.LAST
+                key = LastKey.LAST  # Sorts after all other keys.
             if self.used_fields is not None and type(record) is dict:
                 record = {name: record[name] for name in self.used_fields if name in record}
             if is_left:
@@ -552,7 +552,7 @@ class BroadcastJoin(Operator, frozen=True):
         return self._probe(items)
 
     def right_records(self, known: KnownFields) -> Iterator[Any]:
-        """Yield the right side, and add its fields to `known`."""
+        """Yield the right records, and add the field names that were sent along with them to `known`."""
         yield from without_sent_fields(_broadcast_records(self.edges), known)
         FieldStep(method=self.spec.right.method, reads=self.spec.right.columns or ()).apply(known)
 
@@ -577,13 +577,13 @@ class BroadcastJoin(Operator, frozen=True):
         has_seen_match = False  # The first match takes the slow path, which checks the type of its key.
         keeps_unmatched = self.spec.how == "left"
         has_no_clash = table.merger.added_names.isdisjoint
-        for run in reader.runs(items):
+        for run in reader.runs(items):  # Consecutive records. For some runs, `read` also times the key function.
             read = reader.read
             for record in run:
                 try:
                     key = read(record)
                 except Exception as error:
-                    key = reader.recover(record, error)
+                    key = reader.recover(record, error)  # The slow path, as for a missing field. It may replace `read`.
                     read = reader.read
                 try:
                     matches = find(key)

@@ -14,7 +14,7 @@ from jobrunner.support.errors import Fatal
 
 
 def keyed_records(key_spec: Key, records: Iterator[object]) -> Iterator[tuple[Any, object]]:
-    """Yield (key, record) for each record. The key is `canonical`."""
+    """Yield (key, record) for each record. Keys are made canonical: for example, pandas' missing values become None."""
     reader = KeyReader(key_spec)
     for run in reader.runs(reader.prepare(records)):
         read = reader.read
@@ -87,7 +87,7 @@ class KeyReader:
         """Return the key of a record for which `read` has raised `error`, or raise the error of a key function."""
         key = self._key
         if key.function is not None or isinstance(error, Fatal):
-            raise blame(error, record)
+            raise blame(error, record)  # `blame` makes the failure report show this record.
         result = self._read_any(record)
         if not self._fields.unseen:  # Each name has occurred in some record, so none can be misspelled.
             has_only_names = 0 < len(self._names) == len(key.fields)

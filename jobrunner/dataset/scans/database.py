@@ -46,11 +46,11 @@ class _DatabaseScan(Scan):
         self._columns = {column.name: column for column in columns}
 
     def narrow(self, columns: Sequence[str], filters: Sequence[tree.Expression]) -> PrunedSource:
-        """Push down columns and filters. `is_cheap_to_repeat` stays False, since a second query may see other rows."""
+        """Push down columns and filters. The result is not marked as repeatable: a second query may see other rows."""
         selected = [self._columns[name] for name in columns]
         make_splits = partial(self._splits, selected, filters)
         format = NarrowedSplits(self._format, bytes(schema_of(selected).serialize()), make_splits)
-        return PrunedSource(Input(self._urls, format), context=ReadContext(), measure=lambda: None)
+        return PrunedSource(Input(self._urls, format), context=ReadContext(), measure=lambda: None)  # Size unknown.
 
     def _splits(
         self, columns: Sequence[SourceColumn], filters: Sequence[tree.Expression], context: ReadContext

@@ -41,9 +41,9 @@ def open_scan(
     hints: Sequence[Expression] = (),
     pending_listing: BackgroundCall[Listing] | None = None,
 ) -> Scan | None:
-    """Return the scan of a source, or None if its format has no known columns. `settings` is the run option.
+    """Return the scan of a source, or None if its format has no known columns. `settings` is as for `Job.run`.
 
-    With `incremental`, only its files are opened. `pending_listing` is the result of `begin_listing`.
+    With `incremental`, only the new files that it lists are opened. `pending_listing` comes from `begin_listing`.
     Partitions that the `hints` rule out may stay unopened, and are then never read.
     Raises UnreadableSourceError, and SpecError if the files of the source disagree about the type of a column.
     """
@@ -56,7 +56,7 @@ def open_scan(
     urls = parse_urls("input", source.urls)
     run_settings = checked_settings(settings)
     use_config_dir(run_settings.storage.config_dir)
-    expected = expected or ExpectedColumns()
+    expected = expected or ExpectedColumns()  # What the destination table implies about the source's columns.
     if source.incremental and isinstance(format, ColumnOptions):
         expected = replace(expected, optional=expected.optional.union(format.types))
     input_settings = replace(run_settings.input, bad_records=source.on_error or run_settings.input.bad_records)
@@ -99,7 +99,7 @@ def begin_listing(source: Input, settings: Settings | Mapping[str, object] | Non
     urls = parse_urls("input", source.urls)
     run_settings = checked_settings(settings)
     if any(is_local(url) or is_file_server(url) for url in urls):
-        return BackgroundCall(list_files, is_deferred=True)
+        return BackgroundCall(list_files, is_deferred=True)  # Runs only when its result is requested.
     use_config_dir(run_settings.storage.config_dir)
     preload(urls)
     return BackgroundCall(list_files)

@@ -60,7 +60,7 @@ _FOOTERS_MAX = 256  # The number of files whose row groups are pruned in one pas
 def open_files(
     urls: Sequence[str], format: FileInputFormat, listing: Listing, context: ReadContext, hints: Sequence[Expression]
 ) -> Scan | None:
-    """Return the scan of listed files. Raises UnreadableSourceError, and SpecError for conflicting types."""
+    """Return the scan, or None without a schema. Raises UnreadableSourceError, and SpecError for conflicting types."""
     if not listing.files and (declared := _declared_schema(urls)) is not None:
         return _FileScan(urls, format, listing, context, declared)
     try:
@@ -73,7 +73,8 @@ def open_files(
         raise UnreadableSourceError(shown_url(f"input: {error}")) from error
     if stored is None:
         return None
-    if isinstance(format, Csv) and context._expected.is_lenient:  # The output database's types count as declared.
+    # `_expected` has the columns of the output table. A database table's types count as if the user had declared them.
+    if isinstance(format, Csv) and context._expected.is_lenient:
         pinned = {field.name: field.type for field in stored if field.type == context._expected.types.get(field.name)}
         format = replace(format, types=format.types | pinned)
     return _FileScan(urls, format, listing, context, stored)
@@ -144,7 +145,7 @@ class _FileScan(Scan):
             selected_names = list(format.columns)
         if isinstance(format, ColumnOptions):
             self._declared = {name: value_texts.named_type(type_name) for name, type_name in format.types.items()}
-            if format._hints.path_column in stored.names:
+            if format._hints.path_column in stored.names:  # The name of an added column with each file's path.
                 raise format._path_column_error()
             if format._hints.path_column:
                 names[format._hints.path_column] = None
@@ -229,7 +230,7 @@ class _FileScan(Scan):
             return None
         if size is None:
             return None
-        row_bytes = 0
+        row_bytes = 0  # The memory per row for the columns that come from paths.
         for name in self._partitions.keys() & set(schema.names):
             lengths = (len(self._format._path_texts(file).get(name) or "") for file in files)
             row_bytes += CONSTANT_BYTES + max(lengths, default=0)

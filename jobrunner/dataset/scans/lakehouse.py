@@ -51,7 +51,7 @@ class _TableVersion:
 
     def __init__(self, address: TableAddress, format: LakehouseFormat, context: ReadContext) -> None:
         self.address = address
-        self.snapshot, self.scan = scan_table(format, address, context)
+        self.snapshot, self.scan = scan_table(format, address, context)  # `scan` has its data files and columns.
         self.scan.check_decodable()
         self.schema = self.scan.schema
         self._footers: dict[str, Footer | None] = {}
@@ -72,7 +72,7 @@ class _TableVersion:
         ranges = self._recorded_ranges(name, data_type)
         return [ranges.get(file.url, UNKNOWN) for file in self.scan.files]
 
-    def _recorded_ranges(self, name: str, data_type: pa.DataType) -> dict[str, ValueRange]:
+    def _recorded_ranges(self, name: str, data_type: pa.DataType) -> dict[str, ValueRange]:  # Min and max by file URL.
         # Another table of the source has added the column, or has a wider type for it.
         if name not in self.schema.names or self.schema.field(name).type != data_type:
             return {}
@@ -184,7 +184,7 @@ def _splits(
         name = f"version {table.snapshot.version}"
         tasks = -(-context.tasks // len(chosen))  # Rounded up.
         cuts_groups = tasks > 0  # Whether several tasks may share a row group.
-        if not tasks and files and context._scan_tasks is not None:
+        if not tasks and files and context._scan_tasks is not None:  # The planner's rule for the number of tasks.
             work = table.estimate_work(files, columns)
             tasks = context._scan_tasks(sum(file.bytes for file in files), work)
             cuts_groups = tasks > work.groups

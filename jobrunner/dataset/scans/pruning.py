@@ -96,7 +96,7 @@ class _RangeEvaluator:
             return reduce(_Outcomes.either, map(of_part, disjuncts(condition)))
         if isinstance(condition, Call) and condition.name == "~":
             return of_part(condition.operands[0]).negated()
-        if functions_in(condition):
+        if functions_in(condition):  # It calls a user's function.
             return self._unknown
         is_exact = np.ones(self._blocks, bool)  # The blocks in which each column has only one value.
         for name in columns_in(condition):

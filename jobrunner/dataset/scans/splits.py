@@ -1,4 +1,4 @@
-"""The scan of a source that chooses its own splits, such as `from_arrow` or a custom format."""
+"""The scan (schema and column selection) of a source with its own splits, such as `from_arrow` or a custom format."""
 
 from collections.abc import Sequence
 from functools import partial
@@ -34,7 +34,7 @@ def open_splits(urls: Sequence[str], format: InputFormat, section: InputSection)
 
 class _SplitScan(Scan):
     def __init__(self, urls: Sequence[str], format: InputFormat, context: ReadContext, schema: pa.Schema) -> None:
-        self.schema = plain_schema(schema)
+        self.schema = plain_schema(schema)  # Nullable, with types that pyarrow can filter and concatenate.
         self.metadata = metadata_of(schema)
         self._urls = tuple(urls)
         self._format = format
@@ -47,5 +47,5 @@ class _SplitScan(Scan):
         return PrunedSource(
             Input(self._urls, format),
             context=replace(self._context, split_bytes=_LOCAL_SPLIT_BYTES),
-            measure=partial(self._format._table_size, (), schema, self._context),
+            measure=partial(self._format._table_size, (), schema, self._context),  # Computes the size on demand.
         )

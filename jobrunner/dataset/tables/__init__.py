@@ -17,8 +17,8 @@ Kernels compute only row numbers from the keys. The other columns are gathered w
 Only `sorting` knows about order. Joins and aggregates give their rows in an arbitrary but deterministic order. If a
 later operation can observe that order, the planner carries hidden columns that define the order, and sorts by them.
 
-Each operator holds at most a few times `task().buffer_bytes`, or `task().spare_bytes` if that is more, and spills the
-rest.
+Each operator holds at most a few times `task().buffer_bytes` in memory, and spills the rest. The first operator of a
+stage may use up to `task().spare_bytes` instead, if that allowance is larger.
 
 These modules import pyarrow, so a submitter loads them only for a plan that has a schema.
 """

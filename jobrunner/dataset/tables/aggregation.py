@@ -310,7 +310,7 @@ class FoldRows(OnBatches, frozen=True):
             is_number = both_valid(~np.isnan(numbers), validity(floats), len(floats))
             column = array_of(numbers, pa.float64(), is_number)
         else:
-            column = comparable(column)
+            column = comparable(column)  # Integers, decimals or bytes, with the same equality as the values.
         values = with_columns(select_columns(rows, self.grouping.keys), {state.values_name: column})
         valid = validity(column)
         if valid is None:
@@ -328,7 +328,7 @@ def _merge_partials(
     bytes_max = task().buffer_bytes // 2
     if fits_in_memory(source):
         bytes_max = max(bytes_max, 2 * source.bytes)
-    elif grouping.keys and level < LEVELS_MAX:
+    elif grouping.keys and level < LEVELS_MAX:  # Spill into buckets by key hash, and fold each one recursively.
         buckets = bucket_count(source.bytes, bytes_max)
         for bucket in spill_buckets(partials, grouping.keys, buckets=buckets, level=level):
             yield from _merge_partials(bucket, grouping, bucket, level + 1)

@@ -1,4 +1,8 @@
-"""Taking, concatenating and spilling record batches. All functions accept batches without columns."""
+"""Taking, concatenating and spilling record batches. All functions accept batches without columns.
+
+Errors report a row's origin, its position in the input. `derived` and `slice_with_origin` keep track of origins, and
+`yield_buffered` marks rows whose origin is no longer known.
+"""
 
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 
@@ -47,7 +51,7 @@ def nulls_of(schema: pa.Schema, rows: int) -> Columns:
 
 
 def take(batch: pa.RecordBatch, rows: Integers, valid: Mask | None = None) -> pa.RecordBatch:
-    """Return the rows with these numbers. Where `valid` is false, the number is ignored and the row is null."""
+    """Return the rows at these indices. Where `valid` is false, the index is ignored and the row is null."""
     if not len(batch):
         return batch_of(nulls_of(batch.schema, len(rows)), len(rows))
     indices = array_of(rows.astype(np.int64, copy=False), pa.int64(), valid)
@@ -107,8 +111,7 @@ def list_items(lists: pa.Array) -> tuple[pa.Array, Integers]:
 # --- sizes -----------------------------------------------------------------------------------------------------------
 
 
-def row_bytes(batch: pa.RecordBatch) -> Integers:
-    """Return the approximate size of each row."""
+def row_bytes(batch: pa.RecordBatch) -> Integers:  # The sizes are approximate.
     sizes = np.ones(len(batch), np.int64)
     for column in batch.columns:
         sizes += _value_bytes(column)
@@ -255,7 +258,7 @@ def open_spool() -> TableSpool:
 
 
 class SpilledBatches:
-    """A sequence of batches in a spool, which can be read repeatedly. Several sequences may share one spool."""
+    """A sequence of batches that can be read repeatedly. Several sequences may share one spool (temporary file)."""
 
     def __init__(self, spool: TableSpool, batches: Iterable[pa.RecordBatch] = ()) -> None:
         self.rows = 0

@@ -2,6 +2,7 @@
 
 Some operators also run on the results of `map_batches`, whose schema is unknown. Their `method` field then names the
 call for error messages. As with Python rows, a column that a batch lacks is None, and the job fails if no batch has it.
+A new batch is yielded through `derived`, which lets error reports trace its rows back to their input positions.
 """
 
 from collections import deque
@@ -60,7 +61,7 @@ def shown_row(batch: pa.RecordBatch, row: int) -> dict[str, object]:
     """Return a row for a message. It has only the columns that the job needs."""
     shown = {}
     for name, column in columns_of(batch.slice(row, 1)).items():
-        if not name.startswith(HIDDEN_PREFIX):
+        if not name.startswith(HIDDEN_PREFIX):  # Skip the columns that the planner has added.
             try:
                 (shown[name],) = python_values(column)
             except NoPythonValue:
@@ -77,7 +78,7 @@ def _evaluate(evaluator: Evaluator, batch: pa.RecordBatch) -> list[pa.Array]:
         failure = error.__cause__ or error
         row = shown_row(batch, error.row)
         blame_batch_row(batch, error.row, row)
-    raise blame(failure, row)
+    raise blame(failure, row)  # `blame` makes the failure report show this row.
 
 
 def _with_missing_columns(
@@ -91,7 +92,7 @@ def _with_missing_columns(
     for batch in filter(len, batches):
         present = dict.fromkeys(batch.schema.names)
         for name in names:
-            reader.field(present, name)  # Reports whether the column exists.
+            reader.field(present, name)  # Records whether the column exists, so the job can fail if it never does.
         yield with_columns(batch, {name: pa.nulls(len(batch)) for name in names if name not in present})
 
 
@@ -107,7 +108,7 @@ class ProjectColumns(operators.OnBatches, frozen=True):
         }
         evaluator = Evaluator(computed.values())
         calls_functions = bool(self.functions)
-        slicer = GrowingSlices()
+        slicer = GrowingSlices()  # Starts with small slices, so that a later limit wastes few function calls.
         if calls_functions:
             items = slicer.slices(items)
         elif computed:
@@ -333,7 +334,7 @@ class EncodeColumns(operators.OnBatches, frozen=True):
             encoded = {}
             for name in self.names:
                 column = batch.column(name)
-                if is_comparable(column.type):
+                if is_comparable(column.type):  # A scalar type. `comparable` encodes the nested ones.
                     encoded[name] = encoded_keys(python_values(column))
                 else:
                     encoded[name] = comparable(column)
@@ -347,7 +348,7 @@ class ToBatches(operators.Operator, frozen=True):
     method: str
     starts_small: bool = False  # Start with small batches, because a later limit may need only a few rows.
 
-    gives = "batches"
+    gives = "batches"  # The form of its output items.
 
     def run(self, items: Iterator[object]) -> Iterator[pa.RecordBatch]:
         for rows in operators.copied_chunks(items, starts_small=self.starts_small):

@@ -48,6 +48,6 @@ def _keeps_dictionaries(operator: Operator, names: set[str]) -> bool:
             (isinstance(output, Column) and output.name == name) or names.isdisjoint([name, *columns_in(output)])
             for name, output in operator.projection.computed.items()
         )
-    if isinstance(operator, FoldRows):
+    if isinstance(operator, FoldRows):  # A pre-aggregation may group by these columns, but not aggregate them.
         return names.isdisjoint(state.source for state in operator.grouping.states)
-    return isinstance(operator, RowsWhere | ApplyKeyFilter)
+    return isinstance(operator, RowsWhere | ApplyKeyFilter)  # These only drop rows.

@@ -1,6 +1,7 @@
 """The operators at the ends of a stage that exchanges record batches with other stages.
 
 An *edge* is the input from one other stage. A *branch* is one of the stages whose outputs, in order, make up a dataset.
+An operator's `takes` and `gives` name the form of its input and output items. "partitioned" items are `Part`s.
 """
 
 import pickle
@@ -95,7 +96,7 @@ class RemoveSplitColumn(OnBatches, frozen=True):
 
 
 def split_by_partition(batch: pa.RecordBatch, partitions: Codes) -> Iterator[Part]:
-    """Split a batch by partition. Within a partition, the rows keep their order."""
+    """Split a batch by each row's partition number, which is below `partitions.limit`. Rows keep their order."""
     sizes = np.bincount(partitions.numbers, minlength=partitions.limit)
     nonempty_partitions = np.flatnonzero(sizes).tolist()
     if len(nonempty_partitions) > 1:
@@ -132,7 +133,7 @@ def bucket_count(size: int, bytes_max: int) -> int:
 def spill_buckets(
     batches: Iterable[pa.RecordBatch], keys: Sequence[str], *, buckets: int, level: int
 ) -> list[SpilledBatches]:
-    """Divide rows by a hash of their keys, which is independent of the shuffle's and of other levels' hashes."""
+    """Spill rows to buckets by key. The hash differs from the shuffle's, and for each `level` of recursion."""
     spool = open_spool()
     spilled = [SpilledBatches(spool) for _ in range(buckets)]
     for chunk, _ in chunks(batches, task().buffer_bytes // 4):
@@ -271,7 +272,7 @@ class SampleRows(SampleRecords, frozen=True):
 
 
 class HeadRows(OnBatches, frozen=True):
-    """Skip `offset` rows, and yield the next `count`."""
+    """Skip `offset` rows, and yield the next `count`. They keep their origin (input position) for error reports."""
 
     count: int
     offset: int = 0

@@ -250,6 +250,7 @@ class _HashTable:
                 if keeps_unmatched:
                     is_matched = key_ids[rows] != _MISSING
                 right_part = take(self._right, right_rows[piece], is_matched)
+                # `derived` yields the batch and records the left row behind each result, for error messages.
                 yield from derived(with_columns(self._left_rows(left_part, rows), columns_of(right_part)), left, rows)
 
     def _left_rows(self, left: pa.RecordBatch, rows: Integers) -> pa.RecordBatch:
@@ -377,7 +378,7 @@ class ShuffleJoin(Operator, frozen=True):
     spec: HashJoin
     left_edges: int
 
-    takes = "stored"
+    takes = "stored"  # One re-readable StoredBatches for each edge.
     gives = "batches"
 
     def run(self, items: Iterator[StoredBatches]) -> Iterator[pa.RecordBatch]:
@@ -390,7 +391,7 @@ class ShuffleJoin(Operator, frozen=True):
         if fits_in_memory(right):
             yield from _join_in_memory(spec, left, concatenated(list(right)) if right.rows else None)
             return
-        if level == LEVELS_MAX:
+        if level == LEVELS_MAX:  # `level` is the depth of the recursive division into buckets.
             yield from _join_in_chunks(spec, left, right)
             return
         buckets = bucket_count(right.bytes, bytes_max)

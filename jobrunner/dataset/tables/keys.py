@@ -19,12 +19,12 @@ import pyarrow as pa
 from jobrunner.data.columns.arrow import (
     Integers,
     Mask,
-    Words,
+    Words,  # A NumPy array of uint64.
     array_of,
     numbers_of,
     numpy_type,
     python_values,
-    stored,
+    stored,  # Views the raw value buffer of an array in NumPy.
     validity,
 )
 from jobrunner.data.columns.types import is_list, value_type

@@ -194,7 +194,7 @@ def _note_delete_column(rule: MergeRule, *, is_found: bool) -> None:
     """Warn unless some task finds the column. This is not an error, because a load may have no deletions."""
     warning = f"delete_if: no new row has the field {rule.delete_if!r:.100}, so none was deleted; check its name"
     if is_found:
-        dismiss(warning)
+        dismiss(warning)  # Cancels this warning from all other tasks.
     else:
         task().warnings.add(warning)
 
@@ -374,7 +374,7 @@ class Decide(Operator, frozen=True):
         for batch in sorted_batches((_conformed(batch, row_type) for batch in rows), order):
             winners, locations = selector.decide(batch)
             _check_replaceable(locations, files)
-            yield writer, winners
+            yield writer, winners  # `writer` is the `Rewrite` task that gets this task's new rows.
             yield from split_by_partition(
                 locations, Codes(numbers_of(locations.column(_FILE)) % partitions, partitions)
             )

@@ -47,7 +47,7 @@ class RecordScreen(Operator, frozen=True):
 
     def run(self, items: Iterator[object]) -> Iterator[object]:
         check = _RowCheck(self.rule, self.fixed_names)
-        cursor = task_cursor()
+        cursor = task_cursor()  # Tracks the input record that the task is processing.
         marks: list[CursorMark] = []  # The position in the input of each record of the current chunk.
 
         def records_with_marks() -> Iterator[object]:
@@ -80,7 +80,7 @@ class RecordScreen(Operator, frozen=True):
                 else:
                     mark = mark_of(rows.start)
                     if self.policy.on_error == "fail":
-                        task_cursor().pinned = mark
+                        task_cursor().pinned = mark  # The failure report then points at this row.
                         raise Fatal(f"{error}, in the row {mark.record!r:.300}; {BAD_ROW_FIX}") from None
                     check.note_rejected(mark.record)
                     bad_records.failed(self.policy, mark.position(), mark.record, str(error))
@@ -137,7 +137,7 @@ class _RowCheck:
             try:
                 self._note_fitting(self._columns.convert_rows(row_values.capture_rows([{name: row[name]}])))
             except ColumnTypeError:
-                fail_provisionally(_NO_VALUE_FITS_MESSAGE.format(name))
+                fail_provisionally(_NO_VALUE_FITS_MESSAGE.format(name))  # Fails the job unless a task calls `dismiss`.
 
     def _note_fitting(self, converted: pa.StructArray) -> None:
         for name in list(self._without_valid_value):

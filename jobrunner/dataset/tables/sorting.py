@@ -5,7 +5,8 @@
 
 In a large sort, a single `ThinSample` task first reduces the samples, to keep the broadcast small.
 
-The rows are stored first, unless they come straight from columnar files, whose key columns are simply read twice.
+Sampling and partitioning both read the rows, so an earlier stage stores them. The exception is rows that come straight
+from columnar files, whose key columns are simply read twice.
 
 Every sort is stable. A shuffle delivers rows by task and then in the order written, so rows with equal keys keep the
 order that they had in the dataset. A key that fills several partitions is divided by the positions of its rows.
@@ -84,8 +85,6 @@ def sorted_batches(batches: Iterable[pa.RecordBatch], keys: Sequence[SortKey]) -
 
 
 class _BatchCursor:
-    """A read buffer for one sorted run."""
-
     def __init__(self, run: Iterable[pa.RecordBatch], *, bytes_min: int) -> None:
         self.buffered: list[pa.RecordBatch] = []
         self.has_more = True
@@ -227,8 +226,8 @@ class ThinSample(Operator, frozen=True):
 
     keys: tuple[SortKey, ...]
 
-    takes = "stored"
-    gives = "partitioned"
+    takes = "stored"  # Its input is the batches that an earlier stage has stored.
+    gives = "partitioned"  # Its output is (partition number, batch) pairs.
 
     def run(self, items: Iterator[StoredBatches]) -> Iterator[Part]:
         samples = EdgeBatches(list(items))
@@ -264,7 +263,7 @@ class ByRange(Partitioner, frozen=True):
     keys: tuple[SortKey, ...]
     edges: tuple[int, ...]
     breaks_ties: bool = False
-    branch: int = 0
+    branch: int = 0  # Which input of a union this stage reads.
 
     def run(self, items: Iterator[pa.RecordBatch]) -> Iterator[Part]:
         partitions = task().output_partitions
@@ -289,7 +288,7 @@ class _RangeBoundaries:
         cut_ranks = np.arange(1, partitions) * (rows_so_far[-1] / partitions)
         cut_rows = order[np.searchsorted(rows_so_far, cut_ranks, side="right")]
         self._keys = take(select_columns(sample, _names(operator.keys)), cut_rows)
-        codes = row_codes(self._keys, operator.keys).numbers
+        codes = row_codes(self._keys, operator.keys).numbers  # Integers that compare as the keys do.
         is_repeated = np.searchsorted(codes, codes, side="right") - np.searchsorted(codes, codes) > 1
         self._breaks_ties = operator.breaks_ties and bool(is_repeated.any())
         self._seen_rows = 0
@@ -343,7 +342,7 @@ class RowGroups(Operator, frozen=True):
     takes = "batches"
 
     def run(self, items: Iterator[pa.RecordBatch]) -> Iterator[Group]:
-        steps = Steps()
+        steps = Steps()  # Reports progress while the rows are consumed.
         for (_, key), lists in groupby(self._row_lists(items), itemgetter(0)):
             rows = read_once(steps.of(map(itemgetter(1), lists)))
             rows.key = key

@@ -8,7 +8,7 @@ total_order     range partitioning
 keys            the order-preserving key encoding
 user_function   invocation of user functions and validation of their results
 slot_state      what outlives a task: `setup_slot()` and the event loop
-timing          the time in each user function
+timing          the time spent in each user function
 rate_limit      the schedule of calls under `rate_limit`
 pickling        pickling of keys and values as rows
 """

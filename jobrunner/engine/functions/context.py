@@ -435,7 +435,7 @@ def param(name: str, default: object = MISSING) -> object:
         raise OutsideTask(f"param {name!r}: a child process of a task cannot read parameters; pass it the value")
     if default is MISSING:
         raise OutsideTask(f"param {name!r} has no value outside a map or reduce function; give it a default")
-    if name not in read_outside:
+    if name not in read_outside:  # Remember the caller, for the error if a job then sets this parameter.
         caller = sys._getframe(1)
         read_outside[name] = f"{caller.f_code.co_filename}:{caller.f_lineno}"
     return default
@@ -446,7 +446,7 @@ def running(current: Task) -> Iterator[Task]:
     """Make `current` this process's task for the duration of the block."""
     global _current
     assert _current is None, "only one attempt may run in a process"
-    current.parameters.refuse_read_outside()  # The import may have got the default of a parameter that is set.
+    current.parameters.refuse_read_outside()  # Fail if a module read the default of a set parameter on import.
     _current = current
     os.environ[IN_TASK] = "1"
     try:

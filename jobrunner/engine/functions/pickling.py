@@ -304,7 +304,6 @@ class RowPickler:
         self._pickler.dispatch_table = _dispatch_table()
 
     def dump(self, value: object) -> bytes:
-        """Pickle one value as a row."""
         pickler = self._pickler
         if _is_by_value:
             pickler = _TreePickler(self._file, 3, fix_imports=False)

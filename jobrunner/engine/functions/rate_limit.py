@@ -54,7 +54,7 @@ def interval_s(rate: float) -> float:
 class CallSchedule(msgspec.Struct):
     """The times that have been reserved under one rate limit."""
 
-    free_at: float = -math.inf
+    free_at: float = -math.inf  # When the last reservation ends.
     idle_at: float = -math.inf  # When a request last found the schedule free.
 
     def reserve(self, rate: float, requested: int, now: float) -> Reservation:

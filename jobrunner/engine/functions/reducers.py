@@ -261,7 +261,6 @@ def _exact_integers(value: Any) -> Any:
 
 
 def _sum_values(values: list[Any]) -> Any:
-    """Return the sum of mapped values. Raises TypeError."""
     types = set(map(type, values))
     if types <= _PLAIN_NUMBERS:
         total = sum(values)

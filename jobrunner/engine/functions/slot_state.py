@@ -34,7 +34,7 @@ class JobSlotState:
         self._reserve = reserve or self._reserve_locally
         # The attributes that `setup_slot()` has set, by `id(function)`. Storing the function keeps its id unique.
         self._attributes: dict[int, tuple[object, dict[str, object]]] = {}
-        self._limiters: dict[int, RateLimiter] = {}
+        self._limiters: dict[int, RateLimiter] = {}  # By group: the functions that share one rate limit.
         self._schedules: dict[int, CallSchedule] = {}
         self._loop: LoopThread | None = None
 
@@ -121,7 +121,7 @@ def slot_state() -> JobSlotState:
 
 @lru_cache(maxsize=1)
 def stage_cache(job: str, stage: str, broadcast_digests: tuple[int, ...]) -> list[tuple[object, Any]]:
-    """Return a cache for values built from broadcasts. Consecutive tasks with the same arguments share it."""
+    """Return the (key, value) cache of what tasks build from broadcasts. It lasts until the arguments change."""
     return []
 
 

@@ -26,7 +26,7 @@ import msgspec
 from jobrunner.engine.functions.context import PROGRESS_S, task
 from jobrunner.engine.functions.rate_limit import CallLimits
 from jobrunner.engine.functions.reducers import BuiltinReducer, Count
-from jobrunner.engine.functions.slot_state import slot_state
+from jobrunner.engine.functions.slot_state import slot_state  # What a job keeps in this process between tasks.
 from jobrunner.engine.functions.timing import FunctionTimer
 from jobrunner.engine.functions.traits import FunctionTraits, has_slot_setup, is_async, is_stage_function, traits_of
 from jobrunner.support.errors import TaskError
@@ -355,7 +355,6 @@ def _check_slot_setup(result: object, function: object) -> None:
 
 
 def with_limits(function: UserFunction, limits: CallLimits | None) -> UserFunction:
-    """Return a prepared function that is subject to `limits`."""
     if limits is None:
         return function
     function = msgspec.structs.replace(function, limits=limits)
@@ -403,13 +402,12 @@ def forward(pair: tuple[Any, Any]) -> Iterator[tuple[Any, Any]]:
 
 
 def combiner_of(stage: "StageFunctions") -> Any:
-    """Return a stage's combiner: its built-in reducer or its combine function."""
     if isinstance(stage.reduce, BuiltinReducer):
         return stage.reduce
     return stage.combine
 
 
-# Takes the arguments of `prepare_with_isolation`.
+# Prepares a function to run in a child process if necessary. The arguments are (function, role, prepare, timeout_s).
 Isolation = Callable[[object, str, Callable[[Any], UserFunction], float], UserFunction]
 _isolation: Isolation | None = None
 

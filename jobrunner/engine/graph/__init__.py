@@ -5,7 +5,7 @@
     Streaming, mrjob ─────────────┘                             └─► shipping: each stage's functions, for the workers
 
     stages    JobGraph, Stage, Source and StageFunctions, which are immutable
-    builder   GraphBuilder, which also adds the stages that copy rows and those that sample keys
+    builder   GraphBuilder, which also adds helper stages, such as those that sample the keys for a sort
     limits    validation of resource requests and call limits
 
 A map stage reads input splits or one-to-one edges, and a reduce stage reads shuffle edges. Either may also have

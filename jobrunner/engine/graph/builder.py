@@ -79,7 +79,7 @@ class GraphBuilder:
         format: InputFormat | str = "text",
         incremental: IncrementalOptions | None = None,
         on_error: BadRecordPolicy | None = None,
-        is_for_checks: bool = False,
+        is_for_checks: bool = False,  # Only data quality checks read this source.
         broadcasts: Sequence[str] = (),
         label: str = "",
     ) -> str:
@@ -109,11 +109,11 @@ class GraphBuilder:
         partition: Callable[..., int] | TotalOrder | None = None,
         sort_values: bool = False,
         tasks: int = 0,
-        samples_input: bool = False,
-        keeps_order: bool = False,
+        samples_input: bool = False,  # The submitter samples the input to choose the key ranges of TotalOrder().
+        keeps_order: bool = False,  # The parents have partitioned by range, so rows must stay in their task.
         input_bytes: int = 0,
         may_coalesce: bool = False,
-        sides: tuple[tuple[int, ...], ...] = (),
+        sides: tuple[tuple[int, ...], ...] = (),  # The join sides that may be split, as positions in `parents`.
         broadcasts: Sequence[str] = (),
         label: str = "",
     ) -> str:

@@ -183,7 +183,7 @@ class JobGraph(msgspec.Struct, frozen=True, kw_only=True):
     module: str = ""  # The module that defines the job. Workers import it first.
     dataset_summary: str = ""  # The method calls that built a dataset. Unlike stages, they are the same for any input.
     operations: Mapping[str, str] = {}  # For display, the dataset's operations that each stage serves.
-    # Settings that a front end derives from its own options, as {"section.key": value}. They override all others.
+    # Settings derived from options such as Hadoop Streaming's, as {"section.key": value}. They override all others.
     settings: Mapping[str, object] = {}
     logical_plan: LogicalPlan | None = None  # Set until a dataset is compiled. Until then, stages only hold sources.
 

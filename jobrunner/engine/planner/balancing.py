@@ -1,4 +1,7 @@
-"""The rules by which the masters may coalesce and split the partitions of each stage. See protocol/balancing.py."""
+"""The rules by which the masters may coalesce and split the partitions of each stage. See protocol/balancing.py.
+
+A join is split by dividing one of its `sides`. Its header rows (field names and key types) must still reach every task.
+"""
 
 from collections.abc import Mapping, Sequence
 
@@ -37,7 +40,7 @@ def balancing_rules(
 
 
 def _calls_user_code(stage: Stage) -> bool:
-    if stage.is_inserted or is_built_in_reducer(stage.function):
+    if stage.is_inserted or is_built_in_reducer(stage.function):  # An inserted stage only copies or samples rows.
         return False
     return bool(user_functions(stage.function))
 

@@ -214,7 +214,7 @@ def _output_plan(request: JobRequest, format: OutputFormat, target: OutputTarget
         format,
         extension,
         commit=target.commit,
-        can_create=target.can_create,
+        can_create=target.can_create,  # This and the next two: the atomic operations that the store supports.
         can_swap=target.can_swap,
         can_withdraw=target.can_withdraw,
         not_promised=target.not_promised,  # The guarantees that the output's store lacks.
@@ -230,7 +230,7 @@ class _StagePlanner:
 
     A side stage writes rows that its parent has stored in additional partitions of its block files, so those rows are
     lost and recomputed with the others. `NAME.write` writes regrouped rows, and `NAME.named` writes named outputs and
-    kept records.
+    the bad records of `on_error="keep"`.
     """
 
     def __init__(
@@ -314,9 +314,8 @@ class _StagePlanner:
     def _find_regrouped(self, formats: Mapping[str, OutputFormat]) -> set[str]:
         """Return the stages whose rows are regrouped by partition directory, so that each directory gets few files.
 
-        Regrouping applies to stages that follow a hash shuffle. With a partitioner, the user has chosen each row's
-        part. A small copy to a remote store is regrouped too, because the requests for its files cost more than its
-        rows.
+        This applies to stages that follow a hash shuffle. With a partitioner, the user has chosen each row's part.
+        A small copy to a remote store is regrouped too, because the requests for its files cost more than its rows.
         """
         hashed = set[str]()
         regrouped = set[str]()

@@ -6,7 +6,8 @@
     few row groups, read by a Python function         RecordShares
     otherwise                                         None           at any byte, if the file is splittable
 
-Files are read only through a `FileProbe`.
+A `TaskGoal` is a number of tasks that the user or the function needs (`RequiredTasks`), a number that would keep the
+slots busy (`PreferredTasks`), or any number (`SplitBySize`). Files are read only through a `FileProbe`.
 """
 
 from collections.abc import Callable, Container, Iterable, Sequence

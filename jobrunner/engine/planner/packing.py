@@ -2,6 +2,9 @@
 
 Each byte belongs to exactly one range, and ranges are in file order. A range that starts in the middle of a file is
 always the first of its split. Row groups that a dataset's filter skips do not count towards the size of a split.
+
+A file's `cut` says how it is divided, if not at arbitrary bytes: into shares of its text, for which each task scans it
+from the start (TextRanges), into shares of its records (RecordShares), or where its format chooses (SplitStarts).
 """
 
 from collections.abc import Iterator, Sequence
@@ -114,7 +117,7 @@ def _balanced_splits(
     if is_file_a_record:  # With the mean size as overhead, the number of files weighs as much as their bytes.
         overhead_bytes = bytes_to_split(entry.file for entry in entries) // max(1, len(entries)) + 1
     elif isinstance(goal, PreferredTasks) and goal.count < len(entries):
-        overhead_bytes = opening_bytes([entries[0].file.url])
+        overhead_bytes = opening_bytes([entries[0].file.url])  # The cost of opening a file, counted as bytes.
     can_cut_any_file = not is_file_a_record and any(entry.can_cut_anywhere for entry in entries)
     entries_to_read = [entry for entry in entries if entry.file.bytes or is_file_a_record]
     pieces = [(entry, piece) for entry in entries_to_read for piece in entry.initial_ranges()]

@@ -42,7 +42,7 @@ from jobrunner.support.spec.plan_values import (
     is_external,
 )
 
-_PLAN_BYTES_MAX = 1 << 28  # Limit on the decompressed size, which excludes a stored listing.
+_PLAN_BYTES_MAX = 1 << 28  # Limit on the decompressed size, without a file list that is stored separately.
 
 
 class Splits(PlanValue, array_like=True, frozen=True):
@@ -110,7 +110,6 @@ def _unpack(packed: bytes) -> "array[int]":
 
 
 def _inflate(data: bytes, *, bytes_max: int) -> bytes:
-    """Decompress data. Raise CorruptData if it is corrupt or exceeds `bytes_max`."""
     inflater = zlib.decompressobj()
     try:
         decompressed = inflater.decompress(data, bytes_max)
@@ -141,7 +140,7 @@ class StoredListing(PlanValue, frozen=True):
 
     splits: Hash  # A file of records (see `storage.record_files`), with one TaskSplit for each split.
     whole: Hash  # All files and splits in one blob. Only the attempt that publishes the output and `replay` need it.
-    journal: Hash | None  # The run's RunRecord for `resume`. It is a blob because it lists all splits too.
+    journal: Hash | None  # The description of this run for a later `resume`. It is a blob because it lists all splits.
     path_files: tuple[InputFile, ...]  # One file from each group of input files. See `group_inputs`.
 
 
@@ -219,7 +218,7 @@ class ResumePlan(PlanValue, frozen=True, omit_defaults=True):
     fingerprints: tuple[Fingerprint, ...] = ()
     classes: tuple[str, ...] = ()  # The names of the classes that rows refer to by number.
     class_order: tuple[int, ...] = ()  # The index of each of those among this run's classes, or -1 if it is gone.
-    memo_classes: int = 0  # How many of those are preloaded into the pickle memo. See functions/pickling.py.
+    memo_classes: int = 0  # How many of `classes` are preloaded into the pickle memo. See functions/pickling.py.
     journals: tuple[tuple[str, str], ...] = ()  # The files with records of finished tasks, as (store's URL, name).
     # By stage and partition: an index into `journals`, and the offset and length of the task's record.
     reusable: dict[str, list[tuple[int, int, int] | None]] = msgspec.field(default_factory=dict)

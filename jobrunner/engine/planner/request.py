@@ -33,7 +33,7 @@ class JobRequest(msgspec.Struct, frozen=True, kw_only=True):
     command: str  # Displayed by `status`, so it has no secrets.
     new_files: NewFiles | None = None  # The files that incremental sources will read, once `prepare` has listed them.
     is_printed: bool = False  # The output is temporary: the caller prints or returns its records.
-    # Set for a query that calls none of the user's functions. It runs in the submitter if this returns True.
+    # Set for a query that calls none of the user's functions. The query runs in the submitter if this returns True.
     is_small: Callable[[Sequence[PlannedInput]], bool] | None = None
 
     def sources(self) -> Iterator[tuple[tuple[str, ...], InputFormat]]:

@@ -20,7 +20,7 @@ from jobrunner.support.spec.plan_values import FileRange, PlannedInput, file_byt
 class InputDivision(msgspec.Struct, frozen=True, kw_only=True):
     """A job's input, divided into splits."""
 
-    files: Sequence[PlannedInput]  # The listing, with the cut of each file.
+    files: Sequence[PlannedInput]  # The listing, which now also says how each file may be divided.
     splits: Sequence[Sequence[Split]]  # For each input. No split is empty, so an empty input has none.
     section: InputSection  # The `input` settings, with the split limits that were applied.
     required_tasks: int = 0  # The number of map tasks that the user or the functions demand, over all inputs.
@@ -52,7 +52,7 @@ def plan_splits(listing: Sequence[PlannedInput], request: SplitRequest, probe: F
     splits = list[list[Split]]()
     required_tasks = 0
     has_whole_files = False
-    for workload, inputs in zip(request.workloads, by_source, strict=True):
+    for workload, inputs in zip(request.workloads, by_source, strict=True):  # An input's format and its needs.
         format = workload.format
         if not isinstance(format, FileInputFormat):  # The format has listed splits, which get placeholder ranges.
             splits.append([[FileRange(index, 0, 1)] for index in range(len(files), len(files) + len(inputs))])

@@ -2,7 +2,7 @@
 
 `mappers` is given                    RequiredTasks   that many tasks, shared by the inputs
 a class with `setup_slot()`           RequiredTasks   ten for each slot, so that an interruption loses little work
-items, Files(), or an async function  RequiredTasks   a multiple of the slot count, even for a small input
+`items=`, Files(), an async function  RequiredTasks   a multiple of the slot count, even for a small input
 a dataset's Parquet files             PreferredTasks  a multiple of the slot count, if each task has enough to read
 less than one split for each slot     PreferredTasks  one for each slot, if each task has enough to read
 otherwise                             SplitBySize     one for each `input.split_bytes` (see `counts.py`)
@@ -78,7 +78,7 @@ class SplitRequest(msgspec.Struct, frozen=True, kw_only=True):
         """Return the minimum number of tasks for an input, if it has a minimum."""
         if self.mappers:
             return divide_up(self.mappers, len(self.workloads))
-        if not workload.fills_slots:
+        if not workload.fills_slots:  # It is set if even a small input may take long enough to need all slots.
             return None
         if workload.prefers_small_splits:
             return tasks_for_slot_setup(self.usable_slots(), input_bytes)
@@ -86,7 +86,7 @@ class SplitRequest(msgspec.Struct, frozen=True, kw_only=True):
 
     def scan_tasks(self, input_bytes: int, work: ScanWork, *, calls_python: bool = False) -> int:
         """Return the number of tasks for a dataset's scan of Parquet files, given the default split size."""
-        read_bytes = int(input_bytes * max(work.share, 1 / _SPLIT_FACTOR_MAX))
+        read_bytes = int(input_bytes * max(work.share, 1 / _SPLIT_FACTOR_MAX))  # `share`: the fraction that is read.
         tasks = max(1, divide_up(read_bytes, self.split_bytes(read_bytes)))
         tasks_max = max(1, min(work.groups, (input_bytes + work.opening_bytes) // TASK_BYTES_MIN))
         if calls_python:  # Python is slow enough that it pays to divide a row group among several tasks.
@@ -135,7 +135,7 @@ class GoalChooser:
         request = self._request
         if request.has_custom_split_bytes or workload.format._chooses_splits:
             return SplitBySize()
-        if workload.scan:
+        if workload.scan:  # A dataset's Parquet files.
             return PreferredTasks(request.scan_tasks(input_bytes, workload.scan, calls_python=workload.calls_python))
         if workload.needs_whole_files:
             return SplitBySize()
@@ -168,7 +168,7 @@ def effective_settings(files: Sequence[InputFile], request: SplitRequest) -> Inp
         large_bytes = _large_split_bytes(section.split_bytes, sum(file.bytes for file in files), request.slots)
         split_bytes = max(split_bytes, large_bytes)
     if split_bytes == default.split_bytes and all(workload.shuffles_every_pair for workload in request.workloads):
-        split_bytes = small_split_bytes(bytes_to_split(files))
+        split_bytes = small_split_bytes(bytes_to_split(files))  # Without a combiner, large splits have no benefit.
     if request.mappers and section.split_files_max == default.split_files_max:
         section = replace(section, split_files_max=_FILES_UNLIMITED)
     return replace(section, split_bytes=split_bytes)

@@ -37,18 +37,18 @@ def workloads_of(graph: JobGraph) -> list[Workload]:
     before_expensive = _upstream_stages(graph, _is_expensive)
     before_slot_setup = _upstream_stages(graph, _benefits_from_small_tasks)
     before_python = _upstream_stages(graph, _calls_python)
-    # Each map task may write a file to every partition, so fewer tasks write fewer files.
+    # Each map task may write a file to every partition directory, so fewer tasks write fewer files.
     writes_partitions = len(graph.stages) == 1 and bool(graph.output_format.partitioning())
     workloads = []
     for stage in graph.stages:
         for source in stage.sources:
-            format = source.format._underlying
+            format = source.format._underlying  # Without any wrapper that selects columns.
             has_unsized_work = format._has_unsized_work or format._one_record_per_file
             # A @batch function with a built-in reducer is fast, and shuffles fewer rows if its splits are larger.
             combines_batches = is_batch(source.map) and isinstance(stage.functions.reduce, BuiltinReducer)
             # The programs of Streaming and mrjob expect any split that Hadoop could give them.
             needs_whole_files = is_stage_function(source.map) and not traits_of(source.map).runs_program
-            # A dataset's fused function takes a whole split, but passes only records or batches to user code.
+            # A dataset's fused (chained) operators take a whole split, but pass only records or batches to user code.
             calls_per_record = is_fused(source.map) and bool(
                 user_functions(source.map) or stage.name in before_expensive | before_python
             )

@@ -61,7 +61,7 @@ _BY_START = attrgetter("start")
 
 
 class StoredTask(msgspec.Struct, frozen=True):
-    """The record of a finished task, and its location in the journal of a store."""
+    """The record of a finished task, and its location in a journal: a file of records in a store of finished work."""
 
     record: FinishedTask
     store: str
@@ -86,7 +86,7 @@ class History(msgspec.Struct):
 
     def add(self, store: WorkStore) -> None:
         """Read the lineage's journals in a store. Raises OSError."""
-        store.check_origin(self.lineage)
+        store.check_origin(self.lineage)  # Refuses files that another user may have written: they contain pickles.
         names = set(store.names(self.lineage))
         journals = sorted(name for name in names if name.endswith(JOURNAL))
         is_parallel = not (is_local(store.url) or store.url.startswith(WORKER) or is_file_server(store.url))
@@ -169,7 +169,7 @@ def _is_same_code(first: Fingerprint, second: Fingerprint, *, ignores_code: bool
 def _compared_code(fingerprint: Fingerprint, *, ignores_code: bool) -> object:
     if ignores_code:
         return fingerprint.invariants
-    return fingerprint.parts
+    return fingerprint.parts  # The hash of each component of the stage's code and settings, by name.
 
 
 def task_keys(run: RunRecord, *, ignores_code: bool = False) -> dict[str, list[str]]:
@@ -280,7 +280,7 @@ class _Matcher:
             for task in finished_by_key.get(key, ()):
                 reads.update(task.record.reads)
                 opened.update(task.record.opened)
-                if task.record.reuse_blocker:
+                if task.record.reuse_blocker:  # Why the files that the task opened are unknown.
                     reason = task.record.reuse_blocker
                 elif follows_unobserved or len(result.opened) > _OPENED_FILES_MAX:
                     reason = "the files that the tasks before them opened cannot be compared"
@@ -338,7 +338,7 @@ class _Matcher:
         if names := changed.intersection(record.reads) or changed & ancestor_reads:
             return _describe_changes(names)
         earlier = self._history.runs[record.run]
-        keeps_classes = earlier.classes == self._run.classes[: len(earlier.classes)]
+        keeps_classes = earlier.classes == self._run.classes[: len(earlier.classes)]  # Pickles refer to them by number.
         if not keeps_classes or earlier.memo_classes != self._run.memo_classes:
             return "the job's classes changed"
         if POSITION in record.reads and record.report.attempt.partition != partition:

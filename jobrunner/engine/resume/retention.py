@@ -32,8 +32,8 @@ class _Usage(msgspec.Struct):
     path: str
     written_at: float
     files: list[tuple[int, str]] = []  # The size and path of each data file without a second hard link.
-    journal_bytes: int = 0
-    is_in_use: bool = False
+    journal_bytes: int = 0  # The size of its journals, the files that record which tasks have finished.
+    is_in_use: bool = False  # A running job has a hard link to one of its files.
 
     @property
     def bytes(self) -> int:

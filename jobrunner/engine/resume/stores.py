@@ -1,7 +1,8 @@
 """The places that hold finished work: a directory, the directory of another worker, or any fsspec store.
 
 A store has one directory for each lineage, and files are named `LINEAGE/NAME`. All methods raise OSError, which is
-FileNotFoundError for a missing file. Listing a missing directory returns nothing.
+FileNotFoundError for a missing file. Listing a missing directory returns nothing. A *journal* is a file of records that
+describe runs and finished tasks (see records.py). The other files hold the output of those tasks.
 """
 
 import contextlib
@@ -187,7 +188,6 @@ def _open_owner_writable(path: str, flags: int) -> int:
 
 
 def file_chunks(path: str, start: int = 0, length: int | None = None) -> Iterator[bytes]:
-    """Yield the content of a local file, or of a byte range of it."""
     with open(path, "rb") as file:
         file.seek(start)
         if length is None:

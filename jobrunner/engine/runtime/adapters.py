@@ -38,7 +38,7 @@ class InputReader:
     def __init__(self, source: MapInput, task: Task) -> None:
         self.input = source
         self.task = task
-        self.cursor = task.cursor = RecordCursor()
+        self.cursor = task.cursor = RecordCursor()  # Tracks the current record, for error reports.
         task.bad_records = source.bad
         task.whole_split = task.split  # The input sets `task.split` to each byte range as it is read.
         self._records = 0
@@ -55,9 +55,9 @@ class InputReader:
             return read_once(timed_as_input(self.steps()))
         if traits.takes == "lists":
             return timed_as_input(self._counted_lists())
-        if traits.takes == "stored":
+        if traits.takes == "stored":  # The batches exactly as the previous stage wrote them (its StepOutput).
             return cast(StepOutput, self.input).stored(self.task.progress)
-        return timed_as_input(self._batches(tracks_position=not traits.runs_program))
+        return timed_as_input(self._batches(tracks_position=not traits.runs_program))  # Programs read ahead.
 
     def leave(self) -> None:
         """Clear the current record and restore `task.split`, which still describes the last byte range."""
@@ -86,7 +86,7 @@ class InputReader:
 
     def _lists(self) -> Iterator[list[object]]:
         for source in self.input.readers(batches=False):
-            for records in phased("read", source):
+            for records in phased("read", source):  # Counts the time towards the phase "read".
                 self._check_paths(records)
                 self.cursor.enter(source, len(records))
                 yield records
@@ -126,7 +126,7 @@ def _result_groups(function: UserFunction, reader: InputReader, policy: ErrorPol
         yield from _call_concurrently(function, reader, policy)
     elif function.traits.is_stage_function:
         call = TimedCalls(function.call, function.label, returns_iterable=True).call
-        allows_bare_keys = function.allows_bare_keys
+        allows_bare_keys = function.allows_bare_keys  # With Count(), a function may yield keys without values.
         yield reporting_progress(items_of(call(reader.read(function.traits)), allows_bare_keys=allows_bare_keys))
     elif function.traits.takes != "records":
         call = TimedCalls(function.call, function.label, returns_iterable=False).call
@@ -144,7 +144,7 @@ def _call_per_record(function: UserFunction, reader: InputReader) -> _ResultGrou
     calls = TimedCalls(function.call, function.label, returns_iterable=True)
     for step in reader.steps():
         is_slow = length_hint(step) == 1  # The step size drops to 1 if records are slow to process.
-        for call, records in calls.runs(step):
+        for call, records in calls.runs(step):  # For a sample of the records, `call` is a timed wrapper.
             if function.is_plain_generator:
                 pairs = chain.from_iterable(map(call, records))
             else:

@@ -44,7 +44,7 @@ class _PendingCall(msgspec.Struct, eq=False):
     split: SplitInfo | SharedSplit | None
     mark: CursorMark | None  # The input record from which the argument comes.
     items: deque[Any] = msgspec.field(default_factory=deque)
-    named_rows: deque[tuple[str, Any]] = msgspec.field(default_factory=deque)
+    named_rows: deque[tuple[str, Any]] = msgspec.field(default_factory=deque)  # For named outputs, with their names.
     error: BaseException | None = None
     is_done: bool = False
     consumed: "asyncio.Future[None] | None" = None  # A paused generator waits for this.
@@ -81,7 +81,7 @@ class AsyncCalls:
         self._is_stage_function = function.traits.is_stage_function
         self._task = task()
         self._loop = slot_state().loop
-        self._cursor: RecordCursor = self._task.cursor or RecordCursor()
+        self._cursor: RecordCursor = self._task.cursor or RecordCursor()  # The record that errors are blamed on.
         self._limiter: RateLimiter | None = None
         if function.limits.rate:
             self._limiter = slot_state().limiter(function.limits)
@@ -165,7 +165,7 @@ class AsyncCalls:
             split_before = self._task.split
             pinned_before = self._cursor.pinned
             self._task.split = call.split
-            self._cursor.pinned = call.mark
+            self._cursor.pinned = call.mark  # Overrides the record that was read last.
             for name, row in _take_all(call.named_rows):
                 self._task.write_named(name, row)
             yield self._outcome(call, items, error)
@@ -206,7 +206,7 @@ class AsyncCalls:
         except BaseException as error:  # Includes SystemExit, and a CancelledError that user code lets escape.
             call.error = error
             self._cancel_after(call)
-        context.named_rows = None
+        context.named_rows = None  # The call has returned, so later rows are written directly.
         del self._running[call]
         self._finished_count += 1
         call.is_done = True

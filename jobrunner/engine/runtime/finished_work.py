@@ -69,7 +69,7 @@ def run_or_reuse(
     """
     assert plan.resume is not None
     attempt = _RecordedAttempt(run, plan, progress)
-    order_classes(plan.resume.class_order, plan.resume.memo_classes)
+    order_classes(plan.resume.class_order, plan.resume.memo_classes)  # Pickle classes as the resumed run did.
     try:
         return attempt.finish(compute)
     except (OSError, StorageFailed) as error:
@@ -242,7 +242,7 @@ class _RecordedAttempt(OutputObserver):
         digests = []
         for edge, outputs in zip(self._start.inputs, self._run.outputs, strict=True):
             edge_digests = msgspec.msgpack.decode(outputs.read(), type=MapOutputs).digest
-            if edge.share:
+            if edge.share:  # The attempt reads a slice: only some of the maps and partitions.
                 edge_digests = edge_digests[edge.share.first : edge.share.last]
             digests.append(edge_digests)
         partitions = [edge.share and (edge.share.reducer, edge.share.partitions) for edge in self._start.inputs]
@@ -402,7 +402,7 @@ class _RecordedAttempt(OutputObserver):
             os.close(descriptor)
 
     def _link_run(self, target: str) -> None:
-        """Link the run's record into the store. If the plan's file list is a separate blob, so is that record."""
+        """Link the run's record into the store. The record is a blob only if the plan's file list is one."""
         listing = self._plan.listing
         if listing is None or listing.journal is None or os.path.exists(target):
             return

@@ -125,8 +125,7 @@ class SplitInput:
                 yield self._plan.sources[file.source].format, ByteRange(file, file_range.start, end, context)
 
 
-def split_info(files: Sequence[PlannedInput], file_range: FileRange) -> SplitInfo:
-    """Return the `task().split` value for a byte range."""
+def split_info(files: Sequence[PlannedInput], file_range: FileRange) -> SplitInfo:  # The value of `task().split`.
     url = files[file_range.file].url
     if isinstance(files[file_range.file], OpaqueSplit):
         return SplitInfo(url, 0, 0)
@@ -204,7 +203,7 @@ def fetch_input(
         limits = msgspec.structs.replace(limits, fetch_bytes_max=limits.fetch_bytes_max // len(edges))
     is_side = plan.stage(run.start.attempt.stage).is_side
     first_partition = 0
-    if is_side:
+    if is_side:  # Side partitions follow the ordinary ones and any partition of headers (rows for all join tasks).
         parent = plan.stage(edges[0].stage)
         first_partition = parent.output_partitions + parent.header_partitions
     runs = list[StoredRun]()
@@ -244,14 +243,14 @@ def fetch_input(
         else:
             runs += fetched.runs
     broadcast_digests = tuple(digest for edge, digest in zip(edges, digests, strict=True) if edge.is_broadcast)
-    task.cache = stage_cache(task.job, task.stage, broadcast_digests)
+    task.cache = stage_cache(task.job, task.stage, broadcast_digests)  # Holds values built from the broadcasts.
     stopwatch.add_bytes("fetch", fetched_bytes)
     return FetchedInput(runs, stored, combine_digests(digests))
 
 
 def _partitions_and_maps(edge: EdgeInput, default_partition: int) -> tuple[range, range | None]:
     """Return the partitions that an attempt reads over an edge, and the range of maps, or None for all."""
-    if share := edge.share:
+    if share := edge.share:  # The task reads a slice. `share.reducer` is its first partition.
         return range(share.reducer, share.reducer + share.partitions), range(share.first, share.last)
     return range(default_partition, default_partition + 1), None
 

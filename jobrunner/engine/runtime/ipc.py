@@ -103,8 +103,6 @@ class ModulesImported(IpcMessage, frozen=True):
 
 
 class ImportFailed(IpcMessage, frozen=True):
-    """Importing the job's modules raised an error."""
-
     cause: EndCause
     message: str
     traceback: str
@@ -203,7 +201,7 @@ class InputStalled(IpcMessage, frozen=True):
     """A worker that the attempt fetches from does not respond. The attempt repeats this while it waits."""
 
     token: Token
-    expected: ExpectedOwners
+    expected: ExpectedOwners  # The workers on which the attempt expects the map outputs to be.
 
 
 class InputWanted(IpcMessage, frozen=True):

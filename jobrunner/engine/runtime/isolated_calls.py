@@ -59,8 +59,8 @@ class _BeginTask(msgspec.Struct, frozen=True):
     scratch: str
     function: int  # Its position in `_functions_of`.
     prepare: Callable[[Any], UserFunction]
-    class_order: tuple[Any, int]
-    observer_arguments: dict[str, Any]  # For `ReadObserver.observing`.
+    class_order: tuple[Any, int]  # How the slot numbers the job's classes in pickles. The child must do the same.
+    observer_arguments: dict[str, Any]  # The options for recording which files the function reads.
     resize_pools: Callable[[], None] | None  # Sets the sizes of the child's thread pools.
     stream: int = 0  # Part of the random seed, so that the children of a task get different numbers.
 
@@ -76,7 +76,7 @@ class _Dependencies(msgspec.Struct, frozen=True):
 
     files: ReadSet
     params_read: set[str]
-    used_generators: tuple[bool, bool, bool]
+    used_generators: tuple[bool, bool, bool]  # Whether each of the global random number generators was used.
 
 
 class _ChildResponse(msgspec.Struct):
@@ -132,6 +132,7 @@ class FunctionProcesses:
     """The child processes of one slot. Create this object before the slot runs its first task."""
 
     def __init__(self, load_code: Callable[[], JobCode], private: Iterable[socket.socket]) -> None:
+        """`private` are the slot's own sockets, which the children must not inherit."""
         self.forker = Forker(lambda connection: _FunctionServer(connection, load_code()).serve(), private)
         # The pid and connection of each child, by the function's position and its occurrence number within a task.
         self.children: dict[tuple[int, int], tuple[int, Connection]] = {}

@@ -63,14 +63,14 @@ class StageCode(msgspec.Struct, frozen=True):
         """Run an attempt. Raises LostOutput and propagates errors from user code and I/O."""
         if not self.plan.is_small_query:
             seed_task(run.start.attempt.task, self.plan.seeds)
-        set_pickling_by_value(is_on=self.reuse_processes)
+        set_pickling_by_value(is_on=self.reuse_processes)  # Pickles must then not depend on object identity.
         if self.plan.resume is None:
             return self._compute(run, progress, tracker)
         try:
             return run_or_reuse(run, self.plan, progress, partial(self._compute, run, progress, tracker))
         finally:
             if not (self.stateful or self.reuse_processes):  # Later tasks cannot inherit what this one has read.
-                opened_files.observer.forget_tasks()
+                opened_files.observer.forget_tasks()  # Clears the record of the files that tasks have read.
 
     def _compute(
         self,
@@ -178,7 +178,7 @@ def _urls_of(plan: JobPlan) -> list[str]:
 
 def _import_format_libraries(plan: JobPlan) -> None:
     """Import the formats' libraries once, before slots are forked. Raises SpecError if an extra is missing."""
-    formats = [source.format._underlying for source in plan.sources]
+    formats = [source.format._underlying for source in plan.sources]  # Without a dataset's wrappers.
     formats += [output.format for output in (plan.output, *plan.outputs.values())]
     require_extras(formats, where="on this worker")
     for format in formats:

@@ -55,7 +55,7 @@ def run_map(
     stage = plan.stage(run.start.attempt.stage)
     stopwatch.begin("fetch" if run.outputs else "map")
     task = Task(run.start.attempt, plan.params, run.scratch + "/user", on_progress=progress, plan=plan)
-    if code.maps and stage.reads_splits:
+    if code.maps and stage.reads_splits:  # Each of the job's inputs has its own map function.
         code = code.for_source(plan.split(plan.split_index(run.start.attempt)).source)
     try:
         records, input_digest = _open_input(run, plan, stage, task, tracker)
@@ -94,7 +94,7 @@ def _open_input(
     """Return the attempt's records, and the digest of the map output that it reads."""
     bad = BadRecords(plan.input)
     input_digest = 0
-    if run.outputs:
+    if run.outputs:  # The outputs of earlier stages that this attempt reads.
         fetched = fetch_input(run, plan, stage.shuffle, task, tracker)
         input_digest = fetched.input_digest
         stopwatch.switch("map")
@@ -113,8 +113,8 @@ class MapRunner:
     def __init__(self, records: MapInput, function: UserFunction, task: Task, *, name: str = "") -> None:
         self.function = function
         self.task = task
-        self.gives = function.traits.gives
-        self.written = 0
+        self.gives = function.traits.gives  # The form of the function's results, such as "records" or "batches".
+        self.written = 0  # The number of output records, which `write_results` counts.
         self.bad = records.bad
         self._name = name
         self._input = records

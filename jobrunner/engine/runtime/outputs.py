@@ -7,7 +7,7 @@
 
 In each case, the rows of a named output are stored together with the attempt's other results, so both are committed or
 discarded together. Bad records that are kept go to a reserved named output, BAD_RECORDS. A *regrouped* stage passes all
-its rows to a side stage, which writes the files.
+its rows to a side stage, so that each partition directory gets a few large files instead of one from every task.
 """
 
 import threading
@@ -175,7 +175,7 @@ class SidePartitions:
         self._partition = start.attempt.partition
         self._partition_count = self._stage.side_partitions
         self._spool = TableSpool(_workspace(task))
-        self._positions = list[int]()
+        self._positions = list[int]()  # Where `_spool`, a temporary file, has each chunk.
         names = plan.named_outputs if self._partition_count else ()
         self.named = NamedRows(task, names, self._store)
 
@@ -204,7 +204,7 @@ class FinalOutputs:
         self._task = task
         self._files = files
         self._observer = _observers.get(plan.job, OutputObserver())
-        self._start = run.start
+        self._start = run.start  # The leader's assignment. Its `schema` is that of the parts that are already sealed.
         self._run = run
         self._stage = plan.stage(run.start.attempt.stage)
         self._output = plan.output_of(run.start.attempt)
@@ -439,7 +439,7 @@ class _RegroupedOutputs(FinalOutputs):
 def block_report(
     start: Start, summary: BlockSummary, input_digest: int, tally: TallyFunction, *, has_weights: bool
 ) -> MapResult:
-    """Return the report of an attempt that stores map output. `summary` is NO_ROWS if it wrote no block file."""
+    """Return the report of an attempt that stores map output. `summary` is empty if it wrote no block file."""
     counters, notes = tally()
     return MapResult(
         attempt=start.attempt,

@@ -76,7 +76,7 @@ class ErrorGuard:
                 original_error(error).add_note(f"(the last of {self.policy.retries + 1} tries)")
             raise error
         reason = summary(original_error(error))
-        mark = self._cursor.mark(is_durable=False)
+        mark = self._cursor.mark(is_durable=False)  # The input record that the task is processing.
         position = None if mark.record is msgspec.UNSET else mark.position()  # A batch has no exact position.
         self._bad_records.failed(self.policy, position, original, reason)
         return self._dropped
@@ -125,6 +125,6 @@ class ErrorGuard:
 
 def may_be_caused_by_record(error: BaseException) -> bool:
     """Return False for an error of the job or the worker. It would recur, so skipping would drop every record."""
-    if isinstance(error, IsolatedError):
+    if isinstance(error, IsolatedError):  # The function ran in a child process, and its error is already classified.
         return error.is_record_error
     return isinstance(error, Exception) and not isinstance(error, JobrunnerError | MemoryError | ImportError)

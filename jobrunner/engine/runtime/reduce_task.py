@@ -87,7 +87,7 @@ class ReduceRunner:
     def __init__(self, fetched: FetchedInput, reducer: Any, stage: StagePlan, task: Task, scratch: Path) -> None:
         self.task = task
         self.bad = task.bad_records = BadRecords(task.plan.input)
-        self.written = 0
+        self.written = 0  # The number of output records, which `write_results` sets.
         self.gives: Gives = "records"
         if is_stage_function(reducer):
             self.gives = traits_of(reducer).gives
@@ -104,7 +104,7 @@ class ReduceRunner:
 
     def _call(self) -> Iterator[Iterable[Any]]:
         runs = _runs_to_merge(self._fetched.runs, self._stage.shuffle, self.task)
-        if traits_of(self._reducer).takes == "stored":
+        if traits_of(self._reducer).takes == "stored":  # It takes the batches as the maps wrote them, without a merge.
             function = prepare_function(self._reducer, "reduce")
             yield function.with_setup_and_close(function.call(self._fetched.stored))
         elif self.gives == "shuffle_rows":
@@ -116,7 +116,7 @@ class ReduceRunner:
     def locate_errors(self) -> Iterator[None]:
         """Add the function's name to errors about its results, and the key to MemoryErrors and user code's errors."""
         error_types: tuple[type[Exception], ...] = (BadPair, BadValue, UnsupportedKey)
-        if self._stage.has_results:
+        if self._stage.has_results:  # The results are job output, not the input of another function.
             error_types = (BadPair, BadOutput)
         with name_function_in_errors(f"reduce function {function_name(self._reducer)}", *error_types):
             try:

@@ -132,7 +132,7 @@ class LocalAttempts:
 
     def _slices_of(self, spec: StageSpec) -> list[Slice]:
         """Return the slices that the masters would choose."""
-        if spec.balancing is None:
+        if spec.balancing is None:  # Its partitions are never coalesced or split.
             return []
         if spec.name not in self._slices:
             maps = [self.tasks_of(edge.source) for edge in spec.edges]
@@ -148,7 +148,7 @@ class LocalAttempts:
         """Run the unfinished tasks whose output an edge carries, and return their MapOutputs."""
         tasks = self.tasks_of(edge.stage)
         partitions = range(tasks)
-        if edge.share:
+        if edge.share:  # The reader needs only some of the upstream tasks.
             partitions = range(edge.share.first, edge.share.last)
         done = self._run_or_get_results(str(reader), edge.stage, partitions)
         return ipc.EncodedOutputs(data=msgspec.msgpack.encode(_map_outputs(done, tasks)))

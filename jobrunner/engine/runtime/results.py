@@ -101,10 +101,10 @@ def _store(
     runner.bad.store = partial(side.named.write_reserved, BAD_RECORDS)
     results = runner.results()
     if plan.named_outputs and stage.kind is TaskKind.MAP and (code.combine is not None or code.partition is not None):
-        results = side.named.allow_only_during(results)
+        results = side.named.allow_only_during(results)  # Combiners and partitioners must not write named outputs.
     with ExitStack() as stack:
         writer: BatchWriter | MapOutputWriter
-        if runner.gives == "partitioned":
+        if runner.gives == "partitioned":  # Record batches that the function has assigned to partitions itself.
             writer = stack.enter_context(_batch_writer(run, stage, task))
         else:
             writer = _pair_writer(run, stage, code, task)
@@ -119,7 +119,7 @@ def _store(
             assert isinstance(writer, MapOutputWriter)
             side_partitions.insert(0, writer.headers)
         summary = writer.finish(runner.tally, input_digest, side_partitions)
-    side.named.flush()  # A partition function may have tried to write.
+    side.named.flush()  # Raises if a partition function has tried to write to a named output.
     return summary
 
 

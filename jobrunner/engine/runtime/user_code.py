@@ -150,8 +150,8 @@ class RecordCursor:
         self._end = 0  # End index of the current step in the source's latest record list.
         self._step: Iterator[object] = iter(())
         self._records: list[object] = []  # Records of the current step.
-        self._count = 0
-        self._positions: RecordReader | None = None
+        self._count = 0  # The length of the source's latest record list.
+        self._positions: RecordReader | None = None  # That list's file positions, saved for durable marks.
         self.pinned: CursorMark | None = None  # A mark that overrides the current record.
         self.origins: dict[int, RecordReader] = {}  # The positions of the rows of batches in use, by the batch's id.
 

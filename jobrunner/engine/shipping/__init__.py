@@ -2,5 +2,5 @@
 
     functions ──► packing/ ──► bundle.py: one blob, which only workers open ──► loading/ ──► functions
 
-The submitter uses all three, but workers never import `packing`. `loop_variables` detects late-binding closures.
+Workers never import `packing`. `loop_variables` detects closures that refer to a loop variable.
 """

@@ -5,6 +5,7 @@
 
 The submitter can sample only the job's input. To sort the output of a later stage, that stage stores it unpartitioned,
 and the `ranges` stage partitions it once the cut points are known. No user function runs twice.
+Shuffle rows are pairs encoded as Arrow columns. With `takes="stored"`, a function gets them without decoding.
 Submitters import this module, so it must not import pyarrow or numpy at the top.
 """
 

@@ -94,6 +94,7 @@ def _confirmed_paths(job: JobRecord) -> int:
 
 
 def requirement(job: JobRecord, stage: StageRecord, partition: int) -> Requirement:
+    """Return what a task needs of its worker: a bit mask of paths, and whether it fetches or serves map output."""
     spec = stage.spec
     if spec.kind in COMMIT_KINDS and spec.kind != TaskKind.SETUP:
         return Requirement(OUTPUT_MASK)
@@ -279,7 +280,7 @@ def forget_worker(state: MasterState, job: JobRecord, session: WorkerSession) ->
     denied = exclusions.denied.pop(session.id, None)
     if session.id in job.workers_used or denied or exclusions.has_any:
         exclusions.absent.pop(session.directory, None)
-        exclusions.absent[session.directory] = denied.paths if denied else 0
+        exclusions.absent[session.directory] = denied.paths if denied else 0  # The paths that it could not access.
         if len(exclusions.absent) > LISTED_MAX:
             del exclusions.absent[next(iter(exclusions.absent))]
     exclusions.cut_off.pop(session.id, None)

@@ -42,12 +42,12 @@ def record_external_lock(state: MasterState, command: RecordExternalLock) -> Non
         if job_lock is None or job_lock.lock_service != command.lock_service:
             continue
         if response.state is None:  # The lock was released.
-            if job_lock.is_over:
+            if job_lock.is_over:  # Its job has been cleaned up.
                 external_locks.remove(response.job)
             continue
         _set_state(state, response.job, job_lock, response.state, response.detail)
         job = state.active.get(response.job)
-        if response.is_final and job is not None and job.phase == JobPhase.QUEUED:
+        if response.is_final and job is not None and job.phase == JobPhase.QUEUED:  # An error that no retry can fix.
             state.fail_job(job, JobError("external_lock", f"output.external_lock, {response.detail}"))
 
 

@@ -14,7 +14,8 @@ If the job has a checkpoint, they read lost output from there, and it is recompu
 lost too.
 
 A task may itself crash its worker, so each unannounced worker loss counts against the tasks that were running there.
-After two losses a task runs in isolation, and after `losses_max` losses it fails the job.
+A loss is announced if the worker shut down gracefully. After two counted losses a task runs alone on its worker, and
+after `losses_max` losses it fails the job.
 
 A loss is excused (it does not count against the task) if it is part of a mass loss: within MASS_LOSS_MS, there were two
 independent losses of workers that were not running that task. A loss is independent unless the worker was running a
@@ -149,7 +150,7 @@ def _count_loss(state: MasterState, session: WorkerSession, attempts: list[Assig
     started = {
         attempt.token: attempt for attempt in attempts if attempt.token not in queued_tokens or attempt.is_borrowing
     }
-    borrowers = [attempt for attempt in started.values() if attempt.is_borrowing]
+    borrowers = [attempt for attempt in started.values() if attempt.is_borrowing]  # They run in lent slots.
     if len(borrowers) == 1 and borrowers[0].size.slots == session.slots:  # It borrowed every slot, so it ran alone.
         started = {borrowers[0].token: borrowers[0]}
     is_independent = not _has_suspect_task(state, started.values())
@@ -270,7 +271,7 @@ def lose_output(state: MasterState, reader: AttemptId, lost: list[AttemptId], ki
     running = state.find_attempt(reader)
     if running is None or not unusable_workers:
         return
-    access.cut_off(state, job, running.session, unusable_workers)
+    access.cut_off(state, job, running.session, unusable_workers)  # Records that the reader cannot reach them.
     if not access.allows(job, job.stages[reader.stage], reader.partition, running.session):
         state.drop_attempt(running, EndCause.LOST_INPUT, f"map output was {kind}: {first_few(lost, 3)}")
     evacuate_unreachable(state, job)

@@ -1,4 +1,4 @@
-"""State machine rules for map tasks whose input splits have locations.
+"""State machine rules for map tasks whose input splits have locations: the hosts that store their data.
 
 Locations are only a placement preference; access.py decides where a map is allowed to run.
 """
@@ -16,7 +16,7 @@ LOCAL_MAPS = "input.local_maps"
 REMOTE_MAPS = "input.remote_maps"
 
 
-def host_keys_of(session: WorkerSession) -> list[str]:
+def host_keys_of(session: WorkerSession) -> list[str]:  # The worker's host name and address, normalized.
     return host_keys(session.host.hostname, session.address.rpartition(":")[0])
 
 

@@ -48,19 +48,19 @@ def fail_attempt(
             record=failure.record,
         )
     )
-    # A worker that lacks a mount must not use up the retries of a task that other workers could run.
+    # A worker that lacks a mount must not use up the retries of a task that others could run. `deny` excludes it.
     if access.deny(state, job, stage, failure.attempt, session, failure.denials):
         lost_output.evacuate_unreachable(state, job)
         return Verdict.ACCEPTED
-    if failure.cause == EndCause.LOST_INPUT and partition in stage.moving:
+    if failure.cause == EndCause.LOST_INPUT and partition in stage.moving:  # A copy from a draining worker failed.
         lost_output.copy_failed(state, job, stage, partition)
     if failure.is_crash and running.kind not in COMMIT_KINDS and not stage.attempts_of(partition):
-        # Alternate between isolated (`Start.is_isolated`) and ordinary attempts, since the crash may not recur.
+        # The crash may not recur, so only every other attempt is isolated: it runs its functions in child processes.
         stage.isolated[partition] = not stage.isolated.get(partition)
     if failure.cause not in COUNTS_AS_FAILURE:
         return Verdict.ACCEPTED
     if failure.cause == EndCause.MEMORY and grow_memory(stage, running, session, state.assigned.shapes):
-        return Verdict.ACCEPTED
+        return Verdict.ACCEPTED  # The next attempt gets more memory, so this failure is not counted.
     stage.faults[partition] = stage.faults.get(partition, 0) + 1
     if stage.faults[partition] >= job.submit.failures_max or is_permanent:
         error = JobError(

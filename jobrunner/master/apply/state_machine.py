@@ -42,7 +42,7 @@ from jobrunner.support.ids import JobId, SessionId
 #
 # Replicas stay identical because `apply_entry` is deterministic even when it raises: each one stops at the same point
 # and makes the same repairs. Partial updates are not trusted: the job's tasks and winners are discarded, and the
-# assignment index is rebuilt from the other jobs.
+# assignment index (`state.assigned`, the running attempts by worker and token) is rebuilt from the other jobs.
 #
 # The master still stops in these cases:
 #
@@ -62,7 +62,7 @@ _UNPUBLISHED_PHASES = (JobPhase.QUEUED, JobPhase.RUNNING, JobPhase.FAILED, JobPh
 class JobErrorBoundary:
     """A context manager for changes to a single job. It converts an unexpected exception into Unavailable.
 
-    That aborts the entry. The proposer then retries the command, so the other jobs in it are unaffected.
+    That aborts the entry. The proposer then retries the command, so other jobs that it names are unaffected.
     """
 
     __slots__ = ("_id", "_state")
@@ -119,7 +119,7 @@ def apply_entry(state: MasterState, entry: commands.CommandEntry) -> Result:
     if entry.epoch != state.epoch and state.external_locks.locks:
         mark_locks_in_doubt(state)
     state.epoch = entry.epoch
-    state.service.names.granted.clear()
+    state.service.names.granted.clear()  # The waiters to which the previous entry has granted a lock.
     try:
         return _HANDLERS[type(entry.command)](state, entry.command)
     except (Refused, Unavailable) as refusal:
@@ -307,7 +307,7 @@ def _commit_job(state: MasterState, command: commands.CommitJob) -> Result:
 def _recheck(state: MasterState, command: commands.Recheck) -> Result:
     if command.job in state.active:
         with JobErrorBoundary(state, command.job):
-            access.recheck(state, state.active[command.job])
+            access.recheck(state, state.active[command.job])  # Let excluded workers test their access again.
     return None
 
 
@@ -315,7 +315,7 @@ def _give_up(state: MasterState, command: commands.GiveUp) -> Result:
     job = state.active.get(command.job)
     if job is not None and job.phase == command.phase:
         with JobErrorBoundary(state, command.job):
-            access.give_up(state, job)
+            access.give_up(state, job)  # Abort the job or its cleanup if a task still has no eligible worker.
     return None
 
 
@@ -405,7 +405,7 @@ def _drop_attempts(state: MasterState, command: commands.DropAttempts) -> Result
 
 
 def _offer(state: MasterState, command: commands.Offer) -> Result:
-    """Return, for each offered block, whether the worker should keep it."""
+    """Return, for each block file that a worker has found on its disk, whether the worker should keep it."""
     if command.session not in state.sessions.live:
         raise SessionEnded(f"session {command.session} has ended")
     keep = []

@@ -46,7 +46,7 @@ from jobrunner.support.spec.column_types import describe_conflict, is_row_schema
 from jobrunner.support.spec.notes import add_traffic
 
 # --- schema unification -----------------------------------------------------------------------------------------------
-# All tables of an output end up with one schema, although each task writes its table independently.
+# All tables (here, parts with a schema) of an output end up with one schema, although tasks write them independently.
 #
 #     seal a table ─► widen_schema ─► ... ─► all sealed ─► reopen_narrow_tables ─► rerun those tasks ─► commit
 #
@@ -113,7 +113,7 @@ def reopen_narrow_tables(state: MasterState, job: JobRecord) -> list[tuple[Stage
         if not narrow:  # The narrow tables belong to another final stage.
             continue
         for partition in narrow:
-            job.add_written(winners[partition].files, -1)
+            job.add_written(winners[partition].files, -1)  # Subtracts these files from the job's totals.
         state.locks.unseal(id, stage.spec.name, narrow)
         for partition, attempt in narrow.items():
             stage.revoke(partition, attempt, state.locks.next_token())  # A late duplicate report must not win.
@@ -209,7 +209,7 @@ def end_attempt(state: MasterState, reporter: SessionId, item: Ended) -> Verdict
     """Apply one item of a worker's report. Return None if it needs a live session and the reporter has none."""
     job = state.jobs.get(item.attempt.job)
     if job is None:
-        return Verdict.GONE
+        return Verdict.GONE  # GONE: the job has ended or does not know the attempt. The worker deletes its files.
     stage = job.stage(item.attempt.stage)
     if stage is None or not _was_assigned(stage, item):
         return Verdict.GONE
@@ -242,7 +242,7 @@ def _seal(state: MasterState, job: JobRecord, stage: StageRecord, reporter: Sess
     if winner is not None:
         if winner.token != item.token:
             _end_if_running(state, job, stage, item, EndCause.SUPERSEDED)
-            return Verdict.LOST
+            return Verdict.LOST  # It lost to another attempt.
         # The winner's worker resends its report if the response was lost. Responding with LOST would make it delete the
         # files that are to be published.
         is_same = (winner.files, winner.input_digest) == (item.files, item.input_digest)
@@ -393,7 +393,7 @@ def _record_output(
         stage.sizes.add(item.weights, file_bytes=item.bytes, file_rows=item.rows)
     _check_tally(state, job, stage, item)
     if stage.is_recorded and not job.ended:
-        job.balance_readers(stage)
+        job.balance_readers(stage)  # Every task has produced output, so the reducers' slices can be chosen.
     return True
 
 

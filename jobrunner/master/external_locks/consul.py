@@ -46,6 +46,7 @@ class ConsulSession:
                 raise ExternalSessionEnded from None
 
     def take(self, lock: str, job: JobId) -> str | None:
+        """Try to acquire the lock. Return None if this session holds it, or else a description of the holder."""
         key = f"{lock}/.lock"
         with _translate_errors():
             _, entry = self._client.kv.get(key, consistency="consistent")

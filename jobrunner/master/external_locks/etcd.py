@@ -35,7 +35,7 @@ class EtcdSession:
                 credentials = {"name": user, "password": password}
                 response = self._client.post(self._client.get_url("/auth/authenticate"), json=credentials)
                 http.headers["Authorization"] = response["token"]
-            if id:
+            if id:  # Resume an existing session.
                 self._lease = Lease(int(id), self._client)
             else:
                 self._lease = self._client.lease(TTL_S)
@@ -47,6 +47,7 @@ class EtcdSession:
                 raise ExternalSessionEnded
 
     def take(self, lock: str, job: JobId) -> str | None:
+        """Acquire the lock or join its queue. Return None if this session holds it, or else describe the holder."""
         own_key = self._key(lock)
         with _translate_errors():
             queue = self._queue(lock)

@@ -48,7 +48,7 @@ def open_session(address: ExternalLockAddress, id: str) -> ExternalSession:
 
 
 class ExternalLockReport(msgspec.Struct, frozen=True):
-    """The session that holds the locks, and the state of each lock according to the lock service."""
+    """The session that holds the locks ("" if none), and the state of each lock according to the lock service."""
 
     session: str
     responses: list[ExternalLockResponse] = []
@@ -118,7 +118,7 @@ class LockHolder:
     def _report_failure(self, error: Exception, id: str, locks: Mapping[JobId, ExternalLock]) -> ExternalLockReport:
         is_final = isinstance(error, ExternalLockError) and error.is_final  # A retry cannot succeed.
         has_session = id and time.monotonic() - self._responded_at < TTL_S
-        if not has_session and all(lock.is_over for lock in locks.values()):
+        if not has_session and all(lock.is_over for lock in locks.values()):  # No job needs its lock any more.
             return ExternalLockReport("", [ExternalLockResponse(job, None) for job in locks])
         previous_problem = self._problem
         if isinstance(error, ExternalLockError):
@@ -148,7 +148,7 @@ class LockHolder:
             name = self._address.lock_name(lock.output)
             if lock.is_over:  # Its job has been cleaned up.
                 session.release(name, job)
-                responses.append(ExternalLockResponse(job, None))
+                responses.append(ExternalLockResponse(job, None))  # The state None means released.
             elif name in job_by_lock:
                 # Outputs that differ only in `/` and `:` share a lock, and a session can queue for it only once.
                 detail = f"held by jobrunner job {job_by_lock[name]}"

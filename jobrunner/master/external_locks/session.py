@@ -31,7 +31,7 @@ class ExternalSession(Protocol):
     Every method may raise ExternalSessionEnded, ExternalLockError, or a library exception for transient failures.
     """
 
-    id: str  # A secret.
+    id: str  # Keep it secret: anyone who knows it can resume the session.
 
     def renew(self) -> None:
         """Keep the session alive."""

@@ -48,7 +48,7 @@ class _DisconnectingHandler(SequentialThreadingHandler):  # type: ignore[misc]
 class ZooKeeperSession:
     def __init__(self, address: ExternalLockAddress, id: str) -> None:
         client_id = None
-        if id:
+        if id:  # Resume this session, which an earlier leader may have opened.
             number, _, password = id.partition(":")
             client_id = (int(number), bytes.fromhex(password))
         auth_data = None
@@ -111,7 +111,7 @@ class ZooKeeperSession:
                 )
             queue = self._queue(lock)
             own_node = self._own_node(queue, job)
-        if not queue:
+        if not queue:  # Not even this job's node exists, so the next call creates it again.
             return "nobody"
         if queue[0] == own_node:
             return None
@@ -121,7 +121,6 @@ class ZooKeeperSession:
         return next((node for node in queue if node.startswith(self._node_template.format(job))), None)
 
     def _queue(self, lock: str) -> list[str]:
-        """Return the nodes of the holder and the waiters in queue order."""
         try:
             nodes = self._call("get_children", lock)
         except NoNodeError:

@@ -153,7 +153,7 @@ async def wait_admission(config: MasterConfig, host: str, port: int) -> Admissio
         identity=config.member,
         name=f"master-{config.master_id}",
         host_names=[split_address(config.address)[0]],
-        admit=lambda _: wait_message(),
+        admit=lambda _: wait_message(),  # Reject RPC connections for now, with this reason.
     )
     server.values[PATH] = read_status
     await server.start(host, port)

@@ -11,8 +11,8 @@ The state is hashed in parts of bounded size, so that no check blocks a master f
 
     "" (all but jobs) ─► job ─► job ─► ...      part = about PART_ROWS rows, starting at a StateCursor
 
-The parts cover everything that `apply_entry` reads. Blobs are represented by their hashes. corruption_monitor.py does
-the I/O.
+The parts cover the fields of the replicated state that this module lists. Blobs are represented by their hashes.
+corruption_monitor.py does the I/O.
 """
 
 import hashlib

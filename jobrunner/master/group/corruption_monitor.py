@@ -1,7 +1,7 @@
 """The I/O around corruption_check.py: fetches the other masters' hashes and stops those that differ.
 
 GET /state-hash/INDEX returns this master's hash at a log index, or 404 if it has not applied the entry yet or has
-discarded the hash. One part is compared at a time.
+discarded the hash. The state is hashed in parts of bounded size, and one part is compared at a time.
 """
 
 import asyncio
@@ -48,7 +48,7 @@ class CorruptionMonitor:
         self._propose = propose
         self._fetch = fetch
         self._check_task: asyncio.Task[None] | None = None
-        self._undecided = False
+        self._undecided = False  # In the last comparison, the hashes differed and none had a majority.
 
     def applied(self, index: int, command: AnyCommand, state: MasterState) -> None:
         """Process an applied entry. Raises CorruptData if this master must stop."""
@@ -122,7 +122,6 @@ class CorruptionMonitor:
 
 
 def _inject_corruption(state: MasterState) -> None:
-    """Corrupt this master's state if a test has set the failpoint."""
     try:
         failpoint("master.state.altered")
     except StorageFailed:

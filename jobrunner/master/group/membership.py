@@ -250,10 +250,9 @@ class GroupMembership:
     # --- automatic replacement ---------------------------------------------------------------------------------------
 
     def tick(self, now: float) -> list[RecordEvent]:
-        """Replace a lost master if the launcher has started another one with its id.
+        """Replace a lost master if another member has been started with its master id.
 
-        The leader calls this on every tick. Return the membership changes since the last call, for the cluster event
-        log.
+        The leader calls this on every tick. Return the membership changes since the last call, for the event log.
         """
         if self._leader_since is None:
             self._leader_since = now

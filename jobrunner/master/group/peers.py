@@ -2,7 +2,8 @@
 
 Membership comes from the log. A joining master has no log yet and uses its configuration. An unknown master that
 connects also gets a link: it may have been added by entries that have not arrived yet, and it may be the leader or
-another master that can supply those entries.
+another master that can supply those entries. A link is an outgoing connection. A master id is the number that operators
+use, and a member id is the UUID of the master's directory, which changes if the master is replaced.
 """
 
 import asyncio

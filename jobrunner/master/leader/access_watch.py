@@ -1,6 +1,7 @@
 """The leader's timers for retrying excluded workers and aborting jobs that no worker can run (see apply/access.py).
 
-The timers are not replicated: a new leader restarts them.
+A task's *requirement* is the paths and peers that its worker must reach. A job is *stranded* if no live worker meets
+one of its requirements. The timers are not replicated: a new leader restarts them.
 """
 
 from collections.abc import Iterator
@@ -61,7 +62,7 @@ class AccessMonitor:
 
 def _next_command(state: MasterState, job: JobRecord, timer: _Timer, now: float) -> AnyCommand | None:
     needed = access.unmet_requirement(state, job)
-    denied = job.exclusions.denied
+    denied = job.exclusions.denied  # The workers that could not access one of the job's paths.
     should_recheck = any(not worker.may_retry for worker in denied.values())
     if needed is None:
         timer.stranded_at = None

@@ -164,7 +164,7 @@ class Controller:
                     self.health.record_success(session, mean_ms / max(median_ms, 1.0), now)
         for item in items:
             if isinstance(item, AttemptFailure):
-                if item.cause in COUNTS_AS_FAILURE and not item.denials:
+                if item.cause in COUNTS_AS_FAILURE and not item.denials:  # Denials report inaccessible paths.
                     self._failures.add(session, item.attempt, now)
                 continue
             task = item.attempt
@@ -273,7 +273,7 @@ class Controller:
                 instructions.append(instruct)
                 if len(instruct.items) == self._limits.instructions_max:
                     self._changed[id] = None
-            for attempt in self._stragglers.overtaken(state, id):
+            for attempt in self._stragglers.overtaken(state, id):  # Those that lost to a speculative attempt.
                 self.health.record_overtaken(id, str(attempt.task), now)
             self._stragglers.find_stragglers(state, id, self.health.slowdown(id))
             self._update_capacity(state, id)

@@ -65,7 +65,7 @@ class Leases:
     def __init__(self, ttl_s: float) -> None:
         self.ttl_s = ttl_s  # Applies to future grants and renewals.
         self._deadlines: Deadlines[SessionId] = Deadlines()
-        self._exited: dict[SessionId, str] = {}
+        self._exited: dict[SessionId, str] = {}  # The reason for each session whose process has exited.
 
     def track_only(self, sessions: Iterable[SessionId], now: float) -> None:
         """Track exactly these sessions. New ones get a full lease."""
@@ -106,8 +106,8 @@ class LockTimers:
         self._limits = limits
         self._clients: Deadlines[ClientId] = Deadlines()
         self._delays: Deadlines[Token] = Deadlines()
-        self._version = -1
-        self._delayed: dict[Token, str] = {}
+        self._version = -1  # The version of the table of client sessions that `_clients` reflects.
+        self._delayed: dict[Token, str] = {}  # The lock name of each delay in `_delays`.
         self._ending: set[ClientId] = set()
 
     def renew(self, service: LockService, client: ClientId, now: float) -> None:

@@ -1,5 +1,6 @@
 """The leader's schedules for the rate limits of jobs (see engine/functions/rate_limit.py).
 
+A rate limit caps the calls per second of a user's function, over all tasks. A reservation permits a task some calls.
 The schedules are not replicated. Instead, a new leader grants no calls to a running job until every reservation that an
 earlier leader could have made has expired. A job makes no calls while there is no leader.
 """
@@ -30,7 +31,7 @@ class RateLimits:
     def __init__(self, now: float) -> None:
         self._elected_at = now
         self._inherited_jobs: set[JobId] | None = None
-        self._schedules: dict[JobId, dict[int, CallSchedule]] = {}
+        self._schedules: dict[JobId, dict[int, CallSchedule]] = {}  # By job and group of functions sharing a limit.
         self._throttled: dict[JobId, ThrottledPeriod] = {}
 
     def inherit(self, active: Iterable[JobId]) -> None:
@@ -58,7 +59,6 @@ class RateLimits:
         return reservation
 
     def throttling(self, job: JobId, now: float) -> ThrottledPeriod | None:
-        """Return the job's current throttled period, or None if it is not throttled."""
         period = self._throttled.get(job)
         if period is not None and now < period.until:
             return period

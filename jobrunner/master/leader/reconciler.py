@@ -65,7 +65,7 @@ class WorkerReconciler(msgspec.Struct):
     unacked_heartbeats: int = 0
     # Number of heartbeats for which each attempt has been queued.
     queued_heartbeats: dict[Token, int] = msgspec.field(default_factory=dict)
-    # Jobs whose paths the worker has checked, as shown by a finished task.
+    # Jobs whose input and output paths the worker has tested its access to, as shown by a finished task.
     checked_jobs: dict[JobId, None] = msgspec.field(default_factory=dict)
     heartbeats: int = 0
     # For each attempt, the workers that it could not reach, with their heartbeat counts when it first reported that.
@@ -192,7 +192,7 @@ class WorkerReconciler(msgspec.Struct):
         return [Reclaim(token) for token in tokens]
 
     def _next_forgets(self, state: MasterState, session: SessionId, sequence: int, count_max: int) -> list[Forget]:
-        forgettable = state.assigned.forgettable.get(session, {})
+        forgettable = state.assigned.forgettable.get(session, {})  # The jobs whose files this worker may delete.
         if self.forgotten.keys() == forgettable.keys():  # Fast path for the common case.
             return []
         _keep_only(self.forgotten, forgettable)
@@ -232,9 +232,9 @@ def _start_instruction(state: MasterState, running: AssignedAttempt, *, is_first
         size=running.size,
         check=paths_to_check(job, running.kind, running.session, is_first=is_first),
         schemas=job.other_schemas(stage),
-        earlier=earlier_attempt(state, stage, running.attempt.partition),
+        earlier=earlier_attempt(state, stage, running.attempt.partition),  # Output to copy from a draining worker.
         stage_tasks=stage.spec.tasks,
-        is_isolated=stage.isolated.get(running.attempt.partition, False),
+        is_isolated=stage.isolated.get(running.attempt.partition, False),  # After a crash, use child processes.
     )
 
 

@@ -15,7 +15,7 @@ class LockLimits(msgspec.Struct, frozen=True, array_like=True):
     """The limits that decide whether an operation is refused."""
 
     sessions_max: int = 10_000
-    unacknowledged_max: int = 1_024  # Responses per session.
+    unacknowledged_max: int = 1_024  # Responses that are cached per session until the client acknowledges them.
     locks_max: int = 100_000  # Locks that are held, awaited or in their lock delay.
     waiters_max: int = 1_000  # Waiters per lock.
     name_bytes_max: int = 1_024  # Applies to lock names, keys and owners.

@@ -25,7 +25,7 @@ class LockService:
         self.keys = KvStore()
 
     def open(self, key: str, owner: str, ttl_ms: int) -> ClientId:
-        """Return the session for `key`, opening it if necessary. Raises Refused."""
+        """Return the session for the idempotency key `key`, opening it if necessary. Raises Refused."""
         existing = self.clients.by_key.get(key)
         if existing is not None:
             return existing
@@ -36,6 +36,7 @@ class LockService:
 
     def run(self, client: ClientId, sequence: int, lowest: int, operation: AnyOperation, at_ms: int) -> AnyOutcome:
         """Apply an operation, or return its cached response. Raises SessionEnded or Refused without applying it."""
+        # The client has acknowledged the responses to all sequence numbers below `lowest`.
         cached = self.clients.find_response(client, sequence, lowest, self.limits)
         if cached is not None:
             return cached
@@ -50,7 +51,7 @@ class LockService:
         if isinstance(operation, Acquire):
             owner = self.clients.live[client].owner
             return self.names.acquire(client, sequence, operation, owner=owner, at_ms=at_ms, limits=self.limits)
-        if isinstance(operation, Release):
+        if isinstance(operation, Release):  # Its ticket is the sequence number of the Acquire.
             return ReleaseResult(self.names.release(client, operation.name, operation.ticket, at_ms))
         return self.keys.transact(client, operation, self.limits)
 
@@ -58,6 +59,6 @@ class LockService:
         """End a session, and release its locks and ephemeral keys. Return False if it has already ended."""
         if self.clients.end(client) is None:
             return False
-        self.names.end_client(client, at_ms, failed=failed)
+        self.names.end_client(client, at_ms, failed=failed)  # A failed client's locks enter their lock delay.
         self.keys.end_client(client, self.limits)
         return True

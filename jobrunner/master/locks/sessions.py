@@ -134,8 +134,8 @@ class SessionTable:
 #
 #     (client, sequence, lowest) ──► cached? same response. Below `lowest`? refused. Else: apply, cache the response
 #
-# A response is cached until the client's `lowest` exceeds its `sequence`. All requests of an ended session are refused,
-# because a delayed request could otherwise acquire a lock that would never be released.
+# `lowest` is the sequence number of the oldest request that the client still waits for. Earlier responses are dropped.
+# An ended session's requests are refused, or a delayed one could acquire a lock that would never be released.
 #
 # Source: Ongaro, Consensus: Bridging Theory and Practice, 2014, section 6.3.
 

@@ -196,7 +196,7 @@ Excludes = Callable[[SessionId], bool]
 def unfit_workers(
     state: MasterState, job: JobRecord, stage: StageRecord, partition: int, capacity: WorkerCapacity
 ) -> set[SessionId]:
-    """Return the workers excluded from a task, plus those lost while running it if there are alternatives.
+    """Return the workers excluded from a task, and those that were lost while running it unless no other fits.
 
     Otherwise a host that keeps crashing could exhaust the task's loss limit.
     """
@@ -218,7 +218,7 @@ class FittingWorkers:
         self._capacity = capacity
         self._is_overdue = is_overdue
         self._heaps: dict[tuple[WorkerShape, bool], list[tuple[int, SessionId]]] = {}
-        self._milli_gpus: dict[SessionId, int] = {}  # Allocated in this tick.
+        self._milli_gpus: dict[SessionId, int] = {}  # Thousandths of a GPU allocated in this tick (scheduling pass).
         self.placed_jobs: set[JobId] = set()  # Jobs for which a wide task was placed in this tick.
         self.slots_needed: dict[JobId, int] = {}  # The most slots that each job's waiting task takes on any worker.
 

@@ -28,8 +28,7 @@ from jobrunner.support.ids import JobId
 from jobrunner.support.settings.structs import QueueSection, Settings
 
 # --- pending work -----------------------------------------------------------------------------------------------------
-# There may be a thousand started jobs and the controller queries them on every tick, so only changed jobs are
-# rescanned.
+# The controller may query a thousand started jobs on every tick, so only changed jobs are rescanned.
 
 
 class OpenJob(msgspec.Struct, eq=False):
@@ -44,7 +43,7 @@ class PendingWork:
     """An index of started jobs by the kind of work they have pending."""
 
     def __init__(self) -> None:
-        self._versions: dict[JobId, int] = {}
+        self._versions: dict[JobId, int] = {}  # The change counter of each job when it was last indexed.
         self._numbers: dict[JobId, int] = {}
         self._last_number = 0  # The highest job number so far.
         self.open: dict[JobId, OpenJob] = {}
@@ -211,7 +210,7 @@ def _assigned_slots(job: JobRecord) -> int:
 def slots_left(*, used: float, limit: float) -> float:
     """Return how many slots the next task of a job or queue may take.
 
-    The limit does not apply while no slot is in use. Otherwise a task wider than the limit could never run.
+    The limit does not apply while no slot is in use. Otherwise a task that needs more slots could never run.
     """
     if not used:
         return inf

@@ -142,7 +142,7 @@ class SlotLending:
         failed_workers = self._failures.of(job.submit.job, stage.spec.name, partition)
         fallback = None
         for id, slots_max in available.items():
-            slots = slots_for(resources, state.assigned.shape_of(id))
+            slots = slots_for(resources, state.assigned.shape_of(id))  # A shape is a slot count and a capacity.
             if id in barred or not 0 < slots <= slots_max:
                 continue
             if id not in failed_workers:
@@ -155,4 +155,4 @@ def _may_borrow(job: JobRecord, stage: StageRecord) -> bool:
     """Return whether a stage's open tasks recompute lost output, and would not have to wait themselves."""
     # Waiting readers cannot deadlock the cluster, even if they fill every slot. The earliest stage with lost output has
     # all its input, so its tasks can borrow those slots and finish.
-    return stage.is_recorded and job.inputs_complete(stage) and job.may_lend()
+    return stage.is_recorded and job.inputs_complete(stage) and job.may_lend()  # Recorded: each task finished once.

@@ -178,7 +178,7 @@ class DataLocalMaps:
         self._job = job
         self._hosts = hosts
         self._capacity = capacity
-        self._fitting = fitting
+        self._fitting = fitting  # Finds and claims room on a worker for a task's resource request.
         self._failures = failures
         self._placed: set[int] = set()
         self._stage = stage
@@ -202,7 +202,7 @@ class DataLocalMaps:
     def take(self, candidates: LeastLoadedWorkers | None, slots_max: float) -> PlacedMap | None:
         """Place one more map, using at most `slots_max` slots. Return None if there is no capacity.
 
-        `candidates` is None if the job may have tasks that need several slots or a GPU.
+        `candidates` picks workers for one-slot tasks. It is None if tasks may need several slots or a GPU (wide tasks).
         """
         placement = None
         while self._retries and placement is None:

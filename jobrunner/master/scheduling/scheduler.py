@@ -1,8 +1,8 @@
 """The scheduler, which assigns tasks to workers.
 
 - The next free slot goes to the first job in fair-share order (see fair_share.py). Within a job, maps precede reduces.
-- Short attempts may be queued at a worker that is running short attempts, but not while a job earlier in the order is
-  waiting for a free slot.
+- Short attempts may be *prefetched*: queued at a worker that is running short attempts. That stops while a job earlier
+  in the order is waiting for a free slot.
 - The largest partitions are reduced first, so that they do not become stragglers.
 - A job is set up only when workers will soon have capacity for it, because they then import its modules. Until then it
   waits on the masters, at no cost.
@@ -199,7 +199,7 @@ class Placer:
         if is_full and not any(self._prefetch_depth(entry.job, entry.stages[0]) for entry in jobs):
             return  # All slots are running long attempts.
         # A job that fits no worker would always be the longest waiter and block aging for all other jobs.
-        shapes = self._state.assigned.shapes
+        shapes = self._state.assigned.shapes  # The slot counts and capacities of the live workers.
         jobs = [entry for entry in jobs if has_fitting_task(entry.job, entry.stages, shapes)]
         order = FairOrder(jobs, self._state.assigned.slots, self._usage, slots=self._capacity.slots, now=self._now)
         may_prefetch = True
@@ -234,7 +234,7 @@ class Placer:
                 order.remove_first()
 
     def _place_reserved(self) -> bool:
-        """Place the tasks that now fit on their reserved workers. Return whether there were any."""
+        """Place the tasks that now fit on the workers that were being emptied for them. Return whether any did."""
         limits = SlotLimits(self._state.assigned.slots, self._usage.rules, self._capacity.slots)
         placed = self._fitting.place_reserved(limits)
         self.placements += [Placement(task.job, task.stage, task.partition, session) for task, session in placed]
@@ -267,6 +267,8 @@ class Placer:
         """Place the next task of a job with wide tasks. Return the slots it takes, or 0 if no task fits now.
 
         The task may take at most `slots_max` slots. A worker is reserved for the first task that does not fit.
+        A stage has `locations` if the hosts that store its splits are known. Its tasks have equal requests, except for
+        those that ran out of `memory`, and those that are `moving` their output off a draining worker.
         """
         if tasks.stage is not None and tasks.stage.spec.locations:
             return self._place_map(job, tasks, None, slots_max)

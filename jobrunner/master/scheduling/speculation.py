@@ -126,8 +126,8 @@ class StragglerFinder:
             task = running.attempt
             job, stage = state.records_of(task)
             if running.kind not in COMMIT_KINDS and job.runs_alone(stage, task.partition):
-                continue
-            if job.lacks_lock and running.kind in NEEDS_LOCK:
+                continue  # The task is suspected of bringing down its workers.
+            if job.lacks_lock and running.kind in NEEDS_LOCK:  # The job does not hold its external lock.
                 continue
             budget = budgets.setdefault(task.job, _speculative_attempts_left(job))
             failed = failures.of(task.job, task.stage, task.partition)
@@ -137,7 +137,7 @@ class StragglerFinder:
                 continue
             if running.kind not in COMMIT_KINDS:
                 resources = task_resource_request(job, stage, task.partition, state.assigned.shapes)
-                slots = slots_for(resources, state.assigned.shape_of(chosen))
+                slots = slots_for(resources, state.assigned.shape_of(chosen))  # 0 if the task does not fit there.
                 if not slots or not limits.allows(job, slots):
                     continue
                 limits.just_allocated.add(job.submit, slots)
@@ -184,7 +184,7 @@ def _relative_size(job: JobRecord, stage: StageRecord, partition: int) -> float:
     sizes = job.partition_sizes(stage)
     if sizes is None:
         return 1.0
-    task_slice = stage.slice_of(partition)
+    task_slice = stage.slice_of(partition)  # `pieces` is the number of tasks that share a split partition.
     size = sum(sizes.bytes.get(number, 0) for number in range(task_slice.first, task_slice.end))
     return max(1.0, size / task_slice.pieces * stage.spec.tasks / max(1, sizes.total_bytes))
 

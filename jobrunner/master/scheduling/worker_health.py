@@ -1,4 +1,4 @@
-"""Detection of faulty or slow workers, which are temporarily excluded from scheduling.
+"""Detection of faulty or slow workers, which are *avoided*: for a while, they get no new tasks of any job.
 
 A worker is judged only by comparison with other workers:
 

@@ -105,9 +105,9 @@ class RequestDispatcher:
             worker_protocol.DrainSession: self._drain_session,
             worker_protocol.LeaveCluster: self._leave,
             worker_protocol.Report: self._report,
-            worker_protocol.OfferBlocks: self._offer,
+            worker_protocol.OfferBlocks: self._offer,  # Map output that a worker already has on its disk.
             worker_protocol.ReportLostOutput: self._lost_output,
-            worker_protocol.ReserveCalls: self._reserve_calls,
+            worker_protocol.ReserveCalls: self._reserve_calls,  # Calls of a user's function under a rate limit.
             client_protocol.HaveBlobs: self._have_blobs,
             client_protocol.PutBlob: self._put_blob,
             client_protocol.SubmitJob: lambda message: self._submit(message, {}),
@@ -117,7 +117,7 @@ class RequestDispatcher:
             client_protocol.WaitJob: self._wait_job,
             GetChanges: self._get_changes,
             GetSlots: self._get_slots,
-            ScaleWorkers: self._scale_workers,
+            ScaleWorkers: self._scale_workers,  # From the autoscaler of elastic workers.
             DrainWorker: self._drain_worker,
             ForgetWorker: self._forget_worker,
             client_protocol.GetCluster: self._get_cluster,
@@ -234,7 +234,7 @@ class RequestDispatcher:
         return worker_protocol.CallsReserved(reservation.delay_s, reservation.count)
 
     async def _get_slots(self, message: GetSlots) -> SlotCount:
-        if planned_slots := self._master.require_leader().scaling.planned_slots:
+        if planned_slots := self._master.require_leader().scaling.planned_slots:  # Set by the autoscaler.
             return SlotCount(planned_slots)
         sessions = self._master.state.sessions
         return SlotCount(sum(worker.slots for worker in sessions.live.values() if not sessions.is_draining(worker)))
@@ -277,7 +277,7 @@ class RequestDispatcher:
     # --- clients -----------------------------------------------------------------------------------------------------
 
     async def _have_blobs(self, message: client_protocol.HaveBlobs) -> client_protocol.MissingBlobs:
-        self._master.require_leader().touch_blobs(message.hashes, self._master.now())
+        self._master.require_leader().touch_blobs(message.hashes, self._master.now())  # Postpones their expiry.
         stored = self._master.state.blobs.complete
         return client_protocol.MissingBlobs([hash for hash in message.hashes if hash not in stored])
 
@@ -310,7 +310,7 @@ class RequestDispatcher:
         if message.job not in self._master.state.jobs:
             self._check_new_job(message)
         for spec in message.stages:
-            if not spec.locations:
+            if not spec.locations:  # The hash of the blob that lists the hosts of each input split.
                 continue
             stored_blob = self._master.state.blobs.complete.get(spec.locations)
             for data in filter(None, (blobs.get(spec.locations), stored_blob)):
@@ -358,7 +358,7 @@ class RequestDispatcher:
         try:
             controller = self._master.require_leader()
         except NotLeader as error:
-            if error.fields["leader"]:
+            if error.fields["leader"]:  # Another master leads. Otherwise, report that there is no quorum.
                 return status
             return without_quorum(status)
         status = with_shortage(self._master.state, status, controller.scaling.shortages)

@@ -40,7 +40,7 @@ async def send_notifications(master: Master, requests: RequestDispatcher, contro
     await sender.run()
 
 
-# The leader runs one LockHolder per lock service, and records their reports in the log.
+# For each lock service, the leader runs a LockHolder thread that takes the jobs' locks, and logs what it reports.
 #
 # state.external_locks ─► LockHolder thread ─► report ─► changes only ─► RecordExternalLock ─► state.external_locks
 

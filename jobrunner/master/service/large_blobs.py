@@ -7,7 +7,7 @@
     copy         fetch a copy from another master; the status is 202 until it is stored
     get          return the blob, in compressed chunks for another master
 
-A worker can also request one record of a blob, over its usual connection. That is how a task gets its own split.
+Some blobs consist of numbered records, such as a job's splits. A worker can request one record over its RPC connection.
 
 A client uploads each blob to one master, and submits the job once the blob is durable on a commit quorum, like a log
 entry. The log holds only the hashes. Each master then compares its files with its state: it fetches the missing blobs
@@ -74,8 +74,6 @@ _NO_SPACE = 507
 
 
 class _CopyFailures(msgspec.Struct, frozen=True):
-    """The failed attempts to copy one blob."""
-
     count: int
     at: float  # The time of the last failure.
     error: BaseException
@@ -166,7 +164,6 @@ class LargeBlobs:
         return self._backlog is None or bool(self._backlog)
 
     def _missing(self, state: MasterState) -> dict[BlobId, int]:
-        """Return the size of each blob of an active job that this master does not hold."""
         sizes = {}
         for job, record in state.active.items():
             for large_blob in record.submit.large_blobs:

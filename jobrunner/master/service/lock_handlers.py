@@ -100,7 +100,7 @@ class LockRequests:
         self._service.clients.session(message.client)  # Raises SessionEnded.
         if controller.lock_timers.is_ending(message.client):
             raise Unavailable(f"the session of client {message.client} is expiring")
-        held = self._service.names.tokens(message.client)
+        held = self._service.names.tokens(message.client)  # The response lists the locks that the client has lost.
         return lock_protocol.KeepAliveResponse([token for token in message.held if token not in held])
 
     async def _close(self, message: lock_protocol.CloseClient) -> Ack:
@@ -116,7 +116,7 @@ class LockRequests:
     def _check_response_size(self, message: lock_protocol.OperationRequest, request: lock_protocol.Transact) -> None:
         """Raise Refused if a transaction's response would not fit in a frame. Call this before proposing it."""
         session = self._service.clients.live.get(message.client)
-        if session is not None and message.sequence in session.responses:
+        if session is not None and message.sequence in session.responses:  # A retry of an applied request.
             return
         limit = FRAME_BYTES_MAX - _ENVELOPE_BYTES
         for steps in (request.then, request.otherwise):
@@ -128,7 +128,7 @@ class LockRequests:
 
     async def _await_grant(self, message: lock_protocol.AwaitGrant) -> lock_protocol.OperationResponse:
         self._master.require_leader()
-        ticket = (message.client, message.ticket)
+        ticket = (message.client, message.ticket)  # Identifies the client's earlier request for the lock.
         if isinstance(self._outcome(message), lock_protocol.QueuePosition):
             try:
                 await self._wait(self._lock_waiters.setdefault(ticket, set()), message.timeout_ms)
@@ -141,7 +141,7 @@ class LockRequests:
             self._service.clients.session(message.client)  # Raises SessionEnded.
             outcome = self._outcome(message)
         self._master.require_leader()
-        return lock_protocol.OperationResponse(outcome or lock_protocol.ReleaseResult(False))
+        return lock_protocol.OperationResponse(outcome or lock_protocol.ReleaseResult(False))  # No longer queued.
 
     def _outcome(
         self, message: lock_protocol.AwaitGrant

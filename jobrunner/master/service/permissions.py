@@ -37,11 +37,11 @@ _ROLES: dict[type, AccessRole] = {
 
 async def check_permitted(grant: Grant, message: msgspec.Struct, master: StateAccess) -> None:
     """Raise Denied unless the holder of `grant` may send this request. Also raises NotLeader and UnknownJob."""
-    grant.require(_ROLES.get(type(message)))
+    grant.require(_ROLES.get(type(message)))  # A grant holds the user and the role of a personal token.
     if isinstance(message, client.SubmitWithBlobs):
         message = message.job
     if isinstance(message, client.SubmitJob) and message.user != grant.user:
         raise Denied(f"cannot submit a job as {message.user}, because the token belongs to {grant.user}")
     if isinstance(message, client.KillJob | client.PrioritizeJob):
-        await master.barrier()
+        await master.barrier()  # Makes the following read linearizable.
         check_owner(grant.role, grant.user, owner=master.state.job(message.job).submit.user)

@@ -119,7 +119,7 @@ _LEVEL_POLL_S = 1.0  # Time between checks of the other masters' log levels.
 _OVERDUE_MS = 1_000  # The minimum delay at which a heartbeat is overdue. Shorter delays are normal on a busy host.
 _FAILURE_REPORT_S = 10.0  # Failing ticks are logged this often. If they keep failing, leadership is transferred.
 _STALE_S_MAX = 10.0  # A master whose state may be this far out of date accepts no personal tokens.
-_WORKERS_PER_TICK = 64
+_WORKERS_PER_TICK = 64  # The most workers whose attempts one tick reconciles with the state.
 _READS_PER_TURN = 32  # Reads served per event loop iteration. One read barrier can release a read from every worker.
 
 
@@ -227,10 +227,10 @@ class MasterServer:
             identity=config.member,
             name=f"master-{config.master_id}",
             host_names=[split_address(config.address)[0]],
-            fast_path=self._try_fast_path,
+            fast_path=self._try_fast_path,  # Serves simple lock and key operations without an asyncio task.
         )
         server.generation = self.token_generation
-        server.values["/blobs/"] = self._get_blob
+        server.values["/blobs/"] = self._get_blob  # `values` has the handlers that return the bytes at a path.
         server.values["/member"] = self._get_member
         server.values["/backup"] = self._get_backup
         return server
@@ -269,7 +269,7 @@ class MasterServer:
             await self._links.close()
             await self._http.close()
             raise
-        self._roster.link()
+        self._roster.link()  # Connects to the other known masters.
         if self.settings.web.listen:
             self._web_handler.begin()
         # In a new group all logs are equal, so one master campaigns immediately instead of waiting for a timeout.

@@ -94,7 +94,7 @@ def _check_job(job: SubmitJob) -> None:
     _check_amounts("resources", job.resources)
     if job.key is not None:
         _check_key(job.key)
-    if job.report is None:
+    if job.report is None:  # Only an idle run is submitted with its report.
         _check_range("the length of the output", len(job.output), 1, URL_CHARS_MAX)  # "" would overlap every path.
         _check_range("the number of stages", len(job.stages), 1, STAGES_MAX)
         check_stages(job.stages)
@@ -152,7 +152,7 @@ def _truncate_reason(message: KillJob | DrainWorker) -> KillJob | DrainWorker:
 def _check_worker(worker: worker_protocol.RegisterWorker) -> None:
     _check_range("worker", worker.name, 0, _INT32_MAX)
     _check_range("pid", worker.pid, 0, _INT32_MAX)
-    _check_range("worker.slots", worker.slots, 0 if worker.capacity.reserved else 1, SLOTS_MAX)
+    _check_range("worker.slots", worker.slots, 0 if worker.capacity.reserved else 1, SLOTS_MAX)  # 0 only if elastic.
     _check_amounts("capacity", worker.capacity)
     _check_lengths(_ID_CHARS_MAX, {"directory": worker.directory, "process": worker.process})
     _check_lengths(NAME_CHARS_MAX, {"address": worker.address, **msgspec.structs.asdict(worker.host)})

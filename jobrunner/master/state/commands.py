@@ -190,7 +190,7 @@ class HandOver(Command, frozen=True):
 class BeginClient(Command, frozen=True):
     """Start a client session, unless one exists for `key`. The result is the session's id."""
 
-    key: str
+    key: str  # Chosen by the client, so that a retried request finds the same session.
     owner: str
     ttl_ms: int
 
@@ -262,7 +262,7 @@ class HashState(Command, frozen=True):
     """Make every master hash part of its state (see group/corruption_check.py). The state is not modified."""
 
     source: str  # A job id, or "" for the state outside jobs.
-    row: int  # The first row of `source` to hash.
+    row: int  # The first row to hash. For hashing, the state of `source` is treated as a sequence of rows.
     rows: int  # The approximate number of rows to hash.
 
 

@@ -44,8 +44,6 @@ class JobPhase(StrEnum):
 
 
 class JobEvent(StrEnum):
-    """An event that may change a job's phase."""
-
     SET_UP = "set_up"  # A worker created the staging directory.
     SET_UP_REFUSED = "set_up_refused"  # The staging directory could not be created.
     COMMIT = "commit"  # CommitJob was applied: every output partition has a winning attempt.

@@ -72,7 +72,7 @@ class DeniedWorker(msgspec.Struct, array_like=True):
 
 
 class CutOffWorker(msgspec.Struct, array_like=True):
-    """A worker and the sources from which it could not fetch map output."""
+    """A worker, and the other workers (sources) from which it could not fetch map output."""
 
     session: WorkerSession
     sources: list[WorkerSession] = []
@@ -83,7 +83,7 @@ class Exclusions(msgspec.Struct, array_like=True):
 
     denied: dict[SessionId, DeniedWorker] = {}
     confirmed: int = 0  # Bit mask of the paths that a worker in `denied` could access.
-    # Directories of lost workers that may return, each with the paths that it could not access.
+    # For each lost worker that may return, by its data directory: a bit mask of the paths that it could not access.
     absent: dict[str, int] = {}
     cut_off: dict[SessionId, CutOffWorker] = {}
     unreachable: list[SessionId] = []  # Workers that must not store map output, because readers cannot reach them.
@@ -210,7 +210,7 @@ class TaskInput(msgspec.Struct, frozen=True):
 
     @property
     def digest(self) -> int | None:
-        """The digest of the recorded output, or None if some of it is not recorded."""
+        """The digest of this output, or None until all of it is recorded: produced once, even if it was lost since."""
         source = self.source
         share = self.share
         if share is not None and self.kind != EdgeKind.BROADCAST:
@@ -235,9 +235,9 @@ class JobRecord(msgspec.Struct):
     workers_used: dict[SessionId, None] = msgspec.field(default_factory=dict)  # Workers that may hold data of the job.
     version: int = 0  # Incremented when the job changes.
     history: JobEventLog = msgspec.field(default_factory=JobEventLog)
-    # For each output with tables, the narrowest schema that holds the values of all its sealed tables.
+    # For each output whose files share a schema, the narrowest one that holds the values of all its sealed files.
     schemas: dict[str, str] = msgspec.field(default_factory=dict)
-    has_mixed_schemas: bool = False  # Some sealed table has a narrower schema than its output.
+    has_mixed_schemas: bool = False  # Some sealed file has a narrower schema than its output.
     is_counted: bool = False  # Every task is already in the tally, so any further result comes from a rerun.
     submitted_ms: int = 0  # On the masters' clock. `submit` has the client's timestamp.
     unsuccessful_count: int = 0  # Total number of attempts added to `unsuccessful`.
@@ -312,7 +312,7 @@ class JobRecord(msgspec.Struct):
         return [stage for stage in self.stages.values() if stage.spec.final]
 
     def schema_of(self, stage: StageRecord) -> str:
-        """Return the schema of the output that a stage writes, or "" if it has no sealed table."""
+        """Return the schema of the output that a stage writes, or "" if no sealed file has one."""
         if not stage.spec.final:
             return ""
         return self.schemas.get(stage.spec.output, "")
@@ -356,7 +356,7 @@ class JobRecord(msgspec.Struct):
         return bool(self._unfinished_edges(name))
 
     def _unfinished_edges(self, name: StageName) -> list[tuple[StageRecord, EdgeKind]]:
-        """Return the edges from a stage whose consumers have tasks that need input."""
+        """Return the edges from a stage whose consumers need input. `moving` tasks only copy their old output."""
         edges = self.edges_from(name)
         return [(stage, kind) for stage, kind in edges if stage.done + len(stage.moving) < stage.spec.tasks]
 

@@ -37,8 +37,6 @@ _CAUSE_CHARS_MAX = 500
 
 
 class EventLog(msgspec.Struct):
-    """The most recent cluster events."""
-
     events: list[ClusterEvent] = msgspec.field(default_factory=list)
     count: int = 0  # Total number of events added.
     # The times of worker losses in which no task was suspected of crashing the worker. They reveal a mass loss.
@@ -172,7 +170,7 @@ class AssignmentIndex:
     would fit, so that a multi-slot attempt is not starved. Commit tasks need no slot.
 
     A snapshot stores only `by_session`, so everything else that a command reads must be derivable from it. A
-    restore preserves only the order of `by_session` and of each queue in `queued`, so commands may rely on no other.
+    restore preserves only the order of `by_session` and of each queue in `queued`, so commands rely on no other order.
     """
 
     def __init__(self) -> None:
@@ -189,7 +187,7 @@ class AssignmentIndex:
         self.load: dict[SessionId, int] = {}  # Slots needed by running and queued attempts.
         # Cleaned-up jobs whose data the worker may still have.
         self.forgettable: dict[SessionId, dict[JobId, None]] = {}
-        # Sessions to reconcile in the controller's next tick, which clears this set.
+        # Sessions whose workers may need new instructions in the controller's next tick, which clears this set.
         self.changed: dict[SessionId, None] = {}
         self.sessions_version = 0  # Incremented whenever a session starts or ends.
         self.is_updating = False  # Stays set if `add` or `remove` raises, which may leave the indexes inconsistent.
@@ -368,7 +366,7 @@ class MasterState:
     """The root of the replicated state, with the updates that span several of its parts."""
 
     def __init__(self) -> None:
-        self.level = 1
+        self.level = 1  # The log level in effect.
         self.epoch = Epoch(0)  # The highest epoch of any entry applied.
         self.at_ms = 0  # Timestamp of the entry being applied. Not part of the state.
         self.jobs: dict[JobId, JobRecord] = {}

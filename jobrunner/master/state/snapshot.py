@@ -3,7 +3,7 @@
     bytes   magic 8 "JRSTATE\\0", version u16, log level u16 (little-endian), then msgpack of `_StateImage`
 
 Equal states encode to identical bytes on every master. `apply_entry` depends on the order of some dicts, so order is
-preserved. Columns are little-endian bytes. Integers wider than 64 bits are stored as text (see big_integers.py).
+preserved. Per-task arrays (columns) are little-endian. Integers over 64 bits are stored as text (see big_integers.py).
 
 Cleaned-up jobs are immutable, so their encoding is cached between snapshots.
 
@@ -350,7 +350,7 @@ def _restore_stage(saved: _StageImage) -> StageRecord:
     for name, data in zip(_COLUMNS, saved.columns, strict=True):
         column = from_little_endian(getattr(stage, name).typecode, data)
         setattr(stage, name, column)
-        fields = RUN_FIELDS if name == "runs" else 1
+        fields = RUN_FIELDS if name == "runs" else 1  # The number of values per task.
         if len(column) != len(saved.state) * fields:
             raise ValueError(f"column {name} of {saved.spec.name} has {len(column)} rows, not {len(saved.state)}")
     stage.index_outputs()

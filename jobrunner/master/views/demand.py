@@ -46,13 +46,14 @@ def with_shortage(state: MasterState, status: JobStatus, shortages: Sequence[Sho
 
 
 def _demand_of(state: MasterState, job: JobRecord) -> Counter[ResourceRequest]:
+    """Count the tasks that a job runs or could start, by their resources. None start before its external lock."""
     demand = Counter[ResourceRequest]()
-    shapes = state.assigned.shapes
+    shapes = state.assigned.shapes  # The distinct pairs of slot count and capacity among the workers.
     if job.phase is JobPhase.RUNNING or (job.phase is JobPhase.QUEUED and not job.lacks_lock):
         for stage in job.stages.values():
             demand += count_requests(job, stage, shapes, state=TaskState.RUNNING)
             if job.may_start(stage):
-                demand += count_requests(job, stage, shapes)
+                demand += count_requests(job, stage, shapes)  # The open tasks.
     if slots_left := job.submit.slots_max:
         for request, count in demand.items():
             demand[request] = min(count, slots_left)

@@ -410,10 +410,10 @@ def explain_unsatisfiable(state: MasterState, resources: ResourceRequest) -> str
 
     Any request is accepted while no worker is known, and if the workers are elastic.
     """
-    if resources == DEFAULT_REQUEST or not state.assigned.shapes:
+    if resources == DEFAULT_REQUEST or not state.assigned.shapes:  # A shape is a worker's (slots, capacity).
         return ""
     shapes = {**state.assigned.shapes, **{(lost.slots, lost.capacity): 0 for lost in state.sessions.lost.values()}}
-    if fits_any(resources, shapes) or any(capacity.reserved for _, capacity in shapes):
+    if fits_any(resources, shapes) or any(capacity.reserved for _, capacity in shapes):  # `reserved` means elastic.
         return ""
     return f"each task needs {resources}, but {describe_workers(shapes)}"
 

@@ -1,4 +1,4 @@
-"""The locations of map outputs, as the leader serves them (see protocol/map_outputs.py).
+"""The locations of map outputs, as the leader serves them (see protocol/map_outputs.py): a table with a row per map.
 
 The cost of a request is proportional to the size of its response. A stage's whole table is encoded once, and reused
 until many of its rows have changed. That is safe: a worker that receives an outdated table requests the changes next.
@@ -119,7 +119,7 @@ def _stage_of(state: MasterState, job: JobRecord, request: GetMapOutputs) -> Sta
     stage = job.stages.get(request.stage)
     if stage is None:
         raise Refused(f"job {request.job} has no stage {request.stage}", job=request.job)
-    if not stage.is_recorded:
+    if not stage.is_recorded:  # Some task has not produced output yet.
         raise Unavailable(f"map output of {name} is incomplete: {stage.done} of {stage.spec.tasks}")
     if stage.version < request.version:
         raise Unavailable(f"map output of {name} has version {stage.version}, not yet {request.version}")
@@ -131,14 +131,13 @@ def _stage_of(state: MasterState, job: JobRecord, request: GetMapOutputs) -> Sta
 def _encode(
     state: MasterState, job: JobRecord, stage: StageRecord, partitions: list[int] | None, version: int
 ) -> _EncodedLocationTable:
-    """Encode the rows of `partitions`, or the whole table if it is None."""
 
     def selected_rows(column: "array[int]") -> "array[int]":
         if partitions is None:
             return column
         return array(column.typecode, [column[partition] for partition in partitions])
 
-    owner = selected_rows(stage.owner)
+    owner = selected_rows(stage.owner)  # The session of the worker that has each output.
     if partitions is None:
         numbers = None
         owners = _live_owners(state, stage.outputs)

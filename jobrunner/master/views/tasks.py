@@ -37,7 +37,7 @@ def task_columns(state: MasterState, request: GetColumns) -> TaskColumns:
         raise UnknownTask(f"the job has no stage {request.stage}; its stages are {stages}", job=request.job)
     first = request.offset
     last = min(request.offset + COLUMN_ROWS_MAX, len(stage.state))
-    runs = stage.runs[RUN_FIELDS * first : RUN_FIELDS * last]
+    runs = stage.runs[RUN_FIELDS * first : RUN_FIELDS * last]  # A flat array, with RUN_FIELDS statistics per task.
     worker, began_ms, ran_ms, read_kib, written_kib = (runs[field::RUN_FIELDS] for field in range(RUN_FIELDS))
     columns = Columns(
         state=bytes(stage.state[first:last]),
@@ -52,9 +52,8 @@ def task_columns(state: MasterState, request: GetColumns) -> TaskColumns:
 
 
 def _to_uint16(column: "array[int]") -> "array[int]":
-    """Truncate each number in the column to its low 16 bits."""
     halves = from_little_endian("H", little_endian(column))
-    return halves[::2]
+    return halves[::2]  # The low 16 bits of each number.
 
 
 def attempt_list(state: MasterState, request: GetAttempts, *, bytes_max: int) -> AttemptList:

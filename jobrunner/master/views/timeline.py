@@ -1,4 +1,4 @@
-"""The timeline of a job, for protocol/advice.py. Large jobs are sampled to avoid blocking the event loop."""
+"""The timeline of a job, used to explain why it is slow. Large jobs are sampled to avoid blocking the event loop."""
 
 from collections.abc import Iterator
 

@@ -57,7 +57,7 @@ def wait_reason(
 ) -> WaitReason | None:
     """Return a job's wait reason, or None if the job has ended.
 
-    `workers` (leader only) distinguishes running attempts from those that import modules or wait for input.
+    `workers` is the leader's view of each worker. It shows which attempts import modules or wait for input.
     """
     if job.ended:
         return None
@@ -78,7 +78,7 @@ def wait_reason(
     if workers and _is_importing(state, job, workers):
         return WaitReason(IMPORTS, since_ms)
     shapes = state.assigned.shapes  # The distinct pairs of slot count and capacity among the workers.
-    is_elastic = all(capacity.reserved for _, capacity in shapes)
+    is_elastic = all(capacity.reserved for _, capacity in shapes)  # Only elastic workers set `reserved`.
     resource = ""
     for stage in job.open_stages():
         for resources in count_requests(job, stage, shapes):
@@ -194,7 +194,6 @@ def _reported_delay(job: JobRecord, workers: Mapping[SessionId, WorkerReconciler
 
 
 def _wants_slots(job: JobRecord) -> bool:
-    """Return whether the job has runnable or assigned tasks."""
     return any(stage.running or (job.may_start(stage) and stage.open_count) for stage in job.stages.values())
 
 
@@ -219,7 +218,7 @@ def _describe_isolated_task(job: JobRecord) -> str:
 
 
 def _full_queue(state: MasterState, job: JobRecord) -> str:
-    """Return a waiting job's queue if it is at its limit, or "". Free slots in the cluster imply that it is."""
+    """Return a waiting job's queue if the queue is at its limit, or "". Waiting despite free slots implies that."""
     queues = state.assigned.slots.queues
     if job.submit.queue in queues and sum(queues.values()) < state.assigned.slots_total:
         return job.submit.queue

@@ -415,7 +415,7 @@ class MasterClient:
         except Refused as error:
             if error.fields.get("status") != HTTPStatus.NOT_FOUND:
                 raise
-            file.seek(0)
+            file.seek(0)  # This master lacks the blob, so upload it before asking again to replicate it.
             await post(self.session, address, BlobRequest("put", blob, size), file)
             status = HTTPStatus.ACCEPTED
         while status == HTTPStatus.ACCEPTED:  # No deadline is needed, because a stalled transfer raises an error.

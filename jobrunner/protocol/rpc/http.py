@@ -80,7 +80,7 @@ def make_runner(server: HttpHost, routes: Iterable[web.RouteDef], value_paths: I
 
     app = web.Application(middlewares=[authorize])
     app.add_routes(routes)
-    for path in value_paths:
+    for path in value_paths:  # The paths at which the server offers plain bytes, such as blobs.
         pattern = path
         if path.endswith("/"):
             pattern += "{name}"

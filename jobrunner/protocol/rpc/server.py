@@ -85,7 +85,7 @@ class RpcServer:
         """Create a server. `fast_path` may handle a request without an asyncio task; see Connection."""
         self.connections: set[Connection] = set()
         self.outbox = Outbox()  # Batches the responses of one loop iteration.
-        self._worker_frames = TurnQuota(_WORKER_FRAMES_PER_TURN)
+        self._worker_frames = TurnQuota(_WORKER_FRAMES_PER_TURN)  # A turn is one iteration of the event loop.
         self._refused: set[tuple[str, str]] = set()  # (identity, reason) pairs, to log each rejection once.
         self.address = ""
         # The owner must set the next six attributes before the first request.
@@ -358,7 +358,7 @@ class RpcServer:
         # Raft and Paxos share their replication messages, so without this check a master could follow a leader that was
         # elected under different rules.
         consensus = self._settings.cluster.consensus, self._settings.cluster.commit_quorum
-        if hello.role in ("master", "bulk") and hello.consensus != consensus:
+        if hello.role in ("master", "bulk") and hello.consensus != consensus:  # "bulk": a master's large messages.
             names = "cluster.consensus and cluster.commit_quorum"
             return f"{names} are {consensus} here, but {hello.consensus} at the caller"
         return ""

@@ -2,7 +2,7 @@
 
     jr_view_grafana_0_6947c1d0_5b1f…        kind, role, user, generation, expiry (Unix time), signature
 
-The signing key is derived from the cluster token, so any process can verify a token without keeping a list.
+The signing key is derived from the cluster token (the shared secret), so verifying a token needs no list of tokens.
 `jobrunner token revoke` writes a per-user key in the key-value store. That key's revision is the user's generation,
 and tokens from any other generation are rejected.
 """

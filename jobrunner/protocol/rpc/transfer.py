@@ -47,6 +47,7 @@ class BlobId(msgspec.Struct, frozen=True):
 class BlobRequest(msgspec.Struct, frozen=True):
     """The first frame of a stream. An OpeningResponse follows, and then the blob or the reason for an error."""
 
+    # "replicate" has the master spread its blob to a commit quorum, and "copy" has it fetch the blob from a peer.
     action: Literal["get", "get compressed", "put", "replicate", "copy"]
     blob: BlobId
     size: Annotated[int, msgspec.Meta(ge=0)] = 0  # For "put" and "copy".
@@ -87,7 +88,6 @@ async def receive(read: ReadChunk, size: int, blob: Hash, path: str, *, is_durab
 
 
 def _read_chunk(file: BinaryIO, *, compresses: bool) -> bytes:
-    """Read the next chunk of a file. Return b"" at its end."""
     chunk = file.read(_CHUNK_BYTES)
     if chunk and compresses:
         import lz4.block  # Lazy: few processes need it.
@@ -217,7 +217,6 @@ async def _open_request(session: ClusterSession, address: str, request: BlobRequ
 
 
 async def _read_answer(wire: Wire, address: str) -> OpeningResponse:
-    """Return the next OpeningResponse, or raise the error that it reports."""
     with _network_errors(address):
         async with asyncio.timeout(STALL_S):
             answer = msgspec.msgpack.decode(await wire.receive(OPENING_BYTES_MAX), type=OpeningResponse)

@@ -37,7 +37,7 @@ class Wire:
         self.write(len(frame).to_bytes(LENGTH_BYTES) + frame)
 
     def answer(self, status: int, body: bytes = b"") -> None:
-        """Write an OpeningResponse and its body. Raises OSError if the connection is closed."""
+        """Write a frame with an HTTP status code, and then the unframed body. Raises OSError if closed."""
         self.send(msgspec.msgpack.encode(OpeningResponse(status, len(body))))
         if body:
             self.write(body)

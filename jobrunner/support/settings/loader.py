@@ -44,7 +44,7 @@ def load_settings_text(
         environ = os.environ
     overrides = from_flags(sets) + from_environment(environ)
     if not overrides:
-        settings = unedited_settings(text) if text else Settings()
+        settings = unedited_settings(text) if text else Settings()  # None unless jobrunner wrote this exact text.
         if settings is not None:
             return settings
     from jobrunner.support.settings.validator import validate

@@ -1,4 +1,4 @@
-"""The only validator of settings. It checks sources against `models`, and rephrases pydantic's errors.
+"""The only validator of settings. It checks sources, such as a file or --set, and rephrases pydantic's errors.
 
 When run as a script, it validates on behalf of a process that must not import pydantic. It reads the pickled sources
 from standard input, and writes the pickled values or error message to standard output.

@@ -13,9 +13,9 @@ UNDECODABLE = "input.undecodable_lines"
 BAD_RECORDS = "input.bad_records"
 UNREADABLE = "input.unreadable_records"  # The bad records that cannot be parsed, and so are not in "input.records".
 BAD_RECORDS_KEPT = "input.bad_records_kept"
-FILTERED = "join.filtered_rows"
-ROWS_TO_WRITE = "output.rows_to_write"  # Set only for `min_rows`.
-# Only a merge sets the following counters, which the run report reads.
+FILTERED = "join.filtered_rows"  # Rows dropped before a join, because the other side lacks their keys.
+ROWS_TO_WRITE = "output.rows_to_write"  # Counted only if the output requires a minimum of rows (`min_rows`).
+# Only a merge into a table sets the following counters, which the run report reads.
 INSERTED = "output.inserted"
 UPDATED = "output.updated"
 DELETED = "output.deleted"
@@ -53,7 +53,7 @@ def too_many_failures(function: str, counts: CallCounts, max_error_rate: float |
     """Return an error message if these calls fail the job, else ""."""
     if not counts._must_fail_job(max_error_rate):
         return ""
-    if counts._must_fail_job(None):
+    if counts._must_fail_job(None):  # All calls have failed.
         return f"no call succeeded: {describe_calls(function, counts)}"
     return f"more than max_error_rate = {max_error_rate:g}: {describe_calls(function, counts)}"
 

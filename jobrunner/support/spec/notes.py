@@ -17,7 +17,7 @@ _COUNT_MAX = 1 << 62  # Sums are clamped to this, so that they always fit in a s
 
 
 class FunctionLabel(msgspec.Struct, frozen=True, array_like=True):
-    """One of the user's functions. `protocol.status.FunctionSeconds` describes the fields."""
+    """One of the user's functions. `role` is what the job uses it for, such as "map" or "reduce"."""
 
     role: str
     name: str
@@ -92,7 +92,7 @@ class AttemptNotes(msgspec.Struct, frozen=True, omit_defaults=True, forbid_unkno
     dismissed: tuple[str, ...] = ()  # The provisional errors and warnings that this attempt has shown not to apply.
     bad_records: dict[str, int] = {}  # By file, for the first few files. The totals are counters.
     undecodable_lines: dict[str, int] = {}
-    calls: dict[str, CallCounts] = {}  # By function: a Job's map, and dataset functions with an ErrorPolicy.
+    calls: dict[str, CallCounts] = {}  # By function: a Job's map, and dataset functions with `on_error` or the like.
     is_reused: bool = False  # The attempt copied the saved output of an earlier attempt instead of computing it.
     rerun_reason: str = ""  # Why the attempt could not use the saved output that it was meant to copy.
 

@@ -137,7 +137,7 @@ class InputPlan(InputSection, frozen=True):
     on_error: BadRecordPolicy = "fail"  # These three fields are the arguments of Job, for its map functions.
     retries: int = 0
     timeout_s: float = 0.0
-    max_error_rate: float | None = None  # The run option of the same name.
+    max_error_rate: float | None = None  # The run option that limits the fraction of a function's calls that fail.
 
     @property
     def count_max(self) -> int:
@@ -190,9 +190,9 @@ class TablePosition(PlanValue, frozen=True):
 class NewFiles(PlanValue, frozen=True):
     """The files of a job's incremental sources, including those that no task reads, to record as loaded."""
 
-    blocks: tuple[bytes, ...]  # Compressed.
+    blocks: tuple[bytes, ...]  # Compressed chunks of the mapping from each file to its version.
     count: int
-    base: int | None  # The newest segment of the output table's record of loaded files when these were selected.
+    base: int | None  # Identifies the state of the output table's record of loaded files when these were selected.
     # By table id: position before and after the job.
     tables: dict[str, tuple[TablePosition | None, TablePosition]] = {}
 

@@ -32,8 +32,7 @@ class SurvivorFreezer:
         """Run a full collection if the process has used `interval_s` of CPU time since this method last ran one.
 
         Python starts a collection only when allocations outnumber deallocations. In a steady state, where new attempts
-        replace old attempts, that is rare, and the eventual collection would have to scan all attempts in one long
-        pause.
+        replace old attempts, that is rare, and the eventual collection would scan all attempts in one long pause.
         """
         if time.process_time() >= self._due_s:
             gc.collect()

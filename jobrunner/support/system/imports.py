@@ -15,7 +15,7 @@ __all__ = ["LazyModule", "fast_imports", "pa", "pc"]
 
 _BLAS_SPIN = "OPENBLAS_THREAD_TIMEOUT"
 _BLAS_SPIN_LOG2_CYCLES = "22"  # About a millisecond. By default, each new thread spins for a tenth of a second.
-_PROMOTED_OBJECTS_MIN = 2_000
+_PROMOTED_OBJECTS_MIN = 2_000  # If an import creates more objects, they go straight to the oldest GC generation.
 
 
 @contextmanager

@@ -7,7 +7,7 @@ from jobrunner.support.ids import JobId, Token
 
 
 class PrepareAttempt(msgspec.Struct, frozen=True):
-    """Fetch the attempt's artifacts and import its job's modules. Then call `AttemptTable.prepared` or `ended`."""
+    """Fetch what the attempt needs, and import the job's modules. Then call `AttemptTable.prepared` or `ended`."""
 
     start: Start
 
@@ -47,7 +47,7 @@ class KeepResult(msgspec.Struct, frozen=True):
     """The result was accepted. Its files are kept until ForgetJob."""
 
     report: Ended
-    verdict: Verdict
+    verdict: Verdict  # The masters' response to the report.
 
 
 class DeleteFiles(msgspec.Struct, frozen=True):
@@ -64,9 +64,7 @@ class ForgetJob(msgspec.Struct, frozen=True):
 
 
 class LogRejection(msgspec.Struct, frozen=True):
-    """Log why an instruction was rejected."""
-
-    reason: str
+    reason: str  # Why an instruction from the masters was rejected.
 
 
 Action = (

@@ -2,8 +2,8 @@
 
     Start ─► PREPARING ─► READY ─► RUNNING ─► ENDED ─verdict─► forgotten
     While a RUNNING attempt waits for lost input, it keeps its process, but other attempts may use its slot.
-    Stop, Forget and session expiry withdraw an unfinished attempt without reporting it. So does Reclaim, but only
-    if the attempt has not started.
+    The instructions Stop (an attempt) and Forget (an ended job), like session expiry, withdraw an unfinished attempt
+    without reporting it. So does Reclaim, but only if the attempt has not started.
 
 An instruction is rejected if its epoch is stale, its session differs, or its sequence number is not new. An individual
 Start is rejected unless its fencing token exceeds the highest accepted token.
@@ -177,7 +177,7 @@ class AttemptTable:
         slots = [slot for slot in self._slots.values() if slot.owner is not None and not slot.is_dying]
         if any(slot.owner == owner for slot in slots):
             return []
-        free = self.slots_max - sum(slot.width for slot in slots)
+        free = self.slots_max - sum(slot.width for slot in slots)  # A process counts as `width` slots.
         return [self._open_slot(owner, AttemptSize()) for _ in range(min(count, free))]
 
     def kill_idle_slots(self, owner: JobId) -> list[Action]:

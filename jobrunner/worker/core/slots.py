@@ -22,7 +22,7 @@ class AttemptPhase(StrEnum):
 class LocalAttempt(msgspec.Struct):
     start: Start  # The leader's instruction to run the attempt.
     phase: AttemptPhase = AttemptPhase.PREPARING
-    slot: int = 0
+    slot: int = 0  # The number of its slot, or 0 if it has none.
     timeout_s: float = 0.0
     started_at: float = 0.0
     progress_at: float = 0.0

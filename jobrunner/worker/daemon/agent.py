@@ -93,7 +93,7 @@ logger = logging.getLogger(__name__)
 
 _TICK_S = 0.1
 _COMMIT_TIMEOUT_S = 600.0  # Minimum timeout of commit tasks, since attempt.timeout_ms is meant for user code.
-_RETRY_S = 0.5  # Delay between artifact fetch retries.
+_RETRY_S = 0.5  # Delay between retries of fetching an attempt's artifacts: its plan, code and input locations.
 _EXIT_WAIT_S = 30.0  # How long to wait for a killed slot to exit. Only a slot stuck on a dead mount takes longer.
 _REFUSALS_MAX = 60  # Maximum rejected fetches. Fetches that raise Unavailable are limited by time instead.
 _EARLY_INSTRUCTIONS_MAX = 64  # Buffered until the session starts. The leader resends any that are dropped.
@@ -109,7 +109,7 @@ class Agent:
         self.address = ""
         self._load_web = load_web
         self._settings = config.settings
-        self._core = AttemptTable(
+        self._core = AttemptTable(  # The state machine of attempts and slots. It does no I/O, and returns actions.
             config.slots,
             slot_attempts_max=config.settings.attempt.slot_attempts_max,
             gpus=config.gpus,
@@ -128,7 +128,7 @@ class Agent:
         self._preparing: dict[Token, asyncio.Task[None]] = {}
         self._jobs_with_replay_blobs: set[JobId] = set()  # Unfinished jobs with blobs kept for `jobrunner replay`.
         self._memory = MemoryWatch()
-        self._thread_variables = unset_thread_variables()
+        self._thread_variables = unset_thread_variables()  # Names such as OMP_NUM_THREADS that the user has not set.
         self._actions: deque[actions.Action] = deque()  # The action at the front is the one in progress.
         self._slot_memory = memory_share(config.settings.worker.memory_bytes, slots=config.slots or 1)
         self._totals = WorkerTotals()
@@ -172,7 +172,7 @@ class Agent:
             self._directory, self._masters, self._settings, config.cluster_dir, in_use=self._core.requests
         )
         jobs_max = self._settings.limits.jobs_kept_max + self._settings.limits.jobs_running_max
-        self._janitor = Janitor(
+        self._janitor = Janitor(  # Deletes files in the background.
             config.cluster_dir,
             jobs_max=jobs_max,
             running=self._artifacts.jobs,
@@ -204,7 +204,7 @@ class Agent:
         logger.info("worker-%d serves at %s (bound to %s), %d slots", config.name, self.address, bound, config.slots)
         self._spawn(self._keep_session())
         self._spawn(self._janitor.run())
-        self._spawn(sweep_results(self._masters, config.cluster_id, self._settings))
+        self._spawn(sweep_results(self._masters, config.cluster_id, self._settings))  # Deletes old temporary outputs.
         self._spawn(self._tick())
         self._spawn(self._input_waits.run())
         self._spawn(watch_load(self._session, self._directory.path, config.capacity.memory_bytes))
@@ -316,7 +316,7 @@ class Agent:
     def _on_push(self, connection: Connection, message: msgspec.Struct) -> None:
         if isinstance(message, LeaderChanged):
             self._masters.set_leader(message.epoch, message.address, message.beacon_ms, source=connection)
-            if message.address and self._core.leader(message.epoch):
+            if message.address and self._core.leader(message.epoch):  # Records the epoch. True if it is new.
                 self._session.send_heartbeat()
         elif isinstance(message, MasterList):
             self._masters.set_masters(message.index, [master.address for master in message.masters])

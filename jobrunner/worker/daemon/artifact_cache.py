@@ -4,6 +4,8 @@ plan, code           ── GET /blobs/<hash> from a master ──► a file, ve
 large blobs          ── GET /blobs/<job>/<hash>, streamed ──► the same
 one task's split     ── a call to any master ──► a file that its slot reads
 MapOutputs, Winners  ── a call to the leader ──► a file that slots read, or inline in their message
+
+MapOutputs tells where the output of each task of a stage is. Winners lists the attempts whose files get published.
 """
 
 import asyncio
@@ -104,12 +106,11 @@ class ArtifactCache:
                 raise error from None
 
     async def large_blob(self, job: JobId, blob: Hash) -> str:
-        """Return the path of a large blob, fetching it if necessary."""
         self._large_blobs.setdefault(job, set()).add(blob)
         return await self._get_or_fetch(self._files, ("large", blob), lambda: self._fetch_large(BlobId(job, blob)))
 
     async def fetch_listing(self, start: Start, plan: JobPlan) -> None:
-        """Fetch what an attempt needs of the list of files and splits, if that is too long to be in the plan."""
+        """Fetch what an attempt needs of the list of files and splits, if the list is too long for the plan."""
         listing = plan.listing
         if listing is None:
             return
@@ -118,7 +119,7 @@ class ArtifactCache:
         if not plan.reads_split(start.attempt):
             return
         number = plan.split_index(start.attempt)
-        # The journal describes the run for `resume`. One surviving copy is enough, so only splits 0, 1, 2, 4... get it.
+        # The journal describes the run for `resume`. Few copies are needed, so only splits 0, 1, 2, 4, 8... fetch it.
         if listing.journal is not None and number.bit_count() <= 1:
             await self.large_blob(plan.job, listing.journal)
         record = await self._fetch_record(GetBlobRecord(job=plan.job, blob=listing.splits, number=number))
@@ -137,7 +138,6 @@ class ArtifactCache:
                 return verified_record(bytes(stored))
 
     async def blob(self, blob: Hash) -> str:
-        """Return the path of a blob, fetching it if necessary."""
         return await self._get_or_fetch(self._files, ("blob", blob), lambda: self._fetch_blob(blob))
 
     def cached_outputs(self, start: Start) -> tuple[EncodedOutputs, ...] | None:
@@ -206,7 +206,7 @@ class ArtifactCache:
         return path
 
     async def download(self, blob: BlobId, path: str) -> None:
-        """Store a large blob at `path`, without caching it."""
+        """Store a large blob at `path`, without caching it. Hard-link a local master's copy if there is one."""
         async with self._download_semaphore:
             if not await asyncio.to_thread(link_copy, self._cluster_dir, blob, path, verifies=True):
                 await self._masters.download_blob(blob, path)

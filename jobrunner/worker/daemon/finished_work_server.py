@@ -5,7 +5,7 @@
     GET /finished/LINEAGE/NAME[?start=0&length=N]
     POST /finished/LINEAGE/delete
 
-A lineage is a run together with the runs that resume it. They share one directory.
+A lineage is a run and the runs that resume it. They share a directory, whose name starts with a hash of the user.
 The agent's server has already authenticated the requests. A personal token gives access only to its user's work.
 """
 
@@ -40,6 +40,7 @@ def finished_work_routes(root: str, limits: ResumeSection) -> list[web.RouteDef]
         lineage = _lineage(request)
         token = int(_checked(request.query.get("attempt"), _NUMBER))
         for name in store.names(lineage):
+            # A journal is a file with the records of a run's finished tasks.
             is_of_run = name.startswith(f"{request.query.get('run')}.") and name.endswith(JOURNAL)
             if is_of_run and (task := find_task(store.read(f"{lineage}/{name}"), token)):
                 return web.Response(body=encode_records(task))

@@ -45,7 +45,6 @@ def worker_routes(
     owner_of: OwnerOf,
 ) -> list[web.RouteDef]:
     """Return the routes. `on_sent` receives the size of each response with map output."""
-
     logs = partial(_serve_log, cluster_dir=config.cluster_dir, store=store)
     replay_files = partial(_serve_replay_file, cluster_dir=config.cluster_dir, owner_of=owner_of)
     return [
@@ -91,6 +90,7 @@ async def _serve_replay_file(request: web.Request, cluster_dir: str, owner_of: O
         return web.Response(status=400, text=f"{error}\n")
     if not is_replay_file(name):
         return web.Response(status=404)
-    if GRANT in request and await owner_of(job) != request[GRANT].user:  # A plan contains the job's secrets.
+    # GRANT is set for a personal token. Its user must own the job, because a plan contains the job's secrets.
+    if GRANT in request and await owner_of(job) != request[GRANT].user:
         return web.Response(status=403)
     return web.FileResponse(replay_file(cluster_dir, job, name))

@@ -5,6 +5,7 @@
     slot ── InputStalled ─► agent ── GetMapOutputs ──► leader
          ◄─ InputMoved ────   at once, based on the result of the previous poll
 
+An attempt waits if an output is missing, and stalls if the worker that has the output does not respond.
 All attempts that read one stage share one request, and the leader responds only with what has changed.
 """
 
@@ -43,11 +44,11 @@ class InputWaits:
 
     def __init__(
         self,
-        core: AttemptTable,
+        core: AttemptTable,  # The state machine of the worker's attempts and slots.
         artifacts: ArtifactCache,
         *,
-        perform: Callable[[list[Action]], None],
-        may_retry: Callable[[float], bool],
+        perform: Callable[[list[Action]], None],  # Executes the actions that `core` returns.
+        may_retry: Callable[[float], bool],  # Whether to retry a request that has been failing since this time.
     ) -> None:
         self._may_retry = may_retry
         self._core = core
@@ -126,7 +127,7 @@ class InputWaits:
         woken = [wait for wait in waits if is_worth_fetching(outputs, wait.request.missing)]
         if not woken:
             return
-        encoded = self._artifacts.keep_latest(job, stage, outputs)
+        encoded = self._artifacts.keep_latest(job, stage, outputs)  # The locations in the form that slots read.
         for wait in woken:
             # Set the locations first: if a slot is free, `wake` resumes the attempt at once, which calls `take`.
             wait.outputs = encoded

@@ -1,8 +1,8 @@
 """The worker's session with the masters: registration, heartbeats, reports, and host load measurement.
 
-A heartbeat lists all of the worker's attempts, and is sent independently of reports. Those are retried until a master
-gives a verdict. Attempts keep running while there is no leader. Only a SessionEnded response stops them, after which
-the worker registers again.
+A heartbeat lists all of the worker's attempts, and is sent independently of reports. The report of an ended attempt is
+retried until a master gives a verdict, which says whether to keep its files. Attempts keep running while there is no
+leader. Only a SessionEnded response stops them, after which the worker registers again.
 """
 
 import asyncio
@@ -100,7 +100,7 @@ class MasterSession:
         """
         self._owner = owner
         self._check_directory = check_directory
-        self._core = core
+        self._core = core  # Tracks the worker's attempts, and returns the actions that `owner` performs.
         self._masters = masters
         self._register_request = hello
         self._leave_timeout_s = settings.probe_timeout_s / 3  # Short, since the connection is already open.

@@ -36,7 +36,7 @@ class WorkerTotals:
     def __init__(self) -> None:
         self.session_began = 0.0  # Unix seconds. The worker gets a new session whenever its session expires.
         self.served_bytes = 0  # Bytes of map output served.
-        self.phase_us: dict[TaskKind, dict[str, int]] = {}  # By kind and phase, as in AttemptNotes.
+        self.phase_us: dict[TaskKind, dict[str, int]] = {}  # Microseconds by kind of task and phase of its work.
         self.phase_bytes: dict[TaskKind, dict[str, int]] = {}
         self.lost_inputs: dict[str, int] = {}  # Times that an attempt could not read map output, by LossKind.
 
@@ -56,7 +56,7 @@ class WorkerParts(msgspec.Struct, frozen=True):
     """The worker components that probes and metrics read."""
 
     config: AgentConfig
-    core: AttemptTable
+    core: AttemptTable  # The state of the worker's attempts and slots.
     masters: MasterClient
     server: RpcServer
     totals: WorkerTotals
@@ -66,7 +66,7 @@ class WorkerParts(msgspec.Struct, frozen=True):
         request = ReadKeys(generation_key(user), exact=True)
         keys = await self.masters.call(request, deadline_s=self.config.settings.probe_timeout_s)
         assert isinstance(keys, KeyPage)
-        return keys.items[0].modified if keys.items else 0
+        return keys.items[0].modified if keys.items else 0  # The generation is the revision of the key's last change.
 
 
 def make_server(
@@ -75,8 +75,8 @@ def make_server(
     store: LogArchive,
     *,
     identity: str,
-    blocks: Path,
-    finished: str,
+    blocks: Path,  # The directory of the block files.
+    finished: str,  # The directory of the finished work.
     masters: Callable[[], MasterClient],
 ) -> RpcServer:
     """Create the agent's server without starting it."""

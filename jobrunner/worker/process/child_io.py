@@ -31,7 +31,7 @@ class ChildLink(Generic[_T]):
     ) -> None:
         sock.setblocking(False)
         self._socket = sock
-        self._frames: ipc.FrameDecoder[_T] = ipc.FrameDecoder(kind)
+        self._frames: ipc.FrameDecoder[_T] = ipc.FrameDecoder(kind)  # `kind` is the type of incoming messages.
         self._on_message = on_message
         self._on_closed = on_closed
         self._received: deque[_T] = deque()
@@ -199,7 +199,7 @@ class ChildOutput:
             self._log = self._make_log()
         return self._log
 
-    def tail(self) -> str:
+    def tail(self) -> str:  # The end of the current log.
         self.drain()
         if self._log is None:
             return ""

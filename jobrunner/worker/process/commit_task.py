@@ -132,7 +132,8 @@ def explain_failure(start: Start, plan: JobPlan, error: BaseException) -> tuple[
     """Return the paths of a failed attempt that this host cannot access. If there are none, the task is at fault."""
     stage = plan.find_stage(start.attempt.stage)
     inputs = dict[int, InputFile]()
-    is_split_known = plan.listing is None or plan.own_split is not None  # Reading the split may have failed.
+    # A plan with a `listing` omits its splits. The task's own split is read separately, which may have failed.
+    is_split_known = plan.listing is None or plan.own_split is not None
     if is_split_known and (split := plan.split_for(start.attempt)):
         numbered = zip(split.file_numbers, split.files, strict=True)
         inputs = {number: file for number, file in numbered if is_external(file)}

@@ -243,9 +243,9 @@ class ForkServer:
 
 
 def _base_main(sock: socket.socket, preload: Sequence[str]) -> None:
-    processes.begin_child([sock.fileno()])
+    processes.begin_child([sock.fileno()])  # Starts a process group, resets signals and closes other descriptors.
     portability.adopt_orphans()
-    processes.keep_freed_memory()
+    processes.keep_freed_memory()  # Makes malloc reuse freed memory instead of returning it to the kernel.
     _limit_threads()
     os.environ.pop(IN_TASK, None)  # Whatever started this worker may have been running a task.
     agent: ipc.MessageSocket[ipc.ToForkServer] = ipc.MessageSocket(sock, ipc.ToForkServer)
@@ -319,12 +319,12 @@ def _import_modules(preload: Sequence[str] = ()) -> None:
 
 
 def _fork_from_base(server: ForkServer, request: ipc.ForkServerRequest, agent_pid: int) -> None:
-    fds = server.agent.take_fds(3)
+    fds = server.agent.take_fds(3)  # The child's socket to the agent, its stdout and its stderr.
     if isinstance(request, ipc.StartForkServer):
         server.fork(request.child, lambda: _job_server_main(fds, agent_pid), fds, leaves_orphans=False)
     else:
         assert isinstance(request, ipc.ForkSlot), request
-        fds += server.agent.take_fds(1)
+        fds += server.agent.take_fds(1)  # The socket on which the slot receives attempts.
         main = partial(_slot_main, request, fds, fresh=True)
         server.fork(request.child, main, fds, leaves_orphans=bool(request.imports))
 

@@ -112,7 +112,7 @@ class Pool:
         self._spare_server: _ForkServerChild | None = None
         self._spare_server_timer: asyncio.TimerHandle | None = None
         self._closing = False
-        self._one_job = base.one_job
+        self._one_job = base.one_job  # If set, the spare fork server is not replaced.
         self._base: ChildLink[ipc.FromForkServer] = ChildLink(
             base.socket, ipc.FromForkServer, self._on_child_message, self._on_base_closed
         )
@@ -122,10 +122,7 @@ class Pool:
     # --- imports -----------------------------------------------------------------------------------------------------
 
     async def import_modules(self, owner: JobId, request: ipc.ImportModules, log: AttemptLog) -> None:
-        """Wait until the job's modules are imported.
-
-        Raises ImportFailure, in which case the next call retries.
-        """
+        """Wait until the job's modules are imported. Raises ImportFailure, in which case the next call retries."""
         code = self._job_code.get(owner)
         if code is None:
             code = self._job_code[owner] = _LoadedCode(owner, request, log, asyncio.get_running_loop().create_future())
@@ -363,7 +360,7 @@ class Pool:
         slot.exited = True
         slot.link.drain()  # Drain messages first, because the agent may respond to one by sending another attempt.
         slot.output.drain()
-        has_begun = not slot.attempts.discard_unread()
+        has_begun = not slot.attempts.discard_unread()  # An attempt that the slot has not read never started.
         self._events.on_slot_exited(slot.number, cause, message, has_begun=has_begun, is_crash=is_crash)
         del self._slots[slot.number]
         slot.close()

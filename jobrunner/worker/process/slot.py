@@ -119,7 +119,7 @@ class SlotProcess:
         self._agent.send(ipc.StoreDelayed(token, reason[:TEXT_CHARS_MAX], seconds))
 
     def _reserve_calls(self, limits: CallLimits, count: int) -> Reservation:
-        """Reserve calls at the leader, through the agent. Thread-safe. Raises Fatal."""
+        """Ask the leader, through the agent, to permit calls of a rate-limited function. Thread-safe. Raises Fatal."""
         current = task()
         with self._request_lock:
             self._agent.send(ipc.CallsWanted(ReserveCalls(current.job, limits.group, limits.rate, count)))
@@ -189,10 +189,9 @@ class SlotProcess:
             return ipc.AttemptFinished(failure, run.start.kind)
 
     def _explain(self, start: Start, error: BaseException) -> tuple[Denial, ...]:
-        """Return the inaccessible paths that explain an attempt's failure, if any."""
         if self._plan is None:
             return ()
-        return explain_failure(start, self._plan, error)
+        return explain_failure(start, self._plan, error)  # The inaccessible paths that explain the failure, if any.
 
     def _run(self, run: ipc.ExecuteAttempt) -> Ended:
         start = run.start

@@ -72,7 +72,7 @@ class Login:
 
     async def handle_tickets(self, request: web.Request, caller: Caller) -> web.Response:
         """Handle POST /tickets. Raises Denied or SpecError."""
-        if caller != Caller(AccessRole.OPERATE):  # Anyone else could impersonate a user or outlive their token.
+        if caller != Caller(AccessRole.OPERATE):  # Others could pose as any user, or prolong their own access.
             raise Denied("tickets require the cluster token")
         params = await _read_body(request, TicketBody)
         roles = [role.name.lower() for role in AccessRole if role is not AccessRole.NONE]
@@ -99,7 +99,7 @@ class Login:
             kind=GrantKind.COOKIE,
             role=caller.role,
             user=caller.user,
-            generation=await authorizer.generation(caller.user),
+            generation=await authorizer.generation(caller.user),  # Revoking the user's tokens changes this number.
             expires_s=int(expires_s),
         )
         ttl_s = int(expires_s - authorizer.wall())
@@ -116,7 +116,7 @@ class Login:
             return caller, now + COOKIE_TTL_S
         caller = await authorizer.caller_of_token(credentials.token)
         expires_s = now + COOKIE_TTL_S
-        if caller.user:
+        if caller.user:  # Only a personal token has a user and an expiry.
             expires_s = min(expires_s, authorizer.signer.read(GrantKind.TOKEN, credentials.token, now).expires_s)
         return caller, expires_s
 

@@ -1,11 +1,11 @@
 """The sign-in link that `jobrunner run` prints.
 
-Its ticket is derived from the cluster token, so printing it needs no request, and no master has to load the web UI.
+Its ticket, a one-time password, is derived from the cluster token, so no master must load the web UI to issue it.
 """
 
 import hmac
 
-RUN_USER = "run"
+RUN_USER = "run"  # The user name of a browser that signs in with the link.
 
 
 def run_ticket(cluster_token: str, master_id: int) -> str:

@@ -76,7 +76,7 @@ INDEX = "jobrunner-index"  # The last log entry reflected in a response or seen 
 class App:
     def __init__(self, source: ApiBackend) -> None:
         self._source = source
-        self.times: dict[tuple[str, str], DurationCounts] = {}  # By route and status, excluding streams.
+        self.times: dict[tuple[str, str], DurationCounts] = {}  # Latency by route and status, without streams.
         self._permits = asyncio.Semaphore(CONCURRENT_REQUESTS_MAX)
         self._cache = ResponseCache(source.index)
 
@@ -84,7 +84,7 @@ class App:
         """Handle a request, converting errors to problem responses."""
         routes: Mapping[str, Route] = {}
         if request.path.startswith(f"{API}/"):
-            routes, values = TABLE.find(request.path.removeprefix(API))
+            routes, values = TABLE.find(request.path.removeprefix(API))  # Routes by method; path parameters.
         if not routes:
             return problem(404, "UnknownPath", f"there is no {request.path}")
         route = routes.get("GET" if request.method == "HEAD" else request.method)
@@ -145,7 +145,7 @@ class App:
             if index := self._source.index():
                 headers[INDEX] = str(index)
             result = await handle()
-            body = msgspec.json.encode(public_form(result))
+            body = msgspec.json.encode(public_form(result))  # Omits the type tags that RPC messages have.
             if accepts_gzip and len(body) >= _COMPRESS_BYTES_MIN:
                 headers["Content-Encoding"] = "gzip"
                 body = await asyncio.to_thread(gzip.compress, body, _GZIP_LEVEL)
@@ -160,7 +160,6 @@ class App:
 
     @asynccontextmanager
     async def _acquire_permit(self) -> AsyncIterator[None]:
-        """Acquire a permit under the concurrency limit. Raises Unavailable on timeout."""
         try:
             async with asyncio.timeout(_PERMIT_TIMEOUT_S):
                 await self._permits.acquire()

@@ -1,7 +1,6 @@
 """Server-Sent Events that report changes, at most four times per second.
 
-A stream sends state differences rather than queueing events, so a slow client uses no extra memory and skips outdated
-states.
+A stream sends state differences and queues no events, so a slow client uses no extra memory and skips outdated states.
 
 Event ids are log indexes, which are the same on all masters. A client can therefore resume on another master; browsers
 send `Last-Event-ID` automatically. If the master does not know what changed since then, it sends `reset`.
@@ -132,7 +131,7 @@ def events_of(changes: Changes, job: JobId | None = None) -> Iterator[tuple[str,
     """Yield each event's kind and data.
 
     A client sends the id of its latest event as the minimum log index of its requests. Only the last event of a batch
-    has an id, so `jobs`, to which every page listens, comes last.
+    has an id, so the `jobs` event, to which every page of the UI listens, comes last.
     """
     if changes.reset:
         yield "reset", {}

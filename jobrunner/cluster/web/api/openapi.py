@@ -65,7 +65,7 @@ def document(table: RouteTable) -> bytes:
 
 
 def _as_response(schema: dict[str, Any]) -> dict[str, Any]:
-    """Adapt the schema of a struct to its `public_form`, which has no tag and omits no field."""
+    """Adapt the schema of a struct to its JSON in responses, which has no type tag and omits no field."""
     if "properties" not in schema:
         return schema
     schema.pop("additionalProperties", None)  # Responses may gain fields at any time.

@@ -164,7 +164,8 @@ async def kill_job(source: ApiBackend, params: KillBody, caller: Caller) -> JobS
     if params.reason:
         reason += f": {params.reason}"
     status = await call_masters(source, KillJob(id, reason), JobStatus)
-    if status.state is JobState.COMMITTING and not status._commit_lacks_lock:  # Killable without its external lock.
+    # A committing job can be killed only while it waits for its external lock.
+    if status.state is JobState.COMMITTING and not status._commit_lacks_lock:
         raise JobEnded(f"job {id} is committing: it is too late to kill it", job=id, state=status.state)
     return status
 
@@ -287,7 +288,6 @@ async def get_log(source: ApiBackend, params: LogQuery, caller: Caller) -> TextR
 
 
 async def _attempt(source: ApiBackend, id: AttemptId, *, fresh: bool) -> AttemptInfo:
-    """Return an attempt. Raises UnknownJob."""
     after = ""
     while True:
         page = await call_masters(source, GetAttempts(id.job, id.task, after=after, stale=not fresh), AttemptList)
@@ -438,7 +438,7 @@ _TEXT = "text/plain"
 _SUBMIT = AccessRole.SUBMIT
 _OPERATE = AccessRole.OPERATE
 
-TABLE = RouteTable(
+TABLE = RouteTable(  # A route with `waits` mostly waits for other processes, so the concurrency limit exempts it.
     (
         Route(method="GET", path="/jobs", handler=list_jobs),
         Route(method="GET", path="/jobs/{job}", handler=get_job),

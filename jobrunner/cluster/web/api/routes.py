@@ -27,7 +27,7 @@ class NoParameters(Parameters, frozen=True):
 
 
 class TextResponse(msgspec.Struct, frozen=True):
-    """A raw response."""
+    """A response whose body is sent as it is, without JSON encoding."""
 
     body: bytes
     headers: dict[str, str] = {}

@@ -50,10 +50,7 @@ _FALLBACKS_MAX = 2  # Number of other workers to try for the log of an unreachab
 async def read_log(
     source: ApiBackend, info: AttemptInfo, stream: str, offset: int, fallback_workers: Iterable[str] = ()
 ) -> LogChunk:
-    """Implement ApiBackend.log.
-
-    `fallback_workers` are the addresses of workers that can read `worker.logs_url`, if it is set.
-    """
+    """Implement ApiBackend.log. `fallback_workers` can read the shared log store (`worker.logs_url`), if any."""
     for worker in (info.worker, *islice(fallback_workers, _FALLBACKS_MAX)):
         with contextlib.suppress(Unavailable):
             return await fetch_worker_log(source, replace(info, worker=worker), stream, offset)

@@ -96,7 +96,7 @@ def _ended_job_metrics(state: MasterState) -> Iterator[Metric]:
 
 
 def _notification_metrics(state: MasterState) -> Iterator[Metric]:
-    zeros = {(sink,): 0.0 for sink in state.outbox.wanted}
+    zeros = {(sink,): 0.0 for sink in state.outbox.wanted}  # Report every subscribed sink, even an idle one.
     pending = Counter((event.sink,) for notifications in state.outbox.pending.values() for event in notifications)
     given_up = {(sink,): count for sink, count in state.outbox.given_up.items()}
     yield gauge("notifications_pending", "Notifications awaiting delivery.", zeros | pending, ("sink",))
@@ -105,11 +105,11 @@ def _notification_metrics(state: MasterState) -> Iterator[Metric]:
 
 def _worker_metrics(parts: MasterParts, controller: Controller) -> Iterator[Metric]:
     state = parts.master.state
-    suspects = parts.master.suspects()
+    suspects = parts.master.suspects()  # The workers whose heartbeats are late.
     workers = Counter({(worker_state.value,): 0 for worker_state in WorkerState if worker_state != WorkerState.LOST})
     for id, session in state.sessions.live.items():
         is_draining = state.sessions.is_draining(session)
-        is_avoided = controller.health.is_avoided(id)
+        is_avoided = controller.health.is_avoided(id)  # The scheduler considers it faulty or slow.
         if id in suspects:
             worker_state = WorkerState.SUSPECT
         elif is_draining:

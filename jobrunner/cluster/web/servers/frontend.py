@@ -91,7 +91,7 @@ class HttpFrontEnd:
     async def _dispatch(self, request: web.Request) -> web.StreamResponse:
         authorizer = self._authorizer
         path = request.path
-        authorizer.check_name(request.headers)
+        authorizer.check_name(request.headers)  # Rejects an unknown name in the Host header.
         if request.method in READS:
             if path in ("/livez", "/readyz"):
                 return self._probe(request)
@@ -111,7 +111,7 @@ class HttpFrontEnd:
         request[AUTHORIZER] = authorizer
         for on_authenticated in self.on_authenticated:
             on_authenticated(request)
-        if path == TICKETS and request.method == "POST":
+        if path == TICKETS and request.method == "POST":  # A ticket is a single-use code for a browser's sign-in.
             return await self.login.handle_tickets(request, caller)
         return await self._handle(request, caller)
 
@@ -178,7 +178,7 @@ class UiServer:
         assert make_protocol is not None
 
         async def serve(connection: ProtocolSniffer) -> None:
-            connection.hand_over(make_protocol())
+            connection.hand_over(make_protocol())  # Passes the accepted connection to aiohttp.
 
         listener = Listener(sock, serve, authenticate_s=_AUTHENTICATION_TIMEOUT_S, context=context)
         self._frontend.on_authenticated.append(lambda request: listener.authenticated(request.protocol))

@@ -15,7 +15,7 @@ from jobrunner.support.settings.structs import Settings
 
 
 class ClientBackend:
-    """An ApiBackend that uses a client connection."""
+    """The source of the REST API's data (an ApiBackend). It forwards requests to the masters as a client."""
 
     def __init__(self, addresses: Sequence[str], cluster_token: str, cluster_id: str, settings: Settings) -> None:
         self.settings = settings
@@ -29,22 +29,22 @@ class ClientBackend:
 
     async def log(self, info: AttemptInfo, stream: str, offset: int) -> LogChunk:
         addresses = []
-        if self.settings.worker.logs_url:
+        if self.settings.worker.logs_url:  # Logs are in shared storage, so other workers can serve them too.
             cluster = await fetch_cluster_info(self.call, stale=True)
             addresses = [worker.address for worker in cluster.workers if worker.state != WorkerState.LOST]
         return await read_log(self, info, stream, offset, addresses)
 
-    def index(self) -> int:
+    def index(self) -> int:  # The last log index that responses reflect. 0 means unknown.
         return 0
 
 
 async def serve_ui(source: ClientBackend, caller: Caller, *, port: int, ticket_s: int) -> tuple[UiServer, str, str]:
-    """Serve the web UI on loopback. Return the server, its "host:port" and a ticket for `caller`.
+    """Serve the web UI on loopback. Return the server, its "host:port" and a single-use sign-in ticket for `caller`.
 
     Cookies are signed with a per-process secret, so they are useless to any other process. Raises SpecError.
     """
 
-    async def generation(user: str) -> int:
+    async def generation(user: str) -> int:  # It would increase if the user's tokens were revoked.
         return 0
 
     authorizer = Authorizer(

@@ -23,7 +23,7 @@ _BEHIND_MAX = 10_000  # Maximum number of unapplied entries for a master to be r
 
 
 class MasterBackend:
-    """An ApiBackend that uses this master."""
+    """The REST API's source of data (an ApiBackend), which answers from this master where it can."""
 
     def __init__(self, parts: MasterParts) -> None:
         self.settings = parts.config.settings
@@ -43,7 +43,6 @@ class MasterBackend:
         return response
 
     def _is_follower(self) -> bool:
-        """Return whether another master is known to be the leader."""
         try:
             self._parts.master.require_leader()
         except NotLeader as error:
@@ -81,7 +80,7 @@ class MasterBackend:
 
 
 class MasterWebHandler:
-    """The master's WebHandler (see rpc/server.py)."""
+    """The handler of the HTTP requests that arrive at a master's RPC port (see rpc/server.py)."""
 
     def __init__(self, parts: MasterParts) -> None:
         self._parts = parts
@@ -96,10 +95,11 @@ class MasterWebHandler:
                 roster.own_address,
                 *roster.other_addresses(),
             ],
-            generation=parts.master.token_generation,
+            generation=parts.master.token_generation,  # A counter for each user, which a revocation increases.
         )
         self._app = App(self._source)
         self._frontend = HttpFrontEnd(authorizer, self._handle, health=self._health)
+        # The one-time secret in the sign-in link that `jobrunner run` prints.
         ticket = run_ticket(parts.config.cluster_token, parts.config.master_id)
         self._frontend.login.accept_ticket(ticket, Caller(AccessRole.VIEW, RUN_USER))
         self._frontend.on_authenticated.append(parts.server.mark_authenticated)
@@ -121,7 +121,7 @@ class MasterWebHandler:
             HealthCheck("disk", ok=not status.disk_hangs, critical=True),
             HealthCheck("leader", ok=status.leader is not None and not self._parts.master.is_stale()),
             HealthCheck("log", ok=status.behind <= _BEHIND_MAX),
-            HealthCheck("shipped data", ok=not self._parts.master.has_backlog()),
+            HealthCheck("shipped data", ok=not self._parts.master.has_backlog()),  # It has caught up on large blobs.
             HealthCheck("voter", ok=is_voter),
         ]
 

@@ -50,7 +50,7 @@ _CACHED_USERS_MAX = 1_000
 
 
 class WorkerWebHandler:
-    """The worker's WebHandler (see rpc/server.py)."""
+    """The handler to which the worker's RPC server passes HTTP requests for health probes and metrics."""
 
     def __init__(self, parts: WorkerParts) -> None:
         self._parts = parts
@@ -63,7 +63,7 @@ class WorkerWebHandler:
             generation=self._generation,
         )
         self._frontend = HttpFrontEnd(authorizer, self._handle, health=self._health, serves_ui=False)
-        self._frontend.on_authenticated.append(parts.server.mark_authenticated)
+        self._frontend.on_authenticated.append(parts.server.mark_authenticated)  # Keeps the connection open.
 
     async def handle(self, request: web.Request) -> web.StreamResponse:
         return await self._frontend.handle(request)

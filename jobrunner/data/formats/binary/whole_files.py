@@ -30,7 +30,7 @@ class File:
     __slots__ = ("_planned",)
 
     def __init__(self, planned: InputFile) -> None:
-        self._planned = planned
+        self._planned = planned  # The file's URL, size and version at submission.
 
     @property
     def path(self) -> str:

@@ -16,7 +16,7 @@ from jobrunner.support.extras import Extra
 class DatabaseOutput(msgspec.Struct, OutputFormat, frozen=True):
     target: DatabaseTarget
 
-    extension = ".blocks"
+    extension = ".blocks"  # Each part is a sequence of blocks of rows, encoded for the database.
 
     @property
     def _required_extra(self) -> Extra:  # type: ignore[override]

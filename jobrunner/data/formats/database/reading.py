@@ -57,9 +57,9 @@ def plan_splits(
 ) -> list[InputSplit]:
     """Return from 1 to `tasks` splits for the rows that satisfy an SQL condition. Raises SpecError."""
     for column in columns:
-        if column.problem:
+        if column.problem:  # Why the column cannot be read.
             raise SpecError(f"input: {source.describe(column, column.problem)}")
-    ranges = [ALWAYS]
+    ranges = [ALWAYS]  # Each range is an SQL condition, and this one selects all rows.
     if partition_on is not None:
         ranges = source.ranges(partition_on, tasks)
     schema = bytes(schema_of(columns).serialize())

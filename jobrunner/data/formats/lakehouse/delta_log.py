@@ -1,7 +1,7 @@
 """Delta tables, through deltalake. A job's outcome (`JobMark`) is an application transaction named by the job id.
 
 deltalake commits whatever it is given, without looking at the files, and enforces no constraint on them. The method
-`layout` therefore rejects every table whose rules go beyond types and nullability.
+`layout` (the schema and partitioning for new files) therefore rejects tables with rules beyond types and nullability.
 """
 
 import json
@@ -168,10 +168,10 @@ class DeltaLog(LakehouseTable):
 
     def state_after(self, error: Exception) -> TransactionState:
         if is_local(self.address.name):
-            return TransactionState.ENDED
+            return TransactionState.ENDED  # It may have been applied, but cannot be applied later.
         if isinstance(error, RequestDenied):
             return TransactionState.REJECTED
-        return TransactionState.OPEN
+        return TransactionState.OPEN  # A request may still be in flight.
 
 
 class _DeltaSnapshot(TableSnapshot):
@@ -307,7 +307,7 @@ class _DeltaSnapshot(TableSnapshot):
 
     def compacted_schema(self) -> pa.Schema:
         self._check_features()  # Constraints need no check, because existing rows already satisfy them.
-        schema = with_only_ids(self._schema)
+        schema = with_only_ids(self._schema)  # Drops all metadata except field ids.
         for field in map(schema.field, self._partition_names):
             if not pa.types.is_integer(field.type) and field.type not in (pa.string(), pa.date32()):
                 self._refuse(f"is partitioned by {field.name} ({field.type})")
@@ -394,7 +394,7 @@ class _DeltaSnapshot(TableSnapshot):
                 version = int(entry["operationParameters"].get("version") or -1)  # -1: restored by timestamp.
         return False
 
-    def is_placeholder(self) -> bool:
+    def is_placeholder(self) -> bool:  # Whether the table was created only to record that a job aborted.
         return self.version == 0 and any(
             entry.get(_OUTCOME_KEY) == JobOutcome.ABORTED for entry in self._request(DeltaTable.history)
         )

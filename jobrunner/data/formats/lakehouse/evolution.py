@@ -1,10 +1,10 @@
-"""The option `schema_mode`: the schema that a table has after a job.
+"""The option `schema_mode`: the schema that a table has after a job. "merge" adds columns; "overwrite" replaces them.
 
     the table as the submitter found it + the types of the rows ──► evolved_schema ──► the layout of the job's files
     the table at the commit + that layout ──► next_layout ──► `TableChange.new_layout`
 
 Tasks and the publisher derive the layout independently. They agree because the masters unify the row types of all
-parts.
+parts. A layout is a table's schema and partitioning. Its `kept_columns` are those that the table's metadata refers to.
 """
 
 from itertools import count

@@ -101,7 +101,7 @@ class LakehouseFormat(TableFormat, InputFormat, frozen=True, kw_only=True):
 
     def _check_merge_options(self) -> None:
         name = type(self).__name__
-        mode = "merge" if self.mode == "overwrite" and self.on else self.mode
+        mode = "merge" if self.mode == "overwrite" and self.on else self.mode  # This merges into an empty table.
         MergeRule(tuple(self.on), self.sequence_by, self.delete_if).check(name, mode=mode)
         if self.delete_if and self.delete_if in [field.column for field in self._partition_fields()]:
             raise SpecError(f"{name}: cannot partition by {self.delete_if!r}: the delete_if column is not stored")

@@ -281,10 +281,10 @@ class IcebergCatalog(LakehouseTable):
 
     def state_after(self, error: Exception) -> TransactionState:
         if self.address.catalog_file:
-            return TransactionState.ENDED
+            return TransactionState.ENDED  # A failed SQLite transaction can no longer take effect.
         if isinstance(error, REJECTIONS):
             return TransactionState.REJECTED
-        return TransactionState.OPEN
+        return TransactionState.OPEN  # The request may still take effect.
 
 
 def _snapshot_updates(
@@ -409,7 +409,7 @@ class _IcebergSnapshot(TableSnapshot):
         if mapping is not None:
             names = dict(_mapped_names(mapping.root))
 
-        def annotate_field(field: pa.Field) -> pa.Field:
+        def annotate_field(field: pa.Field) -> pa.Field:  # Adds how to find the field in a file, and its default.
             number = int(field_id(field) or 0)
             default = schema.find_field(number).initial_default
             if default is not None:
@@ -483,7 +483,7 @@ class _IcebergSnapshot(TableSnapshot):
 
     def layout(self, mode: Mode) -> TableLayout:
         table = self._table
-        check_no_plugin(self._address, table.properties)
+        check_no_plugin(self._address, table.properties)  # Refuses a table that names Python code to import.
         if table.format_version != 2:  # Without sequence numbers, a delayed commit could succeed after a rollback.
             raise SpecError(f"{self._address} has format version {table.format_version}; jobrunner writes only 2")
         _check_data_path(self._address, table.metadata)
@@ -563,12 +563,12 @@ class _IcebergSnapshot(TableSnapshot):
                 return snapshot.snapshot_id
         return None
 
-    def was_rolled_back(self, job: JobId, base: int) -> bool:
+    def was_rolled_back(self, job: JobId, base: int) -> bool:  # `base` is the snapshot that the job committed on.
         ancestors = {snapshot.snapshot_id for snapshot in ancestors_of(self._snapshot, self._table.metadata)}
         version = self.version_committed_by(job)
         return base in ancestors if version is None else version not in ancestors
 
-    def is_placeholder(self) -> bool:
+    def is_placeholder(self) -> bool:  # Whether the table was created only to record that a job aborted.
         summary = self._snapshot.summary if self._snapshot else None
         is_first = self._table.metadata.next_sequence_number() == 2  # Counting snapshots would miss expired ones.
         return is_first and summary is not None and summary[_OUTCOME_KEY] == JobOutcome.ABORTED
@@ -591,6 +591,7 @@ class _IcebergSnapshot(TableSnapshot):
         return self._catalog.commit(self._table, mark, change, removed=removed)
 
     def delete_unapplied(self, job: JobId, transactions: Collection[UUID]) -> None:
+        """Delete the metadata files of the job's tries at a commit, other than the try that took effect."""
         summaries = [snapshot.summary for snapshot in self._table.snapshots() if snapshot.summary is not None]
         applied = {summary[_TRANSACTION_KEY] for summary in summaries if summary[_JOB_KEY] == job}
         if not applied:  # The job has no mark yet, or its snapshot expired and later snapshots use its manifests.

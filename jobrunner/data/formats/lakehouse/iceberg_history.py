@@ -17,7 +17,7 @@ from jobrunner.data.storage.filesystem import map_urls
 
 
 def read_history(table: Table, start: int) -> list[HistoryEntry]:
-    """See `TableSnapshot.history_since`. `start` is a snapshot id."""
+    """Describe each snapshot after the one with the id `start`, oldest first. Raises BrokenHistoryError."""
     try:
         snapshots = _snapshots_after(table, start)
         entries = list(map_urls(partial(_summarize, table), snapshots, urls=[url_of(table.location())]))

@@ -80,7 +80,7 @@ class _MetadataBuffer(io.BytesIO):
         if is_local(self._url):
             directory = os.path.dirname(self._url)
             os.makedirs(directory, exist_ok=True)
-            RealFileSystem(waits=False).sync_dir(os.path.dirname(directory))
+            RealFileSystem(waits=False).sync_dir(os.path.dirname(directory))  # Makes a new directory durable.
             write_atomically(self._url, data)
         else:
             store, path = open_store(self._url)

@@ -28,7 +28,7 @@ _trusted_catalogs: deque[dict[str, str]] = deque(maxlen=_TRUSTED_CATALOGS_MAX)  
 
 
 def trust(properties: dict[str, str]) -> dict[str, str]:
-    """Mark a user-specified catalog as trusted, so that this process also accepts it in a table's address file."""
+    """Mark a user-specified catalog as trusted, so that it is also accepted if a file in a table names it."""
     if properties not in _trusted_catalogs:
         _trusted_catalogs.append(properties)
     return properties
@@ -51,7 +51,7 @@ def trusted_catalog(address: TableAddress, record_url: str) -> dict[str, str]:
     name = properties.setdefault("name", "default")
     uri = properties.get("uri", "")
     configured = trusted_config().get_catalog_config(name)
-    file = address.catalog_file
+    file = address.catalog_file  # The path of a local SQLite catalog, if it is one.
     if file and uri == f"sqlite:///{file}" and _is_catalog(file):
         return properties | {"type": "sql"}
     if configured is not None and uri in ("", configured.get("uri")):

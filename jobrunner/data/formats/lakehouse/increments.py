@@ -46,7 +46,7 @@ def scan_appended(
 ) -> SnapshotScan:
     """Return the rows that were appended after `start` and not deleted since, with the columns of `snapshot`.
 
-    Raises BrokenHistoryError, and SpecError for a commit that has deleted rows.
+    Raises BrokenHistoryError if the rows cannot be identified, and SpecError for a deletion if `on_changed` is "fail".
     """
     history = snapshot.history_since(start)
     _check_removals(address, history, on_changed)

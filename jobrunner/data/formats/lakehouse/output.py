@@ -30,12 +30,12 @@ class LakehouseOutput(msgspec.Struct, OutputFormat, frozen=True):
 
     def _known_columns(self) -> known_columns.KnownColumns | None:
         target = self.target
-        layout = target.layout
-        if target.rows is None:
+        layout = target.layout  # The table's columns and partitioning. None if they come from the job's rows.
+        if target.rows is None:  # The schema of the rows is not known in advance.
             if layout is None or target.schema_mode != "merge":
                 return None
             return known_columns.KnownColumns(layout.schema, can_grow=True, checked=self.checked_columns)
-        if layout is not None and layout.table_id and target.schema_mode is None:
+        if layout is not None and layout.table_id and target.schema_mode is None:  # Only an existing table has an id.
             return known_columns.KnownColumns(target.rows, can_grow=False, checked=self.checked_columns)
         fix = "schema= must have all new fields, and none can be added to the values of a map"
         return known_columns.KnownColumns(target.rows, can_grow=False, fix=fix, checked=self.checked_columns)
@@ -58,7 +58,7 @@ class DeltaOutput(LakehouseOutput, frozen=True):
 
 class IcebergOutput(LakehouseOutput, frozen=True):
     _required_extra = EXTRAS["iceberg"]
-    _keeps_partition_columns = _derives_partitions = True
+    _keeps_partition_columns = _derives_partitions = True  # Directories hold transforms of columns, such as day().
 
     def partitioning(self) -> Sequence[str]:
         """Return distinct, valid names for the directories. Iceberg's readers ignore directory names."""

@@ -278,7 +278,7 @@ def _read_file(file: ScanFile, fields: list[pa.Field], split: _ScanSplit, hints:
         names = stored_names(file, fields, source.schema_arrow)
         constants = file.defaults | file.constants
         rows_by_group = _prune_row_groups(source, _shard_rows(source, file, split), hints, names)
-        encoded = [names[name] for name in hints.encoded if name in names]
+        encoded = [names[name] for name in hints.encoded if name in names]  # These may stay dictionary-encoded.
         reader = RowGroupReader(stream, source, list(names.values()), encoded)
         for row, batch in _batches(reader, source, rows_by_group):
             columns = []
@@ -308,7 +308,7 @@ def _batches(
 ) -> Iterator[tuple[int, pa.RecordBatch]]:
     """Yield the batches of a file that belong to a split, each with the position of its first row."""
     starts = [0, *accumulate(_row_counts(source))]
-    calendar = ParquetCalendar(source)
+    calendar = ParquetCalendar(source)  # Converts dates that were written in Java's legacy calendar.
     reader.prefetch(rows_by_group)
     for group, rows in rows_by_group.items():
         row = starts[group] + rows.start

@@ -219,7 +219,7 @@ class TableSnapshot(ABC):
 
     @abstractmethod
     def layout(self, mode: Mode) -> TableLayout:
-        """Return the layout for new files, after checking that jobrunner can write to this table in `mode`."""
+        """Return the columns and partitioning for new files, after checking that jobrunner can write in `mode`."""
 
     @abstractmethod
     def compacted_schema(self) -> pa.Schema:

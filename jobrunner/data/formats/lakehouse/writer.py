@@ -1,7 +1,8 @@
 """The data files of a table: their layout (schema and partitioning), and their validation before a commit.
 
 Rows for an existing table are converted to its schema. The types of new columns are inferred as for Parquet output,
-and every task derives the same stored types and field ids from them.
+and every task derives the same stored types and field ids from them. With the option `schema_mode`, a job may add
+columns to the table ("merge") or replace its schema ("overwrite").
 """
 
 import io
@@ -82,7 +83,7 @@ def plan_layout(target: LakehouseTarget, *, declared: pa.Schema | None, derived:
         layout = _evolved_layout(target, row_schema)
     if declared is not None and target.layout is not None and target.schema_mode != "overwrite":
         _check_declared(target, declared, layout)
-    if target.schema_mode:
+    if target.schema_mode:  # Keep the old layout, and record the schema to which tasks convert their rows.
         return replace(target, encoded_rows=encode_schema(conversion_schema(target, row_schema)))
     return replace(target, layout=layout)
 
@@ -172,7 +173,7 @@ class DataFileWriter(ParquetRowWriter):
         return any(_has_nan(batch.column(name)) for name in batch.schema.names if name not in self._nan_columns)
 
     def record_nan_columns(self, batch: pa.RecordBatch) -> None:
-        """Record the columns with NaN. They get no bounds, since bounds would make Spark skip the NaN rows."""
+        """Record the columns with NaN. They get no min/max statistics, which would make Spark skip the NaN rows."""
         self._nan_columns.update(name for name in batch.schema.names if _has_nan(batch.column(name)))
 
     def close(self) -> None:

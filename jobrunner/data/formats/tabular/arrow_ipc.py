@@ -45,7 +45,7 @@ class Arrow(TableFormat, ColumnFormat, frozen=True, kw_only=True, omit_defaults=
 
     extension = ".arrow"
     _magic = _FILE_MAGIC
-    _concatenation_marker = b"\0ARROW1ARROW1\0\0"
+    _concatenation_marker = b"\0ARROW1ARROW1\0\0"  # Occurs where one file was appended to another.
     description = "Arrow IPC files and streams"
 
     def validate(self, file: InputFile, head: bytes) -> None:
@@ -118,7 +118,7 @@ class ArrowReader(ColumnarReader):
 
     def _stored_columns(self) -> tuple[pa.Schema, dict[str, str]]:
         schema = self._open(self._is_file_format(), None).schema
-        return schema, {field.name: VARIANT for field in schema if has_variant(field)}
+        return schema, {field.name: VARIANT for field in schema if has_variant(field)}  # Undecodable columns.
 
     def _is_file_format(self) -> bool:
         self._stream.seek(0)

@@ -163,7 +163,7 @@ class AvroReader(ColumnarReader):
             yield batch
 
     def _stored_columns(self) -> tuple[pa.Schema, dict[str, str]]:
-        """Return the schema and the undecodable columns. The schema omits unread ones, which may have no Arrow type."""
+        """Return the schema and the undecodable columns. The schema has only the columns that are to be read."""
         from jobrunner.data.formats.tabular import avro_types  # It imports pyarrow.
 
         names = self._options.columns or None
@@ -298,7 +298,7 @@ def _undecodable_columns(fields: list[dict[str, Any]]) -> dict[str, str]:
 
 
 def _has_variant(schema: Any, variant_names: set[str]) -> bool:
-    """Return True if a type is or contains a VARIANT. Add the names of such types to `variant_names`."""
+    """Return True if a type is or contains a VARIANT (semi-structured data). Add such types to `variant_names`."""
     if isinstance(schema, str):
         return schema.rpartition(".")[2] in variant_names
     if isinstance(schema, list):

@@ -39,7 +39,7 @@ class AvroRowWriter(RowWriter):
         self._schema, self._convert = avro_schema(list(schema))
 
     def write_batch(self, batch: pa.RecordBatch) -> None:
-        for start in range(0, len(batch), CHUNK_PAIRS):
+        for start in range(0, len(batch), CHUNK_PAIRS):  # Convert only this many rows to Python objects at a time.
             try:
                 rows = rows_of(batch.slice(start, CHUNK_PAIRS))
             except RowConversionError as error:

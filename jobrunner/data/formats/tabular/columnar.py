@@ -49,13 +49,13 @@ class ColumnFormat(SeekingFormat):
     """Base class of the built-in formats with columns. Each is a msgspec.Struct with `columns` and `nanoseconds`."""
 
     __slots__ = ()
-    has_large_blocks: ClassVar[bool] = True
+    has_large_blocks: ClassVar[bool] = True  # A small byte range rarely has any records.
     head_bytes: ClassVar[int] = HEAD_BYTES
     _magic: ClassVar[bytes] = b""  # A complete file has these bytes near its end.
     _concatenation_marker: ClassVar[bytes] = b""  # The bytes at the boundary of two concatenated files.
     _measured_bytes_max: ClassVar[int] = 16 << 20  # `_table_size` reads no more than this.
     columns: tuple[str, ...]
-    nanoseconds: str
+    nanoseconds: str  # What to do with times finer than a microsecond: "fail", or "drop" the extra digits.
 
     def __post_init__(self) -> None:
         name = type(self).__name__

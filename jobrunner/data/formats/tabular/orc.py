@@ -119,7 +119,7 @@ class OrcReader(ColumnarReader):
                 self._offset = stripe.offset
                 decoder = _StripeDecoder(footer, footer.time_zone(stripe), self._options)
                 if remote := remote_file_of(self._stream):
-                    remote.expect([footer.spans(stripe, columns.values())])
+                    remote.expect([footer.spans(stripe, columns.values())])  # Prefetch the bytes of these columns.
                 yield from self._read_stripe(source, number, columns, decoder, rows)
 
     def _read_stripe(
@@ -329,7 +329,7 @@ class _StripeDecoder:
             raise _UnreadableValueError(f"has timestamps with sub-microsecond precision; {advice}")
 
 
-def _without_bounds(kind: OrcType) -> OrcType:
+def _without_bounds(kind: OrcType) -> OrcType:  # Bounds are the minimum and maximum from the file's statistics.
     return msgspec.structs.replace(kind, bounds=None, children=tuple(map(_without_bounds, kind.children)))
 
 

@@ -289,7 +289,7 @@ class ParquetReader(ColumnarReader):
         source, types, groups, group_numbers = self.open_groups()
         if not self._range.start:
             self._refuse_concatenated(_described_bytes(source.metadata))
-        calendar = ParquetCalendar(source)
+        calendar = ParquetCalendar(source)  # Converts dates that were written in Java's legacy calendar.
         counts = (source.metadata.row_group(number).num_rows for number in range(source.num_row_groups))
         rows_before = [0, *accumulate(counts)]
         for number in group_numbers:
@@ -314,7 +314,7 @@ class ParquetReader(ColumnarReader):
 
     @cached_property
     def _row_ranges(self) -> dict[int, range] | None:
-        """The rows to read from each row group, keyed by the group's offset, or None to read whole row groups."""
+        """The rows to read from each row group, by its offset. None unless tasks share the file by row counts."""
         if not isinstance(self.file.cut, RecordShares) or self._range.end - self._range.start >= self.file.bytes:
             return None
         metadata = open_parquet(self._stream).metadata

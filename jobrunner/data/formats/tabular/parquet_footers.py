@@ -136,6 +136,7 @@ def _value_ranges(
     writer = source.metadata.created_by or ""
     # fastparquet records the first and last category as bounds, even if the categories are unsorted.
     is_misordered = writer.startswith("fastparquet") and name in pandas_columns(source, "categorical")
+    # Dates that are converted from Java's legacy calendar differ from the stored bounds.
     if has_bounds(data_type) and not is_misordered and not ParquetCalendar(source).converts(name):
         is_trusted = bool(_TRUSTED_WRITERS.match(writer))
         convert = _converter(source.metadata.schema.column(leaf), data_type, is_trusted=is_trusted)

@@ -84,7 +84,7 @@ class RowGroupReader:
         if remote is None:
             return
         steps = [[(0, min(head_bytes, remote.size))]]  # Each step is a list of spans that are read together.
-        step_bytes = PIECE_BYTES
+        step_bytes = PIECE_BYTES  # The target size of a request. The first step counts as full.
         for group in map(self._source.metadata.row_group, numbers):
             spans = [_span_of(group.column(leaf), remote.size) for leaf in self.leaves]
             group_bytes = sum(end - start for start, end in spans)

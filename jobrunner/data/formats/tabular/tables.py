@@ -35,7 +35,7 @@ class TableFormat(PartitionedFormat, frozen=True, kw_only=True):
         names = self.schema.names
         if not set(names) > set(self.partition_by):
             raise SpecError(f"{format_name}: schema= must have the partition_by fields and at least one more: {names}")
-        if reason := describe_hidden_field(self.partition_by, names):
+        if reason := describe_hidden_field(self.partition_by, names):  # Names that differ only in case.
             raise SpecError(f"{format_name}: {reason}")
         for field in map(self.schema.field, self.partition_by):
             if str(row_values.row_type(field.type)) not in PARTITION_TYPES:
@@ -54,7 +54,7 @@ class TableFormat(PartitionedFormat, frozen=True, kw_only=True):
     def _read_rows(self, part: StoredPart) -> Iterator[Any]:
         for batch in self._part_batches(part):
             types = {name: part.columns.get(name, "null") for name in batch.schema.names}
-            restore = value_types.restorer(types, value_types.FROM_ARROW)
+            restore = value_types.restorer(types, value_types.FROM_ARROW)  # Restores the original Python types.
             for start in range(0, len(batch), _READ_ROWS):
                 try:
                     rows = rows_of(batch.slice(start, _READ_ROWS))

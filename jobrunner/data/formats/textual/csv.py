@@ -174,7 +174,7 @@ class CsvWriter(TypeRecordingWriter):
     """
 
     def __init__(self, file: BinaryIO, delimiter: str) -> None:
-        self._width = 0
+        self._width = 0  # The number of fields in the first row.
         super().__init__(file, value_types.PairTypes(cells=True))
         self._delimiter = delimiter
 

@@ -76,10 +76,10 @@ class CsvOptions(_CsvKeywords, ColumnOptions, LineFormat, frozen=True):
 
     def with_columns(self, schema: pa.Schema) -> Self:
         typed_columns = tuple((field.name, value_texts.type_name(field.type)) for field in schema)
-        return with_hints(self, typed_columns=typed_columns)
+        return with_hints(self, typed_columns=typed_columns)  # A copy that reads these columns with these types.
 
     def _count_line_ends(self, data: bytes, before: bytes) -> int:
-        """In CSV, a lone \\r also terminates a line, and \\r\\n counts once."""
+        """Count line ends in `data`, which follows the byte `before`. A lone \\r counts, and \\r\\n counts once."""
         count = data.count(b"\n") + data.count(b"\r") - data.count(b"\r\n")
         if before + data[:1] == b"\r\n":
             count -= 1

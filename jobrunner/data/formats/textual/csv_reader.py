@@ -53,8 +53,6 @@ _STRING = "string"
 
 
 class _ParserState(msgspec.Struct):
-    """Parser state that changes while a block of lines is decoded."""
-
     expects_header: bool = False  # The header row has not been read yet.
     header_rows: int = 0  # Rows of the block up to and including the header.
     leftover_bytes: int = 0  # Trailing bytes of the block that belong to an incomplete row.
@@ -110,6 +108,7 @@ class _CsvReaderBase(LineReader):
             pending.append(data)
             pending_bytes += len(data)
             pending_end = self._offset + pending_bytes
+            # `_range_side` tells whether an offset is before, inside or after this reader's part of a compressed file.
             crosses_boundary = self._range_side(pending_end - len(data)) != self._range_side(pending_end)
             if pending_bytes < reparse_bytes and not crosses_boundary:
                 continue
@@ -355,7 +354,7 @@ class _CsvReaderBase(LineReader):
     def _record_ends(self, data: bytes) -> list[int]:
         ends = list(accumulate(map(len, _LINE.findall(data))))
         rows = self._parse_block(data)
-        row_ends: list[int] = []
+        row_ends: list[int] = []  # The end offset of each row in `data`.
         try:
             for _ in rows:
                 row_ends.append(ends[rows.line_num - 1])

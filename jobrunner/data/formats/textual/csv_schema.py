@@ -94,6 +94,7 @@ def infer_schema(options: CsvOptions, files: Sequence[InputFile], context: ReadC
     if invalid := [name for name in names if not is_utf8_encodable(name)]:
         raise SpecError(f'Csv: the column name {invalid[0]!r:.100} is not UTF-8; pass encoding=, such as "cp1252"')
     types = {name: value_texts.named_type(kind) for name, kind in options.types.items()}
+    # `unparsed` columns stay text until they are written, so they need no inference.
     untyped_names = [name for name in names if name not in types and name not in context._expected.unparsed]
     if untyped_names and options.infer_types is not False:
         sampled = _sampled_files(files, required={first_files[name] for name in untyped_names if files})

@@ -98,7 +98,7 @@ class JsonLines(_JsonKeywords, ColumnOptions, LineFormat, frozen=True):
 
     extension = ".jsonl"
     is_text = _has_line_per_record = True
-    _shares_schema = False
+    _shares_schema = False  # The files store no schema, so an empty part never needs rewriting.
 
     def __post_init__(self) -> None:
         super().__post_init__()
@@ -184,7 +184,7 @@ class JsonReader(LineReader):
     def __init__(self, stream: BinaryIO, byte_range: ByteRange, options: JsonLines) -> None:
         super().__init__(stream, byte_range, options.encoding)
         self.options = options
-        self._hints = options._hints
+        self._hints = options._hints  # Internal options that a dataset's planner sets.
         self._decodes_structs = self._hints.wants_long_lists and not (options.types or self._hints.path_column)
         self._unseen_fields = set(self._hints.used_fields or ()) - {self._hints.path_column}
 
@@ -295,7 +295,7 @@ class JsonReader(LineReader):
         return convert(0, len(indices))  # No single record is at fault, so this raises the first error again.
 
     def _decode_values(self, data: bytes, parse_float: type[str] | None = None) -> list[Any]:
-        """Decode a block. With the option `columns`, the values are objects without other fields."""
+        """Decode a block, keeping only the fields in `columns`, if given. `parse_float=str` keeps decimals exact."""
         columns = tuple(self.options.columns)
         if self._text.encoding == "utf-8" and "".join(columns).isascii():
             with suppress(msgspec.DecodeError, RecursionError):
@@ -453,7 +453,7 @@ class TypedJsonReader(JsonReader, BatchReader):
 
 class JsonWriter(TypeRecordingWriter):
     def __init__(self, file: BinaryIO) -> None:
-        super().__init__(file, value_types.PairTypes(blank=False))
+        super().__init__(file, value_types.PairTypes(blank=False))  # None is written as null, not as "".
 
     def _convert_pair(self, key: Any, value: Any) -> bytes:
         return _encode_line({"key": key, "value": value}, (key, value))

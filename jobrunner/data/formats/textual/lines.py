@@ -164,7 +164,7 @@ class LineReader(RecordReader):
         return [0, *(match.end() for match in re.finditer(b"\n", self._data))]
 
     def positions(self, count: int) -> RecordReader:
-        snapshot = copy(self)
+        snapshot = copy(self)  # Its `position` keeps referring to the current list, after this reader has moved on.
         snapshot._state = copy(self._state)
         return snapshot
 
@@ -353,7 +353,6 @@ class LineReader(RecordReader):
         return b""
 
     def _check_line_lengths(self, data: bytes) -> None:
-        """Raise BadInput if a line in the block exceeds the length limit."""
         if self._line_bytes_max >= len(data):
             return
         offset = 0

@@ -207,7 +207,7 @@ class TextWriter(TypeRecordingWriter):
 
     def write_columns(self, keys: pa.Array, values: pa.Array) -> bool:
         if not pa.types.is_string(keys.type) or not pa.types.is_int64(values.type):
-            return False
+            return False  # The caller then writes the columns as pairs.
         empty, tab, newline = (arrow.text_scalar(text) for text in ("", "\t", "\n"))
         ends = pc.binary_join_element_wise(values.cast(pa.string()), empty, newline)
         lines = pc.binary_join_element_wise(keys, ends, tab)
@@ -337,7 +337,6 @@ def as_bytes(value: object) -> bytes:
 
 
 def as_binary(column: pa.Array) -> pa.Array | None:
-    """Cast a string or binary column to binary. Return None for other columns."""
     if pa.types.is_string(column.type) or pa.types.is_binary(column.type):
         return column.cast(pa.binary())
     return None

@@ -7,7 +7,7 @@
 row_buffer      holds rows until the schema of their part is known, with `spool` for what does not fit in memory
 known_columns   the conversion of rows for a table, which may get new columns
 file_sizes      the division of a part into several files
-batches, pairs  the choice of Arrow types for input records, and for the pairs of table formats
+batches, pairs  the choice of Arrow types for input records, and for pairs in formats such as Parquet
 types           the restoration of Python values when output is read back
 text_types      the types of columns of text, such as CSV fields, and their conversion
 json_columns    columns of a declared type from JSON values

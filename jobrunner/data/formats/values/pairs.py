@@ -41,7 +41,7 @@ class PairWriter(ChunkedWriter):
     def __init__(self, stream: BinaryIO, schema: str, open_rows: Callable[[BinaryIO, pa.Schema], RowWriter]) -> None:
         super().__init__(stream)
         self._open_rows = open_rows
-        self._workspace = getattr(stream, "workspace", None) or WriterContext()
+        self._workspace = getattr(stream, "workspace", None) or WriterContext()  # Spill directory, progress callback.
         self._buffer = _PairRowBuffer(schema, self._workspace)
         self._keys: list[object] = []
         self._values: list[object] = []
@@ -164,7 +164,7 @@ def _with_tuples(value: Any, kind: ColumnType) -> object:
         return {name: _with_tuples(item, kind[name]) for name, item in value.items()}
     if isinstance(value, dict):
         value = value.values()
-    if kind[0] == "list":
+    if kind[0] == "list":  # `kind` is ["list", item type], or else "tuple" followed by the type of each item.
         return tuple(map(_with_tuples, value, repeat(kind[1])))
     return tuple(map(_with_tuples, value, kind[1:]))
 

@@ -100,7 +100,7 @@ def written_schema(format: OutputFormat, batch_schema: pa.Schema) -> pa.Schema:
         try:
             check_types(*batch_schema)
         except ColumnTypeError:
-            map_columns(check_types, batch_schema)
+            map_columns(check_types, batch_schema)  # Check each column alone, to report all that fail.
             raise
     schema = batch_schema if declared is None else declared
     partition_by = () if format._derives_partitions else format.partitioning()
@@ -204,7 +204,7 @@ class RowBuffer:
 
     def add_rows(self, rows: list[dict[str, Any]]) -> None:
         """Add a non-empty list of rows, which `capture_rows` has copied from the user's objects."""
-        self._format._adapt_rows(rows)
+        self._format._adapt_rows(rows)  # The format may convert values in place.
         self._unseen_columns = {name for name in self._unseen_columns if not any(name in row for row in rows)}
         with as_bad_output():
             if self._text_encoder is None:
@@ -234,7 +234,7 @@ class RowBuffer:
             for column in row_values.capture_table(table):
                 if self._text_encoder is None:
                     self._add_column(column)
-                elif not len(column) and self._format._shares_schema:
+                elif not len(column) and self._format._shares_schema:  # Even an empty part must have all columns.
                     self._add_text_fields(table.schema.names)
                 else:
                     self._add_as_text(self._text_encoder, column)

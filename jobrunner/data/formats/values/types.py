@@ -135,7 +135,7 @@ class _MultiFieldColumn(_ColumnObserver):
             return next(iter(types), "null")
         if MIXED in types:
             return MIXED
-        return [f"{self._shape[0]} of", *types]
+        return [f"{self._shape[0]} of", *types]  # For example, ["tuple of", "str", "int"].
 
 
 def _shapes(values: Sequence[Any], kinds: set[type]) -> set[tuple[str, int]]:
@@ -244,7 +244,7 @@ def _parse_number(text: str) -> float | int:
     return value
 
 
-FROM_ARROW: dict[str, Callable[[Any], Any]] = {"bigint": int}
+FROM_ARROW: dict[str, Callable[[Any], Any]] = {"bigint": int}  # The `converters` for `restorer`, as is FROM_JSON.
 FROM_JSON: dict[str, Callable[[Any], Any]] = {
     "decimal": Decimal, "date": date.fromisoformat, "datetime": datetime.fromisoformat, "time": time.fromisoformat,
     "bytes": unescaped_bytes,

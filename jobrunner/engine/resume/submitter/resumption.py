@@ -1,6 +1,6 @@
 """The submitter's side of finished work: fingerprints for every run, and the search for reusable tasks with `resume`.
 
-    stores ─► the last lineage of this user and output ─► its task counts, cut points and splits ─► plan ─► match
+    stores ─► the last lineage of this user and output ─► its task counts, key ranges and splits ─► plan ─► match
 
 A fingerprint consists of *parts*: named hashes of the code and settings that determine a stage's output. A run always
 records its fingerprints, so that it can be resumed without an option having been set in advance.
@@ -159,7 +159,7 @@ def _checked_inputs(run: RunRecord) -> list[PlannedInput]:
     """Return a run's inputs, without the version of each local file whose inode has changed since the run began.
 
     Tools such as `cp -p` and `tar` set the modification time of new content, but cannot set the inode's change time
-    (ctime). The parts of a job's output are exempt, because deleting their links in a store changes their inodes.
+    (ctime). A job's output files are exempt: deleting their hard links from finished work changes their ctime.
     """
 
     @cache
@@ -274,7 +274,7 @@ class Resumption:
         if self._ignores_code and -1 in plan.resume.class_order:  # -1 marks a removed class.
             missing = plan.resume.classes[plan.resume.class_order.index(-1)]
             raise SpecError(f"ignore_code_changes: kept rows may hold a class that the job no longer has: {missing}")
-        if not code.fingerprinter.may_be_seeded():
+        if not code.fingerprinter.may_be_seeded():  # The user's program sets no random seed of its own.
             plan = replace(plan, seeds=history.latest.seeds)
         plan = _with_earlier_splits(plan, history, ignores_code=self._ignores_code)
         plan, matches = with_reusable(plan, history, ignores_code=self._ignores_code)
@@ -410,6 +410,7 @@ def _function_roles(stage: Stage, source: int) -> dict[str, object]:
         "map function": functions.map,
         "combine function": combiner_of(functions),
         "partition function": functions.partition,
+        # With `takes_headers`, maps send the values of the key None to every reduce task.
         "kind of reduce function": (functions.reduce is not None, traits_of(functions.reduce).takes_headers),
     }
 
@@ -460,7 +461,7 @@ def _with_earlier_splits(plan: JobPlan, history: "History", *, ignores_code: boo
     earlier, splits = keep_splits(run_of(plan), history, ignores_code=ignores_code)
     files = list(plan.inputs)
     for number, file in earlier.items():
-        files[number] = with_layout(files[number], file)
+        files[number] = with_layout(files[number], file)  # Divide the file as the earlier run did.
     return with_splits(plan, files, splits)
 
 

@@ -5,7 +5,8 @@
               ─► the source of modules that only tasks import, and installed packages (`file_digests.py`)
 
 The result has one hash for each of these parts, under a name that tells the user what has changed. Comments and line
-numbers affect no hash.
+numbers affect no hash. A *snapshot* holds the values that functions can reach. A *place* is a variable with such a
+value, as (module name or class number, name). A *handle* is an object that cannot be pickled, such as a client.
 """
 
 import ast
@@ -457,7 +458,7 @@ class _StageSnapshot(JobSnapshot):
         return super()._reduce(value)
 
     def _internals(self, cls: type) -> dict[str, Any]:
-        internals = super()._internals(cls)
+        internals = super()._internals(cls)  # The attributes that are needed only to rebuild the class.
         internals = {
             name: internals[name] for name in internals if name != "__firstlineno__" and not _DERIVED.fullmatch(name)
         }
@@ -521,7 +522,7 @@ class _StageSnapshot(JobSnapshot):
         documented = (*self._functions.values(), *self.classes)
         docstrings = {owner.__doc__ for owner in documented if isinstance(owner.__doc__, str)}
         strings: frozenset[str] = frozenset()
-        if may_read_unaudited(self._packages, self.names):
+        if may_read_unaudited(self._packages, self.names):  # The code may open files without a Python audit event.
             strings = frozenset(self._texts - docstrings)
         return CodeFingerprint(
             parts=parts,

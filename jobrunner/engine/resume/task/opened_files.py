@@ -3,8 +3,8 @@
     audit events ─► did the job's code read it? ─► path and version ─► the record of each task that may depend on it
 
 Python raises an audit event whenever it opens a file, lists a directory or connects to SQLite, whichever function asks
-for it. A task depends on its own reads, on those of the import, and on those of earlier tasks that may have left state
-in its process. If some reads cannot be known, the record gives the reason instead, and is never reused.
+for it. A task depends on its own reads, on those made while importing the job, and on those of earlier tasks that may
+have left state in its process. If some reads cannot be known, the record gives the reason instead, and is never reused.
 
 Native code raises no events. `resume/submitter/named_files.py` and `Job.depends_on` cover what it reads.
 """
@@ -83,7 +83,7 @@ def file_version(path: str) -> str:
 
     The value is a hash for a small file, and the size and modification time for a large one.
     """
-    path = package_copy.path_of(path)
+    path = package_copy.path_of(path)  # For a file in a shipped package, use this worker's copy.
     with contextlib.suppress(OSError, ValueError):
         status = os.stat(path)
         if stat.S_ISDIR(status.st_mode):
@@ -158,7 +158,7 @@ class ReadObserver:
         directory:   The worker's directory. It holds shipped files and scratch space, which are ignored.
         named:       Files that are treated as read if they exist.
         input:       Returns the real paths of the task's input, which is compared elsewhere.
-        opens_input: Whether the records are files that functions open. Later tasks are assumed not to cache them.
+        opens_input: Whether each input record is a file that user code opens. Later tasks are assumed not to use it.
         """
         _start_listening()
         if self._pid != os.getpid():  # Keep the earlier flags: children forked by the import may still read files.

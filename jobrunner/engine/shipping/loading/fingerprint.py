@@ -215,7 +215,7 @@ class Fingerprinter:
 
     def _reduce(self, value: Any) -> list[Any]:
         """Return the components that pickle would save."""
-        if type(value) is CachedFunction and not self.is_library_object(value):
+        if type(value) is CachedFunction and not self.is_library_object(value):  # A functools.cache wrapper.
             return [value.__wrapped__, value.cache_parameters()]
         reduced = _reduce_like_pickler(value)
         if isinstance(reduced, str):  # The name of a global.
@@ -249,9 +249,9 @@ def _without_null_counts(array: tuple[Any, ...] | None) -> tuple[object, ...] | 
 def _reduce_like_pickler(value: object) -> Any:
     if value is os.environ:
         return reduce_environment(value)
-    if reducer := REDUCERS.get(type(value)):
+    if reducer := REDUCERS.get(type(value)):  # The pickler's reduce functions for particular types.
         return reducer(value)
-    return reduce_validated_call(value) or value.__reduce_ex__(5)
+    return reduce_validated_call(value) or value.__reduce_ex__(5)  # The former is for pydantic.validate_call.
 
 
 def reduce_environment(environment: object) -> tuple[object, ...]:
@@ -334,6 +334,6 @@ def global_names(code: CodeType) -> list[str]:
 
 
 def _without_main_alias(module: str | None) -> str | None:
-    if module == MAIN_ALIAS:
+    if module == MAIN_ALIAS:  # The name under which workers import the submitting script.
         return "__main__"
     return module

@@ -201,8 +201,8 @@ class _BundleLoader(SourceFileLoader):
         return compile(self._module.source, self._module.file, "exec", dont_inherit=True)
 
     def exec_module(self, module: ModuleType) -> None:
-        if not self._module.was_imported:
-            with importing_in_task(module):  # The submitter has not seen this module's random generators.
+        if not self._module.was_imported:  # The submitter has not imported it, so there are no side effects to repeat.
+            with importing_in_task(module):  # Reseeds the module's random generators for this task.
                 super().exec_module(module)
             return
         tree = parse_module(self._module.source, self._module.file)

@@ -30,7 +30,7 @@ from jobrunner.engine.functions.traits import FunctionTraits, user_functions
 from jobrunner.engine.shipping.loading.fingerprint import ATOMS, global_names, look_up, operations
 from jobrunner.engine.shuffle import repartition
 
-_IMMUTABLE = ATOMS | {
+_IMMUTABLE = ATOMS | {  # ATOMS are the built-in scalar types, such as int and str.
     *(range, Decimal, Fraction, re.Pattern, struct.Struct),
     *(PosixPath, PurePosixPath, MethodDescriptorType, FunctionTraits),
     *(datetime.date, datetime.datetime, datetime.time, datetime.timedelta, datetime.timezone),
@@ -88,7 +88,7 @@ def _referents(value: Any, names: set[str]) -> Iterable[object] | None:
         return tuple(value)
     if cls is partial:
         return [value.func, *value.args, *value.keywords.values(), *vars(value).values()]
-    if cls in (MethodType, BuiltinFunctionType) and global_generator_name(value.__self__):
+    if cls in (MethodType, BuiltinFunctionType) and global_generator_name(value.__self__):  # Such as `random.random`.
         return ()
     if cls is BuiltinFunctionType and not isinstance(value.__self__, ModuleType | None):
         return [value.__self__]
@@ -100,7 +100,7 @@ def _referents(value: Any, names: set[str]) -> Iterable[object] | None:
 def _function_referents(function: FunctionType, names: set[str]) -> list[object] | None:
     code = function.__code__
     parts = [*(function.__defaults__ or ()), *(function.__kwdefaults__ or {}).values(), *vars(function).values()]
-    for operation, name in operations(code):
+    for operation, name in operations(code):  # The bytecode instructions that use a name.
         assigns_closure = operation in ("STORE_DEREF", "DELETE_DEREF") and name in code.co_freevars
         if operation in _ASSIGNMENTS or assigns_closure or _UNSAFE_NAMES.fullmatch(name):
             return None

@@ -72,7 +72,7 @@ class SavedJob(msgspec.Struct, frozen=True, array_like=True):
     values: list[SavedValue]
     pickles: bytes
     has_generators: bool  # The functions can reach random number generators, which each task must reseed.
-    settings: dict[str, Any] = {}  # See process_settings.py.
+    settings: dict[str, Any] = {}  # Process-wide settings of Python and libraries. See process_settings.py.
     variables: dict[bytes, bytes] = {}  # Environment variables.
 
 
@@ -159,7 +159,7 @@ class _Restorer(Fingerprinter):
         apply_variables(snapshot.variables)
         if snapshot.has_generators:
             self.generators.clear()
-            self.fingerprint([self._values, functions])
+            self.fingerprint([self._values, functions])  # As a side effect, this fills `self.generators`.
             adopt_generators(self.generators.values())
         return functions
 
@@ -196,7 +196,7 @@ class _Restorer(Fingerprinter):
         if kind == "value":
             return self._values[key]
         submitter_path = os.fsdecode(key)
-        path = package_copy.path_of(submitter_path)
+        path = package_copy.path_of(submitter_path)  # A path inside a shipped package maps to this worker's copy.
         if path != submitter_path:
             package_copy.redirected_path = submitter_path
         return path if kind == "str" else Path(path)

@@ -45,7 +45,7 @@ def enter_packages(packages: PackageFiles, code_file: str) -> None:
     package_copy.directory = os.path.realpath(f"{code_file}.packages")
     package_copy.roots = packages.roots
     _extract(package_copy.directory, partial(_write_packages, packages))
-    sys.path.insert(0, os.path.join(package_copy.directory, ".metadata"))
+    sys.path.insert(0, os.path.join(package_copy.directory, ".metadata"))  # For importlib.metadata.
 
 
 def _write_packages(packages: PackageFiles, directory: str) -> None:
@@ -59,11 +59,12 @@ def _write_packages(packages: PackageFiles, directory: str) -> None:
         os.utime(path, ns=(0, packages.modified_ns[file.name]))  # `resume` compares large files by their times.
     for name, text in packages.metadata.items():
         Path(prepare_path(f"/.metadata/{name}/METADATA")).write_text(text, "utf-8")
-    for path in packages.left_out:  # On another host the link dangles, so reading the file fails visibly.
+    for path in packages.left_out:  # Not shipped. On another host the link dangles, so reading fails visibly.
         with contextlib.suppress(FileExistsError):
             os.symlink(path, prepare_path(path))
     for root in set(packages.roots.values()):
         for parent in map(str, Path(root).parents[:_LINKED_LEVELS]):
+            # Link the neighbouring files, unless the parent is itself in a shipped package or is already a link.
             if package_copy.path_of(parent) == parent and not os.path.islink(directory + parent):
                 _link_all(directory + parent, source=parent)
     for subdirectory, _, _ in os.walk(directory):
@@ -118,7 +119,7 @@ def _write_files(files: Sequence[SideFile], directory: str) -> None:
 
 def _write(file: SideFile, path: str) -> None:
     with open(path, "xb") as target:
-        if file.is_stored:
+        if file.is_stored:  # `data` is only a reference to a large blob.
             target.writelines(read_stored(file.data))
         else:
             target.write(file.data)

@@ -27,10 +27,11 @@ def compares_paths_in(snapshot: JobSnapshot, directories: Iterable[str]) -> bool
     prefixes = tuple(directory + os.sep for directory in directories)
     compared = snapshot.values_named(set(_compared_names(snapshot.codes)))
     operands = (value if isinstance(value, list | tuple) else [value] for value in compared)
+    # `given_values` are the job's URLs and parameters. `lookups` are the dicts, sets and constants that it can reach.
     values = chain(snapshot.given_values, *snapshot.lookups, *operands)
     if any(f"{value}{os.sep}".startswith(prefixes) for value in values if type(value) in (str, PosixPath)):
         return True
-    encoded = list(map(os.fsencode, prefixes))
+    encoded = list(map(os.fsencode, prefixes))  # `given_splits` hold the input other than files, such as items.
     return any(prefix in data for data in map(_data_of, snapshot.given_splits) for prefix in encoded)
 
 

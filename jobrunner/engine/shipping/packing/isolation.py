@@ -46,7 +46,7 @@ class _Variable(msgspec.Struct, frozen=True):
         current = vars(self.owner).get(self.name, MISSING)
         if current is self.value or type(current) is ModuleType:  # An import inside a function binds a module.
             return False
-        is_atom = type(current) in ATOMS and type(current) is type(self.value)
+        is_atom = type(current) in ATOMS and type(current) is type(self.value)  # An immutable scalar.
         return not (is_atom and current == self.value)
 
 
@@ -60,8 +60,6 @@ class _TrackedObject(msgspec.Struct, frozen=True):
 
 
 class _CacheState(msgspec.Struct, frozen=True):
-    """The state of a functools cache between tasks."""
-
     hits: int
     misses: int
     results: bytes  # The fingerprint of the cached results.
@@ -72,8 +70,8 @@ class Isolation(Fingerprinter):
 
     def __init__(self, snapshot: JobSnapshot) -> None:
         super().__init__()
-        self._snapshot = snapshot
-        self.class_numbers = snapshot.class_numbers
+        self._snapshot = snapshot  # The job's functions, with the names, modules and classes that they use.
+        self.class_numbers = snapshot.class_numbers  # Fingerprints identify the job's classes by these numbers.
         self._imported = set(sys.modules)
         self._cached_functions: set[Any] = set()
         self._unset_properties: list[tuple[dict[str, object], str]] = []  # Empty cached properties: (__dict__, name).
@@ -213,7 +211,7 @@ class Isolation(Fingerprinter):
     def is_job_module(self, module: str | None) -> bool:
         return self._snapshot.is_job_module(module)
 
-    def visit(self, value: Any) -> None:
+    def visit(self, value: Any) -> None:  # `Fingerprinter` calls this for the objects that it traverses.
         if not self._is_finding_caches:
             return
         cls = type(value)

@@ -110,11 +110,11 @@ def code_of_unimported(name: str) -> tuple[Iterable[CodeType], str]:
 class _ModuleSearch:
     def __init__(self) -> None:
         self._modules: dict[str, ModuleSource] = {}
-        self._unread: list[str] = []
+        self._unread: list[str] = []  # The added modules whose source has yet to be read and scanned.
         self._specs: dict[str, ModuleSpec | None] = {}
         self._has_dynamic_imports = False
         self.installed: set[str] = set()  # The top-level modules that are not local, and whose import is not optional.
-        self.imported: set[str] = set()
+        self.imported: set[str] = set()  # All imported names that are not local, optional or not.
 
     def add_module(self, name: str) -> None:
         """Add the module `name` and its parent packages, if they are local."""
@@ -131,7 +131,7 @@ class _ModuleSearch:
         self._unread.append(name)
 
     def add_main(self) -> None:
-        main = sys.modules["__main__"]
+        main = sys.modules["__main__"]  # The submitting script, which workers import under the name MAIN_ALIAS.
         file = str(main.__file__)
         try:
             with open(file, "rb") as opened:

@@ -56,7 +56,7 @@ def read_packages(modules: Sequence[ModuleSource], projects: Sequence[Path], spo
     return PackageFiles(
         roots={str(spelling): str(root.resolve()) for root in sorted(roots) for spelling in (root, root.resolve())},
         importable={root.stem: str(root.resolve().parent) for root in sorted(roots) if _is_importable(root)},
-        files=load_files(shipped, spools, "<packages>", bytes_max=-1),
+        files=load_files(shipped, spools, "<packages>", bytes_max=-1),  # -1 puts all files in a large blob.
         modified_ns={path: os.stat(path).st_mtime_ns for path in shipped},
         left_out=[str(path) for path in paths if str(path) not in shipped],
         metadata=metadata,

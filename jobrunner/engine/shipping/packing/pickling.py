@@ -55,15 +55,16 @@ def pack_job(
     snapshot = snapshot or snapshot_of(job)
     spools = spools or BlobSpools(sys.maxsize)
     if not job.keeps_processes:  # A job that reuses processes accepts the state that earlier tasks leave.
-        refuse_leftover_state(snapshot)
+        refuse_leftover_state(snapshot)  # Raises if the job would see state left here by an earlier inline run.
     imported = [name for name, module in snapshot.modules.items() if module.is_importable]
     dependencies = find_modules([name for name in imported if name in snapshot.used], snapshot.codes, imported)
     modules = dependencies.local
+    # A module that writes a table at its top level would write it again whenever a worker imports it.
     refuse_table_writes([module for module in modules if _runs_top_level(module, snapshot)], imported)
     files = read_side_files(job, spools, bytes_max=bytes_max // _FILES_DIVISOR) if job.files or job.archives else []
     versions = versions_of(dependencies.imported | snapshot.installed_modules())
     requirements = None
-    projects: list[Path] = []
+    projects: list[Path] = []  # The local project directories among the requirements.
     if job.requirements:
         from jobrunner.engine.shipping.packing.requirements import RequirementsReader  # Lazy: slow to import.
 
@@ -72,7 +73,7 @@ def pack_job(
         projects = reader.directories
         versions = {name: version for name, version in versions.items() if name not in reader.pins}
     packages = None if in_place else read_packages(modules, projects, spools)
-    if packages and not compares_paths_in(snapshot, packages.roots):
+    if packages and not compares_paths_in(snapshot, packages.roots):  # Paths that the job compares must not change.
         snapshot.package_roots = tuple(packages.roots)  # Redirect paths into these packages to the worker's copy.
     texts = _function_sources(snapshot.codes, modules)
     bundle = Bundle(
@@ -170,7 +171,6 @@ def _sys_path(job: JobGraph) -> list[str]:
 
 
 def _unpicklable_job_error(job: JobGraph, error: Exception) -> SpecError:
-    """Return an error that names the unpicklable function and the variable responsible."""
     called = [(key, function) for key, fused in _functions(job) for function in (*user_functions(fused), fused)]
     for key, function in called:
         reason = _pickling_error(function)

@@ -32,7 +32,7 @@ def read_side_files(job: JobGraph, spools: BlobSpools, *, bytes_max: int) -> lis
 
 
 def load_files(files: dict[str, FoundFile], spools: BlobSpools, blob: str, *, bytes_max: int) -> list[SideFile]:
-    """Load files. The smallest ones, up to `bytes_max` in total, are stored inline, and the rest in a large blob."""
+    """Load files. The smallest, up to `bytes_max` in total, go into the bundle, and the rest into a large blob."""
     by_size = sorted(files, key=lambda name: files[name].size)
     totals = accumulate(files[name].size for name in by_size)
     large = sorted(name for name, total in zip(by_size, totals, strict=True) if total > bytes_max)
@@ -50,16 +50,15 @@ def load_files(files: dict[str, FoundFile], spools: BlobSpools, blob: str, *, by
             data=references.get(name) or b"".join(_chunks(file)),
             archive=file.key == "archives",
             executable=os.access(file.path, os.X_OK),
-            is_stored=name in references,
+            is_stored=name in references,  # If so, `data` only refers to a range of the large blob.
         )
         for name, file in files.items()
     ]
 
 
 def _find_files(job: JobGraph) -> dict[str, FoundFile]:
-    """Return the job's files and archives by their names in tasks."""
     job_directory = directory_of(job)
-    files: dict[str, FoundFile] = {}
+    files: dict[str, FoundFile] = {}  # By the name that tasks use.
     for key, paths in (("files", job.files), ("archives", job.archives)):
         for entry in [os.fspath(path) for path in paths]:
             root, root_name = _parse_file_argument(key, entry, job_directory)

@@ -41,7 +41,7 @@ from jobrunner.engine.shipping.bundle import (
 )
 from jobrunner.engine.shipping.loading import restore
 from jobrunner.engine.shipping.loading.fingerprint import (
-    ATOMS,
+    ATOMS,  # The types without components, such as int and str.
     Fingerprinter,
     alias_value,
     global_names,
@@ -129,7 +129,7 @@ class JobSnapshot(Fingerprinter):
         self._is_job_module_by_name: dict[str | None, bool] = {}
         self._globals: dict[int, list[Place]] = {}  # Value id -> its locations in `modules`.
         self._values: dict[int, ReachedValue] = {}
-        self._unread: list[ReachedValue] = []
+        self._unread: list[ReachedValue] = []  # Values that are not fingerprinted yet.
         self.classes: list[type] = []
         self._shapes: list[bytes] = []  # For each of `classes`, a hash of its name, bases and fields.
         self._functions: dict[int, FunctionType] = {}
@@ -140,7 +140,7 @@ class JobSnapshot(Fingerprinter):
         if self.is_job_module(defining_module):
             self._add_module(defining_module)
             self.used.clear()
-        self.fingerprint(roots)
+        self.fingerprint(roots)  # This calls `visit` for the objects that it encounters.
         self._read_all()
 
     def is_job_module(self, module: str | None) -> bool:
@@ -400,7 +400,7 @@ class JobSnapshot(Fingerprinter):
         return [function for function in self._functions.values() if function.__code__ in codes]
 
     def _submodules(self) -> list[str]:
-        """Return the submodules that functions may access as attributes, as after `import xml.dom` in another cell."""
+        """Return the submodules that functions may access as attributes, as with `xml.dom` after `import xml.dom`."""
         modules = list(self._libraries)
         lazy = (accumulate(name.split("."), "{}.{}".format) for name in list(getattr(sys, "lazy_modules", ())))
         imported = set(sys.modules).union(*lazy)
@@ -419,7 +419,7 @@ class JobSnapshot(Fingerprinter):
         return sink.getvalue()
 
     def _mark_skipped(self, values: list[ReachedValue], bytes_max: int) -> None:
-        """Mark unpicklable values as skipped, then the largest ones until the rest fit."""
+        """Set `problem` for the values to skip: the unpicklable ones, and then the largest ones until the rest fit."""
         earlier: dict[int, int] = {}
         sizes: dict[ReachedValue, int] = {}
         too_large = f"it does not fit into limits.job_bytes_max, which leaves {bytes_max} bytes for it, compressed"
@@ -470,7 +470,7 @@ class JobSnapshot(Fingerprinter):
             return sink.getvalue()
 
         cls = self.classes[number]
-        skeleton = None
+        skeleton = None  # A pickle that creates the class without its attributes.
         internals = {}
         with contextlib.suppress(Exception):  # Workers report the error if they need these pickles.
             constructor, arguments = _reduce_class(cls)[:2]

@@ -1,7 +1,7 @@
 """Refusal of a job whose modules write a table at their top level, which every worker's import would repeat.
 
-A worker protects files from Python code (see `shipping/loading/importing.py`), but libraries write tables in native
-code. So the submitter recognizes such calls by their names.
+A worker's import stops Python code from overwriting files (see `shipping/loading/importing.py`), but libraries write
+tables in native code. So the submitter recognizes such calls by their names.
 """
 
 import ast
@@ -36,7 +36,7 @@ def refuse_table_writes(modules: Sequence[ModuleSource], roots: Iterable[str]) -
     unread = {module.name: module for module in modules if module.was_imported}
     pending = list(roots)
     if "__main__" in pending:
-        pending.append(MAIN_ALIAS)
+        pending.append(MAIN_ALIAS)  # Workers import the submitter's script under this name.
     while pending:
         for name in accumulate(pending.pop().split("."), "{}.{}".format):
             if (module := unread.pop(name, None)) is not None:

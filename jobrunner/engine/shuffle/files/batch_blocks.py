@@ -1,6 +1,6 @@
 """Blocks that hold record batches of any schema, in the order in which they were written.
 
-Each batch is a frame (see `frames.py`), whose `layout` field is an index into the block file's list of schemas. If a
+Each batch is a frame: a header and a body (`frames.py`). The header's `layout` indexes the block file's schemas. If a
 column is not flat (a fixed-width, string or binary type), the body is an Arrow IPC stream without its schema.
 """
 

@@ -337,7 +337,7 @@ def read_range(path: Path | str, offset: int, length: int) -> Iterator[bytes]:
 
 
 def scan_blocks(root: Path) -> list[BlockOffer]:
-    """Return all complete block files under `root`, sorted by attempt, and delete all other files.
+    """Return the complete block files under `root`, sorted by attempt, to offer to the masters. Delete other files.
 
     The agent calls this at startup, before any attempt runs. It does not verify the blocks: reducers do.
     """

@@ -25,7 +25,7 @@ from jobrunner.data.columns.arrow import Bytes, Integers, numbers_of
 from jobrunner.engine.shuffle.files.blocks import PartitionFile
 from jobrunner.support.errors import CorruptData, TaskError
 
-# Codec, whether the body starts with null masks, layout, rows, stored size of the body, uncompressed size.
+# Codec, whether the body starts with null masks, layout (an id of the column types), rows, stored size, full size.
 HEADER = struct.Struct("<B?HIII")
 LAYOUTS_MAX = 1 << 16
 

@@ -61,7 +61,7 @@ class _RunCursor:
         self._row = 0
         if self.batch is not None:
             self._keys = self.batch.column("key")
-            self._words = first_words(self._keys)
+            self._words = first_words(self._keys)  # The first 8 bytes of each key, as an integer.
             self.last_key: bytes = self._keys[len(self._keys) - 1].as_py()
 
     def count_before(self, bound: bytes, word: np.uint64, *, inclusive: bool) -> int:
@@ -245,7 +245,7 @@ def _take_bytes(batches: Iterator[pa.RecordBatch], bytes_max: int) -> list[pa.Re
 
 def _keyed_by_value(key: object, values: pa.Array, zones: Zones) -> pa.RecordBatch:
     """Return rows whose keys are the canonical encodings of their values. Adds their time zones to `zones`."""
-    if values.type == ENCODED:
+    if values.type == ENCODED:  # These values are already encoded like keys.
         return make_rows(values, values)
     if pa.types.is_int64(values.type):
         return make_rows(encode_ints(numbers_of(values)), values)

@@ -48,14 +48,14 @@ _JOINED_DIVISOR = 4  # Small runs are joined up to 1/4 of the buffer.
 class _PairLayout(msgspec.Struct, frozen=True):
     """The columns that follow the key in a frame of pairs."""
 
-    values: tuple[pa.DataType, ...]  # Two for the partial results of Mean().
+    values: tuple[pa.DataType, ...]  # One column, or two (total and count) for the partial results of Mean().
     originals: tuple[pa.DataType, ...]  # The column of pickled keys as user code emitted them, if the frame has it.
 
 
 _VALUE_TYPES = (
     (pa.int64(),),
     (pa.float64(),),
-    (ENCODED,),
+    (ENCODED,),  # Strings, bytes or None, in the binary encoding of keys.
     (PICKLED,),
     (pa.int64(), pa.int64()),
     (pa.float64(), pa.int64()),
@@ -95,7 +95,7 @@ class RowsRun:
 
 
 class StoredRun(msgspec.Struct, frozen=True, kw_only=True):
-    """A block, or a part of a spill. Its checksum has already been verified. `batches` works only for pairs."""
+    """One partition of a block file or spill, with a verified checksum. `batches` works only for pairs."""
 
     schemas: bytes = b""  # The block file's schemas, if it holds record batches.
 

@@ -179,7 +179,7 @@ class CapturedValues:
         self._kinds: list[type | None] = []  # The type of each value, or None if it is pickled already.
         self._pickles: dict[int, bytes] = {}
         self._pickler = RowPickler()
-        self._copiers = {kind: layout.snapshot for kind, layout in layouts().items()}
+        self._copiers = {kind: layout.snapshot for kind, layout in layouts().items()}  # Shallow copy, by type.
 
     def extend(self, values: Iterable[Any], bytes_max: int = sys.maxsize) -> None:
         """Capture each value before taking the next one. Stop early if `bytes` exceeds `bytes_max`. Raises BadValue."""
@@ -223,7 +223,7 @@ class CapturedValues:
 
 
 def _load_pickles(column: pa.Array) -> list[Any]:
-    """Load the non-empty rows of a pickled column."""
+    """Unpickle the rows of a column. Empty rows are skipped."""
     if not column_bytes(column):
         return []
     offsets = np.frombuffer(column.buffers()[1], np.int64)

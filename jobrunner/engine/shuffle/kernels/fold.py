@@ -51,7 +51,7 @@ def fold_rows(rows: pa.RecordBatch, reducer: BuiltinReducer) -> pa.RecordBatch:
 
 
 def _fold_by_hash(rows: pa.RecordBatch, reducer: BuiltinReducer) -> pa.RecordBatch:
-    if is_mean(rows.column("value")):
+    if is_mean(rows.column("value")):  # The partial results of Mean are (total, count) structs.
         keys, totals, counts = aggregate("sum", rows.column("key"), *rows.column("value").flatten())
         return make_rows(keys, mean_column(totals, counts))
     if isinstance(reducer, Sum | Count):

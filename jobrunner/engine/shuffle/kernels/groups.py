@@ -26,7 +26,7 @@ from jobrunner.engine.shuffle.kernels.sorting import sort_order
 from jobrunner.support.errors import TaskError
 
 NO_KEY = object()
-_EXPIRED = object()
+_EXPIRED = object()  # Marks an iterator whose group has ended.
 _STREAMED = 1 << 62  # A placeholder for the size of a group that may continue in later batches.
 
 # Takes a key and its rows in batches, and yields its values in sorted order, in lists.
@@ -169,7 +169,7 @@ class GroupIterator:
         calls = TimedCalls(function.call, function.label, returns_iterable=True)
         skips_validation = function.is_plain_generator
         values_left = self._step  # Until the current step ends.
-        for call, groups in calls.runs(chain.from_iterable(all_groups)):
+        for call, groups in calls.runs(chain.from_iterable(all_groups)):  # `call` is timed for a sample of groups.
             for key, source, size in groups:
                 values_left -= size
                 if values_left < 0:
@@ -272,7 +272,7 @@ def sorted_values(key: object, values: list[Any], is_native: bool = False) -> li
 def value_sort_keys(key: object, values: list[object], zones: Zones) -> pa.Array:
     """Return a binary sort key for each of a key's values, adding their time zones to `zones`. Raises BadValue."""
     zones.add_keys(values)
-    if zones.are_mixed:
+    if zones.are_mixed:  # Times in different zones are ordered by instant, not by wall-clock time.
         values = list(map(by_instant, values))
     return encode_values(repeat(key), values, required_by="sort_values")
 
@@ -282,7 +282,7 @@ def with_first_keys(batches: Iterable[pa.RecordBatch]) -> Iterator[pa.RecordBatc
     last = None  # The last row of the previous batch.
     for rows in batches:
         parts = [keys_of(batch) for batch in (last, rows) if batch is not None]
-        if any(part.originals is not None for part in parts):
+        if any(part.originals is not None for part in parts):  # Keys as emitted, where their encoding loses that form.
             keys = concat_keys(parts)
             starts = group_starts(keys.encoded)
             sizes = np.diff(starts, append=len(keys))

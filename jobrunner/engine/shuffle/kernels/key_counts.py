@@ -167,7 +167,7 @@ class TextCounter:
         if len(long_indices):
             long_strings = strings.take(number_column(long_indices))
             if skip:
-                long_strings = without_tags(long_strings)
+                long_strings = without_tags(long_strings)  # Drop the first byte of each.
             self._add_long(long_strings)
         return True
 

@@ -115,7 +115,7 @@ class PartitionFunction:
         """Return the reducer of each key. Raises TaskError."""
         if self._function.traits.takes == "batches":  # Hadoop's partitioners take a whole column of bytes.
             return np.asarray(self._function.call(without_tags(keys.encoded), self._reducers), np.uint32)
-        if keys.originals is None:  # All keys are already in their normal form.
+        if keys.originals is None:  # Decoding gives each key as it was emitted, so none needs normalizing.
             call = self._function.call
         else:
             call = self._call_normalized
@@ -234,7 +234,7 @@ def _hash_values(values: pa.Array) -> Words:
         return _row_sums(values) * _MULTIPLIER_2
     if pa.types.is_binary(values.type):
         return _row_sums(values) * _MULTIPLIER_1
-    if is_mean(values):
+    if is_mean(values):  # The partial results of Mean(): a struct of total and count.
         return mix(_hash_values(values.field(0)) ^ _hash_values(values.field(1)) * _MULTIPLIER_2)
     bits: Words = stored(values, np.uint64)
     if pa.types.is_int64(values.type):
@@ -311,7 +311,6 @@ class HeavyHitters:
         self._pending_bytes += keys.bytes
 
     def _aggregate(self) -> None:
-        """Aggregate equal keys and keep only the most frequent."""
         if not self._keys:
             return
         keys = concat_keys(self._keys)

@@ -39,8 +39,6 @@ class _Ties(NamedTuple):
 
 
 class _WordOrder(NamedTuple):
-    """The result of one round of sorting by word."""
-
     rows: Integers
     ties: _Ties
     bytes_compared: int  # Number of complete leading bytes of the words that were compared.
@@ -206,7 +204,7 @@ def sorted_chunks(
     gatherers = list(map(_gather_function, rows.columns))
     if key_order is None:
         key_order = order
-    orders = [key_order, order, order]  # For the columns key, value and original.
+    orders = [key_order, order, order]  # For the columns key, value and original (the key as it was emitted).
     count = max(1, min(_GATHER_ROWS, bytes_max * len(rows) // rows_bytes(rows)))
     for start in range(0, len(order), count):
         yield make_rows(
@@ -270,7 +268,6 @@ class _KeyWords:
         self._starts, self._lengths, self._raw, self._words = row_words(column)
 
     def common_prefix_bytes(self) -> int:
-        """Return the length of the prefix common to all rows."""
         sampled = slice(None, None, divide_up(len(self._starts), _PREFIX_SAMPLE_ROWS))
         heads = [
             self._raw[start : start + size].tobytes()

@@ -19,7 +19,7 @@ from jobrunner.engine.shuffle.kernels.fold import can_vectorize, fold_rows, gath
 from jobrunner.engine.shuffle.kernels.key_counts import TextCounter, add_prefix, common_first_byte, count_rows
 from jobrunner.engine.shuffle.map_side.buffer import partial_column, partial_numbers
 
-_STR_TAG = b"\x06"
+_STR_TAG = b"\x06"  # The first byte of an encoded key gives its type.
 _BYTES_TAG = b"\x07"
 
 
@@ -60,7 +60,7 @@ def table_pairs(table: object) -> Iterator[tuple[object, object]]:
 
 
 def rows_of(keys: pa.Array, values: pa.Array, reducer: BuiltinReducer | None) -> pa.RecordBatch:
-    """Encode two columns as rows, and fold them if there is a reducer. Raises UnsupportedKey, BadValue."""
+    """Encode two columns as rows, and let any reducer fold (combine) equal keys. Raises UnsupportedKey, BadValue."""
     column = _partial_column_from_arrow(keys, values, reducer)
     if reducer is None:
         return column_keys(keys).with_values(column)
@@ -89,7 +89,7 @@ class CountedKeys:
             yield from self._take_if_full()
         else:
             encoded = column_keys(keys)
-            yield with_first_originals(count_rows(encoded.encoded), encoded)
+            yield with_first_originals(count_rows(encoded.encoded), encoded)  # Adds each key as it was emitted.
 
     def add_encoded(self, keys: pa.Array) -> Iterator[pa.RecordBatch]:
         """Count a non-empty encoded column. Yields rows when the counter is full."""

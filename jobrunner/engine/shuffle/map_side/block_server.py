@@ -87,7 +87,7 @@ def _response_parts(root: str, query: BlocksRequest) -> Iterator[_BlockResponse]
     partitions = range(query.first, query.end)
     preloaded_bytes = 0
     sent_schemas = b""
-    for partition, number, token in query.maps:
+    for partition, number, token in query.maps:  # The task number, attempt number and fencing token of each map.
         path = block_file(root, AttemptId(job, StageName(query.stage), partition, number), Token(token))
         data = b""
         try:
@@ -103,7 +103,7 @@ def _response_parts(root: str, query: BlocksRequest) -> Iterator[_BlockResponse]
             yield _BlockResponse(HEADER.pack(partition, status, 0, False, 0, 0))
             continue
         preloaded_bytes += len(data)
-        has_schemas = index.schemas != sent_schemas
+        has_schemas = index.schemas != sent_schemas  # Schemas are sent only if they differ from the last ones.
         pieces = [
             HEADER.pack(partition, BlockStatus.OK, index.digest, has_schemas, len(index.schemas), crc32(index.schemas))
         ]

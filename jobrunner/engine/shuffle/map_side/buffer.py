@@ -75,7 +75,7 @@ _TABLE_BYTES = 216  # Estimated size of a set, a dict or an instance, without th
 
 _PAIR_TYPES = {tuple, list}
 _SMALL_TYPES = IMMUTABLE - {str, bytes}
-_NEVER_NAN = DECODABLE | {bool, date, datetime, tuple}
+_NEVER_NAN = DECODABLE | {bool, date, datetime, tuple}  # DECODABLE key types are restored exactly by decoding.
 
 
 def chunks(items: Iterable[object]) -> Iterator[list[object]]:
@@ -169,7 +169,7 @@ def partial_column(
         numbers = np.array(array("q", values))  # Treats bools as ints, as sum() does.
     except (TypeError, OverflowError):
         if countOf(map(type, values), float) < len(values):
-            return value_column(list(map(reducer._start, keys, values)))
+            return value_column(list(map(reducer._start, keys, values)))  # Turns each value into a partial result.
         numbers = np.array(values, np.float64)
     return partial_numbers(numbers, reducer)
 
@@ -177,7 +177,7 @@ def partial_column(
 def partial_numbers(numbers: np.ndarray, reducer: BuiltinReducer | None) -> pa.Array:
     """Return `partial_column` for an int64 or float64 array, which it may modify."""
     if numbers.dtype == np.float64 and isinstance(reducer, Sum | Mean):
-        numbers += 0.0  # Normalizes -0.0 to 0.0, as these reducers' `_first` does.
+        numbers += 0.0  # Normalizes -0.0 to 0.0, as these reducers do for Python values.
     if isinstance(reducer, Std):
         return value_column(list(map(reducer._first, numbers.tolist())))
     if isinstance(reducer, Mean):
@@ -225,7 +225,7 @@ class _PairChunk:
         if type(value) in IMMUTABLE or isinstance(value, np.number):
             self._captured = None
         else:
-            self._captured = CapturedValues()
+            self._captured = CapturedValues()  # Snapshots of values, which become a column of pickles.
         self._reducer = reducer
         self._bytes_max = bytes_max
         self._estimated_bytes = 0

@@ -94,7 +94,7 @@ class NullCombiner:
         return [rows_of(keys, values, None)]
 
     def run_close(self) -> Iterable[pa.RecordBatch]:
-        """Return the last rows: those that were held back, or that the combine function's close() emits."""
+        """Return the last rows: accumulated counts, or those that the combine function's close() emits."""
         return ()
 
 
@@ -137,7 +137,7 @@ class TopCombiner(FoldCombiner):
 
 
 class CountCombiner(FoldCombiner):
-    """A combiner that counts keys. For tables, it accumulates the counts across calls (see `TextCounter`)."""
+    """A combiner that counts keys. For Arrow tables, it buffers up to `short_keys_max` short keys across calls."""
 
     def __init__(self, buffer: PairBuffer, reducer: BuiltinReducer, short_keys_max: int) -> None:
         super().__init__(buffer, reducer)
@@ -166,7 +166,7 @@ class FunctionCombiner(NullCombiner):
     ) -> None:
         super().__init__(buffer)  # For the function's output, and for all pairs once the function is bypassed.
         self._groups = GroupBuffer(bytes_max * 3 // 2)  # Use some of the memory meant for combined rows, which are few.
-        self._group_iterator = caller
+        self._group_iterator = caller  # Calls the function for each key, and tracks the current key for errors.
         self._function = prepare_function(function, "combine")
         self._sorts_values = sorts_values
         self._rows_in = 0

@@ -2,6 +2,8 @@
 
 pairs ─► PairBuffer ─► combiner ─┬─► pending rows ─► sorted spills ─► merge ─► block file
 tables ──────────────► combiner ─┘   (half of the memory)
+
+Rows are pairs encoded as Arrow columns. To fold them is to combine the rows of each key with a built-in reducer.
 """
 
 from collections.abc import Callable, Iterable, Iterator, Sequence
@@ -149,8 +151,8 @@ class MapOutputWriter:
         Pass the job's reducer as `combine` if it is built in. `combine` and `partition_fn` are the user's objects; the
         writer calls their setup() and close(). Keys are partitioned by `cuts` (the encoded first key of each reducer
         after the first) if given, otherwise by `partition_fn`, otherwise by hash. If `is_reduced` is false, readers see
-        single pairs, so each pair keeps its own key even if an earlier key is equal. `groups` calls a combine function,
-        and can report its progress. With `has_headers`, rows with the key None go to every reducer.
+        single pairs, so each pair keeps its own key even if an earlier key is equal. `groups` feeds each key's values
+        to a combine function. With `has_headers`, rows with the key None (headers) go to every reducer.
         """
         assert cuts is None or len(cuts) == reducers - 1
         self._scratch = Path(scratch_dir)

@@ -11,7 +11,7 @@ from jobrunner.protocol.rpc.tls import Certificates, client_context
 if TYPE_CHECKING:
     import http.client
 
-IDLE_MAX = 64  # Per slot. In a uniform cluster, an agent thus accepts about this many for each of its own slots.
+IDLE_MAX = 64  # Idle connections per slot. With equal workers, each also accepts about this many per slot it has.
 
 
 class BlockServerAddress(msgspec.Struct, frozen=True):

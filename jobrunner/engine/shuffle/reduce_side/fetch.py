@@ -1,4 +1,4 @@
-"""Fetching a range of partitions from every map output, as one run of rows per block. This happens in a slot.
+"""Fetching partitions from every map output, in a slot. Each block (one partition of one map) becomes a run of rows.
 
     on this worker's disk   small blocks are read; large ones are verified now and read later
     on other workers        one HTTP request per worker for all its maps, on a connection that later attempts reuse
@@ -81,8 +81,6 @@ class FetchedRuns(msgspec.Struct, frozen=True):
 
 
 class LossReason(msgspec.Struct, frozen=True):
-    """The reason that one map's output is lost."""
-
     kind: LossKind
     message: str
 
@@ -595,7 +593,6 @@ def _run_disk_io(action: Callable[..., T], *arguments: object) -> T:
 
 
 def _read(response: "http.client.HTTPResponse", length: int) -> bytes:
-    """Read exactly `length` bytes. Raises IncompleteRead if the response is truncated."""
     data = bytearray(length)
     _read_into(response, memoryview(data))
     return bytes(data)

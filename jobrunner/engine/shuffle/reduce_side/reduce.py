@@ -64,7 +64,7 @@ def reduce_rows(
     """Yield the output as (key, value) rows. Requires `gives_rows(reducer)`."""
     if isinstance(reducer, BuiltinReducer):
         return _folded_runs(runs, reducer, limits, scratch)
-    return with_first_keys(merge_all(runs, limits, scratch))
+    return with_first_keys(merge_all(runs, limits, scratch))  # Equal keys, such as 1 and 1.0, get one form.
 
 
 def _as_columns(rows: pa.RecordBatch) -> pa.RecordBatch:
@@ -87,7 +87,7 @@ def pairs_of(rows: pa.RecordBatch) -> Iterator[tuple[Any, Any]]:
 def _folded_runs(
     runs: Sequence[SortedRun], reducer: BuiltinReducer, limits: ShufflePlan, scratch: Path
 ) -> Iterator[pa.RecordBatch]:
-    """Yield sorted, folded rows with distinct keys.
+    """Yield one row for each key, in key order, with the key's values folded (combined) by the reducer.
 
     If all rows fit in memory, they are folded first, which leaves fewer to sort. Either way, rows with equal keys are
     folded in the order of `runs`, so the result is the same.
@@ -119,7 +119,7 @@ def _rows_that_fit(runs: Sequence[SortedRun], limits: ShufflePlan) -> pa.RecordB
 
 def _finish(batches: Iterator[pa.RecordBatch], reducer: BuiltinReducer) -> Iterator[Iterator[tuple[object, object]]]:
     """Convert folded batches with distinct keys to iterators of output pairs."""
-    if isinstance(reducer, Distinct):
+    if isinstance(reducer, Distinct):  # Its rows have one key for each distinct (key, value) pair.
         batches = fold_batches(map(count_distinct, batches), Count())
         reducer = Count()
     for rows in batches:

@@ -35,7 +35,7 @@ class DatabaseTarget(msgspec.Struct, frozen=True):
     merge: MergeRule | None = None
 
     def stores(self, name: str) -> bool:
-        """Return whether the table stores a field. It stores all fields except a merge's `delete_if`."""
+        """Return whether the table stores a field. Only the flag that marks a merge's deletions is not stored."""
         return self.merge is None or name != self.merge.delete_if
 
 

@@ -85,7 +85,7 @@ def convert_column(values: pa.Array, column: TargetColumn) -> pa.Array:
     if match := _MODIFIERS.search(column.type):
         modifiers = list(map(int, match[1].split(",")))
     if type_name in _ARROW_TYPES:
-        return conform(values, _ARROW_TYPES[type_name], name)
+        return conform(values, _ARROW_TYPES[type_name], name)  # A checked cast, whose errors name the column.
     if type_name in _SERVER_PARSED_TYPES:
         return _convert_strings(values, name)
     if type_name.rpartition(".")[2] in ("vector", "halfvec"):  # pgvector's schema may not be on the search path.

@@ -19,7 +19,7 @@ from jobrunner.data.formats.database.writing import texts
 from jobrunner.data.formats.database.writing.parts import TargetColumn
 from jobrunner.support.system.imports import pc
 
-NAME_BYTES_MAX = 1_000_000
+NAME_BYTES_MAX = 1_000_000  # SQLite has no practical limit on the length of a name.
 
 # The declared types of a new table's columns. The word TEXT in a type gives the column text affinity.
 _NEW_COLUMN_TYPES = {
@@ -75,7 +75,7 @@ def convert_column(values: pa.Array, column: TargetColumn) -> pa.Array:
     else:
         stored = _to_storage_class(values, name)
     if affinity == "TEXT" and stored.type != pa.binary():
-        return conform(stored, pa.string(), name)
+        return conform(stored, pa.string(), name)  # A checked cast, which never formats numbers as text.
     if affinity in ("INTEGER", "REAL"):
         return conform(stored, _AFFINITY_TYPES[affinity], name)
     if affinity == "NUMERIC" and stored.type == pa.string():

@@ -62,6 +62,7 @@ def check_schema(schema: pa.Schema, target: DatabaseTarget) -> None:
 
 
 def source_types(kind: Kind, columns: Sequence[TargetColumn]) -> dict[str, pa.DataType]:
+    """Return the types into which input text is parsed for these columns, where a column implies one."""
     types = {column.name: _VALUE_MODULES[kind].source_type(column) for column in columns}
     return {name: type for name, type in types.items() if type is not None}
 
