@@ -144,6 +144,7 @@ def test_all_controls_are_keyboard_accessible(failed: str, visit: Visit) -> None
     page.keyboard.press("Enter")
     expect(page.locator("[data-row]")).to_have_count(1)
     page.keyboard.press("Escape")
+    expect(page.get_by_role("searchbox")).to_have_value("numbers")
     page.keyboard.press("j")
     page.keyboard.press("Enter")
     expect(page.get_by_role("region", name="ValueError")).to_be_visible()

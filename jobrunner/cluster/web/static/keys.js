@@ -20,7 +20,10 @@ export function listen({ go, href, read }) {
   document.addEventListener("keydown", (event) => {
     if (event.ctrlKey || event.metaKey || event.altKey || document.querySelector("dialog")) return;
     if (event.target.closest("input, textarea, select")) {
-      if (event.key === "Escape") event.target.blur();
+      if (event.key === "Escape") {
+        event.preventDefault(); // The browser would also clear a search field.
+        event.target.blur();
+      }
       return;
     }
     if (!(event.key in actions)) return;
