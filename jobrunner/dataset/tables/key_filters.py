@@ -35,6 +35,7 @@ _SKEW_FACTOR = 4  # A task may send this many times its share of KEYS_MAX.
 _BLOOM_BITS_PER_KEY = 16  # This gives a false positive rate below 1%.
 _BITMAP_BITS_PER_KEY = 256  # If a bitmap would need more bits than this, a Bloom filter is used.
 _SMALL_BITMAP_BITS = 1 << 23  # A bitmap up to this size fits in the CPU cache, so it is used even if it is sparse.
+_DENSE_BYTES_PER_KEY = 4  # Keys this close together are set in an array of booleans, which is several times faster.
 _PATTERN_BITS = 12  # The number of hash bits that select one of `_PATTERNS`.
 _SLICE_ROWS = 1 << 15  # Rows are tested in slices of this size, so that temporary arrays stay in the CPU cache.
 # If a larger share of a batch passes, copying those rows costs more than dropping the rest saves.
@@ -93,8 +94,17 @@ class _Bitmap(msgspec.Struct, frozen=True):
         return offsets.view(np.int64), bit_indexes
 
     def add(self, keys: Integers) -> None:
-        byte_indexes, bit_indexes = self._locate(keys)
-        np.bitwise_or.at(self.words.view(np.uint8), byte_indexes, np.uint8(1) << bit_indexes)
+        data = self.words.view(np.uint8)
+        offsets = keys - self.start
+        first_byte = offsets.min() // 8
+        byte_count = offsets.max() // 8 + 1 - first_byte
+        if byte_count > _DENSE_BYTES_PER_KEY * len(keys):
+            byte_indexes, bit_indexes = self._locate(keys)
+            np.bitwise_or.at(data, byte_indexes, np.uint8(1) << bit_indexes)
+        else:
+            is_set = np.zeros(8 * byte_count, np.bool_)
+            is_set[offsets - 8 * first_byte] = True
+            data[first_byte : first_byte + byte_count] |= np.packbits(is_set, bitorder="little")
 
     def may_contain(self, keys: Integers) -> Mask:
         byte_indexes, bit_indexes = self._locate(keys)

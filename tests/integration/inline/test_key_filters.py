@@ -84,7 +84,7 @@ def test_joins_agree_with_duckdb(keys: str, how: Any, left: str) -> None:
     assert ("join.filtered_rows" in counters) == discards_large
 
 
-@pytest.mark.parametrize(("low", "span"), [(-5, 64), (-(2**63), 63), (2**63 - 65, 65)])
+@pytest.mark.parametrize(("low", "span"), [(-5, 64), (-(2**63), 63), (2**63 - 65, 65), (3, 190)])
 def test_bitmap_is_exact_at_and_beyond_its_ends(low: int, span: int, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(key_filters, "_SLICE_ROWS", 100)
     wanted = [low, low + 9, low + span - 1]
@@ -93,6 +93,15 @@ def test_bitmap_is_exact_at_and_beyond_its_ends(low: int, span: int, monkeypatch
     found, counters = run(large.join(jr.from_arrow(pa.table({"id": wanted})), "id", broadcast=False))
     assert sorted(found["id"].to_pylist()) == wanted
     assert counters["join.filtered_rows"] == len(nearby) - len(wanted)
+
+
+def test_bitmap_keeps_the_keys_of_all_batches() -> None:
+    batches = [range(-3, 11), range(12, 90, 3), [600, 5, 301], [599]]  # Dense and sparse batches that share bytes.
+    bitmap = key_filters._Bitmap(np.zeros(11, np.uint64), start=-3)
+    for keys in batches:
+        bitmap.add(np.array(keys))
+    candidates = np.arange(-99, 999)
+    assert set(candidates[bitmap.may_contain(candidates)].tolist()) == set().union(*batches)
 
 
 def test_filter_reaches_the_scan_below_an_aggregate(items: Rows) -> None:
