@@ -194,7 +194,7 @@ class RealFileSystem:
         return RealFile(fd)
 
     def list(self, directory: str) -> list[str]:
-        return _retry_until_descriptor_free(directory, lambda: sorted(os.listdir(directory)))
+        return self._with_descriptor(directory, lambda: sorted(os.listdir(directory)))
 
     def create(self, path: str) -> RealFile:
         return RealFile(self._open(path, os.O_RDWR | os.O_CREAT | os.O_TRUNC))
@@ -216,12 +216,12 @@ class RealFileSystem:
             os.close(fd)
 
     def _open(self, path: str, flags: int) -> int:
-        def open_file() -> int:
-            return os.open(path, flags | os.O_CLOEXEC, 0o600)
+        return self._with_descriptor(path, lambda: os.open(path, flags | os.O_CLOEXEC, 0o600))
 
+    def _with_descriptor(self, path: str, operation: Callable[[], T]) -> T:
         if self._waits:
-            return _retry_until_descriptor_free(path, open_file)
-        return open_file()
+            return _retry_until_descriptor_free(path, operation)
+        return operation()
 
 
 def user_cache() -> str:

@@ -27,7 +27,7 @@ import stat
 import subprocess
 import sys
 import time
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Iterator
 from functools import cache, lru_cache, partial
 from itertools import takewhile
 from pathlib import Path
@@ -420,31 +420,30 @@ def descriptor_upper_bound() -> int:
         return os.sysconf("SC_OPEN_MAX")
 
 
-def open_files() -> set[tuple[int, int]]:
-    """Return the descriptor and inode of each file, pipe and socket that this process has open."""
-    files = set()
+def _open_descriptors() -> Iterator[tuple[int, os.stat_result, int]]:
+    """Yield each descriptor other than the standard streams, with its status and its access mode."""
     for fd in range(3, descriptor_upper_bound()):
         with contextlib.suppress(OSError):
-            status = os.fstat(fd)
-            if stat.S_IFMT(status.st_mode) in (stat.S_IFREG, stat.S_IFIFO, stat.S_IFSOCK):
-                files.add((fd, status.st_ino))
-    return files
+            yield fd, os.fstat(fd), fcntl.fcntl(fd, fcntl.F_GETFL) & os.O_ACCMODE
+
+
+def open_files() -> set[tuple[int, int]]:
+    """Return the descriptor and inode of each file, pipe and socket that this process has open."""
+    kinds = (stat.S_IFREG, stat.S_IFIFO, stat.S_IFSOCK)
+    return {(fd, status.st_ino) for fd, status, _ in _open_descriptors() if stat.S_IFMT(status.st_mode) in kinds}
 
 
 def has_open_output() -> bool:
     """Return whether a file, device or pipe to another process is open for writing, besides stdout and stderr."""
     written_inodes = set()
     read_pipe_inodes = set()  # Event loops wake themselves through pipes of which they hold both ends.
-    for fd in range(3, descriptor_upper_bound()):
-        with contextlib.suppress(OSError):
-            status = os.fstat(fd)
-            inode = (status.st_dev, status.st_ino)
-            kind = stat.S_IFMT(status.st_mode)
-            is_writable = fcntl.fcntl(fd, fcntl.F_GETFL) & os.O_ACCMODE != os.O_RDONLY
-            if is_writable and kind in (stat.S_IFREG, stat.S_IFIFO, stat.S_IFCHR, stat.S_IFBLK):
-                written_inodes.add(inode)
-            elif kind == stat.S_IFIFO:
-                read_pipe_inodes.add(inode)
+    for _, status, access_mode in _open_descriptors():
+        inode = (status.st_dev, status.st_ino)
+        kind = stat.S_IFMT(status.st_mode)
+        if access_mode != os.O_RDONLY and kind in (stat.S_IFREG, stat.S_IFIFO, stat.S_IFCHR, stat.S_IFBLK):
+            written_inodes.add(inode)
+        elif kind == stat.S_IFIFO:
+            read_pipe_inodes.add(inode)
     return bool(written_inodes - read_pipe_inodes)
 
 
