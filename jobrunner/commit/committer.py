@@ -4,7 +4,7 @@ The masters only decide which step is next. Any worker may run or repeat any ste
 
 A worker may lack a mount, or resolve the same URL to a different store, so that all of the job's files appear deleted.
 An outcome that depends on a missing file is therefore reported only with proof of access: the worker must see the
-sentinel (a marker that the submitter creates at the output) or the job's own output. Otherwise it raises StageGone,
+sentinel (a marker that the submitter creates at the output) or the job's own output. Otherwise it raises StagingGone,
 which means that the staging directory is deleted or invisible from this host.
 """
 
@@ -109,7 +109,7 @@ class OutputCommitter(ABC):
 
     @abstractmethod
     def prove_access(self) -> None:
-        """Raise StageGone unless this host sees the sentinel or the job's published output. Raises OSError."""
+        """Raise StagingGone unless this host sees the sentinel or the job's published output. Raises OSError."""
 
     @abstractmethod
     def check_writable(self, *, thorough: bool) -> None:
@@ -123,7 +123,7 @@ class OutputCommitter(ABC):
     def set_up(self) -> None:
         """Create the staging directory and any missing parents of the output.
 
-        Raises CommitRefused if that is impossible, and StageGone if this host cannot see the sentinel. If the masters
+        Raises CommitRefused if that is impossible, and StagingGone if this host cannot see the sentinel. If the masters
         then report that the job has finished, the caller must run `clean_up`.
         """
 
@@ -131,7 +131,7 @@ class OutputCommitter(ABC):
     def open_attempt(self, partition: int, attempt: int, token: int) -> AttemptFiles:
         """Start an attempt, whose files no other attempt shares. `token` is its fencing token, unique within the job.
 
-        May raise Refused if the attempt has already run, and StageGone if the staging directory is gone.
+        May raise Refused if the attempt has already run, and StagingGone if the staging directory is gone.
         """
 
     def discard_attempt(self, partition: int, attempt: int, token: int) -> None:  # noqa: B027 - see `discards_eagerly`
@@ -143,7 +143,7 @@ class OutputCommitter(ABC):
 
         Call it only once the masters decide to commit. Raises CommitRefused for a permanent error or one that persists
         for `publish_attempts_max` tries, and CorruptData if a winner's file is missing or has the wrong size. Raises
-        StageGone instead if this host cannot see the job's storage. It is a permanent error if another job has
+        StagingGone instead if this host cannot see the job's storage. It is a permanent error if another job has
         committed the same key, and the atomic operation itself must detect this.
         """
 
@@ -151,7 +151,7 @@ class OutputCommitter(ABC):
     def retract(self) -> CommitOutcome:
         """After CommitRefused, prevent any publication and restore any replaced output, unless the job was published.
 
-        Raises StorageFailed or StageGone if the outcome is not yet known.
+        Raises StorageFailed or StagingGone if the outcome is not yet known.
         """
 
     @abstractmethod
@@ -238,7 +238,7 @@ def already_appended(job: JobId, table: str) -> SpecError:
 
 @contextmanager
 def verify_access_on_refusal(committer: OutputCommitter) -> Iterator[None]:
-    """Convert a refusal into StageGone if this host cannot see the job's storage."""
+    """Convert a refusal into StagingGone if this host cannot see the job's storage."""
     try:
         yield
     except (CommitRefused, CorruptData):

@@ -32,7 +32,7 @@ from jobrunner.dataset.expressions.tree import Expression, functions_in
 from jobrunner.dataset.fields import FieldStep, blame, known_fields
 from jobrunner.dataset.origins import slice_with_origin, task_cursor, yield_buffered
 from jobrunner.dataset.plan import BatchFormat, Key, Projection
-from jobrunner.engine.functions.context import OutsideTask, SharedSplit, SplitInfo, task
+from jobrunner.engine.functions.context import OutsideTask, SplitInfo, UnknownSplit, task
 from jobrunner.engine.functions.pickling import RowPickler, class_order
 from jobrunner.engine.functions.rate_limit import CallLimits
 from jobrunner.engine.functions.traits import FunctionTraits, Gives, Takes
@@ -151,7 +151,7 @@ class Fused(msgspec.Struct, frozen=True):
     def __call__(self, stream: Iterable[object]) -> Iterator[object]:
         with suppress(OutsideTask):
             if task().split is None:
-                task().split = task().whole_split = SharedSplit(files=0)  # Asking for the file now raises Fatal.
+                task().split = task().whole_split = UnknownSplit(files=0)  # Asking for the file now raises Fatal.
         hook_calls: list[Iterator[object]] = []
         return chain(run_chain(self.operators, iter(stream), self.takes, hook_calls), _finish(hook_calls, self.steps))
 

@@ -71,7 +71,7 @@ class PartitionSizes(msgspec.Struct):
     keys: dict[str, int] = msgspec.field(default_factory=dict)  # Row count per key.
     total_bytes: int = 0
     total_rows: int = 0
-    usual: int | None = None  # The median size of a partition, saved before the small sizes are discarded.
+    median_bytes: int | None = None  # The median size of a partition, saved before the small sizes are discarded.
 
     def add(self, weights: Weights, *, file_bytes: int, file_rows: int) -> None:
         sizes = self.bytes
@@ -106,9 +106,9 @@ class PartitionSizes(msgspec.Struct):
                 total.rows[partition] = total.rows.get(partition, 0) + parent.rows[partition]
             for key, rows in parent.keys.items():
                 total.keys[key] = total.keys.get(key, 0) + rows
-        medians = [parent.usual for parent in parents if parent.usual is not None]
+        medians = [parent.median_bytes for parent in parents if parent.median_bytes is not None]
         if medians:
-            total.usual = sum(medians)
+            total.median_bytes = sum(medians)
         return total
 
     def as_work(self) -> "PartitionSizes":
@@ -123,19 +123,19 @@ class PartitionSizes(msgspec.Struct):
 
     def keep_largest(self, partitions: int) -> None:
         """Discard the sizes of small partitions, once all readers have their slices. `partitions` is the total."""
-        self.usual = self.median_partition_bytes(partitions)
+        self.median_bytes = self.median_partition_bytes(partitions)
         self._prune(_PARTITIONS_KEPT)
 
     def trim_for_status(self, partitions: int) -> None:
         """Discard everything that `status` does not show, once the job has ended."""
-        self.usual = self.median_partition_bytes(partitions)
+        self.median_bytes = self.median_partition_bytes(partitions)
         self._prune(SHOWN_MAX)
         self.keys = dict(self.largest_keys(SHOWN_MAX))
 
     def median_partition_bytes(self, partitions: int) -> int:
         """Estimate the size of the median partition. Bytes that no map attributed to a partition are spread evenly."""
-        if self.usual is not None:
-            return self.usual
+        if self.median_bytes is not None:
+            return self.median_bytes
         known_sizes = sorted(self.bytes.values())
         unknown_count = max(0, partitions - len(known_sizes))
         unreported_share = max(0, self.total_bytes - sum(known_sizes)) // partitions

@@ -23,7 +23,7 @@ from jobrunner.commit.recovery import RecoveryOutcome
 from jobrunner.commit.registry import BUILT_IN, choose_committer, committer_named
 from jobrunner.data.storage import capabilities
 from jobrunner.protocol.worker import Winners
-from jobrunner.support.errors import CommitRefused, CorruptData, JobrunnerError, Refused, SpecError, StageGone
+from jobrunner.support.errors import CommitRefused, CorruptData, JobrunnerError, Refused, SpecError, StagingGone
 from jobrunner.support.failpoints import NAMES, arm
 from jobrunner.support.ids import job_id_from_number
 from tests.support.commits.actors import Killed
@@ -222,7 +222,7 @@ def test_attempt_runs_once_and_never_after_its_job(output: Output) -> None:
         run_attempt(job, 0)
     job.publish(winners)
     job.clean_up()
-    with pytest.raises(StageGone):
+    with pytest.raises(StagingGone):
         job.open_attempt(0, 1, 200)
     assert output.lines() == whole(1) and output.leftovers() == []
 
@@ -291,7 +291,7 @@ def test_aborted_job_cannot_be_published(output: Output, step: str) -> None:
             job.publish(winners)
     else:
         assert job.clean_up()
-        with pytest.raises(StageGone):  # Without the sentinel, the publisher cannot prove that it sees the storage.
+        with pytest.raises(StagingGone):  # Without the sentinel, the publisher cannot prove that it sees the storage.
             job.publish(winners)
     job.clean_up()
     assert output.lines() is None and output.leftovers() == []
@@ -525,7 +525,7 @@ def test_stale_publisher_changes_nothing(output: FaultyOutput, before: str, unti
         old = output.lines()
         winners = prepare(job)
         output.before = fault
-        with contextlib.suppress(CommitRefused, CorruptData, StageGone):
+        with contextlib.suppress(CommitRefused, CorruptData, StagingGone):
             job.publish(winners)
         if not fault.has_struck:
             continue

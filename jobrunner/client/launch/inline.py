@@ -179,7 +179,7 @@ def run_in_process(request: JobRequest, settings: Settings, *, slots: int) -> Jo
             f"{option('inline')} cannot be combined with the setting output.external_lock, because only masters can "
             "hold that lock"
         )
-    return run_planned(plan_in_process(request, settings, slots=slots), settings)
+    return run_planned_inline(plan_in_process(request, settings, slots=slots), settings)
 
 
 def plan_in_process(
@@ -192,7 +192,7 @@ def plan_in_process(
 
 
 @planning_lock()
-def run_planned(built: BuiltJob, settings: Settings) -> JobStatus:
+def run_planned_inline(built: BuiltJob, settings: Settings) -> JobStatus:
     """Run a job that keeps no finished work, and return its final status. Raises the errors of a commit."""
     local = LocalJob(built)
     traffic_before = traffic.counts()

@@ -82,7 +82,7 @@ def _check_fits(built: "BuiltJob", settings: Settings, *, workers: int, slots: i
             raise SpecError(f"each task requests {resources}, but {describe_workers(worker_sizes)}")
 
 
-def run_planned_job(cluster: "EmbeddedCluster", built: "BuiltJob", on_status: OnStatus | None = None) -> Outcome:
+def run_planned_embedded(cluster: "EmbeddedCluster", built: "BuiltJob", on_status: OnStatus | None = None) -> Outcome:
     """Run the job to completion, keeping the cluster directory unless the job commits.
 
     On KeyboardInterrupt, kill the job, wait for its cleanup and re-raise. If the job had already committed, the

@@ -120,7 +120,7 @@ def run_query(
 ) -> "JobResult":
     """Run a job that has no user functions: in this process if its input `is_small`, else on an embedded cluster."""
     with fast_imports():
-        from jobrunner.client.launch.inline import run_planned
+        from jobrunner.client.launch.inline import run_planned_inline
     from jobrunner.client.submission.preparation import prepare
 
     launch = _python_launch(job, run_options)
@@ -131,7 +131,7 @@ def run_query(
         request, settings, slots=partial(default_slots, settings, slots=options["slots"]), one_host=True, in_place=True
     )
     if built.plan.is_small_query:
-        return _result(Outcome(run_planned(built, settings)))
+        return _result(Outcome(run_planned_inline(built, settings)))
     launch = msgspec.structs.replace(launch, load_job=lambda: request)
     return _result(_run_embedded(launch, options, _python_progress, built))
 
@@ -281,7 +281,7 @@ def _run_embedded(
     with _signals_as_interrupts(launch), _embedded_cluster(launch, options) as (cluster, spec):
         request = launch.load_job()
         with fast_imports():
-            from jobrunner.client.launch.job_cluster import prepare_embedded, prepare_on_ray, run_planned_job
+            from jobrunner.client.launch.job_cluster import prepare_embedded, prepare_on_ray, run_planned_embedded
 
         if cluster.ray_workers is not None:
             built = prepare_on_ray(request, spec.settings, cluster.ray_workers)
@@ -290,7 +290,7 @@ def _run_embedded(
         cluster.begin_job(request.job, built.plan.output.url)
         cluster.wait_for_masters()
         with progress(RunStart(request, cluster)) as on_status:
-            return run_planned_job(cluster, built, on_status)
+            return run_planned_embedded(cluster, built, on_status)
 
 
 @contextmanager

@@ -16,7 +16,7 @@ from jobrunner.data.formats.inputs import RecordReader, open_file_range
 from jobrunner.engine.functions.context import Task, running
 from jobrunner.engine.functions.keys import encode_key
 from jobrunner.engine.functions.slot_state import new_slot
-from jobrunner.engine.functions.total_order import CUT_BYTES_MAX, SAMPLE_KEYS_PER_PART, cut_points
+from jobrunner.engine.functions.total_order import CUT_BYTES_MAX, SAMPLE_KEYS_PER_PARTITION, cut_points
 from jobrunner.engine.functions.user_function import function_name, prepare_map
 from jobrunner.engine.graph.stages import StageFunctions
 from jobrunner.engine.runtime.inputs import MapInput, split_info
@@ -33,7 +33,7 @@ SAMPLES = 128  # The number of input ranges to sample. With more reducers, there
 SAMPLE_BYTES = 16_384
 SAMPLE_ROWS_MAX = 2_000  # Records per sample, unless there are few samples for many reducers.
 _KEYS_MAX = 200_000  # With many reducers, the limit grows to `_KEYS_PER_PART` for each reducer.
-_KEYS_PER_PART = 2 * SAMPLE_KEYS_PER_PART  # In these names, PART means a partition.
+_KEYS_PER_PART = 2 * SAMPLE_KEYS_PER_PARTITION  # In these names, PART means a partition.
 _KEY_BYTES_MAX = 256 << 20  # The total size of the sampled keys. Larger samples are downsampled evenly.
 _KEY_OVERHEAD_BYTES = 48  # Approximate memory of a bytes object and its list entry, without the data.
 # An unsplittable file is costly to open, so its sample serves this many partitions.

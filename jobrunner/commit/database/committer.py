@@ -26,7 +26,7 @@ from jobrunner.data.formats.registry import load_format
 from jobrunner.protocol.run_report import Commit, RunReport
 from jobrunner.protocol.values import MAIN_OUTPUT, OutputFile
 from jobrunner.protocol.worker import CommitOutcome, Winners
-from jobrunner.support.errors import Refused, SpecError, StageGone, StorageFailed
+from jobrunner.support.errors import Refused, SpecError, StagingGone, StorageFailed
 from jobrunner.support.failpoints import failpoint
 from jobrunner.support.ids import JobId
 from jobrunner.support.spec.job_key import text_of
@@ -119,7 +119,7 @@ class DatabaseCommitter(OutputCommitter):
 
     def prove_access(self) -> None:
         if self._target.address.path and not database_exists(self._target.address):
-            raise StageGone(f"{self._target.address.path} does not exist", url=self._plan.output.url)
+            raise StagingGone(f"{self._target.address.path} does not exist", url=self._plan.output.url)
         with _as_os_error():
             self._job.prove_access()
 
@@ -205,11 +205,11 @@ def _delete_part(job: DatabaseJob, token: int) -> None:
 
 
 def _staging_request(job: DatabaseJob, request: Callable[[], T]) -> T:
-    """Send a request to the staging area, with retries. Raises StageGone, StorageFailed or OSError."""
+    """Send a request to the staging area, with retries. Raises StagingGone, StorageFailed or OSError."""
     try:
         return job.retrying("stage rows for", lambda wait_s: request())
     except FileNotFoundError:
-        raise StageGone(f"{job}: job {job.job} is over", url=job.address.url) from None
+        raise StagingGone(f"{job}: job {job.job} is over", url=job.address.url) from None
     except DatabaseError as error:
         raise StorageFailed(error.message, url=job.address.url) from error
 

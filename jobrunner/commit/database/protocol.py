@@ -30,7 +30,7 @@ from jobrunner.protocol.run_report import Commit
 from jobrunner.protocol.worker import Winner
 from jobrunner.support.backoff import Backoff
 from jobrunner.support.encoding.checksum import crc32
-from jobrunner.support.errors import CommitRefused, SpecError, StageGone
+from jobrunner.support.errors import CommitRefused, SpecError, StagingGone
 from jobrunner.support.failpoints import failpoint
 from jobrunner.support.ids import JobId
 from jobrunner.support.settings.structs import OutputSection
@@ -192,18 +192,18 @@ class DatabaseJob:
         return msgspec.json.decode(record, type=Commit)
 
     def prove_access(self) -> None:
-        """Raise StageGone unless this host sees the job's staging area or its commit."""
+        """Raise StagingGone unless this host sees the job's staging area or its commit."""
         # Check the staging area first. Otherwise the job could commit and be cleaned up between the two reads.
         with database_errors(self.address, f"open {self.table}"):
             is_staged = self.staging().exists()
         if not is_staged and self.stored_commit(None) is None:
             message = f"{self.address} is not the database that the submitter saw, or job {self.job} is over"
-            raise StageGone(message, url=self.address.url)
+            raise StagingGone(message, url=self.address.url)
 
     # --- publishing ---
 
     def publish(self, target: DatabaseTarget, winners: Sequence[Winner], commit: Commit) -> Commit:
-        """Add the winners' rows once, and return the stored commit. Raises only CommitRefused and StageGone."""
+        """Add the winners' rows once, and return the stored commit. Raises only CommitRefused and StagingGone."""
 
         def run(wait_s: float) -> Commit:
             self.prove_access()

@@ -155,11 +155,11 @@ class AttemptFiles(ABC):
 
     @abstractmethod
     def create(self, file_name: str, output: str = "main") -> OutputWriter:
-        """Create a file in the named output. Raises StageGone if the staging directory is gone."""
+        """Create a file in the named output. Raises StagingGone if the staging directory is gone."""
 
     @abstractmethod
     def seal(self) -> list[OutputFile]:
-        """Close all files, making them durable but not yet visible. Raises OSError or StageGone.
+        """Close all files, making them durable but not yet visible. Raises OSError or StagingGone.
 
         The result goes into the masters' log, so a long list of files should be summarized (see `listing.py`).
         """
@@ -215,7 +215,7 @@ class DirectoryAttempt(AttemptFiles):
         """Close all files and make them and their directory entries durable. They are immutable afterwards.
 
         If an output is partitioned or has several files, return one summary for each output (see commit/listing.py).
-        Raises OSError on disk errors, and StageGone if the staging directory is gone.
+        Raises OSError on disk errors, and StagingGone if the staging directory is gone.
         """
         files = self._finish_files()
         try:
@@ -238,7 +238,7 @@ def open_attempt(paths: StagingPaths, disk: Disk, *, partition: int, attempt: in
     """Create the attempt's directory.
 
     Raises Refused if it exists, since the attempt has then already run and no path may be written twice. Raises
-    StageGone if the staging directory is gone, and never recreates it.
+    StagingGone if the staging directory is gone, and never recreates it.
     """
     path = paths.attempt(partition=partition, attempt=attempt, token=token)
     try:

@@ -25,7 +25,7 @@ from jobrunner.commit.manifest import record_of, report_of
 from jobrunner.data.storage.urls import canonical_url, is_local
 from jobrunner.protocol.run_report import Commit, RunReport
 from jobrunner.protocol.worker import CommitOutcome, Winners
-from jobrunner.support.errors import StageGone
+from jobrunner.support.errors import StagingGone
 from jobrunner.support.spec.plan_values import CommitPlan, OutputTarget
 
 if TYPE_CHECKING:  # Workers need neither validation nor maintenance, so both are imported on demand.
@@ -100,7 +100,7 @@ class DirectoryCommitter(OutputCommitter):
     def delete_sentinel(self) -> None:
         staging.delete_sentinel(self.paths, self._disk)
 
-    def prove_access(self) -> None:  # Raises StageGone unless this host sees the same storage as the submitter.
+    def prove_access(self) -> None:  # Raises StagingGone unless this host sees the same storage as the submitter.
         paths = self.paths
         disk = self._disk
         # Look for the sentinel first. In the other order, the job could be published and cleaned up between the two
@@ -109,7 +109,7 @@ class DirectoryCommitter(OutputCommitter):
             problem = "is not the directory that the submitter saw"
             if disk.stat(paths.parent) is None:
                 problem = "does not exist"
-            raise StageGone(f"{paths.parent} {problem}", url=paths.output)
+            raise StagingGone(f"{paths.parent} {problem}", url=paths.output)
 
     def check_writable(self, *, thorough: bool) -> None:
         paths = self.paths

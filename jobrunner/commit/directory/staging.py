@@ -21,7 +21,7 @@ from jobrunner.commit.directory.paths import (
     hidden_name,
 )
 from jobrunner.data.storage.concurrency import map_concurrently
-from jobrunner.support.errors import CommitRefused, StageGone
+from jobrunner.support.errors import CommitRefused, StagingGone
 from jobrunner.support.failpoints import failpoint
 
 _ROUNDS_MAX = 20  # Retry limit for cleanup while stale setups recreate the directory.
@@ -56,7 +56,7 @@ def set_up(paths: StagingPaths, disk: Disk, tested: set[int | None] | None = Non
     `tested` caches the devices that have passed the rename test.
 
     Only this step creates ancestors of the staging directory. Raises CommitRefused if renames lack POSIX semantics,
-    StageGone if the job is cleaned up concurrently, and OSError if a directory cannot be created.
+    StagingGone if the job is cleaned up concurrently, and OSError if a directory cannot be created.
 
     If the masters then report that the job has finished, the caller must run `clean_up`, because a setup paused before
     its first mkdir will have recreated the staging directory.
@@ -74,7 +74,7 @@ def set_up(paths: StagingPaths, disk: Disk, tested: set[int | None] | None = Non
     failpoint("commit.setup.after")
 
 
-def staging_gone(paths: StagingPaths, disk: Disk) -> StageGone:
+def staging_gone(paths: StagingPaths, disk: Disk) -> StagingGone:
     """Return the error for a missing staging directory.
 
     Users see it only for a running job, so the directory was either deleted or is not visible from this host.
@@ -86,7 +86,7 @@ def staging_gone(paths: StagingPaths, disk: Disk) -> StageGone:
             f"the staging directory {paths.staging} is gone: it was deleted, "
             f"the job has finished, or this host sees a different {paths.parent}"
         )
-    return StageGone(text, url=paths.output)
+    return StagingGone(text, url=paths.output)
 
 
 def find_instance(paths: StagingPaths, disk: Disk) -> InstanceDirectory | None:

@@ -55,7 +55,7 @@ from jobrunner.data.storage.urls import is_local, shown_url
 from jobrunner.protocol.run_report import Commit, RunOutcome, RunReport
 from jobrunner.protocol.values import MAIN_OUTPUT, RESERVED_OUTPUTS, OutputFile
 from jobrunner.protocol.worker import CommitOutcome, Winners
-from jobrunner.support.errors import CommitRefused, Refused, SpecError, StageGone
+from jobrunner.support.errors import CommitRefused, Refused, SpecError, StagingGone
 from jobrunner.support.failpoints import failpoint
 from jobrunner.support.ids import JobId
 from jobrunner.support.spec.plan_values import CommitPlan, OutputTarget
@@ -209,7 +209,7 @@ class LakehouseCommitter(OutputCommitter):
         is_new = self._directory.claim(claim)  # Only the first run of this attempt can create the file.
         try:
             job.check_gate()  # Cleanup may have deleted the claim of an earlier run of this attempt.
-        except StageGone:
+        except StagingGone:
             self._directory.delete(claim)
             self._directory.prune(job.staging)
             raise

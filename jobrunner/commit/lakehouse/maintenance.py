@@ -43,7 +43,7 @@ from jobrunner.data.formats.registry import input_format
 from jobrunner.data.storage.filesystem import exists, is_directory, stat_input
 from jobrunner.data.storage.urls import canonical_url, shown_url
 from jobrunner.protocol.run_report import Commit, RunOutcome, RunReport
-from jobrunner.support.errors import CommitRefused, CorruptData, SpecError, StageGone
+from jobrunner.support.errors import CommitRefused, CorruptData, SpecError, StagingGone
 from jobrunner.support.ids import JOB_ID_PATTERN, JobId
 from jobrunner.support.settings.structs import OutputSection
 from jobrunner.support.spec.job_key import text_of
@@ -162,7 +162,7 @@ class TableLocation:
         for name in sorted(filter(_JOB_ID.fullmatch, self._directory.names(STAGING))):
             job = TableJob(self._directory, address, JobId(name), OutputSection())
             # A damaged job cannot be finished. Running it again is safe, because every commit checks the key.
-            with contextlib.suppress(CorruptData, StageGone):
+            with contextlib.suppress(CorruptData, StagingGone):
                 stored = job.record()
                 # Without its gate, a job is being retracted, and its cluster may still need the sentinel.
                 if stored and text_of(stored.record.key) == key and self._directory.exists(job.gate):

@@ -69,7 +69,7 @@ from jobrunner.data.storage.urls import is_local, is_object_store, shown_url
 from jobrunner.protocol.run_report import Commit
 from jobrunner.protocol.values import BAD_RECORDS, FOOTPRINT
 from jobrunner.support.backoff import Backoff
-from jobrunner.support.errors import CommitRefused, CorruptData, JobrunnerError, SpecError, StageGone, StorageFailed
+from jobrunner.support.errors import CommitRefused, CorruptData, JobrunnerError, SpecError, StagingGone, StorageFailed
 from jobrunner.support.failpoints import failpoint
 from jobrunner.support.ids import JobId
 from jobrunner.support.settings.structs import OutputSection
@@ -191,7 +191,7 @@ class TableJob:
             write_atomically(self._catalog_sentinel, b"")
 
     def prove_access(self) -> None:
-        """Raise StageGone unless this host sees the table's directory and its catalog, or the job's manifest."""
+        """Raise StagingGone unless this host sees the table's directory and its catalog, or the job's manifest."""
         has_sentinel = self.directory.exists(self.sentinel)
         if has_sentinel and (not self._catalog_sentinel or os.path.exists(self._catalog_sentinel)):
             return
@@ -200,11 +200,11 @@ class TableJob:
                 storage = f"the SQLite catalog {self.address.catalog_file}"
             else:
                 storage = shown_url(self.directory.url)
-            raise StageGone(f"{storage} is not the one that the submitter saw", url=self.directory.url)
+            raise StagingGone(f"{storage} is not the one that the submitter saw", url=self.directory.url)
 
     def check_gate(self) -> None:
         if not self.directory.exists(self.gate):
-            raise StageGone(f"{self.address}: job {self.job} is over", url=self.directory.url)
+            raise StagingGone(f"{self.address}: job {self.job} is over", url=self.directory.url)
 
     # --- publishing ---
 

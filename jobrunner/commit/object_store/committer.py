@@ -26,7 +26,7 @@ from jobrunner.data.storage.object_store import ManifestStore, ObjectStore
 from jobrunner.data.storage.urls import canonical_url, is_local, shown_url
 from jobrunner.protocol.run_report import Commit, RunReport
 from jobrunner.protocol.worker import CommitOutcome, Winners
-from jobrunner.support.errors import StageGone
+from jobrunner.support.errors import StagingGone
 from jobrunner.support.spec.plan_values import CommitPlan, OutputTarget
 
 
@@ -87,7 +87,7 @@ class ObjectStoreCommitter(OutputCommitter):
         paths = self.paths
         store = self.store
         if store.head(paths.sentinel) is None and inspect_store_output(paths, store).job != paths.job:
-            raise StageGone(f"{self._shown_url} is not in the store that the submitter saw", url=paths.url)
+            raise StagingGone(f"{self._shown_url} is not in the store that the submitter saw", url=paths.url)
 
     def check_writable(self, *, thorough: bool) -> None:
         if thorough:

@@ -59,7 +59,7 @@ class ResolvedPlan(msgspec.Struct, frozen=True):
         if not self.schemas:
             return None
         from jobrunner.data.columns.metadata import with_metadata  # Lazy, because they import pyarrow.
-        from jobrunner.dataset.planning.lineage import result_metadata
+        from jobrunner.dataset.planning.column_metadata import result_metadata
 
         metadata = result_metadata(self.root, self.schemas, self.scans)
         return with_metadata(self.schemas[self.root], metadata) if self.root in self.schemas else None

@@ -61,7 +61,7 @@ class SplitInfo(msgspec.Struct, frozen=True):
     length: int
 
 
-class SharedSplit(msgspec.Struct, frozen=True):
+class UnknownSplit(msgspec.Struct, frozen=True):
     """A placeholder for SplitInfo while a task that reads several files has no current record."""
 
     files: int  # 0 in the later stages of a dataset.
@@ -100,7 +100,7 @@ class StoredBatches(Protocol):
 class CallContext(msgspec.Struct):
     """The context of a call that may be retried, or that is still running while its task reads later records."""
 
-    split: SplitInfo | SharedSplit | None
+    split: SplitInfo | UnknownSplit | None
     # Rows for named outputs, which are written in the order of the input. None once the call has returned.
     named_rows: deque[tuple[str, object]] | None
 
@@ -196,8 +196,8 @@ class Task:
     stored_broadcasts: dict[str, StoredBatches] = field(default_factory=dict, init=False)  # Edges that carry batches.
     cache: list[tuple[object, Any]] = field(default_factory=list, init=False)  # The keys and values of `cached`.
     scan_hints: ScanHints = field(default_factory=ScanHints, init=False)
-    _split: SplitInfo | SharedSplit | None = field(default=None, init=False)
-    whole_split: SplitInfo | SharedSplit | None = field(default=None, init=False)  # `split` if no record is current.
+    _split: SplitInfo | UnknownSplit | None = field(default=None, init=False)
+    whole_split: SplitInfo | UnknownSplit | None = field(default=None, init=False)  # `split` if no record is current.
     write_named: Callable[[str, object], None] = field(default=_refuse_named_row, init=False)  # Set by the attempt.
     cursor: Any = field(default=None, init=False)  # The RecordCursor of a map task.
     bad_records: Any = field(default=None, init=False)  # The BadRecords of the attempt.
@@ -218,7 +218,7 @@ class Task:
         return dict(self.parameters.read_all())
 
     @property
-    def split(self) -> SplitInfo | SharedSplit | None:
+    def split(self) -> SplitInfo | UnknownSplit | None:
         """The byte range that contains the current record. None in reduce tasks and in later steps."""
         call = current_call.get()
         if call is None:
@@ -226,7 +226,7 @@ class Task:
         return call.split
 
     @split.setter
-    def split(self, split: SplitInfo | SharedSplit | None) -> None:
+    def split(self, split: SplitInfo | UnknownSplit | None) -> None:
         self._split = split
 
     @property

@@ -14,7 +14,7 @@ import msgspec
 
 CUT_BYTES_MAX = 1_024  # Longer keys are truncated, since a prefix is an equally valid cut point.
 # With this sample size, the largest of thousands of parts is about 1.5 times the mean.
-SAMPLE_KEYS_PER_PART = 64
+SAMPLE_KEYS_PER_PARTITION = 64
 SORTED_KEYS_PER_PART = 4  # Once a sample is sorted, this many evenly spaced keys for each part are enough.
 
 _TASK_KEYS_MIN = 16
@@ -33,7 +33,7 @@ class TotalOrder(msgspec.Struct, frozen=True):
 def task_sample_size(*, tasks: int, reducers: int, stage_keys: int, default_size: int) -> int:
     """Return how many keys a task samples. `stage_keys` limits the stage's total, unless the reducers need more."""
     size_for_stage = min(default_size, stage_keys // tasks)
-    size_for_reducers = min(-(-SAMPLE_KEYS_PER_PART * reducers // tasks), _TASK_KEYS_MAX)
+    size_for_reducers = min(-(-SAMPLE_KEYS_PER_PARTITION * reducers // tasks), _TASK_KEYS_MAX)
     return max(size_for_stage, size_for_reducers, _TASK_KEYS_MIN)
 
 

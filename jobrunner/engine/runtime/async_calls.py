@@ -23,7 +23,7 @@ from typing import Any, TypeVar
 import msgspec
 
 from jobrunner.data.columns.object_reuse import defensive_copy, is_large
-from jobrunner.engine.functions.context import PROGRESS_S, CallContext, SharedSplit, SplitInfo, current_call, task
+from jobrunner.engine.functions.context import PROGRESS_S, CallContext, SplitInfo, UnknownSplit, current_call, task
 from jobrunner.engine.functions.event_loop import in_thread
 from jobrunner.engine.functions.rate_limit import RateLimiter
 from jobrunner.engine.functions.slot_state import slot_state
@@ -41,7 +41,7 @@ Item = TypeVar("Item")
 
 class _PendingCall(msgspec.Struct, eq=False):
     record: object  # The argument, or a copy of it if the call may be retried or its record kept.
-    split: SplitInfo | SharedSplit | None
+    split: SplitInfo | UnknownSplit | None
     mark: CursorMark | None  # The input record from which the argument comes.
     items: deque[Any] = msgspec.field(default_factory=deque)
     named_rows: deque[tuple[str, Any]] = msgspec.field(default_factory=deque)  # For named outputs, with their names.

@@ -21,7 +21,7 @@ from jobrunner.data.formats.inputs import (
 from jobrunner.data.formats.limit import RecordBudget
 from jobrunner.data.formats.values.batches import BatchConversionError, batches_of
 from jobrunner.data.storage.urls import is_local, local_path, shown_url
-from jobrunner.engine.functions.context import SharedSplit, SplitInfo, StoredBatches, Task
+from jobrunner.engine.functions.context import SplitInfo, StoredBatches, Task, UnknownSplit
 from jobrunner.engine.functions.slot_state import stage_cache
 from jobrunner.engine.planner.plan import JobPlan, TaskSplit
 from jobrunner.engine.resume.task.checkpoint_blocks import CheckpointBlocks
@@ -73,7 +73,7 @@ class SplitInput:
         if len(split.files) == 1:
             task.split = split_info(split.files, FileRange(0, split.ranges[0].start, self.bytes))
         elif split.files:
-            task.split = SharedSplit(len(split.files))
+            task.split = UnknownSplit(len(split.files))
 
     @property
     def bytes(self) -> int:

@@ -27,7 +27,7 @@ from msgspec.structs import replace
 
 from jobrunner.data.columns.arrow import copy_if_table
 from jobrunner.engine.functions import pickling, random_numbers
-from jobrunner.engine.functions.context import PROGRESS_S, SharedSplit, SplitInfo, Task, named_output, running, task
+from jobrunner.engine.functions.context import PROGRESS_S, SplitInfo, Task, UnknownSplit, named_output, running, task
 from jobrunner.engine.functions.reducers import BadValue
 from jobrunner.engine.functions.timing import FunctionTimer
 from jobrunner.engine.functions.traits import user_functions
@@ -68,7 +68,7 @@ class _BeginTask(msgspec.Struct, frozen=True):
 class _ChildRequest(msgspec.Struct, frozen=True):
     method: _BeginTask | str  # "call", "setup" or "close".
     argument: bytes
-    split: SplitInfo | SharedSplit | None
+    split: SplitInfo | UnknownSplit | None
 
 
 class _Dependencies(msgspec.Struct, frozen=True):

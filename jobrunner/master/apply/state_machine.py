@@ -440,7 +440,7 @@ def _end_delay(state: MasterState, command: commands.EndDelay) -> Result:
     return state.service.names.end_delay(command.token, state.at_ms)
 
 
-def _take_lock(state: MasterState, command: commands.TakeLock) -> Result:
+def _force_release_lock(state: MasterState, command: commands.ForceReleaseLock) -> Result:
     state.service.names.force(command.name, command.token, command.reason, state.at_ms)
     return None
 
@@ -508,7 +508,7 @@ _HANDLERS: dict[type, Callable[[MasterState, Any], Result]] = {
     commands.RunOperation: _run_operation,
     commands.EndClient: _end_client,
     commands.EndDelay: _end_delay,
-    commands.TakeLock: _take_lock,
+    commands.ForceReleaseLock: _force_release_lock,
     commands.SetLockLimits: _set_lock_limits,
     commands.SetSinks: _set_sinks,
     commands.RecordNotification: _record_notification,

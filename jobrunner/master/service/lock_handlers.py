@@ -13,7 +13,7 @@ import msgspec
 from jobrunner.master.leader.controller import Controller
 from jobrunner.master.locks.named_locks import Ticket
 from jobrunner.master.locks.service import LockService
-from jobrunner.master.state.commands import AnyCommand, BeginClient, EndClient, RunOperation, TakeLock
+from jobrunner.master.state.commands import AnyCommand, BeginClient, EndClient, ForceReleaseLock, RunOperation
 from jobrunner.master.state.model import MasterState
 from jobrunner.protocol import locks as lock_protocol
 from jobrunner.protocol.messages import Ack
@@ -165,7 +165,7 @@ class LockRequests:
         if not message.reason.strip() or len(message.reason.encode()) > self._service.limits.name_bytes_max:
             raise Refused(f"the reason must have 1 to {self._service.limits.name_bytes_max} bytes")
         try:
-            await self._master.propose(TakeLock(message.name, message.token, message.reason))
+            await self._master.propose(ForceReleaseLock(message.name, message.token, message.reason))
         except Refused:
             requested = (message.name, message.token, message.reason)
             if requested not in [(forced.name, forced.token, forced.reason) for forced in self._service.names.forced]:

@@ -33,7 +33,7 @@ def sanitized(command: AnyCommand) -> AnyCommand:
             | commands.DrainWorkers()
             | commands.EndSession()
             | commands.EndClient()
-            | commands.TakeLock()
+            | commands.ForceReleaseLock()
             | commands.StopMaster()
         ):
             return replace(command, reason=sanitize(command.reason))

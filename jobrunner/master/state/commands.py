@@ -218,7 +218,7 @@ class EndDelay(Command, frozen=True):
     token: Token
 
 
-class TakeLock(Command, frozen=True):
+class ForceReleaseLock(Command, frozen=True):
     """Forcibly release a lock at an operator's request."""
 
     name: str
@@ -315,7 +315,7 @@ AnyCommand = (
     | RunOperation
     | EndClient
     | EndDelay
-    | TakeLock
+    | ForceReleaseLock
     | SetLockLimits
     | SetSinks
     | RecordNotification

@@ -86,7 +86,7 @@ from jobrunner.worker.directory import (
 from jobrunner.worker.logs import AttemptLog, LogArchive, keep_for_replay, log_directory, replay_blobs, replay_file
 from jobrunner.worker.process.forkserver import ForkServerHandle
 from jobrunner.worker.process.pool import ImportFailure, Pool
-from jobrunner.worker.process.thread_pools import unset_thread_variables
+from jobrunner.worker.process.thread_pools import missing_thread_variables
 from jobrunner.worker.resources import MemoryWatch, WatchedAttempt, memory_message, memory_share
 
 logger = logging.getLogger(__name__)
@@ -128,7 +128,7 @@ class Agent:
         self._preparing: dict[Token, asyncio.Task[None]] = {}
         self._jobs_with_replay_blobs: set[JobId] = set()  # Unfinished jobs with blobs kept for `jobrunner replay`.
         self._memory = MemoryWatch()
-        self._thread_variables = unset_thread_variables()  # Names such as OMP_NUM_THREADS that the user has not set.
+        self._thread_variables = missing_thread_variables()  # Names such as OMP_NUM_THREADS that the user has not set.
         self._actions: deque[actions.Action] = deque()  # The action at the front is the one in progress.
         self._slot_memory = memory_share(config.settings.worker.memory_bytes, slots=config.slots or 1)
         self._totals = WorkerTotals()

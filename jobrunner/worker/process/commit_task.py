@@ -25,7 +25,7 @@ from jobrunner.engine.resume.stores import checkpoint_store
 from jobrunner.engine.runtime import ipc
 from jobrunner.protocol.values import OUTPUT_PATH, DenialKind, TaskKind
 from jobrunner.protocol.worker import CommitOutcome, CommitTaskResult, Denial, Start, Winners
-from jobrunner.support.errors import CommitRefused, JobrunnerError, StageGone, StorageFailed
+from jobrunner.support.errors import CommitRefused, JobrunnerError, StagingGone, StorageFailed
 from jobrunner.support.spec.plan_values import InputFile, is_external
 
 _PROGRESS_S = 5.0
@@ -156,7 +156,7 @@ def _output_check(plan: JobPlan, *, thorough: bool, is_verified: bool = False) -
         if not is_verified:
             committer.prove_access()
         if not plan.output.is_on_overlay and is_on_overlay(plan.output.url):
-            raise StageGone(f"{plan.output.url} {ON_OVERLAY}", url=plan.output.url)
+            raise StagingGone(f"{plan.output.url} {ON_OVERLAY}", url=plan.output.url)
         committer.check_writable(thorough=thorough)
 
     return OUTPUT_PATH, plan.output.url, check

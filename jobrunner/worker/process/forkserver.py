@@ -35,7 +35,7 @@ from jobrunner.support.errors import SpecError
 from jobrunner.support.system import portability
 from jobrunner.support.system.gc_pause import gc_paused
 from jobrunner.worker.process import processes
-from jobrunner.worker.process.thread_pools import unset_thread_variables
+from jobrunner.worker.process.thread_pools import missing_thread_variables
 from jobrunner.worker.resources import MEMORY_SIGNAL
 
 if TYPE_CHECKING:
@@ -260,7 +260,7 @@ def _base_main(sock: socket.socket, preload: Sequence[str]) -> None:
 
 
 def _limit_threads() -> None:
-    os.environ.update(dict.fromkeys(unset_thread_variables(), "1"))
+    os.environ.update(dict.fromkeys(missing_thread_variables(), "1"))
     os.environ["JE_ARROW_MALLOC_CONF"] = "background_thread:false"
 
 

@@ -8,7 +8,7 @@ _OPENMP = "OMP_NUM_THREADS"
 _LIBRARIES = {_OPENMP: "openmp", "OPENBLAS_NUM_THREADS": "openblas", "MKL_NUM_THREADS": "mkl"}
 
 
-def unset_thread_variables() -> tuple[str, ...]:
+def missing_thread_variables() -> tuple[str, ...]:
     """Return the names of the thread count variables that are not set in this process's environment."""
     if os.environ.get(_OPENMP):  # The BLAS libraries use OMP_NUM_THREADS if their own variables are unset.
         return ()

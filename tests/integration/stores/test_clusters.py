@@ -16,7 +16,7 @@ from jobrunner.data.storage.object_store import ObjectStore
 from jobrunner.data.storage.s3 import S3Store
 from jobrunner.data.storage.s3_filesystem import S3FileSystem
 from jobrunner.protocol.worker import Winners
-from jobrunner.support.errors import CommitRefused, CorruptData, SpecError, StageGone
+from jobrunner.support.errors import CommitRefused, CorruptData, SpecError, StagingGone
 from tests.support.commits.commit_fixtures import open_location, prepare, run_job
 from tests.support.stores.jobs import expected, files, make_commit, seen_by_readers
 from tests.support.stores.proxy import Handler, Held, Matches, Proxy, proxy_before
@@ -54,7 +54,7 @@ class Publisher:
     def _run(self) -> None:
         try:
             self._commit.publish(self._winners)
-        except (CommitRefused, CorruptData, StageGone) as error:
+        except (CommitRefused, CorruptData, StagingGone) as error:
             self.error = error
 
     def end(self) -> Exception | None:
@@ -127,7 +127,7 @@ def test_delayed_request_of_failed_job_has_no_effect(
         run_job(second)
     held.let_go.set()
     assert held.answered.wait(60) and held.status == 404
-    assert isinstance(publisher.end(), StageGone)
+    assert isinstance(publisher.end(), StagingGone)
     if name == "_SUCCESS":
         assert files(store, path) == []
         run_job(second)

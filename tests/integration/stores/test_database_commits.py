@@ -20,7 +20,7 @@ from jobrunner.commit.database.committer import DatabaseCommitter as Committer
 from jobrunner.commit.database.postgresql import PostgresSession
 from jobrunner.data.formats.registry import describe_format
 from jobrunner.protocol.worker import Winners
-from jobrunner.support.errors import CommitRefused, SpecError, StageGone, StorageFailed
+from jobrunner.support.errors import CommitRefused, SpecError, StagingGone, StorageFailed
 from jobrunner.support.failpoints import NAMES, arm
 from jobrunner.support.ids import job_id_from_number
 from jobrunner.support.spec.plan_values import CommitPlan
@@ -338,7 +338,7 @@ def test_work_of_an_append_is_reused_only_if_that_can_never_commit(db: Db) -> No
     with pytest.raises(SpecError, match="after it had appended its rows"):
         resumed.check_resumable([job_id_from_number(1)])
     resumed.check_resumable([interrupted.job])
-    with pytest.raises((CommitRefused, StageGone)):
+    with pytest.raises((CommitRefused, StagingGone)):
         Committer(interrupted).publish(winners)
 
 

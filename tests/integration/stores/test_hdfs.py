@@ -28,7 +28,7 @@ from jobrunner.data.storage.listing import list_inputs
 from jobrunner.data.storage.locations import locate_files
 from jobrunner.protocol.client import JobState
 from jobrunner.protocol.status import JobStatus
-from jobrunner.support.errors import CommitRefused, Refused, SpecError, StageGone
+from jobrunner.support.errors import CommitRefused, Refused, SpecError, StagingGone
 from jobrunner.support.ids import job_id_from_number
 from jobrunner.support.settings.loader import checked_settings
 from jobrunner.support.spec.plan_values import FileMode, OutputTarget
@@ -123,7 +123,7 @@ def test_full_commit_protocol_works(tree: FileTree, kind: str) -> None:
     commit.publish(winners)
     commit.clean_up()
     assert tree.list("/r") == ["out"] and len(tree.list("/r/out")) == 4
-    with pytest.raises(StageGone):
+    with pytest.raises(StagingGone):
         run_attempt(commit, 0, attempt=1, token=300)
     foreign = commit_on(tree, kind, 2)
     again = prepare(foreign)

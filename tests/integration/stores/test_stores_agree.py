@@ -12,7 +12,7 @@ from jobrunner.data.storage.capabilities import open_store, probe
 from jobrunner.data.storage.filesystem import InputChanged, open_input, stat_input
 from jobrunner.data.storage.listing import list_inputs
 from jobrunner.data.storage.object_store import GenericStore, ManifestStore, ObjectStore
-from jobrunner.support.errors import SpecError, StageGone
+from jobrunner.support.errors import SpecError, StagingGone
 from jobrunner.support.ids import job_id_from_number
 from tests.support.commits.commit_fixtures import prepare, run_job
 from tests.support.stores.fakes import FakeStore
@@ -157,7 +157,7 @@ def test_successive_jobs_commit_to_same_output(store: ObjectStore, path: str) ->
     if can_swap:
         second = make_commit(store, 2, path=path)
         run_job(second, 2)
-        with pytest.raises(StageGone):
+        with pytest.raises(StagingGone):
             first.publish(winners)
         first.clean_up()
         assert seen_by_readers(store, path) == expected(second, 2)

@@ -27,7 +27,7 @@ from jobrunner.data.formats.lakehouse import iceberg_catalog
 from jobrunner.data.formats.lakehouse.formats import open_table
 from jobrunner.data.formats.lakehouse.table import JobMark, JobOutcome, TableChange
 from jobrunner.protocol.run_report import RunReport, as_repeat
-from jobrunner.support.errors import CommitRefused, CorruptData, Refused, StageGone, StorageFailed
+from jobrunner.support.errors import CommitRefused, CorruptData, Refused, StagingGone, StorageFailed
 from jobrunner.support.failpoints import NAMES
 from jobrunner.support.ids import job_id_from_number
 from jobrunner.support.settings.structs import Settings
@@ -292,7 +292,7 @@ def test_job_is_withdrawn_if_the_catalog_rejects_all_commits(lake: Lake, mode: s
         with pytest.raises(CommitRefused, match="cannot commit"):
             job.publish()
         assert job.abort() == "withdrawn"
-    with pytest.raises(StageGone):
+    with pytest.raises(StagingGone):
         job.publish()
     assert not [path for path in lake.files() if job.plan.job in path]
     assert lake.rows() == OLD if mode == "append" else not lake.open_catalog().table_exists(lake.name)
@@ -406,10 +406,10 @@ def test_failed_job_leaves_no_trace(lake: Lake) -> None:
         with pytest.raises(Refused, match="has run before"):
             job.attempt(NEW)
         assert [job.committer.clean_up(), job.committer.clean_up()] == [True, False]
-        with pytest.raises((StageGone, FileNotFoundError)):
+        with pytest.raises((StagingGone, FileNotFoundError)):
             paused.seal()
     for step in (job.publish, job.committer.set_up, lambda: job.attempt(NEW)):
-        with pytest.raises(StageGone):
+        with pytest.raises(StagingGone):
             step()
     assert lake.files() == [] and not os.path.exists(lake.location)
     job = ready(lake, "append")
@@ -449,7 +449,7 @@ def test_host_without_the_sqlite_catalog_takes_no_part(lake: Lake, tmp_path: Pat
     for path in tmp_path.glob("catalog.db*"):
         path.unlink()
     for step in (job.committer.set_up, job.publish, job.committer.retract, job.committer.clean_up):
-        with pytest.raises(StageGone, match="SQLite catalog"):
+        with pytest.raises(StagingGone, match="SQLite catalog"):
             step()
     assert not list(tmp_path.glob("catalog.db*"))
 

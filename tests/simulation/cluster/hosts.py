@@ -18,7 +18,7 @@ from jobrunner.data.formats.textual.text import Text
 from jobrunner.master.state.job_lifecycle import JobPhase
 from jobrunner.protocol.values import OUTPUT_PATH, DenialKind
 from jobrunner.protocol.worker import Denial, Winners
-from jobrunner.support.errors import CommitRefused, StageGone
+from jobrunner.support.errors import CommitRefused, StagingGone
 from jobrunner.support.ids import AttemptId, JobId, Token
 from jobrunner.support.settings.structs import OutputSection
 from jobrunner.support.spec.plan_values import CommitPlan, OutputPlan
@@ -176,7 +176,7 @@ class DiskOutputs(Outputs):
         self._committer(job, self._shared).write_sentinel()
 
     def has_access(self, job: JobId) -> bool:
-        with contextlib.suppress(StageGone):
+        with contextlib.suppress(StagingGone):
             self._committer(job).prove_access()
             return True
         return False
@@ -185,7 +185,7 @@ class DiskOutputs(Outputs):
         return self._step(job, self._committer(job).set_up)
 
     def stage(self, attempt: AttemptId, token: Token) -> bool:
-        with contextlib.suppress(StageGone):
+        with contextlib.suppress(StagingGone):
             with self._committer(attempt.job).open_attempt(attempt.partition, attempt.attempt, token) as files:
                 files.create(f"part-{attempt.partition}").write(bytes(token))
                 return bool(files.seal())

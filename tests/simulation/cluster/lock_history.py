@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING
 
 from jobrunner.client.remote.lease import LeaseState
 from jobrunner.master.locks.service import LockService
-from jobrunner.master.state.commands import AnyCommand, BeginClient, EndClient, EndDelay, RunOperation, TakeLock
+from jobrunner.master.state.commands import AnyCommand, BeginClient, EndClient, EndDelay, ForceReleaseLock, RunOperation
 from jobrunner.master.state.model import MasterState
 from jobrunner.protocol.locks import AnyOutcome, KeyChange, KeyChanges, KeyPage, KeyValue
 from jobrunner.support.errors import JobrunnerError
@@ -73,7 +73,7 @@ class LockHistory:
             if command.failed:
                 self._world.mark("lock session expired")
                 self._close(command.client)
-        elif isinstance(command, TakeLock) and not isinstance(result, JobrunnerError):
+        elif isinstance(command, ForceReleaseLock) and not isinstance(result, JobrunnerError):
             self._world.mark("lock force-released")
             self._forced.add(command.token)
         elif isinstance(command, EndDelay) and result is True:

@@ -13,9 +13,9 @@ from jobrunner.master.state.commands import (
     CommandEntry,
     EndClient,
     EndDelay,
+    ForceReleaseLock,
     RunOperation,
     SetLockLimits,
-    TakeLock,
     decode_entry,
     encode_entry,
 )
@@ -57,7 +57,7 @@ def _draw(rng: Random, state: MasterState, number: int) -> Command:
     if kind < 0.16 and names.delayed:
         return EndDelay(rng.choice(list(names.delayed)))
     if kind < 0.18 and names.locks:
-        return TakeLock(rng.choice(list(names.locks)), Token(rng.randint(1, state.locks.last_token)), "by hand")
+        return ForceReleaseLock(rng.choice(list(names.locks)), Token(rng.randint(1, state.locks.last_token)), "by hand")
     if kind < 0.19:
         return SetLockLimits(LockLimits(waiters_max=rng.randint(1, 5), history_bytes_max=rng.choice((200, 100_000))))
     lowest = max(1, number - rng.choice((3, 50)))

@@ -16,7 +16,7 @@ from jobrunner.commit.manifest import decode_manifest
 from jobrunner.commit.object_store.committer import ObjectStoreCommitter
 from jobrunner.data.storage.object_store import Kind, StagedObject
 from jobrunner.protocol.worker import Winners
-from jobrunner.support.errors import CommitRefused, JobrunnerError, StageGone, StorageFailed
+from jobrunner.support.errors import CommitRefused, JobrunnerError, StagingGone, StorageFailed
 from tests.support.commits.commit_fixtures import (
     FaultyDisk,
     beside,
@@ -112,7 +112,7 @@ def test_host_without_mount_reports_no_outcome(is_published: bool) -> None:
     disk, winners = replacement(is_published=is_published)
     blind = committer("/mnt/out", 2, Mount(disk, range(10_000)))
     for step in (blind.prove_access, blind.set_up, lambda: blind.publish(winners), blind.retract):
-        with pytest.raises(StageGone, match="/mnt is not the directory that the submitter saw"):
+        with pytest.raises(StagingGone, match="/mnt is not the directory that the submitter saw"):
             step()
     assert not blind.clean_up()
 
@@ -168,7 +168,7 @@ def test_worker_with_different_store_at_url_reports_no_outcome(kind: Kind) -> No
     winners = prepare(store_committer(store, 1))
     blind = store_committer(other, 1)
     for step in (blind.set_up, lambda: blind.publish(winners), blind.retract):
-        with pytest.raises(StageGone, match="not in the store that the submitter saw"):
+        with pytest.raises(StagingGone, match="not in the store that the submitter saw"):
             step()
     assert not blind.clean_up() and files(other) == []
     commit = store_committer(store, 1)

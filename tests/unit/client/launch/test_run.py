@@ -117,7 +117,7 @@ def built(tmp_path: Path) -> BuiltJob:
 
 def run(preforked: FakePreforked, built: BuiltJob, **more: Any) -> Outcome:
     with preforked.start(Settings(), masters=3, workers=1, slots=2) as cluster:
-        return module.run_planned_job(cluster, built, **more)
+        return module.run_planned_embedded(cluster, built, **more)
 
 
 def test_committed_job_leaves_nothing_behind(masters: FakeMasters, preforked: FakePreforked, built: BuiltJob) -> None:

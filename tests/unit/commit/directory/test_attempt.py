@@ -10,7 +10,7 @@ from jobrunner.commit.directory.attempt import OutputWriter
 from jobrunner.commit.directory.disk import BACKGROUND_SYNC_BYTES, FileSink, PosixDisk
 from jobrunner.commit.directory.paths import StagingPaths, parse_staging_path, part_name, staging_paths
 from jobrunner.protocol.values import OutputFile
-from jobrunner.support.errors import Refused, SpecError, StageGone
+from jobrunner.support.errors import Refused, SpecError, StagingGone
 from jobrunner.support.ids import job_id_from_number
 from tests.support.commits.commit_fixtures import make_commit, run_attempt, set_up
 
@@ -104,19 +104,19 @@ def test_failed_attempt_leaves_no_files(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("moment", ["create", "seal"])
-def test_attempt_of_finished_job_raises_stage_gone(tmp_path: Path, moment: str) -> None:
+def test_attempt_of_finished_job_raises_staging_gone(tmp_path: Path, moment: str) -> None:
     """This must not count as a task failure."""
     commit = make_commit(tmp_path / "out")
     set_up(commit)
     attempt = commit.open_attempt(0, 0, 5)
     if moment == "create":
         commit.clean_up()
-        with pytest.raises(StageGone):
+        with pytest.raises(StagingGone):
             attempt.create("part-00000.txt")
     else:
         attempt.create("part-00000.txt").write(b"x")
         commit.clean_up()
-        with pytest.raises(StageGone):
+        with pytest.raises(StagingGone):
             attempt.seal()
     attempt.discard()
     assert os.listdir(tmp_path) == []

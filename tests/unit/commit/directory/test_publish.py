@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 
 from jobrunner.commit.manifest import decode_manifest
-from jobrunner.support.errors import CommitRefused, CorruptData, StageGone, StorageFailed
+from jobrunner.support.errors import CommitRefused, CorruptData, StagingGone, StorageFailed
 from tests.support.commits.commit_fixtures import (
     FaultyDisk,
     beside,
@@ -207,7 +207,7 @@ def test_attempt_after_cleanup_creates_nothing(output: Path) -> None:
     commit = make_commit(output)
     set_up(commit)
     commit.clean_up()
-    with pytest.raises(StageGone, match=r"staging directory .* is gone: it was deleted, the job has finished"):
+    with pytest.raises(StagingGone, match=r"staging directory .* is gone: it was deleted, the job has finished"):
         commit.open_attempt(0, 0, 1)
     assert beside(output) == []
 

@@ -11,7 +11,7 @@ import pytest
 
 from jobrunner.commit.directory.committer import DirectoryCommitter
 from jobrunner.protocol.worker import Winners
-from jobrunner.support.errors import StageGone
+from jobrunner.support.errors import StagingGone
 from tests.support.commits.actors import Actor, SteppedDisk
 from tests.support.commits.commit_fixtures import beside, contents, make_commit, prepare, run_job
 
@@ -105,7 +105,7 @@ def test_setup_aborts_if_job_is_cleaned_up_concurrently(output: Path) -> None:
         replacing(output, 2).clean_up()
         setup.finish()
         assert beside(output) == []
-        assert setup.error is None if ran_out else isinstance(setup.error, StageGone | None), setup.error
+        assert setup.error is None if ran_out else isinstance(setup.error, StagingGone | None), setup.error
         index += 1
     assert index > 10
 

@@ -10,7 +10,7 @@ from jobrunner.commit.object_store.checks import caveats
 from jobrunner.commit.object_store.maintenance import StoreLocation
 from jobrunner.data.storage.capabilities import probe
 from jobrunner.data.storage.object_store import Kind, StagedObject, to_os_error
-from jobrunner.support.errors import CommitRefused, StageGone, StorageFailed
+from jobrunner.support.errors import CommitRefused, StagingGone, StorageFailed
 from jobrunner.support.failpoints import arm
 from tests.support.commits.commit_fixtures import prepare, run_job
 from tests.support.stores.fakes import (
@@ -46,7 +46,7 @@ def test_refused_publication_is_withdrawn_and_its_files_deleted(store: FakeStore
     commit.clean_up()
     assert files(store) == ["_SUCCESS"] and store.read(f"{OUTPUT}/_SUCCESS")[0] == b"foreign"
     store.delete(f"{OUTPUT}/_SUCCESS")
-    with pytest.raises(StageGone):
+    with pytest.raises(StagingGone):
         commit.publish(winners)
     assert files(store) == []
 
