@@ -35,7 +35,9 @@ from jobrunner.support.ids import JobId, MemberId
 
 PART_ROWS = 2048  # Encoding this many rows takes about a millisecond.
 _COLUMNS = ("state", "last_attempt", "last_token", "done_attempt", "done_token", "owner", "digest", "bytes")
-_BY_PARTITION = ("running", "earlier", "faults", "corruptions", "moving")
+_BY_PARTITION = ("running", "earlier", "faults", "corruptions", "moving", "speculative", "memory", "isolated")
+_STAGE_FIELDS = ("started", "speculative_started", "done", "digest_sum", "recorded", "version", "ends", "is_balanced",
+                 "slices", "outputs", "sizes")  # fmt: skip
 # The cost of hashing one item of each type, relative to one task row of a stage.
 _CLUSTER_COST = 256
 _JOB_COST = 64
@@ -144,26 +146,11 @@ def _blocks_of_job(state: MasterState, job: JobRecord) -> Iterator[_HashBlock]:
 
 
 def _job_fields(job: JobRecord) -> object:
-    counts = [
-        (
-            stage.spec.name,
-            stage.started,
-            stage.done,
-            stage.digest_sum,
-            stage.recorded,
-            stage.version,
-            list(stage.ends.items()),
-            stage.is_balanced,
-            stage.slices,
-            list(stage.outputs.items()),
-            stage.sizes,
-        )
-        for stage in job.all_stages()
-    ]
+    stages = {stage.spec.name: [getattr(stage, name) for name in _STAGE_FIELDS] for stage in job.all_stages()}
     return (
         job.submit.job, job.submit.output, job.submit.plan, job.submit.code, job.phase, job.tally.without_ledger(),
-        job.error, job.finished_ms, job.cleanup_error, list(job.workers_used), job.version, counts,
-        job.history.count,
+        job.error, job.finished_ms, job.cleanup_error, list(job.workers_used), job.version, stages, job.history.count,
+        job.schemas, job.has_mixed_schemas, job.is_counted, job.written, job.lacks_lock, job.report,
     )  # fmt: skip
 
 

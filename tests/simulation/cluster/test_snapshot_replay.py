@@ -14,6 +14,7 @@ from jobrunner.consensus.core.interfaces import ConsensusSettings
 from jobrunner.consensus.core.messages import Entry, EntryKind, Member
 from jobrunner.consensus.core.ready import HardState, SaveRequest
 from jobrunner.consensus.storage.store import LogStore, init_store
+from jobrunner.master.group.corruption_check import START, encode_part
 from jobrunner.master.state.commands import LEVEL
 from jobrunner.master.state.model import MasterState
 from jobrunner.master.state.snapshot import SnapshotEncoder, decode_state, encode_state
@@ -49,6 +50,7 @@ def check_at_random_points(entries: list[bytes], rng: Random) -> None:
         check_state(restored)
         assert encode_state(restored) == data, f"snapshot bytes differ at {point}"
         assert state_bytes(restored) == state_bytes(state), f"the restored state differs at {point}"
+        assert encode_part(restored, START, 1 << 30) == encode_part(state, START, 1 << 30), f"hashes differ at {point}"
         assert replay(restored, entries[point:]) == results[point:], f"results differ after {point}"
         assert encode_state(restored) == final, f"the final state differs after a restore at {point}"
         assert encode_state(state) == data, f"the restored state shares objects with the original at {point}"

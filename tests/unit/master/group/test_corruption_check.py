@@ -57,6 +57,22 @@ def test_change_in_any_row_or_column_is_detected(column: str) -> None:
     assert walk(state, 64) != before
 
 
+@pytest.mark.parametrize("field", ["schemas", "has_mixed_schemas", "is_counted", "written", "lacks_lock", "report"])
+def test_change_in_the_commit_state_of_a_job_is_detected(field: str) -> None:
+    state = state_with_tasks(3)
+    before = walk(state, 64)
+    setattr(state.jobs[JobId("j-1")], field, "corrupt")
+    assert walk(state, 64) != before
+
+
+@pytest.mark.parametrize("field", ["speculative", "memory", "isolated"])
+def test_change_in_the_retry_state_of_a_task_is_detected(field: str) -> None:
+    state = state_with_tasks(3)
+    before = walk(state, 64)
+    getattr(state.jobs[JobId("j-1")].stages[StageName("map")], field)[1] = "corrupt"
+    assert walk(state, 64) != before
+
+
 def test_chunk_of_large_state_is_bounded() -> None:
     """Encoding a million tasks at once would delay every heartbeat."""
     state = state_with_tasks(20_000)
