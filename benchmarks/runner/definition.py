@@ -59,6 +59,7 @@ class Benchmark(NamedTuple):
     tiny_size: int
     rounds: int = 3
     generate: Callable[[Path, int], None] | None = None  # Fills a directory with data of a size.
+    input_directories: Callable[[Trial], list[Path]] = lambda trial: [trial.data]  # The data that a trial reads.
     fixture: Callable[[Trial], AbstractContextManager[object]] = nullcontext  # Surrounds each trial, and is not timed.
     answer: Callable[[Trial], object] | None = None  # Reads a trial's output. None if the sides check themselves.
     is_same: Callable[[object, object], bool] = operator.eq

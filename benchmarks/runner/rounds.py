@@ -113,6 +113,8 @@ def _run_trial(benchmark: Benchmark, installed: InstalledSide, trial: Trial, wor
         sampling = sampled_peaks(trial.workload, directory)
     answer = None
     with benchmark.fixture(trial):
+        if benchmark.generate is not None:
+            _fill_page_cache(benchmark.input_directories(trial))
         os.sync()  # Otherwise this side would wait for the dirty pages of the previous one.
         with sampling as peaks:
             seconds = _time_process(command, variables, directory)
@@ -122,6 +124,16 @@ def _run_trial(benchmark: Benchmark, installed: InstalledSide, trial: Trial, wor
     if (directory / timed.FIGURES_FILE).exists():
         figures = json.loads((directory / timed.FIGURES_FILE).read_text())
     return figures, answer
+
+
+def _fill_page_cache(directories: Sequence[Path]) -> None:
+    """Read the input before each side runs, so that the first side does not fill the cache for the others."""
+    buffer = bytearray(1 << 20)
+    for directory in directories:
+        for path in filter(Path.is_file, directory.rglob("*")):
+            with path.open("rb", buffering=0) as file:
+                while file.readinto(buffer):
+                    pass
 
 
 def _time_process(command: Sequence[str | Path], variables: dict[str, str], directory: Path) -> float:

@@ -1,8 +1,6 @@
 """Eight queries of TPC-H at scale 30 with 2 GiB of memory: time, peak memory and temporary disk."""
 
 import os
-from collections.abc import Iterator
-from contextlib import contextmanager
 from pathlib import Path
 
 from benchmarks.runner import peers
@@ -28,16 +26,8 @@ def generate(directory: Path, orders: int) -> None:
     prepare(directory, QUERIES, scale=orders / sides.ORDERS_AT_SCALE_1)
 
 
-@contextmanager
-def cached_input(trial: Trial) -> Iterator[None]:
-    """Read the input before each side runs, so that the first side does not fill the page cache for the others."""
-    buffer = bytearray(1 << 20)
-    for table in tables_of(trial.workload):
-        for path in (trial.data / table).iterdir():
-            with path.open("rb", buffering=0) as file:
-                while file.readinto(buffer):
-                    pass
-    yield
+def input_directories(trial: Trial) -> list[Path]:
+    return [trial.data / table for table in tables_of(trial.workload)]
 
 
 def with_jobrunner(trial: Trial) -> None:
@@ -87,7 +77,7 @@ BENCHMARK = Benchmark(
     tiny_size=sides.ORDERS_AT_SCALE_1 // 100,
     rounds=1,
     generate=generate,
-    fixture=cached_input,
+    input_directories=input_directories,
     answer=sides.answer,
     is_same=is_same,
     samples_peaks=True,
