@@ -1,6 +1,6 @@
 """Mutual exclusion between threads that inspect or run a job's functions in the submitter.
 
-The current task, the registered classes, the random number generators and the working directory belong to the process.
+The current task, the classes registered for pickling, random generators and the working directory are process-wide.
 An inline run or an input sample changes this state, and may change globals that another submission would pickle.
 """
 

@@ -184,7 +184,8 @@ def hide_withdrawn_output(paths: StagingPaths, disk: Disk) -> None:
 def _hide_files(directory: str, disk: Disk) -> None:
     """Give hidden names to the files of an output that awaits cleanup. Failures are harmless.
 
-    Unlike deletion, renaming takes constant time per file and keeps the directory occupied.
+    Unlike deletion, renaming takes constant time per file. It also keeps the directory non-empty, so that a paused
+    publisher cannot rename the committed output onto it.
     """
     if not is_directory(disk.stat(directory)):  # Never follow a symlink.
         return

@@ -392,7 +392,7 @@ def _record_output(
         stage.sizes = stage.sizes or PartitionSizes()
         stage.sizes.add(item.weights, file_bytes=item.bytes, file_rows=item.rows)
     _check_tally(state, job, stage, item)
-    if stage.is_recorded and not job.ended:
+    if stage.was_complete and not job.ended:
         job.balance_readers(stage)  # Every task has produced output, so the reducers' slices can be chosen.
     return True
 

@@ -215,7 +215,7 @@ class TaskInput(msgspec.Struct, frozen=True):
         share = self.share
         if share is not None and self.kind != EdgeKind.BROADCAST:
             return source.digest_of(share.first, share.last)
-        if source.is_recorded:
+        if source.was_complete:
             return source.digest_sum
         return None
 
@@ -405,7 +405,7 @@ class JobRecord(msgspec.Struct):
         """
         for reduces in self.readers(maps.spec.name):
             parents = self.shuffle_parents(reduces)
-            if reduces.is_balanced or not parents or not all(parent.is_recorded for parent in parents):
+            if reduces.is_balanced or not parents or not all(parent.was_complete for parent in parents):
                 continue
             reduces.is_balanced = True
             if reduces.spec.balancing is not None:
@@ -443,7 +443,7 @@ class JobRecord(msgspec.Struct):
         incomplete = [parent for parent in self.parents(stage) if not parent.complete]
         if not incomplete:
             return True
-        return all(parent.is_recorded and not parent.open_count for parent in incomplete) and self.may_lend()
+        return all(parent.was_complete and not parent.open_count for parent in incomplete) and self.may_lend()
 
     def requests(self) -> set[ResourceRequest]:
         """Return the resource requests of the job and of its stages."""
@@ -454,7 +454,7 @@ class JobRecord(msgspec.Struct):
         if len(self.requests()) > 1 or self.submit.resources.milli_gpus:  # A process keeps its GPUs until it exits.
             return False
         # `memory` lists the tasks that ran out of memory and now request more than a waiting attempt may hold.
-        return not any(stage.memory for stage in self.stages.values() if stage.is_recorded)
+        return not any(stage.memory for stage in self.stages.values() if stage.was_complete)
 
     def open_stages(self) -> list[StageRecord]:
         """Return the stages with assignable tasks, maps before reduces. If a commit task is due, return only that."""

@@ -170,7 +170,7 @@ class StageRecord(msgspec.Struct):
         return self.done == self.spec.tasks
 
     @property
-    def is_recorded(self) -> bool:
+    def was_complete(self) -> bool:
         """True if every task has produced output, although some of it may since have been lost."""
         return self.recorded == self.spec.tasks
 

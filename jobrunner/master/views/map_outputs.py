@@ -119,7 +119,7 @@ def _stage_of(state: MasterState, job: JobRecord, request: GetMapOutputs) -> Sta
     stage = job.stages.get(request.stage)
     if stage is None:
         raise Refused(f"job {request.job} has no stage {request.stage}", job=request.job)
-    if not stage.is_recorded:  # Some task has not produced output yet.
+    if not stage.was_complete:  # Some task has not produced output yet.
         raise Unavailable(f"map output of {name} is incomplete: {stage.done} of {stage.spec.tasks}")
     if stage.version < request.version:
         raise Unavailable(f"map output of {name} has version {stage.version}, not yet {request.version}")

@@ -237,7 +237,7 @@ def _blocked_by_jobs(state: MasterState, text: str, since_ms: int, *, queue: str
 
 def _describe_lost_input(job: JobRecord, stage: StageRecord, workers: Mapping[SessionId, WorkerReconciler]) -> str:
     """Describe the lost or unreachable input that a stage's attempts need, or return "" if there is none."""
-    lost = {maps.spec.name: maps.spec.tasks - maps.done for maps in job.parents(stage) if maps.is_recorded}
+    lost = {maps.spec.name: maps.spec.tasks - maps.done for maps in job.parents(stage) if maps.was_complete}
     descriptions = [f"{count} of the outputs of {name}" for name, count in lost.items() if count]
     if descriptions:
         return f", waiting for {' and '.join(descriptions)} to be recomputed"

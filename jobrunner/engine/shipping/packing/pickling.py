@@ -94,8 +94,7 @@ def pack_job(
     used_bytes = sum(sizes.values()) + sum(map(len, texts.values()))
     if used_bytes > bytes_max // 16:  # Compress an extra time only if the exact size may matter.
         used_bytes = len(pack_code(bundle))
-    try:
-        # The values get the remaining space, minus a margin of 1/64.
+    try:  # The values get the remaining space, minus a margin of 1/64.
         pickled = snapshot.pickle(max(_VALUES_BYTES_MIN, (bytes_max - used_bytes) * 63 // 64))
     except SpecError:
         raise

@@ -77,6 +77,7 @@ class CountedKeys:
     """A key counter for Count() that accumulates across columns. User code may reuse a column's memory after `add`."""
 
     def __init__(self, short_keys_max: int) -> None:
+        """Buffer up to `short_keys_max` short keys (those that fit in a 64-bit integer) before counting them."""
         self._counter = TextCounter(short_keys_max)
         self._tag = b""  # First byte of the encoded keys in the counter.
 
