@@ -93,7 +93,7 @@ def serve_master_of(directory: ClusterDir, master_id: int, address: BindAddress,
     config = _master_config(directory, master_id)
     serving = serve_master(config, address.host, address.port, load_web=load_master_web, handle_sigint=handle_sigint)
     file = config.directory / MEMBER_FILE
-    try:
+    try:  # The wrappers keep garbage collection pauses short, and stop the master if its directory disappears.
         status = run_loop(with_short_collections(run_in_own_directory(serving, file, config.member)))
         if status:  # Report a deleted directory if that was the cause.
             check_own_directory(str(file), config.member)

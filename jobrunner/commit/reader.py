@@ -361,7 +361,7 @@ def _check_links(output: str, manifest: Manifest) -> None:
 
 
 def _check_files_exist(output: str, manifest: Manifest) -> None:
-    """Raise CorruptData if an output whose files stay where the attempts wrote them lacks any. Needs one listing.
+    """Raise CorruptData if a file that was committed in place, at its staging path, is missing. Needs one listing.
 
     This can happen if a stale publisher wrote _SUCCESS after the job failed (see object_store/publish.py).
     """

@@ -155,7 +155,7 @@ class StepFunction(msgspec.Struct, frozen=True):
         self, run: "_FunctionRun", pairs: Iterator[Pair], workspace: Workspace
     ) -> Generator[bytes, None, Iterator[Pair]]:
         """Group and yield the leading (str, int) pairs, which counting jobs emit. Return the remaining pairs."""
-        from jobrunner.compat.mrjob_groups import Grouper  # Submitters do not import pyarrow.
+        from jobrunner.compat.mrjob_groups import Grouper  # Lazy, so that submitters need not import pyarrow.
 
         limits = workspace.task.plan.stage(workspace.task.stage).shuffle
         grouper = Grouper(pairs, 2 * limits.buffer_bytes, run.printed)
@@ -261,7 +261,7 @@ class _FunctionRun:
         if self._reads_text:
             with contextlib.suppress(UnicodeDecodeError):  # The protocol reads such lines as Latin-1.
                 return zip(repeat(None), block.decode().split("\n")[:-1])
-        return (self._read(line) for line in block.split(b"\n")[:-1])  # map() would end at a StopIteration.
+        return (self._read(line) for line in block.split(b"\n")[:-1])  # map() would hide a StopIteration in _read.
 
     def _decoded(self, groups: Iterable[tuple[bytes, Iterator[bytes]]]) -> Iterator[tuple[object, Iterator[object]]]:
         value_of = itemgetter(1)

@@ -54,8 +54,8 @@ def choose_class(option: str, name: str | None, allowed: Sequence[str]) -> str:
 
 
 def input_format(kind: str, properties: Properties, *, separator: bytes | None, **options: Any) -> FileInputFormat:
-    """Return the format for one of INPUT_FORMATS. `separator` joins key and value, or is None to omit the key."""
-    properties.text("mapreduce.input.fileinputformat.input.dir.recursive")  # Always on, so avoid an "ignored" warning.
+    """Return one of INPUT_FORMATS, which all read subdirectories. `separator` joins key and value (None: no key)."""
+    properties.text("mapreduce.input.fileinputformat.input.dir.recursive")  # Read only to avoid an "ignored" warning.
     bytes_min = max(1, properties.integer("mapreduce.input.fileinputformat.split.minsize", 1, least=0))
     if kind.startswith("Sequence"):
         return SequenceLines(separator=separator, as_text="AsText" in kind, split_bytes_min=bytes_min)

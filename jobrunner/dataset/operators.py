@@ -68,7 +68,7 @@ class Operator(msgspec.Struct, frozen=True):
     takes: ClassVar[Takes | Literal["chunks"]] = "records"
     gives: ClassVar[Gives | Literal["chunks"]] = "records"
     stops_early: ClassVar[bool] = False  # Whether it reads only the first items of each task.
-    has_headers: ClassVar[bool] = False  # Whether every reduce task first receives all values of the key None.
+    has_headers: ClassVar[bool] = False  # Whether it needs every map's header rows, which come first with the key None.
 
     def run(self, items: Iterator[Any]) -> Iterator[object]:
         raise NotImplementedError
@@ -151,7 +151,7 @@ class Fused(msgspec.Struct, frozen=True):
     def __call__(self, stream: Iterable[object]) -> Iterator[object]:
         with suppress(OutsideTask):
             if task().split is None:
-                task().split = task().whole_split = UnknownSplit(files=0)  # Asking for the file now raises Fatal.
+                task().split = task().whole_split = UnknownSplit(files=0)  # Asking it for a file name raises Fatal.
         hook_calls: list[Iterator[object]] = []
         return chain(run_chain(self.operators, iter(stream), self.takes, hook_calls), _finish(hook_calls, self.steps))
 

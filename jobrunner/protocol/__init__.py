@@ -9,8 +9,8 @@
 types, `messages` the decoder, `locations` the encoding of split locations, and `status` the public status model.
 `secret_masking` redacts what they display. `tally` sums the reports of a job's tasks. `run_options` declares the
 options of a run, and `host` describes this machine. `discovery` connects to the masters and follows their
-announcements. `rpc/` has the connections, and knows nothing of the messages.
-`balancing` chooses the input of each reduce task, `advice` explains a slow job, and `operations` sums up stages.
+announcements. `rpc/` has the connections, and knows nothing of the messages. `balancing` chooses the input of each
+reduce task, `advice` explains a slow job, and `operations` groups the status of stages by dataset operation.
 
 May use: `data` and `support`. Only `discovery`, `host` and `rpc/` touch the network.
 Start reading at `client.py` and `worker.py`.

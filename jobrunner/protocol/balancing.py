@@ -122,7 +122,7 @@ class PartitionSizes(msgspec.Struct):
         self.rows = {partition: self.rows[partition] for partition in self.bytes}
 
     def keep_largest(self, partitions: int) -> None:
-        """Discard the sizes of small partitions, once all readers have their slices. `partitions` is the total."""
+        """Discard the small sizes, once all readers have their slices. `partitions` is the number of partitions."""
         self.median_bytes = self.median_partition_bytes(partitions)
         self._prune(_PARTITIONS_KEPT)
 

@@ -57,7 +57,7 @@ class LargeBlob(Value, frozen=True):
 SOURCES_MAX = 20  # The number of a job's input URLs that are kept for display.
 
 
-EDGES_MAX = 12  # Per stage. The map output locations of all edges of an attempt must fit one packet to its slot.
+EDGES_MAX = 12  # Per stage. An agent sends a slot the map output locations of all edges in one size-limited message.
 
 
 class EdgeKind(StrEnum):
@@ -156,7 +156,7 @@ def may_have_fewer_tasks(stages: Sequence[StageSpec], name: StageName) -> bool:
 
 def _check_balancing(stage: StageSpec, rule: BalancingRule, stages: Sequence[StageSpec]) -> None:
     shuffles = {position for position, edge in enumerate(stage.edges) if edge.kind == EdgeKind.SHUFFLE}
-    positions = [position for side in rule.sides for position in side]  # A join side lists its edges.
+    positions = [position for side in rule.sides for position in side]  # Indexes into `stage.edges`.
     are_sides_valid = all(rule.sides) and shuffles.issuperset(positions) and len(set(positions)) == len(positions)
     if not shuffles or stage.is_side or not are_sides_valid:
         raise SpecError(f"stage {stage.name} has a rule for balancing that does not fit its edges")

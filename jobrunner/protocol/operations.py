@@ -22,7 +22,7 @@ def by_operation(status: JobStatus) -> JobStatus:
 
 
 def _display_name(stage: StageStatus, job: JobStatus) -> str:
-    """Name a stage by its operation, and by any resources of its own, so that only equal requests are merged."""
+    """Name a stage by its operation and any resources of its own, so stages with different resources stay apart."""
     name = stage.operation or stage.name
     if stage.resources == job.resources:
         return name

@@ -245,7 +245,7 @@ class BalancingRule(Value, frozen=True, omit_defaults=True):
 
 
 class PartitionShare(Value, frozen=True, omit_defaults=True):
-    """An attempt's input: `partitions` partitions starting at `reducer`, from the tasks `first` to `last - 1`."""
+    """An attempt's input: the partitions [reducer, reducer + partitions) of the upstream tasks [first, last)."""
 
     reducer: int
     first: int

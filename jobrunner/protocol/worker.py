@@ -232,7 +232,7 @@ class GetMapOutputs(Message, frozen=True):
     version: int
     known: int | None = None  # The version that the worker has, if any. Only later changes are then sent.
     offset: int = 0  # The number of bytes received in earlier parts.
-    stale: bool = False  # Here and below: any master may respond, possibly with outdated data.
+    stale: bool = False  # If set, any master may respond, possibly with outdated data.
 
 
 class MapOutputsPart(Message, frozen=True):
@@ -294,7 +294,7 @@ class GetWinners(Message, frozen=True):
 
     job: JobId
     offset: int = 0  # Number of winners in earlier pages.
-    stale: bool = False
+    stale: bool = False  # As in GetMapOutputs.
 
 
 class Winner(Value, frozen=True):

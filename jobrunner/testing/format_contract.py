@@ -79,7 +79,7 @@ def check_input_format(
     if is_splittable:
         _check_splits(format, url, records, text_bytes=0)
     elif isinstance(format, LineFormat) and is_built_in(format) and format._allows_splits:
-        # Boundaries are then offsets in the decompressed text.
+        # Tasks can still share the file: each scans it from the start, and keeps its part of the decompressed text.
         _check_splits(format, url, records, text_bytes=stat_input(url).bytes)
     if detects_truncation:
         with tempfile.TemporaryDirectory(prefix="jobrunner-contract-") as directory:

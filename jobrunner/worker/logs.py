@@ -74,7 +74,6 @@ class StreamLog:
             self._file.write(kept_data)
 
     def close(self) -> None:
-        """Write how many bytes were dropped, and close the file."""
         if self._file is not None:
             with contextlib.suppress(OSError), self._file as file:  # A full disk must not crash the agent.
                 if self._dropped:

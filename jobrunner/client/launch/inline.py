@@ -115,10 +115,7 @@ class LocalJob:
     def _run_stages(
         self, run: Callable[..., MapResult | OutputResult], tasks_of: Callable[[StageName], int], plan: JobPlan
     ) -> None:
-        """Run the stages in order.
-
-        As on a cluster, a task runs again if a later task widens the output schema (see master/apply/transitions.py).
-        """
+        """Run the stages in order. As on a cluster, a task runs again if a later task widens the output schema."""
         schemas = dict[str, str]()
 
         def run_and_record(attempt: AttemptId) -> MapResult | OutputResult:
@@ -136,6 +133,7 @@ class LocalJob:
                 self.tally.add(result)
                 self.done[stage.name] += 1
                 self._check_bad_records(plan)
+            # A task may report an error provisionally. It fails the job once no other task can disprove it.
             if failure := self.tally.confirmed_error(_parents(plan), self.done):
                 failed_stage, reason = failure
                 self.attempt = AttemptId(plan.job, StageName(failed_stage), 0, 0)

@@ -33,7 +33,7 @@ from jobrunner.protocol.client import (
 from jobrunner.protocol.operations import by_operation
 from jobrunner.protocol.run_report import RunReport, describe_no_op_run
 from jobrunner.protocol.secret_masking import HIDDEN
-from jobrunner.protocol.status import STORE_DELAY, JobHistory, JobStatus, limit_note_of  # Only a trial has that note.
+from jobrunner.protocol.status import STORE_DELAY, JobHistory, JobStatus, limit_note_of  # The warning of a trial run.
 from jobrunner.protocol.values import TaskKind, parse_priority
 from jobrunner.support.encoding.terminal import escape_controls
 from jobrunner.support.errors import CorruptData, JobEnded, JobKilled, JobrunnerError, SpecError, TaskError

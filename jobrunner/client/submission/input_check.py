@@ -193,11 +193,11 @@ class _Finding(msgspec.Struct, frozen=True):
 def check_directories(listing: Listing, *, refuses: bool, warns: bool = True) -> Listing:
     """Check the input directories and return the listing, adjusted to the manifests of jobrunner outputs.
 
-    The adjustment adds the types of partition columns and any parts under hidden paths, and removes named outputs.
+    The adjustment adds the types of partition columns and the parts that are stored under paths that a listing skips.
+    It removes the files of named outputs.
 
     With `refuses`, a problem raises SpecError. Otherwise it is logged if `warns` is true. Individually named files only
-    cause warnings, unless they cover their whole directories: a shell has then probably expanded a glob, so they are
-    treated as a glob.
+    cause warnings, unless they cover their whole directories, which suggests that a shell has expanded a glob.
     """
     checker = _Checker(listing)
     directories = _with_partition_parents(checker.with_inferred_globs(listing.directories))

@@ -90,7 +90,7 @@ def make_request(job: JobDefinition, *, command: str | None = None, **arguments:
     if not isinstance(job, JobDefinition):
         raise SpecError(f"the job must be a Job, such as Job(map=...), not {job!r}")
     options = resolve_options(SubmitOptions, arguments)
-    refuse_read_outside(options["params"] or ())  # Fails if param() has returned their defaults outside a task.
+    refuse_read_outside(options["params"] or ())  # Fails if one of these params was already read outside a task.
     if "mode" in arguments:
         job = _with_mode(job, options["mode"])
     graph = _with_incremental(_with_given_input(job._graph, options), options)

@@ -16,7 +16,7 @@ from jobrunner.support.spec.plan_values import TablePosition
 def find_increments(
     source: Source, loaded: Mapping[str, TablePosition], output: TableSnapshot | None
 ) -> list[TableIncrement]:
-    """Return each table's new data. `loaded` has the last version read (position), by table id. Raises SpecError."""
+    """Return each table's new data. `loaded` maps table ids to the last version read. Raises SpecError."""
     format = source.format
     assert isinstance(format, LakehouseFormat) and source.incremental is not None
     increments = []

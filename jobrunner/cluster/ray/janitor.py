@@ -54,7 +54,7 @@ def _clean_up_run(directory: Path) -> None:
 
     for _ in range(_TRIES):
         time.sleep(_ACTOR_EXIT_S)
-        delete_killed_run(directory, keep_record=True)  # A later run needs the record to clean up an object store.
+        delete_killed_run(directory, keep_record=True)  # Leaves a note for a later run to clean up an object store.
         if not any(directory.glob("master-*")):
             return
 

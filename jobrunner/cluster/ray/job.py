@@ -4,7 +4,7 @@
        └────pipe───► janitor                                      deletes the job's staged files if the driver could not
 
 A process can be connected to only one Ray cluster. If the program and the job use different clusters, a child process
-acts as the driver; it runs this module.
+acts as the driver; it runs this module. The scaler is the actor that adds and removes workers as demand changes.
 """
 
 import contextlib

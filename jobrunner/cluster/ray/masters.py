@@ -232,7 +232,7 @@ class MasterReplacer:
         await promote(self._cluster, group, daemon, check_alive)
 
     def _write_seeds(self) -> None:
-        """Write the masters' addresses to the directory of `cluster up`, if it is here, so commands need no Ray."""
+        """If this node has the directory of `cluster up`, save the masters' addresses there for use without Ray."""
         with contextlib.suppress(OSError, JobrunnerError):
             operator_copy = ClusterDir.read(self._operator_directory)
             addresses = self._cluster.addresses

@@ -3,7 +3,7 @@
     reservation: pending ─► granted ─► a worker's slot ─idle─► the masters remove the slot ─► released
     worker:      starts where a reservation is granted ─► has no reservation and is not needed ─► stopped
 
-A worker serves one resource request on one set of GPUs, so all its slots are alike. A reservation is released only
+All slots of a worker have the same size (a `ResourceRequest`) and the same GPUs. A reservation is released only
 after the masters have confirmed that no attempt uses it.
 """
 

@@ -141,7 +141,7 @@ class Scaler:
     async def run(self, stopping: threading.Event) -> None:
         """Scale until `stopping` is set. After an error, it can be called again."""
         masters = masters_of(self._cluster)
-        for worker in self._pool.workers:  # They cannot have joined while the masters were down.
+        for worker in self._pool.workers:  # Restart their timeouts: they could not join while the masters were down.
             worker.seen_at = time.monotonic()
         shortages: list[Shortage] = []
         try:

@@ -124,7 +124,7 @@ class DatabaseCommitter(OutputCommitter):
             self._job.prove_access()
 
     def check_writable(self, *, thorough: bool) -> None:
-        file = self._target.address.path
+        file = self._target.address.path  # Empty for a database server.
         for path in (file, os.path.dirname(file), self._job.staging().location):
             if file and os.path.exists(path) and not os.access(path, os.W_OK):
                 raise OSError(errno.EACCES, os.strerror(errno.EACCES), path)
@@ -187,7 +187,7 @@ class DatabaseAttempt(AttemptFiles):
             self._sink.close()
         job = self._job
         size = _staging_request(job, lambda: job.staging().size(self._token))
-        if size != sum(file.bytes for file in files):  # At the commit, lost rows would fail the whole job.
+        if size != sum(file.bytes for file in files):  # Fail this attempt now, rather than the job at its commit.
             raise StorageFailed(f"{job.staging().location} has lost rows, as after a crash", url=job.address.url)
         self._is_sealed = True
         failpoint("database.attempt.written")

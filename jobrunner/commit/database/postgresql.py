@@ -296,7 +296,7 @@ class PostgresSession(DatabaseSession):
 
 
 class TableStaging:
-    """An unlogged table with each attempt's part, by fencing token. Each call connects, so no connection sits idle."""
+    """An unlogged table with each attempt's output, by fencing token. It holds a connection only during a call."""
 
     def __init__(self, schema: str, job: JobId, connect: Callable[[], AbstractContextManager[PostgresSession]]) -> None:
         self._connect = connect

@@ -69,7 +69,7 @@ class DirectoryLocation(msgspec.Struct, frozen=True):
         if isinstance(self.disk, PosixDisk) and (other_owner(paths.staging) or other_owner(paths.trash)):
             return False
         was_cleaning_up = self.disk.stat(paths.staging) is None and self._is_published(paths)
-        # The sentinel is created first and deleted last. Only a stale setup creates directories after that.
+        # The sentinel is created first and deleted last. Only a delayed setup task creates directories after that.
         is_stale = find_sentinel(paths, self.disk) is None and not self._count_staged(paths)
         if was_cleaning_up or is_stale:
             self.discard(job)

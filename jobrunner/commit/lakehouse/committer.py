@@ -95,7 +95,8 @@ class LakehouseCommitter(OutputCommitter):
             mode = format.mode
             if request.is_trial:  # A trial must not change a table, even one that appears while it runs.
                 mode = "error"
-            if snapshot and mode == "error" and not snapshot.is_placeholder():  # A placeholder only records an abort.
+            # A placeholder is a table that was created only to record that a job aborted.
+            if snapshot and mode == "error" and not snapshot.is_placeholder():
                 if request.is_trial:
                     raise SpecError(f"{address} exists, and {trial_refusal()}; choose another output")
                 raise SpecError(

@@ -214,7 +214,7 @@ class TableJob:
         `base` is a table version from before the submission, which therefore cannot have the job's mark. Raises
         CommitRefused, CorruptData, StorageFailed.
         """
-        if not is_object_store(self.address.name):  # A catalog must not be opened without proof of access.
+        if not is_object_store(self.address.name):  # A catalog must not be opened before `prove_access` has passed.
             return self._publish(target, record, loading=None)
         open_table(self.address)  # Imports the library, which threads should not do concurrently.
         loading = BackgroundCall(partial(self._load, unmarked_version=base))
@@ -323,7 +323,7 @@ class TableJob:
 
     def _refuse_if_aborted(self) -> None:
         if not self.directory.exists(self.gate):
-            if not self.directory.exists(self.sentinel):  # Cleanup has finished, and will not delete a late record.
+            if not self.directory.exists(self.sentinel):  # Cleanup is over, so delete what this publisher wrote since.
                 self._delete_staging()
             raise CommitRefused(f"{self.address}: job {self.job} was aborted", url=self.directory.url)
 

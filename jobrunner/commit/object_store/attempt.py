@@ -60,7 +60,7 @@ class StoreAttempt(AttemptFiles):
         metadata = {JOB: self._paths.job, TOKEN: str(self._identity["token"])}
         sink = self._store.stage(self._paths.part(file_name), source, metadata)
         self._sinks[file_name] = sink
-        if self._store.kind != "manifest":  # With "manifest", files stay where they are written.
+        if self._store.kind != "manifest":  # That kind writes files in place, so none needs to be withdrawn.
             self._record_upload(sink.staged)
         return sink
 
@@ -100,7 +100,7 @@ def open_store_attempt(
 ) -> StoreAttempt:
     """Start an attempt. Raises StagingGone if the job has finished, and Refused if this attempt has already run."""
     claim = f"{paths.attempt(partition=partition, attempt=attempt, token=token)}/claim"
-    # If a response is lost, the client repeats the request, which then fails its own condition. Random content
+    # If a response is lost, the client repeats the request, which then finds its own claim file. Random content
     # distinguishes that case from a second run of the attempt, which could overwrite the files of a winner.
     data = uuid.uuid4().hex.encode()
     is_new, marker = concurrently(paths.url, lambda: store.create(claim, data), lambda: store.head(paths.marker))

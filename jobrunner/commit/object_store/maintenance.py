@@ -136,6 +136,6 @@ class StoreLocation(msgspec.Struct, frozen=True):
         return StorePaths(self.url, self.path, job)
 
     def _committed_files(self) -> set[str]:
-        """Return the staging files that the manifest lists, which exist only for `manifest` outputs."""
+        """Return the published parts that remain in a staging directory, as when the commit kind is `manifest`."""
         paths = self._paths(JobId(""))
         return {paths.part(part.path) for part in inspect_store_output(paths, self.store).parts if part.path}

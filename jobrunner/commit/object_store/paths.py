@@ -1,18 +1,20 @@
 """Layout of a job's output and staging files in an object store's flat namespace. Pure functions.
 
-<output>/part-00000.txt                      winners' files, if the store can release them (`multipart`, `move`)
+<output>/part-00000.txt                      winners' files, once they are released
 <output>/_SUCCESS                            the manifest; creating it commits the output
 <output>/_jobrunner/LOCK                     the job that may currently release files here (publish.py)
 <output>/_jobrunner/<job>/                   staging files; readers skip names that start with `_`
     SUBMITTED                                the sentinel; seeing it proves access to the submitter's store
-    STAGE.json                               written by setup; a step that finds it missing is stale
-    attempts/<partition>-<attempt>-<token>/  `claim`; `<n>.begun`, to withdraw files; `sealed.json`, to release them
-    data/<partition>-<attempt>-<token>/      files with hidden names, until they move; with `manifest` they stay here
+    STAGE.json                               exists from setup until cleanup; late attempts stop if it is gone
+    attempts/<partition>-<attempt>-<token>/  `claim` stops an attempt from running twice; `<n>.begun` lists the
+                                             uploads that it has started, and `sealed.json` its finished files
+    data/<partition>-<attempt>-<token>/      staged files, under hidden names
     COMMIT.json                              the winners
     REPLACED.json                            manifest of the output that this job replaces
     SUCCESS                                  _SUCCESS before it is moved
 
-To release a staged file is to move it to its final path. To withdraw it is to make that impossible.
+To release a staged file is to move it to its final path. To withdraw it is to make that impossible. An output of
+kind `manifest` releases nothing: its files stay in data/, and readers find them through _SUCCESS.
 """
 
 import msgspec

@@ -28,7 +28,7 @@ class PeerStatus(msgspec.Struct, frozen=True):
     """A master's response to the status query of a starting peer."""
 
     new: str = ""  # The responder's directory id, if that directory is also new.
-    seen_at_bootstrap: str = ""  # The requester's directory id, if that directory was new at bootstrap.
+    seen_at_bootstrap: str = ""  # The requester's directory id, if it was new when the responder bootstrapped.
     term: int = 0  # The highest term in which the requester acknowledged entries to this master.
     index: int = 0  # The latest committed entry that the requester acknowledged to this master.
 

@@ -92,7 +92,7 @@ class LeavingMember(msgspec.Struct):
 class Leader(msgspec.Struct):
     noop_index: int  # This leader's first entry. The commit index does not advance until it commits.
     heartbeat_due_ms: int
-    quorum_due_ms: int  # Quorum checks apply from this time on.
+    quorum_due_ms: int  # From this time on, the leader resigns unless a quorum has responded recently.
     progress: dict[MemberId, Progress]  # All peers, including those that are leaving.
     leaving: dict[MemberId, LeavingMember] = msgspec.field(default_factory=dict)
     uncommitted: deque[tuple[int, int]] = msgspec.field(default_factory=deque)  # (index, size) of each proposal.

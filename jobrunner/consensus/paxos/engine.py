@@ -32,7 +32,7 @@ class PaxosEngine(PaxosState, Engine):
             ballot_election.offer_handover(self, self.role)
 
     def on_leader_known(self) -> None:
-        if isinstance(self.role, Leader):  # Do not hand back at once to a preferred leader that is shutting down.
+        if isinstance(self.role, Leader):  # Keep the leadership for a while: the preferred leader may be shutting down.
             ballot_election.postpone_handover(self)
 
     def on_deadline(self) -> None:

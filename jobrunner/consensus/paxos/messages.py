@@ -23,7 +23,7 @@ class BallotReply(LogReport, frozen=True, tag=22):
     """The response to a BallotRequest. It proves that the link works both ways, and that the sender can promise."""
 
     available: bool  # The sender neither has a leader nor expects one.
-    # An election quorum has recently told the sender that it has no leader either.
+    # Enough members for an election quorum have recently told the sender that they have no leader either.
     quorum_connected: bool  # Stays true during the prepare phase, because a slow disk delays the sender's Prepare.
     voters: tuple[Member, ...]  # According to the sender's log.
     election_quorum: Count

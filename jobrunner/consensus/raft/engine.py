@@ -39,7 +39,7 @@ class RaftEngine(RaftState, Engine):
     def on_saved(self, *, installed: bool) -> None:
         role = self.role
         if installed and isinstance(role, PreCandidate):
-            role.deadline_ms = self.now_ms  # The snapshot was copied for an election, so campaign now.
+            role.deadline_ms = self.now_ms  # It has caught up from a peer's snapshot, so it can campaign now.
         elif not installed and isinstance(role, Candidate):
             elections.count_own_vote(self, role)
 

@@ -211,7 +211,7 @@ def plain_value(value: Any) -> Any:
 def _vector_item_type(values: Sequence[Any]) -> str | None:
     """Return the item type if all non-null values are numpy vectors with the same numeric dtype.
 
-    Such vectors need no Python object per element.
+    This avoids converting each element to a Python object to find its type.
     """
     vectors = [value for value in values if value is not None]
     if set(map(type, vectors)) != {np.ndarray} or set(map(attrgetter("ndim"), vectors)) != {1}:

@@ -112,7 +112,7 @@ def copy_pair_if_mutable(pair: Any) -> Any:
 
 
 def is_large(item: object) -> bool:
-    """Return True if an item, or a pair's key or value, is so large that a chunk of them would take many megabytes."""
+    """Return True if an item, or a pair's key or value, exceeds `_LARGE_BYTES`, so few should be buffered."""
     return item_bytes(item) > _LARGE_BYTES
 
 

@@ -168,7 +168,8 @@ class ReadContext(msgspec.Struct, metaclass=PublicStructMeta, frozen=True, kw_on
     _expected: ExpectedColumns = ExpectedColumns()
     _has_read_footers: bool = False  # A dataset has already found all files to be valid Parquet.
     _table_scans: Mapping[str, object] = {}  # For incremental reads: each table's new data files, by its location.
-    _hints: ScanHints = msgspec.field(default_factory=ScanHints)  # Join key ranges, and columns to keep encoded.
+    # The ranges of a join's keys, outside which rows may be skipped, and the columns to keep dictionary-encoded.
+    _hints: ScanHints = msgspec.field(default_factory=ScanHints)
 
     def split_bytes_for(self, input_bytes: int) -> int:
         """Return the split size in bytes for an input of `input_bytes`. It exceeds `split_bytes` for a huge input."""
@@ -378,8 +379,9 @@ class FileInputFormat(InputFormat):
         raise NotImplementedError
 
     def _range_reader(self, byte_range: ByteRange) -> RecordReader:
-        """Return a range's reader. Formats that open files themselves override it. `cut` is how tasks divide a file."""
+        """Return a range's reader. Formats that open files themselves override it."""
         is_whole_file = byte_range.end - byte_range.start >= byte_range.file.bytes
+        # `cut` is how tasks divide the file. With RecordShares, 10% of its bytes stand for 10% of its records.
         if isinstance(byte_range.file.cut, RecordShares) and not (is_whole_file or self._underlying._can_seek_to_row):
             return _RecordRangeReader(self, byte_range)
         return _FileReader(self, byte_range)
@@ -764,7 +766,6 @@ class _RecordRangeReader(RecordReader):
         check_unchanged_if_needed(byte_range.file)
 
     def _slice_chunks(self, chunks: Iterator[Any], *, first: int, end: int) -> Iterator[Any]:
-        """Yield the slices of lists or batches that hold the records [first, end)."""
         position = 0
         for records in chunks:
             self._skipped = max(0, first - position)

@@ -28,7 +28,7 @@ from jobrunner.support.errors import CommitRefused
 from jobrunner.support.system.files import user_cache, write_atomically
 
 _CACHE_TTL_S = 24 * 3600
-_RELEASE_TRIES = 2  # Any error may mean that a second release was refused, so retry to rule out a transient error.
+_RELEASE_TRIES = 2  # `_test_release` takes any error as a refusal, so it retries to rule out a transient one.
 _WRONG_VERSION = {"multipart": '"0123456789abcdef0123456789abcdef"', "move": "1", "manifest": ""}
 
 
@@ -65,7 +65,7 @@ def open_store(url: str) -> tuple[ObjectStore, str]:
 
 
 def capabilities_of(store: ObjectStore, path: str) -> StoreCapabilities:
-    """Like `probe`, but reuse a recent result for the same bucket if a short test agrees with it."""
+    """Like `probe`, but reuse a recent result for the same bucket if `_quick_probe` agrees with it."""
     return _cached_probe(probe, store, path)
 
 

@@ -217,7 +217,7 @@ def list_names(url: str, *, prefixes: Sequence[str] = ()) -> list[str]:
 
 
 def _distinct(files: Iterable[InputFile]) -> tuple[InputFile, ...]:
-    """Deduplicate files. Links to one file from different partitions, as in a cache, count as distinct inputs."""
+    """Deduplicate files. Symlinks to one file from different partition directories count as distinct inputs."""
     distinct_files: list[InputFile] = []
     index_by_url: dict[str, int] = {}
     seen: set[tuple[str, frozenset[object]]] = set()

@@ -202,7 +202,7 @@ class RemoteTree:
         listed: dict[str, list[Info]] = {directory: []}
         for info in self._list_keys(directory, prefix, is_flat=is_flat):
             if is_flat and prefix and info["name"].startswith(f"{directory}/{prefix}/"):
-                # Some servers would omit what follows that directory: findings/seaweedfs_listings_lose_keys.sh.
+                # Some servers omit the keys after DIRECTORY/PREFIX/. See findings/seaweedfs_listings_lose_keys.sh.
                 return self._entries(directory, prefix, is_flat=False)
             if info["name"].startswith(f"{directory}/"):
                 _add_entry(listed, info)

@@ -163,7 +163,7 @@ def _rounded_down(number: Fraction | float, data_type: pa.DataType) -> tuple[pa.
 
 def _compare_with_floats(symbol: str, exact: pa.Array, floats: pa.Array) -> pa.Array:
     """Compare integers or decimals with floats. Rounding keeps the order, so only ties need an exact check."""
-    numbers = to_exact(exact)  # The values are `units / 10**scale`, and no unit exceeds `bound` in magnitude.
+    numbers = to_exact(exact)  # The values are `units / 10**scale`, where `abs(units)` is at most `bound`.
     nearest = nearest_floats(numbers)
     float_values = stored(floats, np.float64)
     with np.errstate(invalid="ignore"):

@@ -196,6 +196,7 @@ class Stages:
         assert gives != "chunks"
         operators = branch.operators
         last_limit = max((position for position, operator in enumerate(operators) if operator.stops_early), default=0)
+        # Operators before a limit start with small batches, because the limit may need only a few records.
         operators = (*(operator.before_limit() for operator in operators[:last_limit]), *operators[last_limit:])
         if branch.text_columns:
             from jobrunner.dataset.tables.dictionaries import with_late_decoding
@@ -270,7 +271,7 @@ class Stages:
         if only_loads and not branch.broadcasts:
             return branch
         load_branch = Branch(parents=(self.close(branch.ending_with(store)),), operators=(load,))
-        if load_branch.gives_batches:  # Batches carry no known fields, but the plan may know their columns.
+        if load_branch.gives_batches:  # Field names are not sent along with batches, so keep the steps that track them.
             return replace(load_branch, steps=branch.steps, tracks_fields=branch.tracks_fields)
         return load_branch.receiving_fields([branch])
 
@@ -347,7 +348,7 @@ def _input_form(branch: Branch) -> Takes:
         return "records"
     if takes != "chunks":
         return takes
-    # Only JSON readers return lists long enough for chunks. `jr.apply` needs small ones, as a limit may follow.
+    # Only JSON readers return lists long enough for chunks. `jr.apply` needs small chunks, as a limit may follow.
     has_apply = any(operator.functions for operator in branch.operators if operator.takes == "chunks")
     if type(format) is JsonLines and not has_apply:
         return "lists"

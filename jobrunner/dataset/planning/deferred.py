@@ -105,7 +105,7 @@ class DeferredPlan:
         """Drop new files in partition directories that filters exclude. Raises SpecError if rows could be missed."""
         root = self._with_submitted_sources(graph)
         refuse_limits(nodes.output_of(root))  # The rest of a partly read file would never be loaded.
-        refuse_joins(root)  # Only joins whose result depends on how new rows are divided among runs.
+        refuse_joins(root)  # Refuses only joins whose result depends on how new rows are divided among runs.
         conditions = row_conditions(nodes.output_of(root), settings)  # By node, the filter that its rows must pass.
         conditions_with_checks = row_conditions(root, settings) if isinstance(root, nodes.CheckedNode) else {}
         reads = iter(nodes.reads_of(root))
@@ -167,7 +167,7 @@ def _matching_files(
 
 
 def _with_copies_for_checks(root: Node, settings: Settings) -> Node:
-    """Give `checks=` their own nodes where they read more files than the output, whose types must not be affected."""
+    """Copy the nodes through which `checks=` read extra files, so that those cannot change the output's types."""
     check_files = {}  # For each source, the files that only checks read.
     for read in nodes.reads_of(root):
         if read.incremental is not None and len(read.incremental.read_files) > len(read.incremental.files):

@@ -74,7 +74,7 @@ def resolve_for_destination(root: Node, url: str, table: OutputFormat, settings:
     plan = resolve(root, settings)
     if isinstance(table, Database) or not any(map(_infers_csv_types, reads_of(output_of(root)))):
         return plan
-    # Parsing in the writer is slower, so use it only to report a row that cannot fit.
+    # Parsing in the writer is slower, so use it only where an inferred type cannot fit, to name the offending row.
     incompatible = _incompatible_columns(plan, types_to_parse)
     return _plan_parsing_in_writer(root, incompatible, types, settings) or plan
 
@@ -83,7 +83,7 @@ def _with_expected_columns(
     root: Node, table: LakehouseFormat | Database, types: dict[str, pa.DataType], settings: Settings | None
 ) -> Node:
     """Return a copy of a plan in which each source knows its columns' types in the table, and which may be absent."""
-    output = output_of(root)  # A check must not change the types that are written.
+    output = output_of(root)  # The plan without its `checks=`, which must not change the types that are written.
     sequence_by = table.sequence_by or ""  # The column by which a merge picks the latest row of each key.
     is_text_sequence = sequence_by in types and types[sequence_by] == pa.string()
     sequence_names = _sequence_columns(output, sequence_by, is_text=is_text_sequence)

@@ -46,7 +46,7 @@ from jobrunner.protocol.client import EDGES_MAX
 
 _CONDITION_SELECTIVITY = 0.2  # The fraction of rows that is assumed to pass one condition.
 _STORED_ROW_BYTES = 50  # The assumed size of a row, for a source whose row count is unknown.
-_ROWS_MAX = 1 << 27  # A larger side is unlikely to fit in a filter.
+_ROWS_MAX = 1 << 27  # The keys of more rows than this are unlikely to fit in a filter.
 _UNFILTERED_RATIO = 3  # An unfiltered side often contains every key, so it filters only a side this many times larger.
 # For each kind of join, the sides whose unmatched rows may be dropped: 0 is the left side, and 1 the right.
 _FILTERED_SIDES = {"inner": (0, 1), "semi": (0, 1), "left": (1,), "anti": (1,), "outer": ()}
@@ -180,7 +180,7 @@ class _FilterPlanner:
         node = place.source
         if self._uses[node] > 1 or node.functions or not self._plan.input_schemas(node):
             return []
-        sources, copyable = column_sources(self._plan, node)  # Per input, the columns on which a filter may move there.
+        sources, copyable = column_sources(self._plan, node)  # For each input, maps result columns to its columns.
         if isinstance(node, JoinNode) and node.spec.how in ("inner", "semi"):
             sources = copyable  # These also map the left key columns to the right ones.
         if isinstance(node, KeyedNode) or (isinstance(node, JoinNode) and self._plan.strategy(node) == "shuffle"):

@@ -3,7 +3,7 @@
 A hash shuffle orders its output by reducer, which depends on the size of the cluster. Wherever a later operation can
 observe that order, as `limit` does, the shuffle partitions by range instead, so its output is in key order.
 
-A *branch* is a stage under construction. Its `steps` track field names, which outlive the records that a filter drops.
+A *branch* is a stage under construction. Its `steps` record how each operation reads or changes the field names.
 Closing a branch adds its stage to the graph. `limit_fan_in` merges branches until one stage can read them all.
 """
 
@@ -145,7 +145,7 @@ class RecordPlanner:
     def _call_name(self, method: str) -> str:
         """Return a name for one call of a method, such as "join #2".
 
-        Tasks report and cancel errors about missing fields by their messages, so each call needs a different name.
+        A task that finds a field dismisses other tasks' "missing field" errors by their text, so names must differ.
         """
         self._call_counts[method] += 1
         if self._call_counts[method] == 1:

@@ -96,7 +96,7 @@ class TablePlanner:
         self._hidden_count = 0  # Hidden columns hold intermediate values, and never reach the result.
 
     def can_compile(self, node: Node) -> bool:
-        """Return whether there are operators on tables for a node whose inputs all have a schema."""
+        """Return whether a node can run on Arrow batches, given that all its inputs have a schema."""
         match node:
             case nodes.JoinNode():
                 return self._plan.joins_tables(node)

@@ -161,7 +161,7 @@ def _with_fixed_joins(plan: ResolvedPlan, *, is_ordered: bool) -> ResolvedPlan:
 
 
 def _matched_keys(plan: ResolvedPlan, node: nodes.JoinNode) -> Node:
-    """Return the matching keys of a semi or anti join whose right side has no schema. Other columns stay in Arrow."""
+    """Return a node with the left keys that match a schemaless right side. Only keys are then converted to Python."""
     table, records = node.inputs
     names = node.spec.left.columns or ()
     keys = nodes.ProjectNode(

@@ -45,7 +45,7 @@ class ResolvedPlan(msgspec.Struct, frozen=True):
     needs_result: bool = True  # False for a count, which uses no column of the root.
     used: Mapping[Node, frozenset[str]] = {}  # The columns that later nodes use, for the nodes that may omit others.
     strategies: Mapping[Node, JoinStrategy] = {}  # For the joins whose node does not fix a strategy.
-    unparsed: Mapping[str, pa.DataType] = {}  # The target types of result columns that stay strings until written.
+    unparsed: Mapping[str, pa.DataType] = {}  # CSV columns that stay text until written, with their final types.
     _pruned: dict[Node, PrunedSource] = {}
 
     def pruned_source(self, node: ReadNode) -> PrunedSource:

@@ -16,9 +16,9 @@ FIELDS_MAX = 10_000
 class NoteFields(Operator, frozen=True):
     """Pass the records through, and save their field names until all `needed_names` have been seen."""
 
-    step: int  # Where the names enter the stage's `FieldStep`s, which describe how operations change the fields.
+    step: int  # The index of the stage's `FieldStep` after which `known_fields` adds the saved names.
     needed_names: tuple[str, ...] | None  # None if all names are needed.
-    is_certain: bool  # False if a user's function made the records: those dropped later are often error records.
+    is_certain: bool  # Whether the names surely belong to the dataset. A user's function may also emit error records.
     may_peek: bool  # True if an item can be read without calling a user's function.
 
     def run(self, items: Iterator[object]) -> Iterator[object]:

@@ -111,7 +111,7 @@ class _InstantOrder(reducers.BuiltinReducer, frozen=True):
 
     def _gather(self, values: list[object]) -> object:
         if any(issubclass(value_type, datetime | tuple) for value_type in set(map(type, values))):
-            values = list(map(with_fixed_offsets, values))  # Python confuses the two occurrences of a repeated hour.
+            values = list(map(with_fixed_offsets, values))  # Python compares by wall clock, which repeats after DST.
         return self.inner._gather(values)
 
     def _merge(self, left: object, right: object) -> object:

@@ -34,7 +34,7 @@ from jobrunner.support.errors import Fatal
 _CHUNK_VALUES = 2_048  # Values that are folded at once. They stay in the CPU cache for all reducers.
 _CHUNK_RECORDS = 32  # Records that are unpickled at once.
 _TOP_BYTES_MAX = 32 << 20  # The memory limit for the candidates of a top-N.
-_TIED_RECORDS = 256  # This many consecutive records share one position suffix, since equal keys shuffle faster.
+_TIED_RECORDS = 256  # `ByOrder` gives this many consecutive records one position, since equal keys shuffle faster.
 
 
 class Keyed(operators.Operator, frozen=True):

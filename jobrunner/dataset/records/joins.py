@@ -181,8 +181,8 @@ def _type_errors(spec: JoinSpec, left: set[KeyFamily], right: set[KeyFamily]) ->
         if on_left and _OTHER not in on_right:
             may_match = _OTHER in on_left or not on_left.isdisjoint(on_right)
             yield _family_mismatch_message(spec, index, on_right), may_match
-    # A task of a broadcast join may see only strings or only numbers on the left. Checking both sides together detects
-    # the mixture anyway.
+    # A key field must not mix strings and numbers. A task of a broadcast join may see only one of the two on the left,
+    # so the types of both sides are checked together.
     for message in mixed_key_errors(spec.name, (spec.left, left), (spec.right, right)):
         yield message, False
 
@@ -537,7 +537,7 @@ class BroadcastJoin(Operator, frozen=True):
     """
 
     spec: JoinSpec
-    step: int  # Its position among the stage's changes to field names, at which the right side's names are added.
+    step: int  # The index of this join's `FieldStep` in its stage. The right side's field names are noted under it.
     edges: tuple[int, ...]
     summary_edges: tuple[int, ...] = ()
     copies_values: bool = False  # As in `Join`.

@@ -44,7 +44,7 @@ def prune_by_directories(
     declared = _declared_types(format, files, context)
     inferred = {name: directory_type(column) for name, column in strings.items()} | declared
     as_text = dict.fromkeys(names, pa.string()) | declared
-    # An incremental job never marks rejected files as loaded, so they may be its only new files. The type inferred
+    # An incremental job never marks pruned files as loaded, so they may be its only new files. The type inferred
     # from their directory names alone may not suit the condition, so try strings too.
     choices = [inferred, as_text]
     if not may_know_columns(format) or (isinstance(format, Csv) and format.infer_types is False):

@@ -2,7 +2,7 @@
 
     open_scan(source) ──► Scan ──narrow(columns, filters)──► PrunedSource ──► .input for a stage, or .read() locally
 
-A scan lists its files or loads its table once, and the job reads exactly what it was compiled for.
+A scan lists its files or loads its table once, so the job reads the same data that the compiler saw.
 """
 
 from __future__ import annotations

@@ -70,7 +70,7 @@ class PrunedSource(msgspec.Struct, frozen=True, dict=True):
     def read(self) -> Iterator[pa.RecordBatch]:
         """Yield the batches in this process, in order and lazily. Raises what a task would, such as BadInput."""
         format = input_format(self.input.format)
-        if isinstance(format, FileInputFormat) and format._scan_listing:  # The files that the scan has chosen.
+        if isinstance(format, FileInputFormat) and format._scan_listing:  # The chosen files. An unknown size is -1.
             ranges = [ByteRange(file, 0, abs(file.bytes), self.context) for file in format._scan_listing.files]
             for byte_range in ranges[:1]:  # Do not prefetch yet, because the first file often has enough rows.
                 yield from open_range(format, byte_range).batches()

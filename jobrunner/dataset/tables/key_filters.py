@@ -35,7 +35,7 @@ _SKEW_FACTOR = 4  # A task may send this many times its share of KEYS_MAX.
 _BLOOM_BITS_PER_KEY = 16  # This gives a false positive rate below 1%.
 _BITMAP_BITS_PER_KEY = 256  # If a bitmap would need more bits than this, a Bloom filter is used.
 _SMALL_BITMAP_BITS = 1 << 23  # A bitmap up to this size fits in the CPU cache, so it is used even if it is sparse.
-_DENSE_BYTES_PER_KEY = 4  # Keys this close together are set in an array of booleans, which is several times faster.
+_DENSE_BYTES_PER_KEY = 4  # Up to this many bitmap bytes per key, bits are set much faster via an array of booleans.
 _PATTERN_BITS = 12  # The number of hash bits that select one of `_PATTERNS`.
 _SLICE_ROWS = 1 << 15  # Rows are tested in slices of this size, so that temporary arrays stay in the CPU cache.
 # If a larger share of a batch passes, copying those rows costs more than dropping the rest saves.
@@ -81,7 +81,7 @@ class _BloomFilter(msgspec.Struct, frozen=True):
 
 
 class _Bitmap(msgspec.Struct, frozen=True):
-    """An exact set of fingerprints from `start` on. Its last word stays empty, and stands for all that are outside."""
+    """An exact set of fingerprints from `start` on. Keys out of range are looked up in the last word, which is 0."""
 
     words: Words
     start: int

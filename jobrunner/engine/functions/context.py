@@ -255,7 +255,7 @@ class Task:
 
     @property
     def output_partitions(self) -> int:
-        """The number of partitions among which a function that partitions its own batches may divide them."""
+        """The number of partitions of this task's output, for stage functions that assign batches to partitions."""
         return int(self.plan.stage(self.stage).output_partitions)
 
     @property

@@ -14,7 +14,7 @@ _CLEANUP_TIMEOUT_S = 5.0  # The time that cancelled coroutines get to clean up.
 
 
 class LoopThread:
-    """An event loop, and the thread that runs it. Any thread may call the methods."""
+    """An event loop, and the thread that runs it. Any thread may call the methods, even the loop's during GC."""
 
     def __init__(self) -> None:
         self._loop = asyncio.new_event_loop()
@@ -56,7 +56,7 @@ class LoopThread:
 
     def _run_with_timeout(self, coroutine: Coroutine[object, object, None]) -> None:
         future = asyncio.run_coroutine_threadsafe(coroutine, self._loop)
-        if threading.current_thread() is not self._thread:  # The garbage collector may run in any thread.
+        if threading.current_thread() is not self._thread:  # Waiting in the loop's own thread would block it.
             with suppress(TimeoutError):  # User code blocks the loop, or ignores its cancellation.
                 future.result(_CLEANUP_TIMEOUT_S)
 

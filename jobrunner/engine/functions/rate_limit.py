@@ -18,7 +18,7 @@ import msgspec
 
 RESERVATION_S = 0.05  # The maximum length of a reservation of several calls.
 MARGIN = 0.05  # The fraction that is added to the interval between permits.
-PERMIT_VALID_S = 0.03  # Below one call per second, a permit is instead valid for this fraction of the interval.
+PERMIT_VALID_S = 0.03  # How late a permit may be used. Below one call per second, this is divided by the rate.
 MISSES_MAX = 3  # After this many reservations in a row have expired unused, one late call is allowed.
 # Reservations start at most this far ahead, so a new leader knows when those of the old leader have ended.
 HORIZON_S = 1.0
@@ -102,7 +102,7 @@ class RateLimiter:
         return 0.0
 
     def renew(self) -> None:
-        """Reserve as many calls as the caller is likely to make in one period. Unused permits are wasted."""
+        """Reserve as many calls as the caller is likely to make in RESERVATION_S. Unused permits are wasted."""
         requested = 2 * self._reserved_permits
         if not self._has_waited:
             elapsed_s = max(self._clock() - self._starts_at, 1e-9)

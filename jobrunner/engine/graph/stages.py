@@ -31,7 +31,7 @@ class IncrementalOptions(msgspec.Struct, frozen=True):
     on_changed: OnChanged = "fail"
     files: Sequence[InputFile] = ()  # The new files, once the submitter has listed them.
     tables: "Sequence[TableIncrement]" = ()  # Instead of `files`, for Delta and Iceberg.
-    read_files: Sequence[InputFile] = ()  # If the dataset has checks: `files`, and the files that only the checks need.
+    read_files: Sequence[InputFile] = ()  # With data quality checks: `files`, and those that only the checks read.
 
     def table_scans(self) -> dict[str, object]:
         return {table.location: table.scan for table in self.tables}
@@ -46,7 +46,7 @@ class Source(msgspec.Struct, frozen=True):
     format_name: str = ""  # Set if the format was given by name. Each such source has its own format object.
     incremental: IncrementalOptions | None = None
     on_error: BadRecordPolicy | None = None  # For records that cannot be parsed. It overrides `input.bad_records`.
-    # Read only by a dataset's checks. Such a source is never recorded as loaded, and may be the output itself.
+    # Only data quality checks read this source. It is never recorded as loaded, and may be the output itself.
     is_for_checks: bool = False
 
     def __post_init__(self) -> None:
@@ -103,8 +103,8 @@ class Stage(msgspec.Struct, frozen=True):
     # The fields from here to `sides` apply only to reduce stages.
     tasks: int = 0  # 0 means the run's number of reducers.
     is_sorted: bool = False  # Its keys are in order across all tasks, as with TotalOrder().
-    samples_input: bool = False  # The submitter chooses its key ranges, which saves three sampling stages.
-    keeps_order: bool = False  # Its parents have partitioned their batches by range, so rows must stay in their task.
+    samples_input: bool = False  # The submitter samples the input for the key ranges, instead of extra stages.
+    keeps_order: bool = False  # Its parents partition by range, so moving a row to another task would break the sort.
     input_bytes: int = 0  # The input size, if known. The planner then adds enough tasks to avoid spilling.
     may_coalesce: bool = False  # One task may read several consecutive partitions if they turn out to be small.
     # The sides of a join whose rows for a hot key may be divided among tasks, each as positions in `parents`.
@@ -149,7 +149,7 @@ class LogicalPlan(Protocol):
     """The operations of a dataset, whose stages depend on its files and its output."""
 
     def with_wanted_files(self, graph: "JobGraph", settings: Settings) -> "JobGraph":
-        """Drop the new files whose directories the filters rule out. Raises SpecError if a load would lose rows."""
+        """Drop new files in partitions that filters exclude. Raises SpecError if incremental runs could miss rows."""
         ...
 
     def compile(

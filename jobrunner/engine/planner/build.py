@@ -54,8 +54,8 @@ if TYPE_CHECKING:
 _IN_MEMORY_FACTOR = 4  # With this much memory per input byte, map output stays in the page cache.
 _PEAK_MEMORY_FACTOR = 8  # Peak memory as a multiple of the buffer size, reached by Count() over unique keys.
 _PROCESS_BYTES = 64 << 20  # Baseline memory of an attempt, excluding buffers.
-_WORKING_BYTES = 256 << 20  # An attempt's usual memory use. Half of any more is spare, and serves to avoid spills.
-_SPARE_BYTES_MAX = 2 << 30  # One Arrow column, limited by 32-bit offsets, may take a third of the spare memory.
+_WORKING_BYTES = 256 << 20  # An attempt's usual memory use. Half of its memory above this is spare, to avoid spills.
+_SPARE_BYTES_MAX = 2 << 30  # One Arrow column may take a third of the spare memory, and must fit 32-bit offsets.
 _BUFFER_BYTES_MIN = 65_536
 _SPECULATIVE_MIN = 10  # Even a job with few tasks may have this many speculative attempts.
 _WAVES_MAX = 64  # Beyond this many tasks for each slot, small blocks cost more than spilling.

@@ -41,7 +41,7 @@ def split_bytes_for(input_bytes: int, *, slots: Callable[[], int], tasks_max: in
 
 
 def small_split_bytes(input_bytes: int) -> int:
-    """Return the split size for a small input with slow maps. Without a combiner, large splits have no benefit.
+    """Return the split size for maps without a combiner. They are slow, so even a small input gets several splits.
 
     The size does not depend on the slots, so that a resumed run has the same splits on any cluster.
     """

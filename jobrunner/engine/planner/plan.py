@@ -158,15 +158,14 @@ class StagePlan(StageSpec, frozen=True, kw_only=True):
     """A stage as workers see it: its place in the graph, and how to run its tasks."""
 
     shuffle: ShufflePlan  # How a map stage partitions its output, or how the input of a reduce stage is partitioned.
-    first_partition: int = 0  # In a final stage (one that writes parts), the tasks of all earlier final stages.
+    first_partition: int = 0  # In a final stage, the number of tasks in all earlier final stages.
     first_part: int = 0  # In a final stage, the number of tasks in earlier stages that write the same output.
     header_partitions: int = 0  # 1 if block files have an extra partition of headers: rows that all join tasks need.
     # In a job with named outputs, a block file has this many more partitions for their rows. A side stage reads those.
     side_partitions: int = 0
     # `output.regroup_bytes` if the stage stores its rows by partition directory for a side stage to write, or else 0.
     regroup_bytes: int = 0
-    # If nonzero, its block files hold record batches instead of pairs, in this many partitions.
-    batch_partitions: int = 0
+    batch_partitions: int = 0  # If nonzero, block files hold record batches instead of pairs, in this many partitions.
 
     @property
     def has_results(self) -> bool:
@@ -224,7 +223,8 @@ class ResumePlan(PlanValue, frozen=True, omit_defaults=True):
     reusable: dict[str, list[tuple[int, int, int] | None]] = msgspec.field(default_factory=dict)
     # The environments in which the reusable tasks ran, by id.
     environments: dict[str, dict[str, str]] = msgspec.field(default_factory=dict)
-    # By stage: (path, version) of the files that its ancestors opened. A change may reorder rows, which digests miss.
+    # By stage: (path, version) of the files that its ancestors opened. If one has changed, the stage is not reused:
+    # its input rows may now be in another order, which input digests do not detect.
     opened: dict[str, list[tuple[str, str]]] = msgspec.field(default_factory=dict)
     checkpoint_key: str = ""  # Signs the files in the checkpoint, unless that is a private directory.
 
@@ -416,7 +416,7 @@ def blob_hash(data: bytes) -> Hash:
 def group_inputs(files: Sequence[PlannedInput], splits: Splits) -> tuple[InputPath, ...]:
     """Group consecutive files into at most INPUT_PATHS_MAX paths, at the deepest directory level that fits.
 
-    Only external files that are in some split are included, because no task needs access to the others.
+    Only files that some task reads from storage are included. Files that are shipped with the job need no access.
     """
     numbers = [number for number in splits.files() if is_external(files[number])]
     by_directory = groupby(numbers, key=lambda number: files[number].url.rpartition("/")[0])
@@ -452,5 +452,5 @@ def _common_path(urls: Sequence[str]) -> str:
 
 
 def path_of_file(paths: Sequence[InputPath], file: int) -> int:
-    """Return the index of the job path that contains an input file. Path 0 is the output."""
+    """Return the 1-based position in `paths` of the group with an input file. The number 0 stands for the output."""
     return max(1, bisect_right(paths, file, key=lambda path: path.file))

@@ -52,9 +52,9 @@ def plan_splits(listing: Sequence[PlannedInput], request: SplitRequest, probe: F
     splits = list[list[Split]]()
     required_tasks = 0
     has_whole_files = False
-    for workload, inputs in zip(request.workloads, by_source, strict=True):  # An input's format and its needs.
+    for workload, inputs in zip(request.workloads, by_source, strict=True):  # A workload describes one input.
         format = workload.format
-        if not isinstance(format, FileInputFormat):  # The format has listed splits, which get placeholder ranges.
+        if not isinstance(format, FileInputFormat):  # Each entry is already a split, so its range is a dummy.
             splits.append([[FileRange(index, 0, 1)] for index in range(len(files), len(files) + len(inputs))])
             files += inputs
             has_whole_files |= bool(inputs)

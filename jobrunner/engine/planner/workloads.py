@@ -46,7 +46,7 @@ def workloads_of(graph: JobGraph) -> list[Workload]:
             has_unsized_work = format._has_unsized_work or format._one_record_per_file
             # A @batch function with a built-in reducer is fast, and shuffles fewer rows if its splits are larger.
             combines_batches = is_batch(source.map) and isinstance(stage.functions.reduce, BuiltinReducer)
-            # The programs of Streaming and mrjob expect any split that Hadoop could give them.
+            # The programs of Streaming and mrjob need no whole files, because Hadoop may also divide their input.
             needs_whole_files = is_stage_function(source.map) and not traits_of(source.map).runs_program
             # A dataset's fused (chained) operators take a whole split, but pass only records or batches to user code.
             calls_per_record = is_fused(source.map) and bool(

@@ -136,7 +136,7 @@ def move_to_cache(root: str, limits: ResumeSection) -> None:
             os.makedirs(target, mode=0o700, exist_ok=True)
             for path in sorted(Path(root, lineage).iterdir(), key=lambda path: path.suffix != JOURNAL):
                 bytes_left -= path.stat().st_size
-                if path.suffix == JOURNAL:  # The cache may have a journal of the same name, for the output files.
+                if path.suffix == JOURNAL:  # Append: tasks that wrote directly to the cache used the same name.
                     with open(os.path.join(target, path.name), "ab") as journal:
                         journal.write(path.read_bytes())
                 elif bytes_left >= 0 and not is_disk_nearly_full(target):

@@ -3,7 +3,7 @@
 Map output contains pickles, so whoever can forge it can run code in the tasks that read it. A local directory that only
 this user can write to needs no signatures. The permissions of a remote store cannot be checked.
 
-    the user's key file ──HMAC of user and output──► the key in a job's plan ──HMAC──► a signature for each file page
+    the user's key file ──HMAC of user and output──► the key in a job's plan ──HMAC──► a signature for each 64 KiB
 """
 
 import contextlib

@@ -50,14 +50,14 @@ class InputReader:
         return self._records - length_hint(self._step)  # A limit may leave part of the current step unread.
 
     def read(self, traits: FunctionTraits) -> Iterable[object]:
-        """Return the input in the form that a function with these traits takes."""
         if traits.takes == "records":
             return read_once(timed_as_input(self.steps()))
         if traits.takes == "lists":
             return timed_as_input(self._counted_lists())
         if traits.takes == "stored":  # The batches exactly as the previous stage wrote them (its StepOutput).
             return cast(StepOutput, self.input).stored(self.task.progress)
-        return timed_as_input(self._batches(tracks_position=not traits.runs_program))  # Programs read ahead.
+        # An external program is fed ahead of its output, so its errors cannot be attributed to the current batch.
+        return timed_as_input(self._batches(tracks_position=not traits.runs_program))
 
     def leave(self) -> None:
         """Clear the current record and restore `task.split`, which still describes the last byte range."""

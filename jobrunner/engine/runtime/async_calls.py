@@ -40,7 +40,7 @@ Item = TypeVar("Item")
 
 
 class _PendingCall(msgspec.Struct, eq=False):
-    record: object  # The argument, or a copy of it if the call may be retried or its record kept.
+    record: object  # The argument, or a copy of it if a retry or `on_error="keep"` may need it unmodified.
     split: SplitInfo | UnknownSplit | None
     mark: CursorMark | None  # The input record from which the argument comes.
     items: deque[Any] = msgspec.field(default_factory=deque)
@@ -260,7 +260,7 @@ class AsyncCalls:
                 await call.consumed
 
     def _cancel_after(self, failed: _PendingCall) -> None:
-        """Stop the calls after a failed one. Earlier ones continue, so that a retry reports the same record."""
+        """Stop the calls after a failed one. Earlier ones continue, so every attempt reports the same record."""
         if self._skips_failures or self._is_stopped:
             return
         self._is_stopped = True

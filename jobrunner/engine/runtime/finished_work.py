@@ -402,7 +402,7 @@ class _RecordedAttempt(OutputObserver):
             os.close(descriptor)
 
     def _link_run(self, target: str) -> None:
-        """Link the run's record into the store. The record is a blob only if the plan's file list is one."""
+        """Link the run's description into the store, if it lists so many splits that it was shipped as a blob."""
         listing = self._plan.listing
         if listing is None or listing.journal is None or os.path.exists(target):
             return

@@ -152,7 +152,7 @@ class RecordCursor:
         self._records: list[object] = []  # Records of the current step.
         self._count = 0  # The length of the source's latest record list.
         self._positions: RecordReader | None = None  # That list's file positions, saved for durable marks.
-        self.pinned: CursorMark | None = None  # A mark that overrides the current record.
+        self.pinned: CursorMark | None = None  # If set, errors name this record instead of the one read last.
         self.origins: dict[int, RecordReader] = {}  # The positions of the rows of batches in use, by the batch's id.
 
     def enter(self, source: RecordReader, count: int = 1) -> None:

@@ -54,7 +54,6 @@ class Stopwatch:
         return {name: ns // 1000 for name, ns in self._spent_ns.items() if ns >= 1000}
 
     def moved_bytes(self) -> dict[str, int]:
-        """Return the bytes of each phase that has read or written any."""
         return {name: count for name, count in self._bytes.items() if count}
 
 

@@ -19,8 +19,8 @@ after `losses_max` losses it fails the job.
 
 A loss is excused (it does not count against the task) if it is part of a mass loss: within MASS_LOSS_MS, there were two
 independent losses of workers that were not running that task. A loss is independent unless the worker was running a
-suspect task, which is a task that has been interrupted `losses_max` times. Without this exception, several tasks that
-crash their workers would look like a mass loss.
+suspect task, which is a task that has been interrupted `losses_max` times, even by excused losses. Without this
+exception, several tasks that crash their workers would look like a mass loss.
 """
 
 from collections.abc import Collection, Container, Iterable, Iterator, Sequence
@@ -389,7 +389,6 @@ def _fail_if_lost_too_often(
 
 
 def _rerun(state: MasterState, job: JobRecord, stage: StageRecord, partitions: list[int]) -> None:
-    """Reopen finished tasks whose output was lost."""
     if partitions:
         _reopen(state, job, stage, partitions, event="output lost")
         rerun_inputs(state, job, stage, partitions)

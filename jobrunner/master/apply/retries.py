@@ -73,7 +73,7 @@ def fail_attempt(
             record=failure.record,
         )
         state.give_up_task(job, stage, error)
-        if stage.spec.kind == TaskKind.RETRACT:  # Try other workers, then wait for access.
+        if stage.spec.kind == TaskKind.RETRACT:  # It is never given up, so exclude this worker for a while.
             denial = Denial(OUTPUT_PATH, DenialKind.TEMPORARY, failure.message)
             access.deny(state, job, stage, failure.attempt, session, [denial])
     return Verdict.ACCEPTED

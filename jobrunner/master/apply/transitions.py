@@ -296,7 +296,7 @@ def _add_to_tally(
 def _check_tally(
     state: MasterState, job: JobRecord, stage: StageRecord, item: MapResult | BlockOffer | OutputResult
 ) -> None:
-    """Fail the job for too many bad records, or for an error that one task suspected and no other has disproved."""
+    """Fail the job for too many bad records, or for an error that spans tasks, such as a field that no record has."""
     if error_text := job.tally.bad_records_error(job.submit.bad_records_max):
         state.fail_job(job, JobError("bad_records", error_text, str(item.attempt.task)))
     if not stage.complete:
@@ -455,7 +455,7 @@ def _finish(
         if running.token == item.token:
             finished = running
             if job.exclusions.denied:
-                access.confirm(job, stage, running.session)
+                access.confirm(job, stage, running.session)  # The worker has shown that it can reach the task's paths.
             stage.end_running(running, EndCause.DONE)
             state.assigned.remove(running, job.submit)
         else:

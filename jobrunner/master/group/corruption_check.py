@@ -9,7 +9,7 @@ same directory. Hashes are never part of the state.
 
 The state is hashed in parts of bounded size, so that no check blocks a master for long:
 
-    "" (all but jobs) ─► job ─► job ─► ...      part = about PART_ROWS rows, starting at a StateCursor
+    all state other than jobs ─► job ─► job ─► ...      a part has about PART_ROWS rows (tasks, locks, keys, ...)
 
 The parts cover the fields of the replicated state that this module lists. Blobs are represented by their hashes.
 corruption_monitor.py does the I/O.

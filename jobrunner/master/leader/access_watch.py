@@ -49,7 +49,7 @@ class AccessMonitor:
                 yield f"access {job.submit.job}", command
 
     def _update_health(self, state: MasterState, job: JobRecord, timer: _Timer, now: float) -> None:
-        """Avoid unreachable workers, so that other jobs do not time out on them, unless a job needs those workers."""
+        """Keep all jobs off workers that peers cannot reach, to prevent timeouts, unless a job can run nowhere else."""
         for id in job.exclusions.unreachable:
             if id not in timer.unreachable:
                 timer.unreachable.add(id)

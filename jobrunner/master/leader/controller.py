@@ -137,7 +137,7 @@ class Controller:
         self._stragglers.on_heartbeat(heartbeat.session, heartbeat.held)
         if heartbeat.load is not None:
             self.loads[heartbeat.session] = heartbeat.load
-        if worker.queued_heartbeats:
+        if worker.queued_heartbeats:  # The worker has attempts that are waiting for a slot.
             self._workers_with_queue[heartbeat.session] = None
         else:
             self._workers_with_queue.pop(heartbeat.session, None)
@@ -205,7 +205,7 @@ class Controller:
     def tick(self, state: MasterState, now: float) -> tuple[list[Proposal], list[Instruct]]:
         """Return the commands to propose and the instructions to send."""
         self._extend_deadlines_after_pause(now)
-        self.rate_limits.inherit(state.active)
+        self.rate_limits.inherit(state.active)  # The first tick records the jobs that an earlier leader may have run.
         self._track_sessions(state, now)
         self._changed |= self.health.changes(now)
         drops: Drops = {}

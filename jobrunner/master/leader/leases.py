@@ -25,7 +25,7 @@ def heartbeat_ms_of(section: SessionSection, workers: int) -> int:
 
 
 def beacon_ms_of(section: SessionSection, workers: int) -> int:
-    """Return the interval of the leader's announcements to a worker, which have the same rate limit as heartbeats."""
+    """Return the interval at which the leader tells a worker that it still leads. It grows with the cluster too."""
     return max(section.beacon_ms, workers * 1000 // HEARTBEATS_PER_S_MAX)
 
 

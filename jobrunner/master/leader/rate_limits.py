@@ -1,8 +1,8 @@
 """The leader's schedules for the rate limits of jobs (see engine/functions/rate_limit.py).
 
-A rate limit caps the calls per second of a user's function, over all tasks. A reservation permits a task some calls.
-The schedules are not replicated. Instead, a new leader grants no calls to a running job until every reservation that an
-earlier leader could have made has expired. A job makes no calls while there is no leader.
+A rate limit caps the calls per second of a user's function, over all tasks. Tasks reserve times for their calls in a
+schedule, which is not replicated. Instead, a new leader grants no calls to a running job until every reservation that
+an earlier leader could have made has expired. A job makes no calls while there is no leader.
 """
 
 from collections.abc import Container, Iterable

@@ -203,12 +203,12 @@ class WorkerReconciler(msgspec.Struct):
 
 
 def _is_resumable(job: JobRecord | None) -> bool:
+    """Return whether a job keeps its finished work and has not committed."""
     return job is not None and bool(job.submit.keeps) and job.state is not JobState.COMMITTED
 
 
 def _must_not_wait(state: MasterState, running: AssignedAttempt) -> bool:
-    """Return whether an attempt waits for tasks to which it cannot lend its slots."""
-    # Such an attempt would block the map that it waits for, or keep a draining worker from leaving.
+    """Return whether a waiting attempt would block the map that it needs, or keep a draining worker from leaving."""
     job, stage = state.records_of(running.attempt)
     if job.may_lend() and not state.sessions.is_draining(state.sessions.live[running.session]):
         return False

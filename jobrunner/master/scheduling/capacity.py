@@ -1,6 +1,6 @@
 """Worker capacity accounting and worker selection, for single-slot tasks and for wide tasks (several slots, or a GPU).
 
-Short attempts are prefetched: they are queued at a worker so that its slots do not sit idle waiting for the masters.
+Short attempts (typically up to 50 ms) are prefetched: queued at a worker so that its slots do not wait for the masters.
 `depth` is the number of queued attempts allowed per slot. At depth 0, attempts are assigned only to free slots.
 """
 

@@ -187,7 +187,7 @@ class Claimant(msgspec.Struct, eq=False):
     used: float  # Recent usage. For a job, it is on a coarse log scale (base 16), so that similar usages tie.
     job: OpenJob | None = None
     heap: list[tuple[Turn, "Claimant"]] = []  # The claimants that share its slots.
-    reserved: int = 0  # The part of a queue's `slots_max` that is reserved for waiting tasks.
+    reserved: int = 0  # The part of a queue's `slots_max` that is kept free for waiting tasks that need several slots.
 
     @property
     def turn(self) -> Turn:

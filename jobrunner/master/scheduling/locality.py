@@ -247,12 +247,12 @@ class DataLocalMaps:
         return None
 
     def _take_next(self, candidates: LeastLoadedWorkers | None, slots_max: float) -> PlacedMap | None:
-        """Place the first open map that fits."""
         while (partition := self._next_map) is not None and self._skipped < _SKIPPED_MAX:
             if partition in self._blocked:
                 self._skipped += 1
             elif partition not in self._placed:
                 placement = self._take_task(partition, candidates, slots_max)
+                # `memory` has the tasks whose memory request was raised after they ran out of memory.
                 is_unrestricted = self._is_unrestricted(partition) and partition not in self._stage.memory
                 if placement and candidates is not None and is_unrestricted:
                     _, worker, _ = placement

@@ -198,7 +198,7 @@ class Placer:
         is_full = not (self._capacity.free or self._state.assigned.queued)
         if is_full and not any(self._prefetch_depth(entry.job, entry.stages[0]) for entry in jobs):
             return  # All slots are running long attempts.
-        # A job that fits no worker would always be the longest waiter and block aging for all other jobs.
+        # The job that has waited longest periodically goes first. One that fits no worker would always take that turn.
         shapes = self._state.assigned.shapes  # The slot counts and capacities of the live workers.
         jobs = [entry for entry in jobs if has_fitting_task(entry.job, entry.stages, shapes)]
         order = FairOrder(jobs, self._state.assigned.slots, self._usage, slots=self._capacity.slots, now=self._now)
@@ -267,8 +267,8 @@ class Placer:
         """Place the next task of a job with wide tasks. Return the slots it takes, or 0 if no task fits now.
 
         The task may take at most `slots_max` slots. A worker is reserved for the first task that does not fit.
-        A stage has `locations` if the hosts that store its splits are known. Its tasks have equal requests, except for
-        those that ran out of `memory`, and those that are `moving` their output off a draining worker.
+        A stage has `locations` if the hosts that store its splits are known. All tasks of a stage request the same
+        resources, except those that ran out of `memory` or are `moving` their output off a draining worker.
         """
         if tasks.stage is not None and tasks.stage.spec.locations:
             return self._place_map(job, tasks, None, slots_max)

@@ -7,8 +7,8 @@ A worker is judged only by comparison with other workers:
 - Other workers cannot fetch its map output.
 - Its attempts typically take SLOWDOWN_MAX times as long as elsewhere.
 
-A buggy job or a large partition therefore never gets a worker excluded. At most a third of the workers are avoided at a
-time, and each consecutive exclusion lasts twice as long as the previous one.
+A buggy job or a large partition therefore never gets a worker avoided. At most a third of the workers are avoided at a
+time, and a worker that relapses soon is avoided for twice as long as before.
 """
 
 import math
@@ -23,14 +23,14 @@ from jobrunner.support.system.clock import update_median
 SLOWDOWN_MAX = 3.0
 FAILURES_MAX = 3.0
 _FAILURE_DECAY = 0.2  # The fraction by which each finished task reduces the fault score.
-_AVOID_FACTOR_MAX = 16  # The longest exclusion, as a multiple of the first.
+_AVOID_FACTOR_MAX = 16  # The longest period of avoidance, as a multiple of the first.
 
 
 class WorkerRecord(msgspec.Struct):
     slowdown: float = 1.0  # Typical run time of its attempts, relative to all attempts of the same stage.
     faults: float = 0.0  # Decaying count of tasks that failed here and succeeded elsewhere.
-    doublings: int = 0  # How often the duration of consecutive exclusions has doubled.
-    avoided_s: float = 0.0  # Duration of the last exclusion.
+    doublings: int = 0  # How often the period of avoidance has doubled.
+    avoided_s: float = 0.0  # Duration of the last period of avoidance.
     avoided_until: float = -math.inf
 
 
@@ -41,7 +41,7 @@ class WorkerHealth:
         self._worker_count = 0
         self._records: dict[SessionId, WorkerRecord] = {}
         self._reasons: dict[SessionId, str] = {}  # Why each worker is currently avoided.
-        self._earliest_expiry = math.inf  # No exclusion expires before this time.
+        self._earliest_expiry = math.inf  # No period of avoidance ends before this time.
         self._changed: dict[SessionId, None] = {}
 
     def is_avoided(self, session: SessionId) -> bool:
@@ -63,14 +63,14 @@ class WorkerHealth:
         return record.slowdown
 
     def reasons(self, now: float) -> dict[SessionId, str]:
-        """Describe why each avoided worker is excluded, and for how long."""
+        """Describe why each worker is avoided, and for how long."""
         return {
             id: f"{reason}; gets no new tasks for {max(0, round(self._records[id].avoided_until - now))} s"
             for id, reason in self._reasons.items()
         }
 
     def changes(self, now: float) -> dict[SessionId, None]:
-        """Return the workers whose exclusion has started or ended since the last call."""
+        """Return the workers whose avoidance has started or ended since the last call."""
         if now >= self._earliest_expiry:
             for id in [id for id in self._reasons if self._records[id].avoided_until <= now]:
                 self._stop_avoiding(id)
@@ -80,7 +80,7 @@ class WorkerHealth:
         return changed
 
     def retain_workers(self, sessions: Collection[SessionId]) -> None:
-        """Drop the records of workers that are not in `sessions`, and lift exclusions that now exceed the limit."""
+        """Forget the workers that are not in `sessions`, and keep avoiding at most a third of the rest."""
         self._worker_count = len(sessions)
         self._records = {id: record for id, record in self._records.items() if id in sessions}
         self._reasons = {id: reason for id, reason in self._reasons.items() if id in sessions}

@@ -148,7 +148,7 @@ class GiveUp(Command, frozen=True):
     """Abort a job, or its cleanup, if one of its tasks still has no eligible live worker."""
 
     job: JobId
-    phase: JobPhase  # The phase in which the leader decided. Other phases have different timeouts.
+    phase: JobPhase  # The command is ignored if the job has left this phase, because timeouts differ by phase.
 
 
 class ForgetJobs(Command, frozen=True):

@@ -210,7 +210,7 @@ class TaskInput(msgspec.Struct, frozen=True):
 
     @property
     def digest(self) -> int | None:
-        """The digest of this output, or None until all of it is recorded: produced once, even if it was lost since."""
+        """The digest of this output, or None until all of it has been produced once, even if it was lost since."""
         source = self.source
         share = self.share
         if share is not None and self.kind != EdgeKind.BROADCAST:
@@ -356,7 +356,7 @@ class JobRecord(msgspec.Struct):
         return bool(self._unfinished_edges(name))
 
     def _unfinished_edges(self, name: StageName) -> list[tuple[StageRecord, EdgeKind]]:
-        """Return the edges from a stage whose consumers need input. `moving` tasks only copy their old output."""
+        """Return a stage's edges to readers that need input. `moving` tasks only copy a draining worker's output."""
         edges = self.edges_from(name)
         return [(stage, kind) for stage, kind in edges if stage.done + len(stage.moving) < stage.spec.tasks]
 
@@ -374,7 +374,7 @@ class JobRecord(msgspec.Struct):
         return not all(task_input.is_available for task_input in self.inputs_of(stage, partition))
 
     def input_digest(self, stage: StageRecord, partition: int) -> int | None:
-        """Return the input digest that a task's result must report, or None if some of its input is not recorded."""
+        """Return the input digest that a task's result must report, or None if some input was never produced."""
         digests = []
         for task_input in self.inputs_of(stage, partition):
             if (digest := task_input.digest) is None:

@@ -39,7 +39,7 @@ _CAUSE_CHARS_MAX = 500
 class EventLog(msgspec.Struct):
     events: list[ClusterEvent] = msgspec.field(default_factory=list)
     count: int = 0  # Total number of events added.
-    # The times of worker losses in which no task was suspected of crashing the worker. They reveal a mass loss.
+    # When workers were lost with no task suspected. If several are lost together, no task is blamed for recent losses.
     independent_losses_ms: list[int] = msgspec.field(default_factory=list)
 
     def add(self, at_ms: int, who: str, what: str, cause: str = "") -> None:
@@ -181,7 +181,7 @@ class AssignmentIndex:
         self.shapes: dict[WorkerShape, int] = {}  # Number of live workers of each shape that has slots.
         self.milli_gpus: dict[SessionId, int] = {}  # Thousandths of GPUs assigned to each worker's attempts.
         self.queued: dict[SessionId, OrderedDict[int, SubmitJob]] = {}  # Queued attempts, by token.
-        self.setup_attempts: dict[JobId, int] = {}  # Assigned to each job, including speculative attempts.
+        self.setup_attempts: dict[JobId, int] = {}  # The number assigned for each job, including speculative ones.
         self.by_session: dict[SessionId, dict[int, AssignedAttempt]] = {}  # By token, in assignment order.
         self.by_token: dict[int, AssignedAttempt] = {}
         self.load: dict[SessionId, int] = {}  # Slots needed by running and queued attempts.

@@ -46,7 +46,7 @@ def with_shortage(state: MasterState, status: JobStatus, shortages: Sequence[Sho
 
 
 def _demand_of(state: MasterState, job: JobRecord) -> Counter[ResourceRequest]:
-    """Count the tasks that a job runs or could start, by their resources. None start before its external lock."""
+    """Count a job's running and runnable tasks by their resources. A job queued for its external lock has none."""
     demand = Counter[ResourceRequest]()
     shapes = state.assigned.shapes  # The distinct pairs of slot count and capacity among the workers.
     if job.phase is JobPhase.RUNNING or (job.phase is JobPhase.QUEUED and not job.lacks_lock):

@@ -4,7 +4,7 @@ The internal routes require the cluster token, unless `open_to` allows a role. R
 triggered (an `Origin` header or a foreign `Host`) are rejected even with the token.
 
 All other paths go to the HTTP front end, which does its own authorization (see `cluster/web/access/`). Without
-a front end, they require the cluster token too. A caller that lacks a certificate always needs a personal token.
+a front end, they require the cluster token too. With TLS, a caller without a certificate needs a personal token.
 """
 
 import asyncio

@@ -1,8 +1,8 @@
 """Mutual TLS between cluster processes, with certificates signed by the cluster's own CA.
 
-Host names are not verified, because the CA signs only for this cluster and addresses change. The cluster token and the
-UUID identify the process. A peer with a certificate from another CA is rejected before it can send any data.
-A client without a certificate may connect, but `RpcServer` then accepts only a personal token from it.
+Host names are not verified, because the CA signs only for this cluster and addresses change. A daemon is identified by
+the cluster token and its directory's UUID. A peer with a certificate from another CA is rejected before it can send any
+data. A client without a certificate may connect, but `RpcServer` then accepts only a personal token from it.
 """
 
 from functools import lru_cache

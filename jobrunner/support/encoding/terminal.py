@@ -1,6 +1,6 @@
 """Escaping of control characters, so that a job's input or name cannot send commands to a terminal.
 
-Tabs and line breaks are kept. DEL and higher codes get JSON escapes, because JSON encoders do not escape them.
+Tabs and line breaks are kept. Codes from DEL up may occur raw in JSON, so they get escapes that keep JSON valid.
 """
 
 import re

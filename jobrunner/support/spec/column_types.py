@@ -32,7 +32,7 @@ SCALE = 18  # Default decimal scale, as in Spark. It leaves 20 digits before the
 
 NO_PAIRS = '["null","null"]'  # The schema of an empty part, whose task cannot tell if the job yields pairs or rows.
 
-WHOLE_ROW = "\n"  # In the schema of JSON lines, the column that stands for all fields except partition columns.
+WHOLE_ROW = "\n"  # In JSON Lines output, the name of the column with each row's JSON, without its partition columns.
 
 DEPTH_MAX = 128  # Maximum nesting depth of a type.
 

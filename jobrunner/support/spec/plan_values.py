@@ -54,7 +54,7 @@ class InputFile(PlanValue, frozen=True, omit_defaults=True, gc=False, tag=0):
     mtime_ns: int  # -1 if the store has none.
     etag: str = ""
     source: int = 0  # Index of the job input that the file belongs to, which determines format and map function.
-    link: str = ""  # The symlinked path under which the file was listed, if readers need it.
+    link: str = ""  # The symlinked path under which it was listed, if records show it or it adds partition columns.
     # For a part of a jobrunner output: the names of its partition columns, and of their Arrow types.
     partition_types: tuple[tuple[str, str], ...] = ()
     # If a dataset's filter skips some row groups: the sorted byte ranges [start, end) in which the kept groups start.
@@ -175,7 +175,7 @@ class OutputTarget(PlanValue, frozen=True):
     can_withdraw: bool = True  # It can cancel a staged file, so that the file can never be published.
     not_promised: list[str] = []  # User-facing descriptions of the guarantees that the store lacks.
     format: PlannedFormat = None  # If set, it replaces the job's output format, adding details of the existing output.
-    merge_files: bytes = b""  # For a merge, the table's files as encoded `TableFiles`, even if it does not exist yet.
+    merge_files: bytes = b""  # Set for every merge: the encoded `TableFiles`, which lists no files for a new table.
     table_version: int | None = None  # A version of the table from before the submission.
 
 

@@ -60,7 +60,7 @@ class ForgetJob(msgspec.Struct, frozen=True):
     """Terminate the job's processes, and delete its block files and working directories on this worker."""
 
     job: JobId
-    is_resumable: bool = True  # If false, also delete the finished work for its output.
+    is_resumable: bool = True  # If false, also delete the finished work that was kept for resuming it.
 
 
 class LogRejection(msgspec.Struct, frozen=True):

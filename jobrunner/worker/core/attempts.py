@@ -292,7 +292,7 @@ class AttemptTable:
     # --- queries -----------------------------------------------------------------------------------------------------
 
     def delayed(self, token: Token, reason: str, *, seconds: float) -> None:
-        """Record why an attempt is delayed. The delay has its own limit, so it suspends the progress timeout."""
+        """Record why an attempt is delayed. The next `seconds` do not count toward its progress timeout."""
         attempt = self._attempts.get(token)
         if attempt is not None:
             attempt.delay = reason

@@ -65,7 +65,7 @@ class Slot(msgspec.Struct):
     is_dying: bool = False  # It is being killed, and accepts no attempts.
     attempt_count: int = 0  # Total attempts dispatched to this slot.
     end: tuple[EndCause, str] | None = None  # Why the attempt is being killed. Reported instead of the signal.
-    job_to_forget: JobId | None = None  # An ended job whose files must be deleted again once this slot has exited.
+    job_to_forget: JobId | None = None  # An ended job. This slot may still write its files, so delete them on exit.
     width: int = 1  # How many of the worker's `slots_max` slots this process counts as.
     gpus: tuple[str, ...] = ()
     milli_gpus: int = 0  # The slot's total share of `gpus`, in thousandths of a GPU.

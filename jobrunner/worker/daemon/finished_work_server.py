@@ -40,7 +40,6 @@ def finished_work_routes(root: str, limits: ResumeSection) -> list[web.RouteDef]
         lineage = _lineage(request)
         token = int(_checked(request.query.get("attempt"), _NUMBER))
         for name in store.names(lineage):
-            # A journal is a file with the records of a run's finished tasks.
             is_of_run = name.startswith(f"{request.query.get('run')}.") and name.endswith(JOURNAL)
             if is_of_run and (task := find_task(store.read(f"{lineage}/{name}"), token)):
                 return web.Response(body=encode_records(task))

@@ -204,7 +204,7 @@ class MasterSession:
                 self._leaderless_at = time.monotonic()
             else:
                 assert isinstance(response, worker_protocol.WorkerHeartbeatAck), response
-                core.leader(response.epoch)
+                core.leader(response.epoch)  # Records the epoch, so that instructions of older leaders are rejected.
                 self._heartbeat_s = response.heartbeat_ms / 1000 or self._heartbeat_s
             # Avoid asyncio.wait_for: in Python 3.11 it can swallow a cancellation that races with the event.
             with contextlib.suppress(TimeoutError):

@@ -31,7 +31,7 @@ from jobrunner.support.spec.plan_values import InputFile, is_external
 _PROGRESS_S = 5.0
 _ACCESS_VALID_S = 5.0
 _HOST_SPECIFIC_ERRORS = (errno.EACCES, errno.EPERM, errno.EROFS)  # Another worker may run as another user.
-_access_valid_until: dict[str, float] = {}  # For the job last set up here: when its output access check expires.
+_access_valid_until: dict[str, float] = {}  # Until when the job last set up here may skip `prove_access`.
 
 
 def run_commit_task(run: ipc.ExecuteAttempt, plan: JobPlan) -> CommitTaskResult:

@@ -64,10 +64,10 @@ def start_fork_server(
 ) -> ForkServerHandle:
     """Start the base fork server, which imports its modules in parallel with the caller.
 
-    Call this before the process has an event loop or threads. With `one_job`, no fork server is started ahead of later
-    jobs. The server is a fresh interpreter unless `may_fork` is set: a fork starts sooner, but inherits this process's
-    hash seed and modules. `preload` names modules to import instead of JOB_MODULES. Raises SpecError if the
-    installed pyarrow and numpy are incompatible.
+    Call this before the process has an event loop or threads. With `one_job`, the agent keeps no spare fork server
+    ready for a second job. The server is a fresh interpreter unless `may_fork` is set: a fork starts sooner, but
+    inherits this process's hash seed and modules. `preload` names modules to import instead of JOB_MODULES. Raises
+    SpecError if the installed pyarrow and numpy are incompatible.
     """
     _check_numpy()
     agent_end, server_end = socket.socketpair()

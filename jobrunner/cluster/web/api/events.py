@@ -130,8 +130,8 @@ def _json(data: object) -> str:
 def events_of(changes: Changes, job: JobId | None = None) -> Iterator[tuple[str, object]]:
     """Yield each event's kind and data.
 
-    A client sends the id of its latest event as the minimum log index of its requests. Only the last event of a batch
-    has an id, so the `jobs` event, to which every page of the UI listens, comes last.
+    To avoid stale answers, a client sends its latest event id as the minimum log index of its requests. Only the last
+    event of a batch has an id, so the `jobs` event, to which every page of the UI listens, comes last.
     """
     if changes.reset:
         yield "reset", {}

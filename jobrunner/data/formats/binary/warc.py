@@ -74,7 +74,7 @@ class Warc(msgspec.Struct, FileInputFormat, frozen=True, kw_only=True):
     decode: bool = True
 
     decompress = False  # The reader decompresses the file itself, because it needs the gzip members' offsets.
-    has_large_blocks = True  # A small byte range rarely has any records.
+    has_large_blocks = True  # Makes `TotalOrder()` sample whole files, as a small byte range rarely has a record.
     description = "WARC files"
     preload = ("warcio.statusandheaders",)
     _required_extra = Extra("warc", ("warcio",))

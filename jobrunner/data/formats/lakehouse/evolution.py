@@ -4,7 +4,7 @@
     the table at the commit + that layout ──► next_layout ──► `TableChange.new_layout`
 
 Tasks and the publisher derive the layout independently. They agree because the masters unify the row types of all
-parts. A layout is a table's schema and partitioning. Its `kept_columns` are those that the table's metadata refers to.
+parts. A layout is a table's schema and partitioning. Its `kept_columns`, such as partition keys, cannot be dropped.
 """
 
 from itertools import count

@@ -23,7 +23,7 @@ def read_history(table: Table, start: int) -> list[HistoryEntry]:
         entries = list(map_urls(partial(_summarize, table), snapshots, urls=[url_of(table.location())]))
     except FileNotFoundError as error:
         raise BrokenHistoryError(f"has lost a file of its history ({error})") from error
-    # pyiceberg commits an overwrite or an upsert as two snapshots: a deletion and an append.
+    # pyiceberg commits an overwrite or upsert as a deletion and an append. Do not report it as a mere deletion.
     for number in reversed(range(len(entries) - 1)):
         entry = entries[number]
         if entry.removes_rows and not _is_last_of_commit(table, snapshots[number], child=snapshots[number + 1]):

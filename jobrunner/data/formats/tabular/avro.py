@@ -75,7 +75,7 @@ class Avro(TableFormat, ColumnFormat, frozen=True, kw_only=True):
     extension = ".avro"
     description = "Avro files"
     preload = ("fastavro",)
-    _measured_bytes_max = 1 << 19  # The most that the submitter reads to measure a source. Decoding is slow.
+    _measured_bytes_max = 1 << 19  # Larger sources are not read to find their decoded size: decoding is slow.
     _required_extra = _EXTRA
 
     def validate(self, file: InputFile, head: bytes) -> None:

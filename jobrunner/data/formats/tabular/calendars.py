@@ -8,7 +8,7 @@ offsets that time zones had before 1900. Based on Spark's RebaseDateTime.
 from typing import Any
 
 DAY_US = 86_400_000_000
-ZONE_RULES_START_US = -25_566 * DAY_US  # 1900-01-02, so that it is after Java's first rule in every zone.
+ZONE_RULES_START_US = -25_566 * DAY_US  # 1900-01-02 in UTC, by when the year 1900 has begun in every time zone.
 UTC_NAMES = frozenset({"UTC", "GMT", "UCT", "Etc/UTC", "Etc/GMT", "Etc/UCT", "Universal", "Zulu", "Z"})
 
 _GREGORIAN_START = -141_427  # 1582-10-15, in days since 1970.

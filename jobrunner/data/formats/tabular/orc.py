@@ -54,7 +54,7 @@ class Orc(msgspec.Struct, ColumnFormat, frozen=True, kw_only=True):
     uncertain_times: Literal["fail", "read"] = "fail"
 
     _magic = b"ORC"
-    _concatenation_marker = b"\x82\xf4\x03\x03ORC"  # The last field of the postscript. Only its length may follow.
+    _concatenation_marker = b"\x82\xf4\x03\x03ORC"  # Ends a file but for one byte. Elsewhere, another file follows.
     description = "ORC files"
     preload = ("pyarrow.orc", "pyorc")
     _required_extra = Extra("orc", ("pyorc",))

@@ -57,7 +57,7 @@ class RowGroupReader:
     """A reader of row groups of any size in bounded memory. It reads `columns`, or all columns if that is None.
 
     Text columns with few distinct values are read as dictionaries, from which their decoded size is computed. The
-    columns in `encoded` are returned as dictionaries if their values are short.
+    columns in `encoded` are returned as dictionaries if no value is longer than `_TRUNCATED_BYTES`.
 
     leaves: The indices of the Parquet leaf columns that store `columns`.
     """
@@ -84,7 +84,7 @@ class RowGroupReader:
         if remote is None:
             return
         steps = [[(0, min(head_bytes, remote.size))]]  # Each step is a list of spans that are read together.
-        step_bytes = PIECE_BYTES  # The target size of a request. The first step counts as full.
+        step_bytes = PIECE_BYTES  # The size of the last step. It starts at the limit, so the head stays separate.
         for group in map(self._source.metadata.row_group, numbers):
             spans = [_span_of(group.column(leaf), remote.size) for leaf in self.leaves]
             group_bytes = sum(end - start for start, end in spans)

@@ -390,7 +390,7 @@ class _CsvReaderBase(LineReader):
             selected = options.columns or names
             return {name: options.types.get(name, _STRING) for name in selected if name not in path_columns}
         type_names = dict(options._hints.typed_columns)
-        if self.skip_record is not None:  # Convert all typed columns, so that column pruning skips the same rows.
+        if self.skip_record is not None:  # Convert unused typed columns too, so that their bad values skip the row.
             declared = {name: kind for name, kind in options.types.items() if name in (options.columns or names)}
             type_names = declared | type_names
         return {name: type_names[name] for name in names if name in type_names}

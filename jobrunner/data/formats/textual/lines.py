@@ -56,7 +56,7 @@ from jobrunner.support.spec.plan_values import UNSIZED, InputFile, TextRanges
 BLOCK_BYTES = 1 << 20
 LIST_BYTES = 1 << 16  # Sized so that the parsed records are still in the CPU cache when they are mapped.
 
-SKIPPED_CHARS_MAX = 65_536  # Bad records are truncated to this length. Readers pass more, to reveal truncation.
+SKIPPED_CHARS_MAX = 65_536  # `BadRecords` cuts records to this length. Readers pass it more, so it can flag the cut.
 
 _BEFORE, _INSIDE, _AFTER = range(3)  # Where a line starts, relative to the reader's part of a compressed file.
 

@@ -290,7 +290,6 @@ class RowBuffer:
                 self._widen_and_store(pa.concat_arrays([batch.to_struct_array()]))  # Copy, for an exact size.
 
     def _widen_and_store(self, column: pa.StructArray) -> int:
-        """Widen the types for a struct array, store it, and return its size in bytes."""
         if self._last_type is None or column.type != self._last_type:
             self._types = row_values.widened(self._types, row_values.row_type(column.type))
             self._last_type = column.type

@@ -156,7 +156,7 @@ def find_history(scope: str, cluster: ClusterStores, checkpoint: str = "", key: 
 
 
 def _checked_inputs(run: RunRecord) -> list[PlannedInput]:
-    """Return a run's inputs, without the version of each local file whose inode has changed since the run began.
+    """Return a run's inputs, erasing the mtime of local files whose inode has since changed, to prevent reuse.
 
     Tools such as `cp -p` and `tar` set the modification time of new content, but cannot set the inode's change time
     (ctime). A job's output files are exempt: deleting their hard links from finished work changes their ctime.

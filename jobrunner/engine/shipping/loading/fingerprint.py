@@ -44,7 +44,7 @@ class Fingerprinter:
     """
 
     def __init__(self) -> None:
-        self.class_numbers: dict[int, int] = {}  # By id. These classes are identified by number, not by name.
+        self.class_numbers: dict[int, int] = {}  # The job's own classes, by `id()`. Numbers replace their names.
         self.generators: dict[int, object] = {}  # All RNGs seen so far, by id.
         self.size = 0
         self.has_job_instance = False  # The value contains an instance of one of the job's classes.

@@ -120,7 +120,7 @@ class JobSnapshot(Fingerprinter):
         self.given_values: Iterable[object] = ()  # The URLs of the job's input files and output, and its parameters.
         self.given_splits: Iterable[OpaqueSplit] = ()  # The job's input other than files, such as items.
         self.package_roots: tuple[str, ...] = ()  # Paths into these are pickled as paths into a worker's copy.
-        # The reachable dicts, sets and expression constants. A path in one of them may be compared with another path.
+        # The reachable dicts, sets and expression constants, which `compares_paths_in` searches for file paths.
         self.lookups: list[Iterable[object]] = []
         self._current_value: ReachedValue | None = None
         self._holders: dict[int, tuple[object, ReachedValue]] = {}  # Instance id -> first value that contains it.

@@ -125,7 +125,7 @@ def merge_all(
     level = 0
     groups = list(_groups(runs, limits))
     while len(groups) > 1:
-        make_directories(scratch, levels=2)  # <job>/<slot>
+        make_directories(scratch, levels=2)  # Create at most the last two directories of the path, <job>/<slot>.
         merged: list[SortedRun] = []
         for number, group in enumerate(groups):
             path = scratch / f"merge-{level}-{number}.run"

@@ -78,7 +78,7 @@ class SortedRun(Protocol):
 
 @dataclass(frozen=True, slots=True)
 class RowsRun:
-    """In-memory rows and the indices that sort them. `key_order` is a faster equivalent of `order` for the keys."""
+    """In-memory rows and the indices that sort them. For speed, `key_order` points all equal keys to one row."""
 
     rows: pa.RecordBatch = field(repr=False)
     order: Integers = field(repr=False)

@@ -6,7 +6,7 @@ Short strings are counted as integers, because sorting integers is faster than g
              └─► longer: unchanged ────────────► group ────────────┘
 
 A string's integer, or *word*, consists of its zero-padded bytes. That is unambiguous only for strings without zero
-bytes, so all others are grouped unchanged. The word 0 marks strings that are empty or too long.
+bytes, so strings that have any are grouped unchanged. The word 0 marks strings that are empty or too long.
 
 `TextCounter` handles more strings than fit in memory by periodically emitting rows, at points that depend only on the
 data.

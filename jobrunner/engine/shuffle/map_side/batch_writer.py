@@ -32,7 +32,7 @@ _JOINED_UNITS = 4  # Batches smaller than one unit are joined up to this size.
 _BATCH_UNITS_MAX = 8  # Larger batches are cut.
 _COLUMN_BYTES = 512  # The memory of the objects that describe a buffered column.
 
-_SizedBatch = tuple[pa.RecordBatch, int]  # A batch and its `batch_bytes`.
+_SizedBatch = tuple[pa.RecordBatch, int]  # A batch and the size of its values in bytes.
 
 
 class _Partition(msgspec.Struct):

@@ -137,7 +137,7 @@ class TopCombiner(FoldCombiner):
 
 
 class CountCombiner(FoldCombiner):
-    """A combiner that counts keys. For Arrow tables, it buffers up to `short_keys_max` short keys across calls."""
+    """Counts keys. For Arrow tables, it buffers up to `short_keys_max` keys of at most 8 bytes across calls."""
 
     def __init__(self, buffer: PairBuffer, reducer: BuiltinReducer, short_keys_max: int) -> None:
         super().__init__(buffer, reducer)

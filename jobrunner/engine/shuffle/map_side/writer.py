@@ -96,7 +96,7 @@ class _PartitionedRows(msgspec.Struct, frozen=True):
 
     rows: pa.RecordBatch
     order: Integers
-    key_order: Integers | None  # Like `order`, but points all equal keys to one row, which is faster to read.
+    key_order: Integers | None  # Like `order`, but repeats the first row of each key, so keys are read faster.
     bounds: Integers  # The position in `order` at which each reducer starts, and the end.
 
     def run(self, reducers: range, plan: ShufflePlan) -> RowsRun:
@@ -491,7 +491,7 @@ def write_partitions(
 ) -> BlockSummary:
     """Write a block file, given the sorted batches of each partition. `tally` is called after the last batch.
 
-    `side_partitions` come last, and are excluded from the digest and partition sizes. `keys` are the most frequent.
+    `side_partitions` come last, and are excluded from the digest and partition sizes. `keys` are the hot keys.
     """
     make_directories(path.parent, levels=3)  # blocks/<job>/<stage>
     digest = OutputDigest()

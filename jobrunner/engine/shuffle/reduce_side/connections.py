@@ -11,7 +11,7 @@ from jobrunner.protocol.rpc.tls import Certificates, client_context
 if TYPE_CHECKING:
     import http.client
 
-IDLE_MAX = 64  # Idle connections per slot. With equal workers, each also accepts about this many per slot it has.
+IDLE_MAX = 64  # Per slot. If all workers have n slots, each block server has up to about 64 * n idle connections.
 
 
 class BlockServerAddress(msgspec.Struct, frozen=True):

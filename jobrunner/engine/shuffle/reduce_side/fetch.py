@@ -391,7 +391,7 @@ class _WorkerFetcher:
         self._mismatches: dict[int, int] = {}
         self._spill = fetch.scratch / f"fetch-{owner}.run"
         self._spill_file: BinaryIO | None = None  # Open until the end of the current response.
-        self._schemas = b""  # The latest schemas in the current response.
+        self._schemas = b""  # Arrow schemas of the blocks. A response sends them only when they change.
         self._last_data_at: float | None = None  # None until `fetch` starts.
         self._is_abandoned = False
         self._socket: socket.socket | None = None  # The socket of the current request.
