@@ -156,7 +156,8 @@ def test_resume_reuses_the_stages_before_a_corrected_function(tmp_path: Path) ->
     [
         pytest.param((6_000, 100_000), (1, 1), marks=pytest.mark.extended),
         ((2, 1), (6_000, 100_000)),
-        pytest.param((40, 10_000_000), (40, 10_000_000), marks=pytest.mark.extended),
+        # A merge holds a dozen records, and the allocator frees them after a delay, so larger ones come near the limit.
+        pytest.param((64, 5_000_000), (64, 5_000_000), marks=pytest.mark.extended),
     ],
     ids=["left", "right", "both"],
 )

@@ -44,6 +44,9 @@ class Nodes:
         self.nodes.append(self.ray.add_node(wait=False, **self._options))
         self.ray._wait_for_node(self.nodes[-1], _START_S)  # `wait` would time out after 30 s.
 
+    def alive(self) -> set[str]:
+        return {node["NodeID"] for node in self.ray.global_state.node_table() if node["Alive"]}
+
     def remove(self, node_id: str) -> None:
         """Kill a node, simulating a power failure."""
         node = next(node for node in self.nodes if node.node_id == node_id)

@@ -185,7 +185,9 @@ def test_two_nodes_with_notice_are_vacated_before_their_deadline(cluster: RayClu
     before = cluster.members()
     for node in leaving:
         nodes.drain(node, seconds=150)
-    assert set(cluster.status()["ray"]["draining_nodes"]) == leaving
+    draining = set(cluster.status()["ray"]["draining_nodes"])
+    assert draining <= leaving
+    assert draining >= leaving & nodes.alive()  # Ray stops a draining node as soon as it has been vacated.
 
     def are_replaced() -> bool:
         return {before[0], before[1]}.isdisjoint(master.member for master in cluster.info().masters)
