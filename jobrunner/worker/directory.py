@@ -117,7 +117,7 @@ def is_available(path: str, cluster_id: str) -> bool:
 
 
 def adopt_directory(path: str, cluster_id: str) -> None:
-    """Transfer the directory to a recovered cluster, keeping its uuid and block files.
+    """Transfer the directory to a recovered cluster, keeping its uuid, number and block files.
 
     Raises SpecError if it is in use, or CorruptData if it cannot be read.
     """
@@ -128,8 +128,8 @@ def adopt_directory(path: str, cluster_id: str) -> None:
         except OSError:
             raise SpecError(f"{path} is in use by a worker process", path=path) from None
         try:
-            identity = {"uuid": json.loads(identity_file.read())["uuid"], "cluster_id": cluster_id}
-        except (ValueError, KeyError, TypeError) as error:
+            identity = json.loads(identity_file.read()) | {"cluster_id": cluster_id}
+        except (ValueError, TypeError) as error:
             raise CorruptData(f"{file}: {error!r}", path=file) from None
         write_atomically(file, json.dumps(identity).encode())
 

@@ -18,7 +18,7 @@ from jobrunner.master.state.snapshot import decode_state
 from jobrunner.support.errors import CorruptData, SpecError
 from jobrunner.support.settings.structs import ClusterSection, Settings
 from jobrunner.support.system.portability import process_start_time
-from jobrunner.worker.directory import open_directory
+from jobrunner.worker.directory import open_directory, write_new_identity
 from tests.support.fakes.cli import invoke
 from tests.support.masters.logs import NOW_MS, write_log
 
@@ -154,13 +154,15 @@ def _killed_at(path: Path, step: int, monkeypatch: pytest.MonkeyPatch) -> bool:
 def test_workers_keep_uuid_and_blocks(tmp_path: Path) -> None:
     """Otherwise their directories would be rejected and all map output recomputed."""
     cluster = make(tmp_path / "c")
+    (cluster.path / "worker-0").mkdir(exist_ok=True)
+    write_new_identity(str(cluster.path / "worker-0"), cluster.cluster_id, number=7)  # As for a copied directory.
     worker = open_directory(str(cluster.path / "worker-0"), cluster.cluster_id)
     with pytest.raises(SpecError, match="in use by a worker"):
         Recovery(cluster.path).make_new_group(NOW_MS)
     os.close(worker.lock)
     Recovery(cluster.path).make_new_group(NOW_MS)
     again = open_directory(worker.path, ClusterDir.read(cluster.path).cluster_id)
-    assert again.uuid == worker.uuid
+    assert (again.uuid, again.number) == (worker.uuid, 7)
     os.close(again.lock)
 
 
