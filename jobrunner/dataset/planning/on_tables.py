@@ -417,7 +417,10 @@ class TablePlanner:
             filter_operator = ApplyKeyFilter(
                 node.columns, key_set.types, edge, prunes=prunes, precedes_groups=node.precedes_groups
             )
-            branches.append(replace(receiver, notes=(*receiver.notes, note)).then(filter_operator))
+            shown_note = note
+            if prunes and receiver.scan is not None:
+                shown_note += " (the files and bytes read include any that it skips)"
+            branches.append(replace(receiver, notes=(*receiver.notes, shown_note)).then(filter_operator))
         return replace(table, branches=branches)
 
     def _join(
