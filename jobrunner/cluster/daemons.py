@@ -35,7 +35,7 @@ from jobrunner.support.settings.loader import override_worker, read_settings
 from jobrunner.support.settings.structs import Settings
 from jobrunner.support.system.directory_watch import check_own_directory, run_in_own_directory
 from jobrunner.support.system.event_loop import run_loop
-from jobrunner.support.system.gc_freezing import with_short_collections
+from jobrunner.support.system.gc_freezing import with_short_gc_pauses
 from jobrunner.support.system.gc_pause import gc_paused
 from jobrunner.support.system.hash_seed import has_hash_seed
 
@@ -94,7 +94,7 @@ def serve_master_of(directory: ClusterDir, master_id: int, address: BindAddress,
     serving = serve_master(config, address.host, address.port, load_web=load_master_web, handle_sigint=handle_sigint)
     file = config.directory / MEMBER_FILE
     try:  # The wrappers keep garbage collection pauses short, and stop the master if its directory disappears.
-        status = run_loop(with_short_collections(run_in_own_directory(serving, file, config.member)))
+        status = run_loop(with_short_gc_pauses(run_in_own_directory(serving, file, config.member)))
         if status:  # Report a deleted directory if that was the cause.
             check_own_directory(str(file), config.member)
         return status

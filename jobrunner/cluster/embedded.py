@@ -49,7 +49,7 @@ from jobrunner.support.system.gc_pause import gc_paused
 from jobrunner.support.system.imports import fast_imports
 from jobrunner.support.system.signals import signal_handler
 from jobrunner.worker.process.forkserver import ForkServerHandle, open_stdio, start_fork_server
-from jobrunner.worker.process.processes import replace_all_but, run_child
+from jobrunner.worker.process.processes import redirect_to_null_except, run_child
 
 if TYPE_CHECKING:
     from jobrunner.cluster.ray.job import RayWorkers
@@ -337,7 +337,9 @@ def _supervisor_main(
         signal.signal(number, signal.SIG_IGN)  # The supervisor exits only when the command does.
     signal.pthread_sigmask(signal.SIG_UNBLOCK, [signal.SIGINT])  # It may have been blocked during startup.
     sockets = [command] if fork_server is None else [command, fork_server.socket]
-    replace_all_but([sock.fileno() for sock in sockets])  # Do not hold the program's pipes, ports and locks open.
+    redirect_to_null_except(
+        [sock.fileno() for sock in sockets]
+    )  # Do not hold the program's pipes, ports and locks open.
     with gc_paused():
         _import_for_rpc()
         _import_for_daemons(has_workers=fork_server is not None)
@@ -403,7 +405,7 @@ class _Supervisor:
             if self._fork_server is not None:
                 self._fork_server.close()
         if self._children:  # The command may have been killed between two runs, leaving its directory behind.
-            run_directory.delete_if_idle(self._path)
+            run_directory.delete_if_no_job(self._path)
         return 0
 
     def _start(self, path: Path) -> None:

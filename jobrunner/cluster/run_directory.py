@@ -88,7 +88,7 @@ def forget_job(path: Path) -> None:
         os.truncate(path / TEMPORARY, 0)
 
 
-def delete_if_idle(path: Path) -> None:
+def delete_if_no_job(path: Path) -> None:
     """Delete a temporary directory that records no job, and so holds nothing for a later run."""
     with contextlib.suppress(OSError):
         if not (path / TEMPORARY).stat().st_size:

@@ -280,7 +280,7 @@ class Output:
         paths = [posixpath.join(root, part.path or part.name) for part in parts]
         options = {"format": None, "filesystem": filesystem, **options}
         if options["format"] is None:
-            options["format"] = self._dataset_format(first, columns)
+            options["format"] = self._pyarrow_dataset_format(first, columns)
         if "schema" not in options and not (columns and self._format()._shares_schema):
             options["schema"] = _arrow_schema(paths, options, columns or {})
         dataset = pyarrow.dataset.dataset(paths, **options)
@@ -288,8 +288,8 @@ class Output:
             return _with_partitions(dataset, parts, columns)
         return dataset
 
-    def _dataset_format(self, part: Part, columns: dict[str, ColumnType] | None) -> "ds.FileFormat | str":
-        file_format = self._format()._dataset_format(columns)
+    def _pyarrow_dataset_format(self, part: Part, columns: dict[str, ColumnType] | None) -> "ds.FileFormat | str":
+        file_format = self._format()._pyarrow_dataset_format(columns)
         if file_format is None:
             raise SpecError(f"{shown_url(self.url)}: Arrow cannot read {part.name}; pass format=, or use open(part)")
         return file_format

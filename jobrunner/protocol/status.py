@@ -302,7 +302,7 @@ class JobStatus(Message, frozen=True):
         warnings: Guarantees that the output store lacks, and cleanup that could not be done.
         phases: Time and bytes, keyed by task kind and then by phase.
         skew: The largest partitions and keys. Null in job lists.
-        sources: The first inputs.
+        sources: The URLs of the job's inputs, at most 20.
         lock: The job's external lock, if it has one.
         excluded: The workers that cannot run some of the job's tasks. Empty in job lists.
         undelivered: The sinks that have yet to receive a notification about the job.
@@ -397,7 +397,7 @@ def limit_note(limit: int) -> str:
     return f"{_LIMIT_NOTE}{limit} record{'s' * (limit != 1)} of each source"
 
 
-def limit_note_of(status: JobStatus) -> str:
+def trial_warning_of(status: JobStatus) -> str:
     """Return the warning of a trial run, or "" for a full run."""
     return next((note for note in status.warnings if note.startswith(_LIMIT_NOTE)), "")
 

@@ -43,9 +43,9 @@ NAMES: dict[str, str] = {
     "commit.publish.before": "worker: about to rename final/ to the output",
     "commit.publish.after": "worker: the output is renamed into place, its parent is not yet synced",
     "commit.publish.reported": "worker: published and synced, not yet reported",
-    "commit.cleanup.trash": "worker: the stage is renamed to trash",
+    "commit.cleanup.trash": "worker: the staging directory is renamed to trash",
     "commit.cleanup.after": "worker: trash deleted, not yet reported",
-    "commit.retract.trash": "worker: retracting, the stage is renamed to trash",
+    "commit.retract.trash": "worker: retracting, the staging directory is renamed to trash",
     "commit.retract.after": "worker: retraction decided, not yet reported",
     # The gate is a file that exists while a job may start a transaction. Fencing makes a started transaction fail.
     "table.attempt.written": "slot: a table's data files are durable, not yet reported",

@@ -33,7 +33,7 @@ from jobrunner.data.formats.registry import is_database, is_table
 from jobrunner.engine.functions.context import is_built_in
 from jobrunner.protocol.run_options import LaunchOptions, RunOptions, SubmitOptions, select_options
 from jobrunner.protocol.run_report import describe_no_op_run
-from jobrunner.protocol.status import JobStatus, limit_note_of
+from jobrunner.protocol.status import JobStatus, trial_warning_of
 from jobrunner.support.errors import JobrunnerError, SpecError
 from jobrunner.support.system.gc_pause import gc_paused
 from jobrunner.support.system.hash_seed import has_hash_seed
@@ -278,7 +278,7 @@ def _report_outcome(outcome: Outcome, *, as_json: bool, prints: bool = False, sh
         print_outcome(job_summary_line(status))
         if outcome.output_format and (hint := reading_hint(status.output, outcome.output_format)):
             print(f"jobrunner: to read it: {hint}", file=sys.stderr)
-    if note := limit_note_of(status):
+    if note := trial_warning_of(status):
         sys.stdout.flush()
         print(f"jobrunner: this was a trial, {note} (--limit)", file=sys.stderr)
 

@@ -25,9 +25,9 @@ from jobrunner.protocol.status import (
     StageStatus,
     TaskResources,
     WorkerState,
-    limit_note_of,
     public_fields,
     public_form,
+    trial_warning_of,
 )
 from jobrunner.protocol.values import DEFAULT_QUEUE, EndCause, Priority
 from jobrunner.support.encoding.terminal import escape_controls
@@ -121,7 +121,7 @@ def job_summary_line(status: JobStatus) -> str:
     if status.finished_at is not None:
         seconds = f" in {_seconds_between(status.submitted_at, status.finished_at):.1f} s"
     trial = ""
-    if note := limit_note_of(status):  # Only a trial has this note.
+    if note := trial_warning_of(status):  # Only a trial has this note.
         trial = f", {note}"
     return f"job {status.id} {status.state.value}{seconds}{trial}: its output is {status.output}"
 

@@ -40,7 +40,7 @@ from jobrunner.protocol.run_options import (
     resolve_options,
     select_options,
 )
-from jobrunner.protocol.status import limit_note_of
+from jobrunner.protocol.status import trial_warning_of
 from jobrunner.support.errors import SpecError, Unavailable
 from jobrunner.support.settings.loader import checked_settings
 from jobrunner.support.settings.structs import Settings
@@ -226,7 +226,7 @@ def follow_on_cluster(
         raise KeyboardInterrupt(
             f"interrupted; the job is still running: `jobrunner wait {job}` or `jobrunner kill {job}`"
         ) from None
-    return Outcome(status, cluster_options=cluster_options, is_resumable=not limit_note_of(status))
+    return Outcome(status, cluster_options=cluster_options, is_resumable=not trial_warning_of(status))
 
 
 def _run_on_cluster(client: "Client", launch: Launch, progress: Progress) -> Outcome:

@@ -53,7 +53,7 @@ from jobrunner.protocol.status import (
     JobStatus,
     WorkerState,
     fetch_cluster_info,
-    limit_note_of,
+    trial_warning_of,
 )
 from jobrunner.support.errors import Refused, SpecError, Unavailable, UnknownJob
 from jobrunner.support.ids import JobId, is_job_prefix, parse_job_id
@@ -250,7 +250,7 @@ class Client:
         ]
         jobs = self.jobs(user=user, states=[JobState.COMMITTED])
         # Ignore runs that had nothing to do, and runs that were limited to the first records of each source.
-        full_runs = (job for job in jobs if job.stages and not limit_note_of(job))
+        full_runs = (job for job in jobs if job.stages and not trial_warning_of(job))
         committed = (job for job in full_runs if job.output == output)
         return ClusterStores(stores, max((parse_rfc3339(job.submitted_at) for job in committed), default=-1))
 

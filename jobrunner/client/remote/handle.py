@@ -33,7 +33,12 @@ from jobrunner.protocol.client import (
 from jobrunner.protocol.operations import by_operation
 from jobrunner.protocol.run_report import RunReport, describe_no_op_run
 from jobrunner.protocol.secret_masking import HIDDEN
-from jobrunner.protocol.status import STORE_DELAY, JobHistory, JobStatus, limit_note_of  # The warning of a trial run.
+from jobrunner.protocol.status import (
+    STORE_DELAY,
+    JobHistory,
+    JobStatus,
+    trial_warning_of,
+)  # The warning of a trial run.
 from jobrunner.protocol.values import TaskKind, parse_priority
 from jobrunner.support.encoding.terminal import escape_controls
 from jobrunner.support.errors import CorruptData, JobEnded, JobKilled, JobrunnerError, SpecError, TaskError
@@ -149,7 +154,7 @@ class JobHandle:
             TimeoutError: The job has not finished in time. It keeps running.
         """
         status = wait_for_end(self, notebook_progress(), timeout)
-        return result_for_python(status, self._connection.options, is_resumable=not limit_note_of(status))
+        return result_for_python(status, self._connection.options, is_resumable=not trial_warning_of(status))
 
     def ended(self, timeout: float | None = None, *, cleanup: bool = False) -> JobStatus:
         """Wait for the job to finish and return its final status, whether it committed, failed or was killed.

@@ -32,12 +32,12 @@ from jobrunner.support.spec.plan_values import FileRange, InputPlan, PlannedInpu
 SAMPLES = 128  # The number of input ranges to sample. With more reducers, there is one range for each reducer.
 SAMPLE_BYTES = 16_384
 SAMPLE_ROWS_MAX = 2_000  # Records per sample, unless there are few samples for many reducers.
-_KEYS_MAX = 200_000  # With many reducers, the limit grows to `_KEYS_PER_PART` for each reducer.
-_KEYS_PER_PART = 2 * SAMPLE_KEYS_PER_PARTITION  # In these names, PART means a partition.
+_KEYS_MAX = 200_000  # With many reducers, the limit grows to `_KEYS_PER_PARTITION` for each reducer.
+_KEYS_PER_PARTITION = 2 * SAMPLE_KEYS_PER_PARTITION
 _KEY_BYTES_MAX = 256 << 20  # The total size of the sampled keys. Larger samples are downsampled evenly.
 _KEY_OVERHEAD_BYTES = 48  # Approximate memory of a bytes object and its list entry, without the data.
 # An unsplittable file is costly to open, so its sample serves this many partitions.
-_PARTS_PER_FILE = SAMPLE_ROWS_MAX // _KEYS_PER_PART
+_PARTITIONS_PER_FILE = SAMPLE_ROWS_MAX // _KEYS_PER_PARTITION
 
 
 def sample_cuts(
@@ -58,7 +58,7 @@ def sample_cuts(
     whole_files = whole_files or getattr(plan.format, "has_large_blocks", True)
     sizes = [abs(file_bytes(file)) for file in files]  # A file of unknown size (UNSIZED, or -1) counts as one byte.
     ranges = plan_samples(sizes, whole_files=whole_files, reducers=reducers)
-    rows_max = max(SAMPLE_ROWS_MAX, _KEYS_PER_PART * reducers // max(1, len(ranges)))
+    rows_max = max(SAMPLE_ROWS_MAX, _KEYS_PER_PARTITION * reducers // max(1, len(ranges)))
     try:
         with tempfile.TemporaryDirectory(prefix="jobrunner-sample-") as scratch:
             task = Task(AttemptId(job, StageName("map"), 0, 0), params, scratch)
@@ -79,7 +79,7 @@ def sample_cuts(
 
 def _downsample(keys: Iterator[bytes], reducers: int) -> list[bytes]:
     """Return evenly spaced keys that fit in memory. `keys` comes from a map function, and may be infinite."""
-    keys_max = max(_KEYS_MAX, _KEYS_PER_PART * reducers)
+    keys_max = max(_KEYS_MAX, _KEYS_PER_PARTITION * reducers)
     read_max = _KEYS_MAX * max(1, math.ceil(reducers / SAMPLES))
     sample: list[bytes] = []
     sample_bytes = 0
@@ -102,7 +102,7 @@ def plan_samples(sizes: Sequence[int], *, whole_files: bool, reducers: int = 1) 
     samples = max(SAMPLES, reducers)
     if whole_files or total <= SAMPLES * SAMPLE_BYTES:
         files = [FileRange(number, 0, size) for number, size in enumerate(sizes) if size]
-        stride = max(1, math.ceil(len(files) / max(SAMPLES, reducers // _PARTS_PER_FILE)))
+        stride = max(1, math.ceil(len(files) / max(SAMPLES, reducers // _PARTITIONS_PER_FILE)))
         return files[::stride]
     length = max(1, min(SAMPLE_BYTES, total // samples))
     ranges = []

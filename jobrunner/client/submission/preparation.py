@@ -62,7 +62,7 @@ from jobrunner.support.error_text import shown_value
 from jobrunner.support.errors import JobrunnerError, SpecError, Unknown
 from jobrunner.support.ids import new_job_id
 from jobrunner.support.settings.structs import Settings
-from jobrunner.support.spec.params import refuse_read_outside
+from jobrunner.support.spec.params import refuse_read_outside_task
 from jobrunner.support.spec.plan_values import FileMode, OpaqueSplit, PlannedInput
 from jobrunner.support.spelling import option
 from jobrunner.support.system.clock import wall_ms
@@ -90,7 +90,7 @@ def make_request(job: JobDefinition, *, command: str | None = None, **arguments:
     if not isinstance(job, JobDefinition):
         raise SpecError(f"the job must be a Job, such as Job(map=...), not {job!r}")
     options = resolve_options(SubmitOptions, arguments)
-    refuse_read_outside(options["params"] or ())  # Fails if one of these params was already read outside a task.
+    refuse_read_outside_task(options["params"] or ())  # Fails if one of these params was already read outside a task.
     if "mode" in arguments:
         job = _with_mode(job, options["mode"])
     graph = _with_incremental(_with_given_input(job._graph, options), options)
@@ -186,7 +186,7 @@ def prepare(
     built = build_job(request, settings, plan, code, shown_sources=sources, submitted_ms=wall_ms())
     submit = msgspec.structs.replace(built.submit, traffic=traffic.since_planning_started())
     built = msgspec.structs.replace(built, submit=submit)
-    refuse_read_outside(request.params)  # Check again: planning ran custom formats, which may call param().
+    refuse_read_outside_task(request.params)  # Check again: planning ran custom formats, which may call param().
     _log_plan_warnings(request, plan)
     return built if one_host else _with_split_locations(built, settings)
 

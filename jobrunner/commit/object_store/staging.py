@@ -68,7 +68,7 @@ def set_up_store(paths: StorePaths, store: ObjectStore, output: OutputPlan, prov
             return
         # The sentinel normally exists, so a conditional create must fail. If it succeeds, a second one must fail.
         was_created = store.create(paths.sentinel, paths.job.encode())
-        if not store.honours_create or (was_created and store.create(paths.sentinel, paths.job.encode())):
+        if not store.sends_conditional_create or (was_created and store.create(paths.sentinel, paths.job.encode())):
             raise CommitRefused(f"{shown_url(paths.url)}: conditional requests are not honoured here", url=paths.url)
         if was_created:  # The job is over, and its cleanup had deleted the sentinel.
             store.delete(paths.sentinel)
@@ -163,8 +163,10 @@ def withdraw_unpublished(paths: StorePaths, store: ObjectStore) -> None:
     for winner in winners:
         directory = paths.attempt(partition=winner.partition, attempt=winner.attempt, token=winner.token)
         expected.update(f"{directory}/{count}.begun" for count in range(1, len(winner.files) + 1))
-    unreleased_attempts = {posixpath.dirname(path) for path in begun_files if path not in expected}
-    withdraw_uploads(paths, store, [path for path in begun_files if posixpath.dirname(path) in unreleased_attempts])
+    attempts_with_extra_files = {posixpath.dirname(path) for path in begun_files if path not in expected}
+    withdraw_uploads(
+        paths, store, [path for path in begun_files if posixpath.dirname(path) in attempts_with_extra_files]
+    )
 
 
 def delete_replaced(paths: StorePaths, store: ObjectStore) -> None:

@@ -289,7 +289,7 @@ class OutputFormat:
     def check_output_options(self) -> None:
         """Raise SpecError if an option cannot be used for output."""
 
-    def _dataset_format(self, columns: dict[str, Any] | None) -> Any:
+    def _pyarrow_dataset_format(self, columns: dict[str, Any] | None) -> Any:
         """Return the `format` for reading the parts with `pyarrow.dataset`, or None. `columns` is None for pairs."""
         return None
 

@@ -143,7 +143,7 @@ def _test_create(store: ObjectStore, path: str) -> bool:
     """Test create-if-absent. Always leaves a file at `path`."""
     try:
         store.create(path, b"first")  # May return False if the library retried the request.
-        if not store.create(path, b"second") and store.read(path)[0] == b"first" and store.honours_create:
+        if not store.create(path, b"second") and store.read(path)[0] == b"first" and store.sends_conditional_create:
             return True
     except OSError as error:
         if error.errno not in NOT_SUPPORTED:
@@ -163,7 +163,7 @@ def _quick_probe(store: ObjectStore, path: str, *, reserves: bool) -> bool:
                 store.delete(path)
             raise
         store.delete(path)
-        return not all(created) and store.honours_create  # The library must send a conditional request.
+        return not all(created) and store.sends_conditional_create  # The library must send a conditional request.
 
     def reserve() -> None:
         if reserves:  # Check the permission to start and to cancel a staged file.

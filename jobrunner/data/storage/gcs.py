@@ -51,7 +51,7 @@ class GcsStore(GenericStore):
 
     def __init__(self, filesystem: GCSFileSystem) -> None:
         super().__init__(filesystem, "gs")
-        self.honours_create = True  # `create` is a single conditional request.
+        self.sends_conditional_create = True  # `create` is a single conditional request.
         self.endpoint = filesystem.base.removesuffix("/storage/v1/")
 
     def call(self, method: str, url: str, *names: str, path: str, **arguments: Any) -> Any:

@@ -346,12 +346,12 @@ def _path_files(path: str, notes: _ListingNotes) -> Iterator[InputFile]:
         if is_empty and len(problems) == problem_count:
             tree = os.walk(real_path, onerror=raise_unless_absent)
             names = [os.path.relpath(os.path.join(top, name), real_path) for top, _, files in tree for name in files]
-            _refuse_hidden(names, path, notes)
+            _note_only_hidden(names, path, notes)
     else:
         yield from _checked_file(real_path, link, status, notes)
 
 
-def _refuse_hidden(names: Sequence[str], text: str, notes: _ListingNotes) -> None:
+def _note_only_hidden(names: Sequence[str], text: str, notes: _ListingNotes) -> None:
     """Report a directory that contains only hidden files, which would otherwise silently produce empty output.
 
     A directory with a manifest is allowed: it is the empty output of another job.
@@ -468,7 +468,7 @@ def _list_remote(
         files, directories = tree.walk(roots)
         if directories and not files:
             names = [name.rpartition("/")[2] for root in roots for name in find_files(tree.filesystem, root["name"])]
-            _refuse_hidden(names, shown, notes)
+            _note_only_hidden(names, shown, notes)
     except SpecError as error:
         return [], _ListingNotes([error.message.removeprefix("input: ")])
     except FileNotFoundError:

@@ -94,7 +94,7 @@ class ObjectStore(Protocol):
         """The URL of the server, or "" if it is unknown."""
 
     @property
-    def honours_create(self) -> bool:
+    def sends_conditional_create(self) -> bool:
         """True if the library sends `create` as one conditional request. The store may still ignore the condition."""
 
     @property
@@ -261,7 +261,7 @@ class GenericStore:
 
     def __init__(self, filesystem: AbstractFileSystem, scheme: str) -> None:
         self.filesystem = filesystem
-        self.honours_create = scheme in _ATOMIC_CREATE
+        self.sends_conditional_create = scheme in _ATOMIC_CREATE
 
     def _send(self, path: str, request: Callable[[], T]) -> T:
         """Call the library under the retry policy. Raises OSError."""

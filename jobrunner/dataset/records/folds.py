@@ -71,14 +71,14 @@ def fold_of(reducer: reducers.Reducer) -> reducers.BuiltinReducer:
     if isinstance(reducer, reducers.Quantile):
         return _QuantileFold(float(reducer.q))
     if isinstance(reducer, reducers.TopK):
-        return _InstantOrder(reducers.TopK(reducer.count))
+        return _CompareAsInstants(reducers.TopK(reducer.count))
     if isinstance(reducer, reducers.Min | reducers.Max):
-        return _InstantOrder(type(reducer)())
+        return _CompareAsInstants(type(reducer)())
     return type(reducer)()
 
 
 def empty_result(fold: reducers.BuiltinReducer) -> object:
-    if isinstance(fold, _InstantOrder):
+    if isinstance(fold, _CompareAsInstants):
         fold = fold.inner
     if isinstance(fold, reducers.Count | _DistinctSet):
         return 0
@@ -104,7 +104,7 @@ class _FloatMean(reducers.Mean, frozen=True):
         return super()._finish(partial)
 
 
-class _InstantOrder(reducers.BuiltinReducer, frozen=True):
+class _CompareAsInstants(reducers.BuiltinReducer, frozen=True):
     """A wrapper that makes Min, Max or TopK compare times with a zone as instants."""
 
     inner: reducers.BuiltinReducer

@@ -41,7 +41,7 @@ from jobrunner.dataset.tables.exchange import EdgeBatches, HeadRows, Part, Parti
 from jobrunner.dataset.tables.keys import Codes, SortKey, group_starts, row_codes, sort_order
 from jobrunner.engine.functions.context import StoredBatches, task
 from jobrunner.engine.functions.timing import timed_as_input
-from jobrunner.engine.functions.total_order import CUT_BYTES_MAX, SORTED_KEYS_PER_PART, task_sample_size
+from jobrunner.engine.functions.total_order import CUT_BYTES_MAX, SORTED_KEYS_PER_PARTITION, task_sample_size
 from jobrunner.engine.runtime.user_code import Steps
 from jobrunner.engine.shuffle.kernels.groups import read_once
 from jobrunner.support.system.imports import pc
@@ -232,7 +232,7 @@ class ThinSample(Operator, frozen=True):
     def run(self, items: Iterator[StoredBatches]) -> Iterator[Part]:
         samples = EdgeBatches(list(items))
         rows = sum(int(numbers_of(batch.column(_WEIGHT)).sum()) for batch in samples)
-        stride = max(1, rows // max(_STAGE_KEYS, SORTED_KEYS_PER_PART * task().reducers_max))
+        stride = max(1, rows // max(_STAGE_KEYS, SORTED_KEYS_PER_PARTITION * task().reducers_max))
         rows_seen = 0
         for batch in filter(len, sorted_batches(samples, self.keys)):
             ends = rows_seen + np.cumsum(numbers_of(batch.column(_WEIGHT)))

@@ -120,7 +120,7 @@ def _non_global_generators(values: Iterable[Any]) -> Iterator[Any]:
             generator = value.bit_generator
         else:
             generator = value
-        if is_generator(generator) and not global_generator_name(generator):
+        if is_random_generator(generator) and not global_generator_name(generator):
             yield generator
 
 
@@ -150,7 +150,7 @@ def adopting_generators(values: Iterable[object]) -> Iterator[None]:
         _task = None
 
 
-def is_generator(value: object) -> bool:
+def is_random_generator(value: object) -> bool:
     """Return whether the value holds the state of a generator. A numpy Generator has it in its bit generator."""
     numpy_random = sys.modules.get(_NUMPY)
     classes = (random.Random, *(getattr(numpy_random, name, ()) for name in ("RandomState", "BitGenerator")))
@@ -162,7 +162,7 @@ def global_generator_name(value: object) -> str:
 
     `from random import random` imports a bound method of such a generator.
     """
-    if is_generator(value):
+    if is_random_generator(value):
         for name in ("random", _NUMPY):
             if name in sys.modules and value is global_generator(name):
                 return name

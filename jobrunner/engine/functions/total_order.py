@@ -15,7 +15,7 @@ import msgspec
 CUT_BYTES_MAX = 1_024  # Longer keys are truncated, since a prefix is an equally valid cut point.
 # With this sample size, the largest of thousands of parts is about 1.5 times the mean.
 SAMPLE_KEYS_PER_PARTITION = 64
-SORTED_KEYS_PER_PART = 4  # Once a sample is sorted, this many evenly spaced keys for each part are enough.
+SORTED_KEYS_PER_PARTITION = 4  # Once a sample is sorted, this many evenly spaced keys per partition are enough.
 
 _TASK_KEYS_MIN = 16
 _TASK_KEYS_MAX = 65_536

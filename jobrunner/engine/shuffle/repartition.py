@@ -18,7 +18,7 @@ import msgspec
 from jobrunner.engine.functions.context import task
 from jobrunner.engine.functions.total_order import (
     CUT_BYTES_MAX,
-    SORTED_KEYS_PER_PART,
+    SORTED_KEYS_PER_PARTITION,
     StrideSampler,
     cut_points,
     task_sample_size,
@@ -72,7 +72,7 @@ class KeySampler(msgspec.Struct, frozen=True):
 @stage_function(takes="records", gives="records")
 def merge_samples(groups: Iterator[tuple[bytes, Iterator[int]]]) -> Iterator[tuple[bytes, None]]:
     """Reduce the samples of all tasks to one of bounded size, in which each key stands for the same number of rows."""
-    merged_keys = max(_MERGED_KEYS, SORTED_KEYS_PER_PART * task().reducers_max)
+    merged_keys = max(_MERGED_KEYS, SORTED_KEYS_PER_PARTITION * task().reducers_max)
     sample: list[bytes] = []
     stride = 1
     rows_seen = 0

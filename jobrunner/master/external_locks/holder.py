@@ -104,7 +104,7 @@ class LockHolder:
             if self._session.id != id:
                 return ExternalLockReport(self._session.id)  # A session must be in the log before it holds a lock.
             self._session.renew()
-            report = self._acquire_all(self._session, locks)
+            report = self._reconcile_locks(self._session, locks)
             self._problem = ""
             self._responded_at = time.monotonic()
             return report
@@ -141,7 +141,7 @@ class LockHolder:
             return f"which cannot be reached: {reason.strerror or reason}"
         return f"which returned an invalid response: {type(error).__name__}"
 
-    def _acquire_all(self, session: ExternalSession, locks: Mapping[JobId, ExternalLock]) -> ExternalLockReport:
+    def _reconcile_locks(self, session: ExternalSession, locks: Mapping[JobId, ExternalLock]) -> ExternalLockReport:
         responses = []
         job_by_lock: dict[str, JobId] = {}
         for job, lock in sorted(locks.items(), key=lambda item: not item[1].is_over):  # Releases first.

@@ -137,7 +137,7 @@ class Controller:
         self._stragglers.on_heartbeat(heartbeat.session, heartbeat.held)
         if heartbeat.load is not None:
             self.loads[heartbeat.session] = heartbeat.load
-        if worker.queued_heartbeats:  # The worker has attempts that are waiting for a slot.
+        if worker.heartbeats_waited:  # The worker has attempts that are waiting for a slot.
             self._workers_with_queue[heartbeat.session] = None
         else:
             self._workers_with_queue.pop(heartbeat.session, None)

@@ -64,7 +64,7 @@ class WorkerReconciler(msgspec.Struct):
     resized: dict[int, int] = msgspec.field(default_factory=dict)  # The last slot count sent, with its sequence number.
     unacked_heartbeats: int = 0
     # Number of heartbeats for which each attempt has been queued.
-    queued_heartbeats: dict[Token, int] = msgspec.field(default_factory=dict)
+    heartbeats_waited: dict[Token, int] = msgspec.field(default_factory=dict)
     # Jobs whose input and output paths the worker has tested its access to, as shown by a finished task.
     checked_jobs: dict[JobId, None] = msgspec.field(default_factory=dict)
     heartbeats: int = 0
@@ -84,8 +84,8 @@ class WorkerReconciler(msgspec.Struct):
         self.received = received
         self.held = {held.token: held for held in heartbeat.held}
         self.waiting = {held.token: held for held in heartbeat.held if held.waits}
-        self.queued_heartbeats = {
-            held.token: self.queued_heartbeats.get(held.token, 0) + 1 for held in heartbeat.held if not held.running
+        self.heartbeats_waited = {
+            held.token: self.heartbeats_waited.get(held.token, 0) + 1 for held in heartbeat.held if not held.running
         }
         if self.unacked_heartbeats >= RESEND_HEARTBEATS:
             _drop_unacknowledged(self.sent, received)
@@ -106,7 +106,7 @@ class WorkerReconciler(msgspec.Struct):
     def stuck_attempts(self) -> list[Token]:
         return [
             token
-            for token, heartbeats in self.queued_heartbeats.items()
+            for token, heartbeats in self.heartbeats_waited.items()
             if heartbeats >= STUCK_HEARTBEATS and token in self.held
         ]
 

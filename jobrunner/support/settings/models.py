@@ -188,7 +188,7 @@ class InputSection(Section):
         ge=1,
         description="input split size; small files are combined; if unset, splits shrink to fill the slots, "
         "and grow for input above 128 GiB, and up "
-        "to 4 times for batch functions with a built-in reducer, provided that 4 remain per slot",
+        "to 4 times for batch functions with a built-in reducer, provided that 4 splits remain per slot",
     )
     split_files_max: int = Field(default=10_000, ge=1, description="small files combined into one split")
     directory_checks: Literal["fail", "warn"] = Field(

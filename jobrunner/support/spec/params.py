@@ -40,7 +40,7 @@ _NAMES_READ_MAX = 2_000
 read_outside: dict[str, str] = {}
 
 
-def refuse_read_outside(names: Iterable[str]) -> None:
+def refuse_read_outside_task(names: Iterable[str]) -> None:
     """Raise SpecError if a run sets a parameter whose default was already read outside a task."""
     for name in names:
         if name in read_outside:
@@ -90,9 +90,9 @@ class TaskParams:
             self._values[name] = default, value
         return value
 
-    def refuse_read_outside(self) -> None:
+    def refuse_read_outside_task(self) -> None:
         """Raise SpecError if this process has read the default of a parameter that is set."""
-        refuse_read_outside(self._params)
+        refuse_read_outside_task(self._params)
 
     def read_all(self) -> Params:
         """Return all parameters without conversion, and mark them as read."""

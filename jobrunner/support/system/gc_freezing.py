@@ -52,7 +52,7 @@ class SurvivorFreezer:
                 self._base_blocks = sys.getallocatedblocks()
 
 
-async def with_short_collections(work: Awaitable[T]) -> T:
+async def with_short_gc_pauses(work: Awaitable[T]) -> T:
     """Await `work` while a SurvivorFreezer is installed."""
     freezer = SurvivorFreezer()
     gc.callbacks.append(freezer)

@@ -110,7 +110,7 @@ class ProgressTicker:
 
 MOUNT_TIMEOUT_S = 20.0  # A mount that is unresponsive for this long is treated as missing.
 _NO_SPACE_ERRORS = (errno.ENOSPC, errno.EDQUOT)  # Not access errors: the storage would be full for any worker.
-_SCHEMES_WITHOUT_RETRY = ("file", "s3", "gs", "abfs")  # These stores already retry each request.
+_SCHEMES_CHECKED_ONCE = ("file", "s3", "gs", "abfs")  # These stores already retry each request.
 _Check = tuple[int, str, Callable[[], None]]  # Path number, a URL under it, and a function that raises on failure.
 
 
@@ -180,7 +180,7 @@ def _run_checks(checks: list[_Check], plan: JobPlan) -> tuple[Denial, ...]:
 
     def run(path_check: _Check) -> None:
         path, url, check = path_check
-        tries = 1 if scheme_of(url) in _SCHEMES_WITHOUT_RETRY else plan.output_settings.publish_attempts_max
+        tries = 1 if scheme_of(url) in _SCHEMES_CHECKED_ONCE else plan.output_settings.publish_attempts_max
         results[path] = _check_with_retries(path, check, tries, plan.output_settings.retry_ms / 1000)
 
     mounts = read_mounts()

@@ -132,7 +132,7 @@ def close_all_but(keep: Iterable[int]) -> None:
     """
     sorted_fds = sorted({fd for fd in keep if fd > 2})
     if "uvloop" in sys.modules or "pyarrow" in sys.modules:
-        replace_all_but(sorted_fds)
+        redirect_to_null_except(sorted_fds)
         return
     low = 3
     for fd in sorted_fds:
@@ -141,7 +141,7 @@ def close_all_but(keep: Iterable[int]) -> None:
     os.closerange(low, portability.descriptor_upper_bound())
 
 
-def replace_all_but(keep: list[int]) -> None:
+def redirect_to_null_except(keep: list[int]) -> None:
     """Redirect every open descriptor above 2 that is not in `keep` to /dev/null, so that its number is not reused."""
     null = os.open(os.devnull, os.O_RDWR)
     for fd in range(3, portability.descriptor_upper_bound()):

@@ -149,7 +149,7 @@ def small(test: Callable[..., None]) -> Callable[..., None]:
             patch("jobrunner.engine.shuffle.map_side.buffer._OBJECT_BYTES", 8),
             patch("jobrunner.engine.shuffle.map_side.buffer._GROUP_BYTES", 32),
             patch("jobrunner.engine.functions.keys._VECTORIZED_KEYS_MIN", 2),
-            patch("jobrunner.engine.shuffle.kernels.sorting._SAMPLED_ROWS_MIN", 2),
+            patch("jobrunner.engine.shuffle.kernels.sorting._REPEAT_CHECK_ROWS_MIN", 2),
             patch.dict(globals(), MAP_PLAN=msgspec.structs.replace(PLAN, buffer_bytes_max=300)),
         ):
             test(*args, **kwargs)

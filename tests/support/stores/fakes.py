@@ -13,7 +13,7 @@ Gate = Callable[[str, str], None]
 class FakeStore:
     """Objects, pending uploads and moves. `gate` is called before each request, and `after` once it took effect."""
 
-    honours_create = True
+    sends_conditional_create = True
     endpoint = ""
 
     def __init__(self, kind: Kind = "multipart") -> None:

@@ -83,7 +83,7 @@ class Arrow(TableFormat, ColumnFormat, frozen=True, kw_only=True, omit_defaults=
             return f"polars.scan_ipc('{parts}', hive_partitioning=True)"
         return f"polars.read_ipc('{parts}')"
 
-    def _dataset_format(self, columns: dict[str, Any] | None) -> str:
+    def _pyarrow_dataset_format(self, columns: dict[str, Any] | None) -> str:
         return "ipc"
 
 

@@ -135,7 +135,7 @@ class Parquet(TableFormat, ColumnOptions, ColumnFormat, frozen=True):
     def check_output_options(self) -> None:
         refuse_input_options(self, "schema", "compression", "max_file_bytes")
 
-    def _dataset_format(self, columns: dict[str, Any] | None) -> str:
+    def _pyarrow_dataset_format(self, columns: dict[str, Any] | None) -> str:
         return "parquet"
 
 

@@ -135,7 +135,7 @@ class Csv(CsvOptions, frozen=True):
             columns = zip(types, parsers, fields, strict=True)
             yield {name: None if text is None else parse(text) for name, parse, text in columns}
 
-    def _dataset_format(self, columns: dict[str, Any] | None) -> Any:
+    def _pyarrow_dataset_format(self, columns: dict[str, Any] | None) -> Any:
         import pyarrow.dataset
 
         if not columns:

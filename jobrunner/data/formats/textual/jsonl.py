@@ -174,7 +174,7 @@ class JsonLines(_JsonKeywords, ColumnOptions, LineFormat, frozen=True):
     def check_output_options(self) -> None:
         refuse_input_options(self)
 
-    def _dataset_format(self, columns: dict[str, Any] | None) -> Any:
+    def _pyarrow_dataset_format(self, columns: dict[str, Any] | None) -> Any:
         return "json"
 
 

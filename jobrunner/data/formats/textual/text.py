@@ -87,7 +87,7 @@ class Text(msgspec.Struct, LineFormat, OutputFormat, frozen=True):
     def check_output_options(self) -> None:
         refuse_input_options(self)
 
-    def _dataset_format(self, columns: dict[str, Any] | None) -> Any:
+    def _pyarrow_dataset_format(self, columns: dict[str, Any] | None) -> Any:
         import pyarrow.dataset
 
         parse = pa_csv.ParseOptions(delimiter="\t", quote_char=False)
@@ -106,8 +106,8 @@ class Lines(msgspec.Struct, OutputFormat, frozen=True):
     def _read_back(self, part: StoredPart) -> Iterator[Any]:
         raise part.unreadable("its lines do not mark the end of the key; read lines()")
 
-    def _dataset_format(self, columns: dict[str, Any] | None) -> Any:
-        return Text()._dataset_format(columns)
+    def _pyarrow_dataset_format(self, columns: dict[str, Any] | None) -> Any:
+        return Text()._pyarrow_dataset_format(columns)
 
 
 class HadoopText(msgspec.Struct, OutputFormat, frozen=True):
@@ -125,8 +125,8 @@ class HadoopText(msgspec.Struct, OutputFormat, frozen=True):
     def _read_back(self, part: StoredPart) -> Iterator[Any]:
         return (line.decode("utf-8", "surrogateescape").partition("\t")[::2] for line in split_lines(part.blocks()))
 
-    def _dataset_format(self, columns: dict[str, Any] | None) -> Any:
-        return Text()._dataset_format(columns)
+    def _pyarrow_dataset_format(self, columns: dict[str, Any] | None) -> Any:
+        return Text()._pyarrow_dataset_format(columns)
 
 
 class TypeRecordingWriter(ChunkedWriter):

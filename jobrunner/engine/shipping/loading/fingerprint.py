@@ -23,7 +23,7 @@ from pickle import PickleBuffer
 from types import CellType, CodeType, FunctionType, ModuleType
 from typing import Any
 
-from jobrunner.engine.functions.random_numbers import global_generator_name, is_generator
+from jobrunner.engine.functions.random_numbers import global_generator_name, is_random_generator
 from jobrunner.engine.shipping.bundle import MAIN_ALIAS, REDUCERS, CachedFunction, reduce_validated_call
 
 ATOMS = frozenset({type(None), bool, int, float, complex, str, bytes, type(...)})  # Types without components.
@@ -191,7 +191,7 @@ class Fingerprinter:
         cls = type(value)
         unpicklable_before = self._unpicklable_count
         is_container = type(value).__module__ in CONTAINER_MODULES
-        if is_generator(value):
+        if is_random_generator(value):
             self.generators[id(value)] = value
         try:
             parts = self._reduce(value)

@@ -23,7 +23,7 @@ from weakref import WeakKeyDictionary
 
 import msgspec
 
-from jobrunner.engine.functions.random_numbers import is_generator
+from jobrunner.engine.functions.random_numbers import is_random_generator
 from jobrunner.engine.shipping.bundle import CachedFunction
 from jobrunner.engine.shipping.loading.fingerprint import ATOMS, MISSING, Fingerprinter
 from jobrunner.engine.shipping.loading.process_settings import apply_settings, read_settings
@@ -226,7 +226,7 @@ class Isolation(Fingerprinter):
 
     def _represent_object(self, value: Any) -> Any:
         # functools.singledispatch has its cache in a WeakKeyDictionary.
-        if is_generator(value) or _is_mock(value) or type(value) is WeakKeyDictionary:
+        if is_random_generator(value) or _is_mock(value) or type(value) is WeakKeyDictionary:
             return ("may change",)
         return super()._represent_object(value)
 

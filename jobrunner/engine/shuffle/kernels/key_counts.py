@@ -122,7 +122,7 @@ def count_rows(keys: pa.Array) -> pa.RecordBatch:
         return make_rows(*pc.value_counts(keys).flatten())
     counter = TextCounter(len(keys))
     prefix = common_first_byte(keys)
-    if counter.add_short(keys, len(prefix)):
+    if counter.add_if_mostly_short(keys, len(prefix)):
         return counter.take(prefix)
     return make_rows(*aggregate("count_all", keys))
 
@@ -147,12 +147,12 @@ class TextCounter:
 
     def add(self, strings: pa.Array) -> None:
         """Count a non-empty pa.BinaryArray without nulls."""
-        if not self.add_short(strings):
+        if not self.add_if_mostly_short(strings):
             self._are_disjoint = False
             self._add_long(strings)
             self._count_pending_long()  # User code may own the memory of `strings` and reuse it.
 
-    def add_short(self, strings: pa.Array, skip: int = 0) -> bool:
+    def add_if_mostly_short(self, strings: pa.Array, skip: int = 0) -> bool:
         """Count the strings if most of them fit in integers, ignoring their first byte if `skip` is 1.
 
         Otherwise, count nothing and return False.

@@ -23,7 +23,7 @@ from jobrunner.support.system.imports import pc
 _MASK = np.array([((1 << (8 * i)) - 1) << (64 - 8 * i) for i in range(9)], np.uint64)  # Keeps the first i bytes.
 _ROUNDS_MAX = 12  # After this many rounds, the tied keys are long or mostly equal, so Arrow sorts them whole.
 _ARROW_SORT_ROWS_MAX = 2_000  # Up to this size, Arrow sorts whole keys faster than one round of words.
-_SAMPLED_ROWS_MIN = 1 << 12  # Minimum size at which to check for repeated keys.
+_REPEAT_CHECK_ROWS_MIN = 1 << 12  # Minimum size at which to check for repeated keys.
 _SPARSE_RATIO = 8  # If fewer than 1 in 8 rows differ from their predecessor, only the affected groups are sorted.
 _SAMPLE_ROWS_MIN, _SAMPLE_ROWS_MAX = 256, 2_048  # Sample size for detecting repeated keys.
 _PREFIX_SAMPLE_ROWS = 8  # Sample size for the initial estimate of the common prefix.
@@ -170,7 +170,7 @@ def _find_ties(differs: np.ndarray) -> _Ties:
 
 def has_repeated_keys(column: pa.Array) -> bool:
     """Estimate from a sample whether more than a quarter of the keys are duplicates. False for few keys."""
-    if len(column) < _SAMPLED_ROWS_MIN:
+    if len(column) < _REPEAT_CHECK_ROWS_MIN:
         return False
     size = min(max(len(column) // 64, _SAMPLE_ROWS_MIN), _SAMPLE_ROWS_MAX)
     stride = divide_up(len(column), size)

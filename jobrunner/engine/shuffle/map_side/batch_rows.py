@@ -97,7 +97,7 @@ class CountedKeys:
         tag = common_first_byte(keys)
         if tag in (_STR_TAG, _BYTES_TAG):
             yield from self._switch_tag(tag)
-            if self._counter.add_short(keys, len(tag)):
+            if self._counter.add_if_mostly_short(keys, len(tag)):
                 yield from self._take_if_full()
                 return
         yield count_rows(keys)

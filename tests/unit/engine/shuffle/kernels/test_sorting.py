@@ -59,7 +59,9 @@ def test_few_ties_among_many_keys_are_resolved(column: list[bytes], data: st.Dat
 def test_long_repeated_keys_are_sorted(column: list[bytes], few: int, rounds: int, ranked: bool) -> None:
     """The strategy is chosen only for thousands of rows; all strategies must produce the same order."""
     column = [b"\x06common beginning " + key for key in [*column, *column[::2]]]
-    with patch.multiple(sorting, _SPARSE_RATIO=few, _ROUNDS_MAX=rounds, _SAMPLED_ROWS_MIN=2 if ranked else 1 << 40):
+    with patch.multiple(
+        sorting, _SPARSE_RATIO=few, _ROUNDS_MAX=rounds, _REPEAT_CHECK_ROWS_MIN=2 if ranked else 1 << 40
+    ):
         assert sort_order(pa.array(column, pa.binary())).tolist() == expected(column)
 
 
