@@ -118,7 +118,8 @@ class RemoteTree:
         """Return the files at or below the roots that are not hidden, and all names in each directory."""
         files: dict[str, Info] = {}
         directories: dict[str, list[str]] = {}
-        if not is_http(self._url) and not is_file_server(self._url):  # Their listings do not describe every file.
+        # HTTP, FTP and SFTP listings may lack a file's true size or type, so their roots are looked up again below.
+        if not is_http(self._url) and not is_file_server(self._url):
             files = {root["name"]: root for root in roots if root["type"] == "file"}
             roots = [root for root in roots if root["type"] != "file"]
         level = sorted(root["name"] for root in roots)

@@ -110,7 +110,8 @@ def resolve(
     ordered = ordered_nodes(root, is_ordered=needs_result)  # The nodes whose row order affects the result.
 
     def input_column(node: Node, position: int, name: str) -> str | None:
-        # The order of a join's result depends on the sizes of its sides, which skipping files would change.
+        # A filter after a join may skip files of the left side, unless it is a full outer join or row order matters:
+        # skipping files changes the sizes of the sides, on which the order of the join's result depends.
         if isinstance(node, JoinNode) and position == 0 and node.spec.how != "outer" and node not in ordered:
             return name
         return pushdown_column(node, name)  # The input column to which a filter on `name` can move, or None.

@@ -3,8 +3,8 @@
     input split ─────────────┬─► InputReader ─► stage function ─► write_results
     earlier stages' output ──┘
 
-An attempt's pairs form one lazy stream. The shuffle divides this stream by content, never by time, so every attempt of
-a task writes the same output.
+An attempt's pairs form one lazy stream. The points at which the shuffle batches, combines and spills them depend only
+on the data, never on timing, so every attempt of a task writes the same output.
 """
 
 from collections.abc import Callable, Iterator

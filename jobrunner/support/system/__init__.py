@@ -4,7 +4,7 @@ portability     every Linux-specific operation, with a portable fallback
 files           atomic replacement of files, and directory helpers
 ownership       checks that no other user can change a file that we trust
 directory_watch detects that a daemon's directory was deleted or replaced
-signals         signal handlers for one block
+signals         signal handlers for the duration of a `with` block
 clock           a replaceable clock
 forker          forks children for a process that has started threads
 event_loop, gc_pause, gc_freezing, hash_seed, imports: the setup of a process
