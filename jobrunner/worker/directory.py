@@ -128,8 +128,9 @@ def adopt_directory(path: str, cluster_id: str) -> None:
         except OSError:
             raise SpecError(f"{path} is in use by a worker process", path=path) from None
         try:
-            identity = json.loads(identity_file.read()) | {"cluster_id": cluster_id}
-        except (ValueError, TypeError) as error:
+            stored = json.loads(identity_file.read())
+            identity = {**stored, "uuid": stored["uuid"], "cluster_id": cluster_id}  # The uuid is required.
+        except (ValueError, KeyError, TypeError) as error:
             raise CorruptData(f"{file}: {error!r}", path=file) from None
         write_atomically(file, json.dumps(identity).encode())
 
