@@ -95,15 +95,14 @@ class _Bitmap(msgspec.Struct, frozen=True):
 
     def add(self, keys: Integers) -> None:
         data = self.words.view(np.uint8)
-        offsets = keys - self.start
-        first_byte = offsets.min() // 8
-        byte_count = offsets.max() // 8 + 1 - first_byte
+        first_byte = (keys.min() - self.start) // 8
+        byte_count = (keys.max() - self.start) // 8 + 1 - first_byte
         if byte_count > _DENSE_BYTES_PER_KEY * len(keys):
             byte_indexes, bit_indexes = self._locate(keys)
             np.bitwise_or.at(data, byte_indexes, np.uint8(1) << bit_indexes)
         else:
             is_set = np.zeros(8 * byte_count, np.bool_)
-            is_set[offsets - 8 * first_byte] = True
+            is_set[keys - (self.start + 8 * first_byte)] = True
             data[first_byte : first_byte + byte_count] |= np.packbits(is_set, bitorder="little")
 
     def may_contain(self, keys: Integers) -> Mask:
