@@ -428,6 +428,7 @@ class JoinNode(Node, frozen=True, eq=False):
     spec: JoinSpec
     broadcast: bool | None  # The `broadcast=` argument of `Dataset.join`.
     strategy: JoinStrategy | None = None  # If set, the optimizer must use this strategy.
+    key_set: "KeySetNode | None" = None  # The summary of one side's keys that filters the other side.
 
     @property
     def keys(self) -> tuple[Key, ...]:
@@ -437,12 +438,9 @@ class JoinNode(Node, frozen=True, eq=False):
 class KeySetNode(Node, frozen=True, eq=False):
     """A summary of the keys of one side of a join, converted to `types`. Only a `KeyFilterNode` can read it."""
 
-    key: Key
+    side: int  # 0 for the join's left side, and 1 for its right.
+    key_positions: tuple[int, ...]  # The parts of the join's key that it covers.
     types: tuple["pa.DataType", ...]
-
-    @property
-    def keys(self) -> tuple[Key, ...]:
-        return (self.key,)
 
 
 class KeyFilterNode(Node, frozen=True, eq=False):

@@ -331,8 +331,7 @@ def _stage_lines(compiled: CompiledPlan, result: JobResult | None) -> Iterator[s
         notes = compiled.notes.get(stage.name, ())
         yield from (f"    {note}" for note in notes)
         if stage.parents:
-            edge = "shuffle" if stage.is_reduce else "one-to-one"
-            yield f"    reads {', '.join(stage.parents)} ({edge})"
+            yield f"    reads {', '.join(stage.parents)} ({stage.edge_kind.replace('_', '-')})"
         if stage.broadcasts:
             yield f"    reads {', '.join(stage.broadcasts)} (broadcast)"
         if result is not None:

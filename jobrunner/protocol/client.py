@@ -66,6 +66,7 @@ class EdgeKind(StrEnum):
     SHUFFLE = "shuffle"  # Partition N of the output of every task, unless partitions are coalesced or split.
     ONE_TO_ONE = "one_to_one"  # The output of task N.
     BROADCAST = "broadcast"  # The output of every task.
+    HEADERS = "headers"  # The extra partition in which every task describes its rows, for example by their join keys.
 
 
 class Edge(Value, frozen=True):
@@ -95,6 +96,11 @@ class StageSpec(Value, frozen=True, omit_defaults=True):
         """True if the stage's records come from the job's input. It may still have broadcast edges."""
         return all(edge.kind == EdgeKind.BROADCAST for edge in self.edges)
 
+    @property
+    def reads_extra_partitions(self) -> bool:
+        """True if the stage reads header or side partitions, and so does not affect how its parents partition rows."""
+        return self.is_side or any(edge.kind == EdgeKind.HEADERS for edge in self.edges)
+
 
 def check_graph(stages: Sequence[StageSpec]) -> None:
     """Raise SpecError unless the stages are a valid graph, in topological order.
@@ -112,7 +118,7 @@ def check_graph(stages: Sequence[StageSpec]) -> None:
         for edge in stage.edges:
             _check_edge(stage, edge, earlier_stages)
             consumed.add(edge.source)
-            if stage.is_side:  # A side stage reads separate partitions.
+            if stage.reads_extra_partitions:
                 continue
             expected = 1
             if edge.kind == EdgeKind.SHUFFLE:
@@ -166,11 +172,11 @@ def _check_balancing(stage: StageSpec, rule: BalancingRule, stages: Sequence[Sta
 
 def _check_stage(stage: StageSpec, splits_before: int) -> None:
     kinds = {edge.kind for edge in stage.edges} - {EdgeKind.BROADCAST}
-    allowed = {TaskKind.MAP: (set(), {EdgeKind.ONE_TO_ONE}), TaskKind.REDUCE: ({EdgeKind.SHUFFLE},)}
+    allowed = {TaskKind.MAP: (set(), {EdgeKind.ONE_TO_ONE}), TaskKind.REDUCE: ({EdgeKind.SHUFFLE}, {EdgeKind.HEADERS})}
     if kinds not in allowed.get(stage.kind, ()):
         raise SpecError(
             f"stage {stage.name} has kind {stage.kind} with edges [{', '.join(sorted(kinds))}], but must be a map with "
-            "input splits or one-to-one edges, or a reduce with shuffle edges"
+            "input splits or one-to-one edges, or a reduce with shuffle or header edges"
         )
     if len(stage.edges) > EDGES_MAX or len(set(stage.edges)) < len(stage.edges):
         raise SpecError(f"stage {stage.name} has {len(stage.edges)} edges, but may have {EDGES_MAX} distinct edges")
@@ -189,6 +195,8 @@ def _check_edge(stage: StageSpec, edge: Edge, earlier_stages: Mapping[StageName,
         raise SpecError(f"stage {stage.name} has an edge from {edge.source[:100]}, not from an earlier non-final stage")
     if edge.kind == EdgeKind.ONE_TO_ONE and source.tasks != stage.tasks:
         raise SpecError(f"stage {stage.name} must have {source.tasks} tasks like {source.name}, not {stage.tasks}")
+    if edge.kind == EdgeKind.HEADERS and stage.tasks != 1:
+        raise SpecError(f"stage {stage.name} reads headers, so it must have one task, not {stage.tasks}")
 
 
 class HostRules(Value, frozen=True):

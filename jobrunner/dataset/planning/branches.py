@@ -56,6 +56,7 @@ class ShuffleOptions(msgspec.Struct, frozen=True, kw_only=True):
     sort_values: bool = False
     keeps_order: bool = False  # The parents have partitioned their batches by range, so they must not be regrouped.
     input_bytes: int = 0  # If known, the stage gets enough tasks to avoid spilling.
+    reads_headers: bool = False
     may_coalesce: bool = True
     sides: tuple[tuple[int, ...], ...] = ()  # The join sides that may be divided among tasks, as indices of parents.
 

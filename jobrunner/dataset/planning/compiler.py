@@ -152,6 +152,8 @@ class Compiler:
         self._ordered = nodes.ordered_nodes(self.plan.root, is_ordered=is_ordered)
         self._tables: dict[Node, TypedBranches] = {}  # The results of the nodes with a schema.
         self._branches: dict[Node, Branches] = {}  # The results of the nodes without a schema.
+        joins = [node for node in nodes.topological(self.plan.root) if isinstance(node, nodes.JoinNode)]
+        self._joins = {join.key_set: join for join in joins if join.key_set}  # The join of each key set.
 
     @cached_property
     def _table_planner(self) -> TablePlanner:
@@ -162,7 +164,8 @@ class Compiler:
     def final_branches(self, *, in_one_task: bool = False, needs_order: bool = True) -> Branches:
         """Compile all nodes, and return the output's open branches. With `in_one_task`, one task does a final sort."""
         all_nodes = nodes.topological(self.plan.root)
-        uses = Counter(source for node in all_nodes for source in node.inputs)
+        # A key set does not count, because it is a by-product of storing its input for the join.
+        uses = Counter(source for node in all_nodes if node not in self._joins for source in node.inputs)
         before_limits = _nodes_before_limits(all_nodes)
         function_inputs = {source for node in all_nodes if node.functions for source in node.inputs}
         for node in all_nodes:
@@ -241,7 +244,9 @@ class Compiler:
         tables = self._input_tables(node)
         result: TypedBranches | Branches
         if isinstance(node, nodes.KeySetNode):  # A summary of one join side's keys, used to filter the other side.
-            result = [self._table_planner.key_set(node, tables[0])]
+            join = self._joins[node]
+            side = self._input_tables(join)[node.side]
+            result = [self._table_planner.key_set(node, join, side, is_ordered=join in self._ordered)]
         elif isinstance(node, nodes.KeyFilterNode):
             result = self._table_planner.key_filter(node, tables[0], *self._branches[node.inputs[1]])
         elif len(tables) == len(node.inputs) and self._table_planner.can_compile(node):

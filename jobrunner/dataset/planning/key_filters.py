@@ -13,6 +13,7 @@ from __future__ import annotations
 import math
 from collections import Counter, defaultdict
 from collections.abc import Iterator
+from functools import cache
 from typing import NamedTuple
 
 from msgspec.structs import replace
@@ -22,10 +23,8 @@ from jobrunner.dataset.expressions.tree import conjuncts
 from jobrunner.dataset.plan import (
     AggregateNode,
     DistinctNode,
-    Field,
     FilterNode,
     JoinNode,
-    Key,
     KeyedNode,
     KeyFilterNode,
     KeySetNode,
@@ -35,8 +34,6 @@ from jobrunner.dataset.plan import (
     ReadNode,
     SampleNode,
     UnionNode,
-    only_filters_or_projects,
-    rewritten,
     topological,
 )
 from jobrunner.dataset.planning.estimates import Estimates
@@ -51,6 +48,8 @@ _UNFILTERED_RATIO = 3  # An unfiltered side often contains every key, so it filt
 # For each kind of join, the sides whose unmatched rows may be dropped: 0 is the left side, and 1 the right.
 _FILTERED_SIDES = {"inner": (0, 1), "semi": (0, 1), "left": (1,), "anti": (1,), "outer": ()}
 
+_Edge = tuple[Node, int]  # A consumer, and the position of one of its inputs.
+
 
 class _RowEstimate(NamedTuple):
     source_rows: float  # Infinite if unknown.
@@ -61,9 +60,9 @@ class _RowEstimate(NamedTuple):
         return self.source_rows * self.selectivity
 
 
-class _KeyPair(NamedTuple):
+class _KeyPart(NamedTuple):
     column: str  # The key column of the filtered side.
-    field: Field  # The matching key field of the other side.
+    position: int  # Its position in the join's key.
     type: pa.DataType
 
 
@@ -99,7 +98,8 @@ class _FilterPlanner:
         self._estimates = Estimates(plan)
         self._uses = Counter[Node]()
         self._row_estimates: dict[Node, _RowEstimate] = {}
-        self._filters: dict[Node, list[tuple[_FilterPlace, KeySetNode]]] = defaultdict(list)  # By consumer.
+        self._filters: dict[_Edge, list[tuple[_FilterPlace, KeySetNode]]] = defaultdict(list)
+        self._key_sets: dict[Node, KeySetNode] = {}  # By join. They get their input when the plan is rewritten.
         for node in topological(plan.root):
             self._uses.update(node.inputs)
             self._row_estimates[node] = self._estimate_rows(node)
@@ -141,15 +141,15 @@ class _FilterPlanner:
     def add(self, join: JoinNode) -> None:
         """Plan the filter of a join, if a filter is allowed and may save time."""
         filtered_side = self._side_to_filter(join)
-        if filtered_side is None or not (pairs := list(_key_pairs(self._plan, join, filtered_side))):
+        if filtered_side is None or not (parts := list(_key_parts(self._plan, join, filtered_side))):
             return
-        columns, fields, types = zip(*pairs, strict=True)
+        columns, positions, types = zip(*parts, strict=True)
         start = _FilterPlace(join, filtered_side, columns, saves_shuffle=self._plan.strategy(join) == "shuffle")
         places = list(self._earliest_places(start))
         if any(map(self._may_save_time, places)):
-            key_set = KeySetNode(join.call, (join.inputs[1 - filtered_side],), Key("join", fields), types)
+            self._key_sets[join] = KeySetNode(join.call, (), 1 - filtered_side, positions, types)
             for place in places:
-                self._filters[place.consumer].append((place, key_set))
+                self._filters[place.consumer, place.position].append((place, self._key_sets[join]))
 
     def _side_to_filter(self, join: JoinNode) -> int | None:
         for position in _FILTERED_SIDES[join.spec.how]:
@@ -164,7 +164,7 @@ class _FilterPlanner:
     def _may_save_time(self, place: _FilterPlace) -> bool:
         source = place.source
         may_skip_files = isinstance(source, ReadNode) and self._plan.pruned_source(source).files > 0
-        has_edge = len(self._filters[place.consumer]) < self._spare_edges
+        has_edge = len(self._filters[place.consumer, place.position]) < self._spare_edges
         return (place.saves_shuffle or (may_skip_files and has_edge)) and not self._estimates.is_small(source)
 
     def _earliest_places(self, start: _FilterPlace) -> Iterator[_FilterPlace]:
@@ -198,52 +198,50 @@ class _FilterPlanner:
 
     def rewritten(self) -> ResolvedPlan:
         plan = self._plan
-        if not any(self._filters.values()):
+        if not self._key_sets:
             return plan
+        copies: dict[Node, Node] = {}
+        joins: dict[Node, Node] = {key_set: join for join, key_set in self._key_sets.items()}
+
+        def edges_into(node: Node) -> list[_Edge]:
+            if isinstance(node, KeySetNode):  # It shares one input of its join, including the filters on that input.
+                return [(joins[node], node.side)]
+            return [(node, position) for position in range(len(node.inputs))]
 
         def dependencies(node: Node) -> list[Node]:
-            return [*(key_set for _, key_set in self._filters[node]), *node.inputs]
+            key_sets = [key_set for edge in edges_into(node) for _, key_set in self._filters[edge]]
+            return [*key_sets, *(consumer.inputs[position] for consumer, position in edges_into(node))]
 
-        copies: dict[Node, Node] = {}
+        @cache
+        def filtered_input(edge: _Edge) -> Node:
+            consumer, position = edge
+            source = copies[consumer.inputs[position]]
+            for place, key_set in self._filters[edge]:
+                source = KeyFilterNode(key_set.call, (source, copies[key_set]), place.columns, place.precedes_groups)
+                plan.schemas[source] = plan.schemas[place.source]
+            return source
+
         for node in topological(plan.root, dependencies):
-            inputs = [copies[source] for source in node.inputs]
-            for place, key_set in self._filters[node]:
-                filter_inputs = (inputs[place.position], copies[key_set])
-                filtered = KeyFilterNode(key_set.call, filter_inputs, place.columns, place.precedes_groups)
-                plan.schemas[filtered] = plan.schemas[place.source]
-                inputs[place.position] = filtered
+            inputs = tuple(map(filtered_input, edges_into(node)))
             if isinstance(node, ReadNode):  # Keep the node, because its pruned list of files is cached.
                 copies[node] = node
-            elif isinstance(node, KeySetNode):
-                copies[node] = replace(node, inputs=(_with_separate_scan(plan, inputs[0]),))
             elif isinstance(node, JoinNode):
-                copies[node] = plan.copy(node, inputs=tuple(inputs), strategy=plan.strategy(node))
+                key_set = copies[self._key_sets[node]] if node in self._key_sets else None
+                copies[node] = plan.copy(node, inputs=inputs, strategy=plan.strategy(node), key_set=key_set)
             else:
-                copies[node] = plan.copy(node, inputs=tuple(inputs))
+                copies[node] = plan.copy(node, inputs=inputs)
         return replace(plan, root=copies[plan.root])
 
 
-def _with_separate_scan(plan: ResolvedPlan, side: Node) -> Node:
-    """Give an unfiltered table a second scan, since rereading its keys is cheaper than storing its rows."""
-    source, *steps = topological(side)
-    assert isinstance(source, ReadNode)
-    is_unfiltered = all(only_filters_or_projects(step) and not isinstance(step, FilterNode) for step in steps)
-    if not (is_unfiltered and plan.pruned_source(source).is_cheap_to_repeat):
-        return side
-    return rewritten(side, lambda node, inputs: plan.copy(node, inputs=inputs))
-
-
-def _key_pairs(plan: ResolvedPlan, join: JoinNode, filtered_side: int) -> Iterator[_KeyPair]:
+def _key_parts(plan: ResolvedPlan, join: JoinNode, filtered_side: int) -> Iterator[_KeyPart]:
     """Yield the parts of a key that are columns of the filtered side, unless converting one of them could fail."""
     from jobrunner.dataset.planning.type_rules import key_types  # Lazy, because it imports pyarrow.
 
     schemas = [plan.schemas[source] for source in join.inputs]
     types = key_types(join.spec, *schemas)
-    for column, field, common_type in zip(
-        join.keys[filtered_side].fields, join.keys[1 - filtered_side].fields, types, strict=True
-    ):
+    for position, (column, common_type) in enumerate(zip(join.keys[filtered_side].fields, types, strict=True)):
         if isinstance(column, str) and common_type is not None:
             data_type = arrow_types.value_type(common_type)
             may_overflow = pa.types.is_temporal(data_type) or pa.types.is_decimal256(data_type)
             if not may_overflow or arrow_types.value_type(schemas[filtered_side].field(column).type) == data_type:
-                yield _KeyPair(column, field, data_type)
+                yield _KeyPart(column, position, data_type)

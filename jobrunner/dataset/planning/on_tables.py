@@ -35,7 +35,7 @@ from jobrunner.dataset.tables.columns import (
     ToBatches,
     Widen,
 )
-from jobrunner.dataset.tables.exchange import AddPositions, AddRandomKey, ByHash, LoadBatches, StoreBatches
+from jobrunner.dataset.tables.exchange import AddPositions, AddRandomKey, ByHash, LoadBatches, Partitioner, StoreBatches
 from jobrunner.dataset.tables.joins import BroadcastHashJoin, HashJoin, ShuffleJoin
 from jobrunner.dataset.tables.key_filters import ApplyKeyFilter, BuildKeyFilter, CollectKeys
 from jobrunner.dataset.tables.keys import SortKey, is_comparable
@@ -94,6 +94,7 @@ class TablePlanner:
         self._estimates = estimates
         self._records = records
         self._hidden_count = 0  # Hidden columns hold intermediate values, and never reach the result.
+        self._sides: dict[tuple[Node, int], _Side] = {}  # By join and position. A key set needs one before its join.
 
     def can_compile(self, node: Node) -> bool:
         """Return whether a node can run on Arrow batches, given that all its inputs have a schema."""
@@ -396,15 +397,13 @@ class TablePlanner:
 
     # --- joins -------------------------------------------------------------------------------------------------------
 
-    def key_set(self, node: nodes.KeySetNode, table: TypedBranches) -> Branch:
-        """Build a filter for the other side of a join from this table's keys, and return a branch that loads it."""
-        outputs = {str(position): expression for position, expression in enumerate(_key_expressions(node.key))}
-        keys = self._project(replace(table, order=()), outputs)
-        keys = self._widened(keys, dict(zip(outputs, node.types, strict=True)), node.call)
-        keys = keys.then(RowsWhere(_all_not_null(list(outputs)))).then(CollectKeys(), _as_step(node.call, "keys"))
-        parents = self._stages.close_all(self._stages.limit_fan_in(keys.branches, tasks=1), StoreBatches())
-        gathered = Branch(parents=parents, shuffle=ShuffleOptions(tasks=1))
-        return self._stages.stored(gathered.then(BuildKeyFilter(), _as_step(node.call, "filter")))
+    def key_set(
+        self, node: nodes.KeySetNode, join: nodes.JoinNode, table: TypedBranches, *, is_ordered: bool
+    ) -> Branch:
+        """Store one side of a join, build a filter from its keys, and return a branch that loads the filter."""
+        side = self._join_side(join, node.side, table, is_ordered=is_ordered)
+        headers = Branch(parents=side.stages, shuffle=ShuffleOptions(tasks=1, reads_headers=True))
+        return self._stages.stored(headers.then(BuildKeyFilter(), _as_step(node.call, "filter")))
 
     def key_filter(self, node: nodes.KeyFilterNode, table: TypedBranches, filter_branch: Branch) -> TypedBranches:
         key_set = node.inputs[1]
@@ -427,43 +426,49 @@ class TablePlanner:
         self, node: nodes.JoinNode, left: TypedBranches, right: TypedBranches, *, is_ordered: bool
     ) -> TypedBranches:
         spec = node.spec
-        schemas = [self._plan.schemas[source] for source in node.inputs]
-        common_types = key_types(spec, *schemas)
         if node.functions:
             left = self.in_order(left)
             right = self.in_order(right)
-        added = spec.right_names(*schemas)
-        needed = self._plan.columns(node)
-        left_outputs = _column_references([name for name in needed if name not in added])
-        right_outputs: dict[str, Expression] = {name: Column(added[name]) for name in needed if name in added}
         sides = (
-            self._join_side(node, left, left_outputs, spec.left, common_types),
-            self._join_side(node, right, right_outputs, spec.right, common_types),
+            self._join_side(node, 0, left, is_ordered=is_ordered),
+            self._join_side(node, 1, right, is_ordered=is_ordered),
         )
         if self._plan.strategy(node) == "broadcast right":
             return self._broadcast_join(node, probe=sides[0], build=sides[1])
         if self._plan.strategy(node) == "broadcast left":
             return self._broadcast_join(node, probe=sides[1], build=sides[0])
         joined = self._shuffle_join(node, *sides, is_ordered=is_ordered)
-        outputs = _column_references(needed)
+        outputs = _column_references(self._plan.columns(node))
         if spec.how == "outer":
             for field, name in zip(spec.left.fields, sides[0].keys, strict=True):
                 if isinstance(field, str) and field in spec.shared_keys and field in outputs:
                     outputs[field] = Column(name)
         return self._project(joined, outputs)
 
-    def _join_side(
-        self,
-        node: nodes.JoinNode,
-        table: TypedBranches,
-        outputs: dict[str, Expression],
-        key: nodes.Key,
-        common_types: Sequence[pa.DataType | None],
-    ) -> "_Side":
-        """Return one side of a join, with the names that its columns have in the result."""
+    def _join_side(self, node: nodes.JoinNode, position: int, table: TypedBranches, *, is_ordered: bool) -> "_Side":
+        """Return the left (0) or right (1) side of a join. Unless it probes a broadcast, its rows are stored, once."""
+        if (node, position) not in self._sides:
+            side = self._projected_side(node, position, table)
+            if self._plan.strategy(node) == "shuffle":
+                side = self._shuffled_side(node, position, side, is_ordered=is_ordered)
+            elif self._plan.strategy(node) == ("broadcast left", "broadcast right")[position]:
+                side = self._broadcast_side(node, side)
+            self._sides[node, position] = side
+        return self._sides[node, position]
+
+    def _projected_side(self, node: nodes.JoinNode, position: int, table: TypedBranches) -> "_Side":
+        """Compute the keys of one side of a join, and give its columns the names that they have in the result."""
+        schemas = [self._plan.schemas[source] for source in node.inputs]
+        common_types = key_types(node.spec, *schemas)
+        added = node.spec.right_names(*schemas)
+        needed = self._plan.columns(node)
+        if position == 0:
+            outputs = _column_references([name for name in needed if name not in added])
+        else:
+            outputs = {name: Column(added[name]) for name in needed if name in added}
         columns = list(outputs)
         keys = []
-        for expression, data_type in zip(_key_expressions(key), common_types, strict=True):
+        for expression, data_type in zip(_key_expressions(node.keys[position]), common_types, strict=True):
             if node.spec.how != "outer" and type_of(expression, table.schema) == data_type:
                 keys.append(self._find_or_add(outputs, expression))
             else:
@@ -478,13 +483,17 @@ class TablePlanner:
         types = projected.types | {name: data_type for name, data_type in common.items() if data_type is not None}
         return _Side(self._widened(projected, types, node.call), tuple(keys), tuple(columns))
 
-    def _broadcast_join(self, node: nodes.JoinNode, *, probe: "_Side", build: "_Side") -> TypedBranches:
+    def _broadcast_side(self, node: nodes.JoinNode, side: "_Side") -> "_Side":
         stages = self._stages
-        rows = build.table
+        rows = side.table
+        branches = stages.limit_fan_in(rows.branches)
         if rows.order and not node.spec.is_semi_or_anti:  # The matches of a row are in the order of the broadcast side.
-            gathered = stages.gather(stages.limit_fan_in(rows.branches), tasks=1)
-            rows = TypedBranches([gathered.then(Sort(rows.order), rows.order_call)], rows.types)
-        sources = [stages.stored(branch).parents[0] for branch in stages.limit_fan_in(rows.branches)]
+            branches = [stages.gather(branches, tasks=1).then(Sort(rows.order), rows.order_call)]
+        if node.key_set is not None:
+            return replace(side, stages=stages.close_all(branches, side.collecting_keys(StoreBatches(), node.key_set)))
+        return replace(side, stages=tuple(stages.stored(branch).parents[0] for branch in branches))
+
+    def _broadcast_join(self, node: nodes.JoinNode, *, probe: "_Side", build: "_Side") -> TypedBranches:
         left_types = probe.types([key.name for key in probe.table.order])
         right_types = build.types()
         hash_join = HashJoin(node.spec.how, probe.keys, build.keys, pa.schema(left_types), pa.schema(right_types))
@@ -493,26 +502,19 @@ class TablePlanner:
             bytes_max = BROADCAST_MEMORY_BYTES_MAX
         branches = []
         for branch in probe.table.branches:
-            receiver, edges = stages.with_broadcasts(branch, sources)
+            receiver, edges = self._stages.with_broadcasts(branch, build.stages)
             branches.append(receiver.then(BroadcastHashJoin(hash_join, edges, bytes_max), node.call))
         return replace(probe.table, branches=branches, types=left_types | right_types)
 
     def _shuffle_join(self, node: nodes.JoinNode, left: "_Side", right: "_Side", *, is_ordered: bool) -> TypedBranches:
         how = node.spec.how
-        left = self._shuffled_side(left, is_ordered=is_ordered, keeps_unmatched=how in ("left", "outer", "anti"))
-        right = self._shuffled_side(
-            right, is_ordered=is_ordered and not node.spec.is_semi_or_anti, keeps_unmatched=how == "outer"
-        )
-        if node.spec.is_semi_or_anti:  # One right row for each key is enough, which also removes skew.
-            right = replace(right, table=right.table.then(FoldRows(GroupingSpec(right.keys))))
         left_extras = [key.name for key in left.table.order]
         if is_ordered or how == "outer":
             left_extras += left.keys
         left_types = left.types(left_extras)
         right_types = right.types([key.name for key in right.table.order])
         hash_join = HashJoin(how, left.keys, right.keys, pa.schema(left_types), pa.schema(right_types))
-        lefts = self._by_hash(left.table, left.keys, node.call)
-        rights = self._by_hash(right.table, right.keys, node.call)
+        lefts, rights = left.stages, right.stages
         edges = range(len(lefts) + len(rights))
         sides = node.spec.divisible_sides(left=edges[: len(lefts)], right=edges[len(lefts) :])
         branch = Branch(parents=(*lefts, *rights), shuffle=ShuffleOptions(sides=sides))
@@ -530,13 +532,23 @@ class TablePlanner:
             order.append(SortKey(self._find_or_add(outputs, has_left_position)))
         return self._project(joined, outputs).ordered_by([*order, *left.table.order, *right.table.order], node.call)
 
-    def _shuffled_side(self, side: "_Side", *, is_ordered: bool, keeps_unmatched: bool) -> "_Side":
+    def _shuffled_side(self, node: nodes.JoinNode, position: int, side: "_Side", *, is_ordered: bool) -> "_Side":
         table = side.table
+        keeps_unmatched = node.spec.how == "outer" or (position == 0 and node.spec.how in ("left", "anti"))
         if not keeps_unmatched:
             table = table.then(RowsWhere(_all_not_null(side.keys)))
-        if is_ordered:
-            return replace(side, table=self._with_positions(table))
-        return replace(side, table=self._keep(replace(table, order=()), list(side.types(side.keys))))
+        needs_only_keys = position == 1 and node.spec.is_semi_or_anti
+        if is_ordered and not needs_only_keys:
+            table = self._with_positions(table)
+        else:
+            table = self._keep(replace(table, order=()), list(side.types(side.keys)))
+        if needs_only_keys:  # One row for each key is enough, which also removes skew.
+            table = table.then(FoldRows(GroupingSpec(side.keys)))
+        partitioner: Partitioner = ByHash(side.keys)
+        if node.key_set is not None and node.key_set.side == position:
+            partitioner = side.collecting_keys(partitioner, node.key_set)
+        stages = self._stages.close_all(self._stages.limit_fan_in(table.branches), partitioner, node.call)
+        return replace(side, table=table, stages=stages)
 
 
 class _Side(msgspec.Struct, frozen=True, eq=False):
@@ -545,6 +557,10 @@ class _Side(msgspec.Struct, frozen=True, eq=False):
     table: TypedBranches
     keys: tuple[str, ...]
     columns: tuple[str, ...]
+    stages: tuple[str, ...] = ()  # The stages that store its rows, if it is shuffled or broadcast.
+
+    def collecting_keys(self, partitioner: Partitioner, key_set: nodes.KeySetNode) -> CollectKeys:
+        return CollectKeys(partitioner, tuple(self.keys[position] for position in key_set.key_positions), key_set.types)
 
     def types(self, extras: Sequence[str] = ()) -> Types:
         return {name: self.table.types[name] for name in (*self.columns, *extras)}

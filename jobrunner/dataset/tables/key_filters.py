@@ -1,6 +1,6 @@
 """Runtime filters: a compact summary of the keys of one side of a join, which each task of the other side tests.
 
-    smaller side ─► CollectKeys ─► BuildKeyFilter (one task) ─► broadcast ─► ApplyKeyFilter, in the larger side's scan
+    CollectKeys (smaller side) ─► headers ─► BuildKeyFilter (one task) ─► broadcast ─► ApplyKeyFilter (larger side)
 
 Each key becomes a *fingerprint* of 64 bits, which for a single integer or time is its value. Fingerprints are stored in
 an exact bitmap if their range is narrow, and otherwise in a Bloom filter. A filter also has the range of each key
@@ -21,7 +21,7 @@ from jobrunner.data.formats.tabular.value_ranges import KeyRange, bounds_of
 from jobrunner.dataset.expressions.arrays import is_true
 from jobrunner.dataset.operators import OnBatches, Operator
 from jobrunner.dataset.tables.batches import BYTE_STRINGS, kept_rows
-from jobrunner.dataset.tables.exchange import EdgeBatches, broadcast
+from jobrunner.dataset.tables.exchange import EdgeBatches, Partitioner, broadcast
 from jobrunner.dataset.tables.keys import fingerprints, multiplicative_hash
 from jobrunner.engine.functions.context import StoredBatches, task
 from jobrunner.engine.shuffle.kernels.partition import mix
@@ -133,28 +133,46 @@ def _extend_bounds(bounds: dict[str, pa.Array], name: str, column: pa.Array) -> 
     bounds[name] = pa.concat_arrays([pa.repeat(extremes[end], 1) for end in ("min", "max")])
 
 
-class CollectKeys(OnBatches, frozen=True):
-    """Emit the fingerprints and bounds of a task's keys. The key columns have no nulls, and are named "0", "1", ..."""
+class CollectKeys(Partitioner, frozen=True):
+    """Partition a join side with `partitioner`, and write the fingerprints and bounds of its keys as headers."""
 
-    def run(self, items: Iterator[pa.RecordBatch]) -> Iterator[pa.RecordBatch]:
-        keys_left = min(KEYS_MAX, _SKEW_FACTOR * KEYS_MAX // task().stage_tasks)
+    partitioner: Partitioner
+    columns: tuple[str, ...]
+    types: tuple[pa.DataType, ...]
+
+    def run(self, items: Iterator[pa.RecordBatch]) -> Iterator[object]:
+        context = task()
+        header_partition = context.output_partitions
+        # Any limit gives a correct filter. `context.stage_tasks` would make `resume` repeat the task if it changed.
+        tasks = context.plan.stage(context.stage).tasks
+        keys_left = min(KEYS_MAX, _SKEW_FACTOR * KEYS_MAX // tasks)
         bounds: dict[str, pa.Array] = {}
-        for batch in filter(len, items):
-            for field in batch.schema:
+        for batch in items:
+            yield from self.partitioner.run(iter([batch]))
+            key_batch = self._keys_without_nulls(batch)
+            if not len(key_batch):
+                continue
+            for field in key_batch.schema:
                 if _has_range(field.type):
-                    _extend_bounds(bounds, field.name, batch.column(field.name))
+                    _extend_bounds(bounds, field.name, key_batch.column(field.name))
             if keys_left >= 0:
-                keys = fingerprints(batch.columns)
+                keys = fingerprints(key_batch.columns)
                 is_new = np.append(True, keys[1:] != keys[:-1])
                 keys_left -= int(np.count_nonzero(is_new))
-                yield _single_column_batch(_FINGERPRINTS, number_column(keys[is_new]))
+                yield header_partition, _single_column_batch(_FINGERPRINTS, number_column(keys[is_new]))
         if keys_left < 0:
-            yield _single_column_batch(_TOO_MANY, pa.nulls(1))
-        yield from map(_single_column_batch, bounds, bounds.values())
+            yield header_partition, _single_column_batch(_TOO_MANY, pa.nulls(1))
+        for name, extremes in bounds.items():
+            yield header_partition, _single_column_batch(name, extremes)
+
+    def _keys_without_nulls(self, batch: pa.RecordBatch) -> pa.RecordBatch:
+        """Return the key columns, named "0", "1", ..."""
+        columns = map(conform, map(batch.column, self.columns), self.types)
+        return pc.drop_null(batch_of({str(position): column for position, column in enumerate(columns)}, len(batch)))
 
 
 class BuildKeyFilter(Operator, frozen=True):
-    """Build one filter from the `CollectKeys` output of all tasks. The result is independent of the input order."""
+    """Build one filter from the headers of all `CollectKeys` tasks. The result is independent of the input order."""
 
     takes = "stored"
     gives = "batches"

@@ -112,6 +112,7 @@ class GraphBuilder:
         samples_input: bool = False,  # The submitter samples the input to choose the key ranges of TotalOrder().
         keeps_order: bool = False,  # The parents have partitioned by range, so rows must stay in their task.
         input_bytes: int = 0,
+        reads_headers: bool = False,
         may_coalesce: bool = False,
         sides: tuple[tuple[int, ...], ...] = (),  # The join sides that may be split, as positions in `parents`.
         broadcasts: Sequence[str] = (),
@@ -141,6 +142,7 @@ class GraphBuilder:
             samples_input=is_sorted and samples_input,
             keeps_order=keeps_order,
             input_bytes=input_bytes,
+            reads_headers=reads_headers,
             may_coalesce=may_coalesce and not tasks,
             sides=sides,
             label=label or label_of(reduce),

@@ -13,6 +13,7 @@ from jobrunner.engine.functions.rate_limit import CallLimits
 from jobrunner.engine.functions.reducers import BuiltinReducer
 from jobrunner.engine.functions.traits import has_slot_setup, is_batch, is_stage_function, traits_of, user_functions
 from jobrunner.engine.graph.limits import StepResources
+from jobrunner.protocol.client import EdgeKind
 from jobrunner.protocol.values import MAIN_OUTPUT, ResourceRequest
 from jobrunner.support.errors import SpecError
 from jobrunner.support.settings.structs import Settings
@@ -97,7 +98,7 @@ class Stage(msgspec.Struct, frozen=True):
     name: str
     functions: StageFunctions
     sources: tuple[Source, ...] = ()
-    parents: tuple[str, ...] = ()  # Shuffle edges for a reduce stage, and one-to-one edges for a map stage.
+    parents: tuple[str, ...] = ()  # The stages that it reads over edges of `edge_kind`.
     broadcasts: tuple[str, ...] = ()  # The stages whose whole output every task reads.
     sort_values: bool = False  # Set on both sides of a shuffle.
     # The fields from here to `sides` apply only to reduce stages.
@@ -106,6 +107,7 @@ class Stage(msgspec.Struct, frozen=True):
     samples_input: bool = False  # The submitter samples the input for the key ranges, instead of extra stages.
     keeps_order: bool = False  # Its parents partition by range, so moving a row to another task would break the sort.
     input_bytes: int = 0  # The input size, if known. The planner then adds enough tasks to avoid spilling.
+    reads_headers: bool = False  # Its single task reads only the header partition of each parent task.
     may_coalesce: bool = False  # One task may read several consecutive partitions if they turn out to be small.
     # The sides of a join whose rows for a hot key may be divided among tasks, each as positions in `parents`.
     sides: tuple[tuple[int, ...], ...] = ()
@@ -116,6 +118,12 @@ class Stage(msgspec.Struct, frozen=True):
     @property
     def is_reduce(self) -> bool:
         return self.functions.map is None
+
+    @property
+    def edge_kind(self) -> EdgeKind:
+        if self.reads_headers:
+            return EdgeKind.HEADERS
+        return EdgeKind.SHUFFLE if self.is_reduce else EdgeKind.ONE_TO_ONE
 
     @property
     def is_inserted(self) -> bool:

@@ -3,14 +3,14 @@
 A join is split by dividing one of its `sides`. Its header rows (field names and key types) must still reach every task.
 """
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Container, Mapping, Sequence
 
 from msgspec.structs import replace
 
 from jobrunner.engine.functions.traits import traits_of, user_functions
 from jobrunner.engine.graph.builder import is_built_in_reducer
 from jobrunner.engine.graph.stages import JobGraph, Stage
-from jobrunner.protocol.client import EDGES_MAX, StageSpec, may_have_fewer_tasks, one_to_one_group
+from jobrunner.protocol.client import EDGES_MAX, EdgeKind, StageSpec, may_have_fewer_tasks, one_to_one_group
 from jobrunner.protocol.values import BalancingRule
 
 _MEMORY_FACTOR = 8  # Rows may take this many times more space in memory than in a block file.
@@ -53,11 +53,11 @@ def _with_join_sides(rule: BalancingRule, stage: Stage, *, edges: int) -> Balanc
     return replace(rule, sides=sides, has_headers=True)
 
 
-def stages_with_headers(specs: Sequence[StageSpec], rules: Mapping[str, BalancingRule]) -> set[str]:
-    """Return the parents of joins that may be split. They also store their header rows in a separate partition."""
-    divided = set[str]()
+def stages_with_headers(specs: Sequence[StageSpec], rules: Mapping[str, BalancingRule]) -> Container[str]:
+    """Return the stages with a header partition: sources of header edges, and parents of joins that may be split."""
+    names = {edge.source for spec in specs for edge in spec.edges if edge.kind is EdgeKind.HEADERS}
     for spec in specs:
         rule = rules.get(spec.name)
         if rule is not None and rule.has_headers:
-            divided.update(spec.edges[position].source for side in rule.sides for position in side)
-    return divided
+            names.update(spec.edges[position].source for side in rule.sides for position in side)
+    return names

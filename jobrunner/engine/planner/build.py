@@ -256,7 +256,7 @@ class _StagePlanner:
         if settings.shuffle.buffer_bytes_max >= ShuffleSection().buffer_bytes_max:  # A lower setting forces spills.
             least_bytes = min(limit or shuffling.slot_bytes for limit in limits)
             self._spare_bytes = min(_SPARE_BYTES_MAX, max(0, least_bytes - _WORKING_BYTES) // 2)
-        reducers = [stage for stage in self._graph.stages if stage.is_reduce]
+        reducers = [stage for stage in self._graph.stages if stage.edge_kind is EdgeKind.SHUFFLE]
         self._reducer_of = {parent: stage for stage in reducers for parent in stage.parents}
         self._slot_setup_tasks: dict[str, int] = {}  # Minimum task counts of stages that run or feed a slot setup.
         if not self._has_given_reducers:
@@ -280,7 +280,6 @@ class _StagePlanner:
         )
         for name in rules.keys() & self._slot_setup_tasks.keys():  # Coalescing must not undo their higher task count.
             rules[name] = replace(rules[name], slots=self._slot_setup_tasks[name])
-        # Headers are rows that every task of a join needs. If the join may be split, they get their own partition.
         with_headers = stages_with_headers(specs, rules)
         return [
             replace(spec, balancing=rules.get(spec.name), header_partitions=int(spec.name in with_headers))
@@ -342,8 +341,7 @@ class _StagePlanner:
         return bool(stage.output) and stage.name not in self._regrouped
 
     def _stage_plan(self, stage: Stage) -> StagePlan:
-        edge_kind = EdgeKind.SHUFFLE if stage.is_reduce else EdgeKind.ONE_TO_ONE
-        edges = [Edge(StageName(parent), edge_kind) for parent in stage.parents]
+        edges = [Edge(StageName(parent), stage.edge_kind) for parent in stage.parents]
         edges += [Edge(StageName(parent), EdgeKind.BROADCAST) for parent in stage.broadcasts]
         return StagePlan(
             name=StageName(stage.name),

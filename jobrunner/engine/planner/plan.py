@@ -160,7 +160,7 @@ class StagePlan(StageSpec, frozen=True, kw_only=True):
     shuffle: ShufflePlan  # How a map stage partitions its output, or how the input of a reduce stage is partitioned.
     first_partition: int = 0  # In a final stage, the number of tasks in all earlier final stages.
     first_part: int = 0  # In a final stage, the number of tasks in earlier stages that write the same output.
-    header_partitions: int = 0  # 1 if block files have an extra partition of headers: rows that all join tasks need.
+    header_partitions: int = 0  # 1 if block files have an extra partition of headers, which describe the other rows.
     # In a job with named outputs, a block file has this many more partitions for their rows. A side stage reads those.
     side_partitions: int = 0
     # `output.regroup_bytes` if the stage stores its rows by partition directory for a side stage to write, or else 0.

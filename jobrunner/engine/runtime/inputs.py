@@ -201,11 +201,7 @@ def fetch_input(
     edges = run.start.inputs
     if len(edges) > 1:
         limits = msgspec.structs.replace(limits, fetch_bytes_max=limits.fetch_bytes_max // len(edges))
-    is_side = plan.stage(run.start.attempt.stage).is_side
-    first_partition = 0
-    if is_side:  # Side partitions follow the ordinary ones and any partition of headers (rows for all join tasks).
-        parent = plan.stage(edges[0].stage)
-        first_partition = parent.output_partitions + parent.header_partitions
+    stage = plan.stage(run.start.attempt.stage)
     runs = list[StoredRun]()
     stored = list[StoredBatches]()
     open_copy = None
@@ -214,6 +210,10 @@ def fetch_input(
     digests = []
     fetched_bytes = 0
     for edge, outputs in zip(edges, run.outputs, strict=True):
+        parent = plan.stage(edge.stage)
+        first_partition = 0
+        if stage.reads_extra_partitions:  # A block file has its ordinary partitions, then headers, then side rows.
+            first_partition = parent.output_partitions + (parent.header_partitions if stage.is_side else 0)
         partitions, maps = _partitions_and_maps(edge, first_partition + run.start.attempt.partition)
         fetch = PartitionFetch(
             outputs=msgspec.msgpack.decode(outputs.read(), type=MapOutputs),
@@ -233,7 +233,7 @@ def fetch_input(
         fetched = fetch_runs(fetch, maps)
         digests.append(fetched.input_digest)
         fetched_bytes += fetched.bytes
-        has_batches = plan.stage(edge.stage).batch_partitions > 0 and not is_side
+        has_batches = parent.batch_partitions > 0 and not stage.is_side
         if edge.is_broadcast:
             task.broadcasts[edge.stage] = partial(_read_pairs, fetched.runs, task.progress)
             if has_batches:

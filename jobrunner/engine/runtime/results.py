@@ -115,8 +115,7 @@ def _store(
         side_partitions, has_side_rows = side.partitions()
         if writer.empty and not has_side_rows:  # Write no file: readers skip outputs of 0 bytes.
             return NO_ROWS
-        if stage.header_partitions:  # Headers are rows that every task of a join needs.
-            assert isinstance(writer, MapOutputWriter)
+        if stage.header_partitions and isinstance(writer, MapOutputWriter):  # A BatchWriter stores its headers itself.
             side_partitions.insert(0, writer.headers)
         summary = writer.finish(runner.tally, input_digest, side_partitions)
     side.named.flush()  # Raises if a partition function has tried to write to a named output.
@@ -143,6 +142,7 @@ def _batch_writer(run: ipc.ExecuteAttempt, stage: StagePlan, task: Task) -> Batc
         attempt=run.start.attempt,
         token=run.start.token,
         partitions=stage.batch_partitions,
+        header_partitions=stage.header_partitions,
         plan=stage.shuffle,
         progress=task.progress,
     )

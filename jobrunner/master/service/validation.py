@@ -225,7 +225,7 @@ def without_invalid_weights(job: JobRecord | None, item: _Output) -> _Output:
         return item
     stages = job.submit.stages if job is not None else []
     readers = [spec for spec in stages if any(edge.source == item.attempt.stage for edge in spec.edges)]
-    partitions = min((spec.tasks for spec in readers if not spec.is_side), default=0)
+    partitions = min((spec.tasks for spec in readers if not spec.reads_extra_partitions), default=0)
     if _are_valid(item.weights, partitions):
         return item
     return replace(item, weights=None)

@@ -411,7 +411,7 @@ class JobRecord(msgspec.Struct):
             if reduces.spec.balancing is not None:
                 self._choose_slices(reduces, reduces.spec.balancing)
             for parent in parents:
-                readers = [stage for stage in self.readers(parent.spec.name) if stage.spec.kind == TaskKind.REDUCE]
+                readers = [stage for stage in self.readers(parent.spec.name) if self.shuffle_parents(stage)]
                 if parent.sizes is not None and all(reader.is_balanced for reader in readers):
                     parent.sizes.keep_largest(max(reader.partitions for reader in readers))
 

@@ -15,6 +15,7 @@ import pytest
 import jobrunner as jr
 from jobrunner.dataset.planning import estimates
 from jobrunner.dataset.tables import joins, key_filters
+from jobrunner.protocol.client import Edge, EdgeKind
 from jobrunner.protocol.operations import by_operation
 
 c = jr.col
@@ -112,6 +113,25 @@ def test_filter_reaches_the_scan_below_an_aggregate(items: Rows) -> None:
     assert sorted(found["total"].to_pylist()) == [1_042, 1_122]
     assert "read 50 rows" in joined.explain()
     assert "key filters removed 46 rows; wrote 2 rows" in joined.explain()
+
+
+@pytest.mark.parametrize(("broadcast", "rows_written"), [(False, [4, 4, 4]), (True, [4, 4])])
+def test_filter_adds_one_stage_and_no_copy(items: Rows, broadcast: bool, rows_written: list[int]) -> None:
+    joined = items.join(items.filter(c("n") < 4).select("n"), "n", broadcast=broadcast)
+    stages = joined.write_parquet("out", inline=True, slots=2).status.stages
+    smaller_side, building, *others = stages
+    assert building.edges == (Edge(smaller_side.name, EdgeKind.HEADERS),)
+    assert [stage.rows for stage in (smaller_side, *others)] == rows_written
+
+
+@pytest.mark.parametrize("broadcast", [False, True])
+def test_smaller_side_stores_bad_records_beside_its_keys(items: Rows, broadcast: bool) -> None:
+    Path("wanted.csv").write_text("id\n130\ntwo,fields\n140\n")
+    found, counters = run(items.join(jr.read_csv("wanted.csv", on_error="keep"), "id", broadcast=broadcast))
+    assert sorted(found["n"].to_pylist()) == [260, 261, 280, 281]
+    assert counters["join.filtered_rows"] == 46
+    (kept,) = Path("out").glob("_bad*/part-*")
+    assert "two,fields" in kept.read_text()
 
 
 @pytest.mark.ci_cases("parquet", "delta")

@@ -44,6 +44,7 @@ RARE = (
     "table rewritten",
     "graph committed: diamond",
     "graph committed: broadcast_join",
+    "graph committed: filtered_join",
     "graph committed: two_outputs",
     "lost output of a shared parent recomputed",
     "block kept after a restart",

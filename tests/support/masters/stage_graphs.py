@@ -5,11 +5,12 @@ from jobrunner.protocol.values import MAIN_OUTPUT, TaskKind
 from jobrunner.support.ids import StageName
 
 SHUFFLE, ONE_TO_ONE, BROADCAST = EdgeKind.SHUFFLE, EdgeKind.ONE_TO_ONE, EdgeKind.BROADCAST
+HEADERS = EdgeKind.HEADERS
 
 
 def stage(name: str, tasks: int, *edges: tuple[str, EdgeKind], output: str = "", first_split: int = 0) -> StageSpec:
-    """Return a reduce stage if there is a shuffle edge, else a map stage."""
-    is_reduce = any(kind is SHUFFLE for _, kind in edges)
+    """Return a reduce stage if there is a shuffle or header edge, else a map stage."""
+    is_reduce = any(kind in (SHUFFLE, HEADERS) for _, kind in edges)
     return StageSpec(
         StageName(name), TaskKind.REDUCE if is_reduce else TaskKind.MAP, tasks, final=bool(output),
         edges=tuple(Edge(StageName(source), kind) for source, kind in edges), first_split=first_split,
@@ -54,6 +55,16 @@ def broadcast_join(splits: int, reduces: int) -> list[StageSpec]:
     ]
 
 
+def filtered_join(splits: int, reduces: int) -> list[StageSpec]:
+    """Return a join whose larger side is filtered by the keys of the smaller one. It needs at least two splits."""
+    return [
+        stage("small", 1),
+        stage("filter", 1, ("small", HEADERS)),
+        stage("large", splits - 1, ("filter", BROADCAST), first_split=1),
+        stage("join", reduces, ("large", SHUFFLE), ("small", SHUFFLE), output="main"),
+    ]
+
+
 def two_outputs(splits: int, reduces: int) -> list[StageSpec]:
     """Return two reduce stages that share a shuffle."""
     return [
@@ -64,4 +75,4 @@ def two_outputs(splits: int, reduces: int) -> list[StageSpec]:
     ]
 
 
-GRAPHS = {graph.__name__: graph for graph in (diamond, broadcast_join, two_outputs)}
+GRAPHS = {graph.__name__: graph for graph in (diamond, broadcast_join, filtered_join, two_outputs)}

@@ -150,7 +150,7 @@ function isChain(job) {
 
 // A stage's edges and output.
 function links(stage) {
-  const sources = stage.edges.map((edge) => (edge.kind === "broadcast" ? `${edge.source} (broadcast)` : edge.source));
+  const sources = stage.edges.map((edge) => (["broadcast", "headers"].includes(edge.kind) ? `${edge.source} (${edge.kind})` : edge.source));
   const text = [sources.length && `reads ${sources.join(", ")}`, stage.output && `writes ${stage.output}`].filter(Boolean).join("; ");
   return text ? html` <small>${text}</small>` : "";
 }

@@ -46,6 +46,7 @@ class BatchWriter:
     """The writer of one attempt's block file. In a `with` block, call `add` any number of times, then `finish` once.
 
     It buffers at most `plan.buffer_bytes` plus one batch. A batch must not change after it has been added.
+    A header partition has the number `partitions`. It counts towards neither the digest nor the reported rows.
     """
 
     def __init__(
@@ -56,6 +57,7 @@ class BatchWriter:
         attempt: AttemptId,
         token: Token,
         partitions: int,
+        header_partitions: int = 0,
         plan: ShufflePlan,
         progress: Callable[[], None],
     ) -> None:
@@ -63,7 +65,8 @@ class BatchWriter:
         self._path = path
         self._attempt = attempt
         self._token = token
-        self._partition_count = partitions
+        self._row_partitions = partitions
+        self._partition_count = partitions + header_partitions
         self._plan = plan
         self._progress = progress
         self._encoder = BatchEncoder(plan.compression)
@@ -90,7 +93,7 @@ class BatchWriter:
         return not self._partitions
 
     def add(self, partition: int, batch: pa.RecordBatch) -> int:
-        """Append a batch to a partition, and return its number of rows."""
+        """Append a batch to a partition, and return its number of rows, or 0 for headers."""
         assert 0 <= partition < self._partition_count, (partition, self._partition_count)
         if not len(batch):
             return 0
@@ -106,7 +109,7 @@ class BatchWriter:
                 with phase("write"):
                     self._write_buffered()
         self._progress()
-        return len(batch)
+        return len(batch) if partition < self._row_partitions else 0
 
     def _buffer_batch(self, partition: _Partition, batch: pa.RecordBatch, size: int) -> None:
         memory = batch.get_total_buffer_size()
@@ -208,10 +211,12 @@ class BatchWriter:
                 rows = 0
                 if partition := self._partitions.get(number):
                     self._write_partition(partition, file)
-                    digests.update(number.to_bytes(8, "little") + partition.digest.digest())
+                    if number < self._row_partitions:
+                        digests.update(number.to_bytes(8, "little") + partition.digest.digest())
                     rows = partition.rows
                 file.end(rows)
-            weights = Weights(heaviest_partitions(file.lengths, file.rows))
+            ordinary = slice(self._row_partitions)
+            weights = Weights(heaviest_partitions(file.lengths[ordinary], file.rows[ordinary]))
             for batches in side_partitions:
                 write_partition(file, batches, self._plan)
             digest = 0
@@ -227,7 +232,8 @@ class BatchWriter:
                 tally=tally,
                 input_digest=input_digest,
             )
-        return BlockSummary(digest=digest, rows=sum(file.rows), bytes=size, spills=self._spills, weights=weights)
+        rows = sum(file.rows) - sum(file.rows[self._row_partitions : self._partition_count])
+        return BlockSummary(digest=digest, rows=rows, bytes=size, spills=self._spills, weights=weights)
 
     def _write_partition(self, partition: _Partition, file: PartitionFile) -> None:
         for offset, length in partition.spilled:

@@ -7,7 +7,7 @@ from jobrunner.protocol.client import StageSpec, check_graph
 from jobrunner.protocol.worker import Verdict
 from jobrunner.support.errors import SpecError
 from tests.support.masters.fake_cluster import JOB
-from tests.support.masters.stage_graphs import BROADCAST, ONE_TO_ONE, SHUFFLE, diamond, stage, two_outputs
+from tests.support.masters.stage_graphs import BROADCAST, HEADERS, ONE_TO_ONE, SHUFFLE, diamond, stage, two_outputs
 from tests.support.masters.step_cluster import Chain
 
 SOURCE = stage("a", 2)
@@ -21,6 +21,8 @@ SOURCE = stage("a", 2)
         ([SOURCE, stage("b", 2, ("a", SHUFFLE), ("a", ONE_TO_ONE), output="main")], "has kind reduce with edges"),
         ([SOURCE, stage("b", 2, ("a", SHUFFLE), ("a", BROADCAST), output="main")], "expect 2 and 1 partitions"),
         ([SOURCE, stage("b", 2, ("a", SHUFFLE), ("a", SHUFFLE), output="main")], "distinct"),
+        ([SOURCE, stage("b", 2, ("a", HEADERS), output="main")], "must have one task"),
+        ([SOURCE, stage("b", 1, ("a", HEADERS), ("a", SHUFFLE), output="main")], "has kind reduce with edges"),
         ([SOURCE, stage("b", 2, ("a", BROADCAST), output="main")], "stage b: its splits must follow"),
         ([SOURCE, stage("b", 2, ("a", SHUFFLE), output="side")], "no stage writes the output 'main'"),
     ],

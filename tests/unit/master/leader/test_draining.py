@@ -251,11 +251,11 @@ def test_task_whose_copy_fails_runs_again_with_its_input() -> None:
 
 
 @pytest.mark.parametrize("has_faults", [False, True])
-@pytest.mark.parametrize("seed", [*range(4), *(pytest.param(n, marks=pytest.mark.extended) for n in range(4, 200))])
+@pytest.mark.parametrize("seed", [*range(5), *(pytest.param(n, marks=pytest.mark.extended) for n in range(5, 200))])
 def test_job_ends_while_workers_keep_leaving(seed: int, has_faults: bool) -> None:
     """Without faults, no task is computed twice."""
     rng = Random(seed)
-    stages = [STAGES, *(graph(4, 3) for graph in GRAPHS.values())][seed % 4]
+    stages = [STAGES, *(graph(4, 3) for graph in GRAPHS.values())][seed % (len(GRAPHS) + 1)]
     chain = keeping_chain(stages)
     chain.sessions.append(chain.register(2, slots=1))
     computed = []
