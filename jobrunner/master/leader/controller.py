@@ -271,7 +271,7 @@ class Controller:
             instruct = worker.instruct(state, id, self.epoch, self._limits.instructions_max)
             if instruct is not None:
                 instructions.append(instruct)
-                if len(instruct.items) == self._limits.instructions_max:
+                if worker.may_have_more:
                     self._changed[id] = None
             for attempt in self._stragglers.overtaken(state, id):  # Those that lost to a speculative attempt.
                 self.health.record_overtaken(id, str(attempt.task), now)

@@ -62,6 +62,7 @@ class WorkerReconciler(msgspec.Struct):
     # Queued attempts that the worker is asked to give back. The sequence number is 0 until the request is sent.
     reclaimed: dict[Token, int] = msgspec.field(default_factory=dict)
     resized: dict[int, int] = msgspec.field(default_factory=dict)  # The last slot count sent, with its sequence number.
+    may_have_more: bool = False  # The last instruction was full, so further items may be pending.
     unacked_heartbeats: int = 0
     # Number of heartbeats for which each attempt has been queued.
     heartbeats_waited: dict[Token, int] = msgspec.field(default_factory=dict)
@@ -141,10 +142,7 @@ class WorkerReconciler(msgspec.Struct):
                 drops.setdefault((EndCause.LOST_INPUT, "map output was lost"), []).append(token)
 
     def instruct(self, state: MasterState, session: SessionId, epoch: Epoch, items_max: int) -> Instruct | None:
-        """Return the next instruction, or None if the worker is up to date.
-
-        If the instruction has `items_max` items, more may be pending and the caller should call again.
-        """
+        """Return the next instruction, or None if the worker is up to date. Call again while `may_have_more`."""
         assigned = state.assigned.by_session[session]
         _keep_only(self.sent, assigned)
         _keep_only(self.stopped, self.held)
@@ -169,6 +167,7 @@ class WorkerReconciler(msgspec.Struct):
         reclaims = self._next_reclaims(assigned, sequence, max(0, items_max - len(items)))
         items += reclaims
         items += self._next_forgets(state, session, sequence, max(0, items_max - len(items)))
+        self.may_have_more = len(items) >= items_max
         if not items:
             return None
         self.sequence = sequence

@@ -3,9 +3,11 @@
 import pytest
 from msgspec.structs import replace
 
+from jobrunner.master.leader.controller import Controller, LeaderLimits
 from jobrunner.protocol.client import StageSpec, check_graph
-from jobrunner.protocol.worker import Verdict
+from jobrunner.protocol.worker import Verdict, WorkerHeartbeat
 from jobrunner.support.errors import SpecError
+from jobrunner.support.ids import Epoch
 from tests.support.masters.fake_cluster import JOB
 from tests.support.masters.stage_graphs import BROADCAST, HEADERS, ONE_TO_ONE, SHUFFLE, diamond, stage, two_outputs
 from tests.support.masters.step_cluster import Chain
@@ -44,6 +46,21 @@ def test_stage_waits_for_all_parents() -> None:
     assert cluster.end("join") == []
     cluster.end("right")
     assert cluster.end("join") == [Verdict.WON] * 2
+
+
+def test_starts_that_fill_an_instruction_do_not_wait_for_a_heartbeat() -> None:
+    cluster = Chain(diamond(2, 8))
+    for name in ("source", "left", "right"):
+        cluster.end(name)
+    cluster.tick()
+    epoch = Epoch(cluster.epoch)
+    # A task with two inputs counts as two items, so only one fits.
+    limits = LeaderLimits(ttl_s=5, queue_max=4, jobs_kept_max=3, instructions_max=3)
+    leader = Controller(epoch, cluster.now, limits)
+    session = cluster.sessions[0]
+    leader.on_heartbeat(WorkerHeartbeat(session, epoch, 0, []), cluster.now)
+    instructions = [instruction for _ in range(3) for instruction in leader.tick(cluster.state, cluster.now)[1]]
+    assert [len(instruction.items) for instruction in instructions] == [1, 1, 1]
 
 
 @pytest.mark.parametrize("parent", ["left", "right"])
