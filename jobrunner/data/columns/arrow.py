@@ -51,10 +51,14 @@ def array_of(values: np.ndarray, data_type: pa.DataType, valid: Mask | None = No
         data = np.packbits(values, bitorder="little")
     else:
         data = np.ascontiguousarray(values).reshape(-1)
-    bitmap = None
-    if valid is not None and not valid.all():
-        bitmap = pa.py_buffer(np.packbits(valid, bitorder="little"))
-    return pa.Array.from_buffers(data_type, len(values), [bitmap, pa.py_buffer(data)])
+    return pa.Array.from_buffers(data_type, len(values), [validity_bitmap(valid), pa.py_buffer(data)])
+
+
+def validity_bitmap(valid: Mask | None) -> pa.Buffer | None:
+    """Pack a mask of the values that are not null, or return None if there are no nulls."""
+    if valid is None or valid.all():
+        return None
+    return pa.py_buffer(np.packbits(valid, bitorder="little"))
 
 
 def stored(array: pa.Array, dtype: npt.DTypeLike) -> np.ndarray:
@@ -144,7 +148,7 @@ def text_column(values: Sequence[str | None]) -> pa.Array:
         joined = "".join(texts)
     except TypeError:  # Some values are None.
         missing = np.fromiter((value is None for value in values), bool, len(values))
-        valid = pa.py_buffer(np.packbits(~missing, bitorder="little"))
+        valid = validity_bitmap(~missing)
         texts = [value or "" for value in values]
         joined = "".join(texts)
     data = joined.encode("utf-8", "surrogatepass")

@@ -118,9 +118,7 @@ def _to_binary_column(matrix: npt.NDArray[np.uint8]) -> pa.Array:
     rows, width = matrix.shape
     if width == 0:
         return pa.array([b""] * rows, pa.binary())
-    if not matrix.flags.c_contiguous:
-        matrix = np.ascontiguousarray(matrix)
-    return pa.Array.from_buffers(pa.binary(width), rows, [None, pa.py_buffer(matrix)])
+    return arrow.array_of(matrix, pa.binary(width))
 
 
 class RecordsWriter(ChunkedWriter):

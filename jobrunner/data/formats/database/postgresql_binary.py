@@ -19,7 +19,7 @@ import numpy as np
 import numpy.typing as npt
 import pyarrow as pa
 
-from jobrunner.data.columns.arrow import Bytes, Integers, Mask, binary_spans, numpy_type
+from jobrunner.data.columns.arrow import Bytes, Integers, Mask, array_of, binary_spans, numpy_type, validity_bitmap
 from jobrunner.data.formats.database.source import InexactValueError
 from jobrunner.data.formats.values import text_types
 
@@ -93,37 +93,22 @@ def decode(cells: Cells, data_type: pa.DataType) -> pa.Array:
     if data_type == pa.json_():
         return pa.ExtensionArray.from_storage(data_type, decode(cells, pa.string()))
     if data_type == pa.uuid():
-        storage = _build_array(cells, cells.numbers("(2,)u8"), data_type.storage_type)  # 16 bytes per value.
+        storage = array_of(cells.numbers("(2,)u8"), data_type.storage_type, cells.is_valid)  # 16 bytes per value.
         return pa.ExtensionArray.from_storage(data_type, storage)
     if pa.types.is_decimal(data_type):
         return _parse_decimals(decode(cells, pa.string()), data_type)
     if pa.types.is_boolean(data_type):
-        return _build_array(cells, _pack_bits(cells.integers("u1") != 0), data_type)
+        return array_of(cells.integers("u1") != 0, data_type, cells.is_valid)
     if pa.types.is_temporal(data_type):
-        return _build_array(cells, _temporal_values(cells, data_type), data_type)
+        return array_of(_temporal_values(cells, data_type), data_type, cells.is_valid)
     native = numpy_type(data_type)
-    return _build_array(cells, cells.numbers(native.newbyteorder(">")).astype(native), data_type)
-
-
-def _pack_bits(mask: Mask) -> Bytes:
-    return np.packbits(mask, bitorder="little")
-
-
-def _validity(cells: Cells) -> pa.Buffer | None:
-    is_valid = cells.is_valid
-    if is_valid.all():
-        return None
-    return pa.py_buffer(_pack_bits(is_valid))
-
-
-def _build_array(cells: Cells, values: npt.NDArray[np.generic], data_type: pa.DataType) -> pa.Array:
-    return pa.Array.from_buffers(data_type, len(cells.starts), [_validity(cells), pa.py_buffer(values.tobytes())])
+    return array_of(cells.numbers(native.newbyteorder(">")).astype(native), data_type, cells.is_valid)
 
 
 def _decode_bytes(cells: Cells) -> pa.Array:
     ends = cells.starts + np.maximum(cells.lengths, 0)
     values = binary_spans(cells.data, cells.starts, ends)
-    return pa.Array.from_buffers(pa.binary(), len(values), [_validity(cells), *values.buffers()[1:]])
+    return pa.Array.from_buffers(pa.binary(), len(values), [validity_bitmap(cells.is_valid), *values.buffers()[1:]])
 
 
 def _parse_decimals(numbers: pa.Array, data_type: pa.DataType) -> pa.Array:
@@ -197,7 +182,7 @@ def _decode_lists(cells: Cells, data_type: pa.DataType) -> pa.Array:
         offsets = np.concatenate([[0], ends]).astype(np.int32)
         validity = None
         if not depth:
-            validity = _validity(cells)
+            validity = validity_bitmap(cells.is_valid)
         array = pa.Array.from_buffers(levels[depth], len(ends), [validity, pa.py_buffer(offsets)], children=[array])
     return array
 

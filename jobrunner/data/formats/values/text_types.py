@@ -23,6 +23,7 @@ from jobrunner.data.columns.arrow import (
     python_values,
     text_column,
     text_scalar,
+    validity_bitmap,
 )
 from jobrunner.data.columns.conversion import CONVERSION_ERRORS, conform, first_failure
 from jobrunner.data.columns.rows import column_of, decode_arrow_schema, encode_arrow_schema
@@ -251,7 +252,7 @@ def blank_as_null(texts: pa.Array) -> pa.Array:
         return texts
     if texts.null_count:
         is_present &= numbers_of(texts.is_valid()).view(bool)
-    valid = pa.py_buffer(np.packbits(is_present, bitorder="little"))
+    valid = validity_bitmap(is_present)
     return pa.Array.from_buffers(pa.string(), len(texts), [valid, pa.py_buffer(offsets), texts.buffers()[2]])
 
 
