@@ -124,6 +124,17 @@ def value_type(data_type: pa.DataType) -> pa.DataType:
     return data_type
 
 
+def unit_range(data_type: pa.DataType) -> tuple[int, int]:
+    """Return the minimum and maximum unscaled value of an integer, decimal or temporal type."""
+    if pa.types.is_decimal(data_type):
+        greatest = 10**data_type.precision - 1
+        return -greatest, greatest
+    if pa.types.is_unsigned_integer(data_type):
+        return 0, 2**data_type.bit_width - 1
+    half = 2 ** (data_type.bit_width - 1)
+    return -half, half - 1
+
+
 def decimal_with(precision: int, scale: int) -> pa.DataType | None:
     """Return a decimal128 type if the precision fits, otherwise a decimal256 type, or None if neither fits."""
     if precision <= DIGITS_MAX:

@@ -14,7 +14,7 @@ import pyarrow as pa
 
 from jobrunner.data.columns.arrow import array_of, stored, validity
 from jobrunner.data.columns.rows import column_of
-from jobrunner.data.columns.types import EXACT, MOMENTS, NUMBERS, TEMPORAL, WALL_CLOCK, Family, family
+from jobrunner.data.columns.types import EXACT, MOMENTS, NUMBERS, TEMPORAL, WALL_CLOCK, Family, family, unit_range
 from jobrunner.dataset.expressions.arguments import shown_value
 from jobrunner.dataset.expressions.arrays import boolean, both_valid, broadcast
 from jobrunner.dataset.expressions.constants import adapt_constant, constant_array
@@ -28,7 +28,6 @@ from jobrunner.dataset.expressions.exact_numbers import (
     scale_of,
     to_common_scale,
     to_exact,
-    unit_range,
 )
 from jobrunner.dataset.expressions.times import tick_ns
 from jobrunner.support.system.imports import pc

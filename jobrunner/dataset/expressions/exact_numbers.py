@@ -13,7 +13,7 @@ import numpy as np
 import pyarrow as pa
 
 from jobrunner.data.columns.arrow import Mask, array_of, stored, validity
-from jobrunner.data.columns.types import Family, family
+from jobrunner.data.columns.types import Family, family, unit_range
 from jobrunner.dataset.expressions.arrays import Numbers, fail_where, is_true
 
 INT64_MAX = 2**63 - 1
@@ -139,17 +139,6 @@ def scale_of(data_type: pa.DataType) -> int:
     if pa.types.is_decimal(data_type):
         return int(data_type.scale)
     return 0
-
-
-def unit_range(data_type: pa.DataType) -> tuple[int, int]:
-    """Return the minimum and maximum unscaled value of an integer, decimal or temporal type."""
-    if pa.types.is_decimal(data_type):
-        greatest = 10**data_type.precision - 1
-        return -greatest, greatest
-    if pa.types.is_unsigned_integer(data_type):
-        return 0, 2**data_type.bit_width - 1
-    half = 2 ** (data_type.bit_width - 1)
-    return -half, half - 1
 
 
 def exact_array(numbers: ScaledIntegers, data_type: pa.DataType) -> DeferredArray:

@@ -14,6 +14,7 @@ import pyarrow as pa
 
 from jobrunner.data.columns.arrow import binary_column
 from jobrunner.data.columns.conversion import conform
+from jobrunner.data.columns.types import unit_range
 
 Bound = int | float | bytes | None
 
@@ -88,14 +89,8 @@ def _is_stored_as_integer(data_type: pa.DataType) -> bool:
 
 def checked_bound(value: int, data_type: pa.DataType) -> int | None:
     """Return `value` if it is in range for this integer, decimal or temporal type, and otherwise None."""
-    if pa.types.is_decimal(data_type):
-        fits = abs(value) < 10**data_type.precision
-    elif pa.types.is_unsigned_integer(data_type):
-        fits = 0 <= value < 1 << data_type.bit_width
-    else:
-        limit = 1 << (data_type.bit_width - 1)
-        fits = -limit <= value < limit
-    if fits:
+    least, greatest = unit_range(data_type)
+    if least <= value <= greatest:
         return value
     return None
 
