@@ -11,6 +11,7 @@ import re
 import msgspec
 import pyarrow as pa
 
+from jobrunner.data.formats.values.spool import encode_table
 from jobrunner.engine.shipping.loading.importing import package_copy
 from jobrunner.support.errors import Fatal
 
@@ -34,10 +35,7 @@ def refuse_package_paths(records: list[object] | pa.RecordBatch) -> None:
 def _serialized(records: list[object] | pa.RecordBatch) -> bytes | memoryview:
     """Return bytes that contain all strings in the records. Searching them is much faster than visiting each value."""
     if isinstance(records, pa.RecordBatch):
-        sink = pa.BufferOutputStream()
-        with pa.ipc.new_stream(sink, records.schema) as writer:
-            writer.write_batch(records)
-        return memoryview(sink.getvalue())
+        return memoryview(encode_table(records))
     try:
         return msgspec.msgpack.encode(records, enc_hook=_path_as_text)
     except (TypeError, ValueError, OverflowError, RecursionError):  # For example, an integer of over 64 bits.
