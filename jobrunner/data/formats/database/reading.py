@@ -42,9 +42,8 @@ def open_source(address: DatabaseAddress, relation: Relation) -> Iterator[Databa
     action = f"read {relation.name}"
     if relation.is_query:
         action += ", which must be one SELECT,"
-    with database_errors(address, action):
-        with connect(address, relation) as source:
-            yield source
+    with database_errors(address, action), connect(address, relation) as source:
+        yield source
 
 
 def plan_splits(

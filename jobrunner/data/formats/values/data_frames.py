@@ -38,10 +38,6 @@ def _convert_series(series: pd.Series, name: str, target: pa.DataType | None) ->
         with suppress(pa.ArrowException, OverflowError):
             inferred = pa.array(series)
             # pyarrow infers a temporal type from the first value, and would truncate later values to that type.
-            if not _contains_temporal_type(inferred.type):
+            if not contains_type(inferred.type, lambda inner: family(inner) in TEMPORAL):
                 return inferred
     return column_of(series.where(series.notna(), None).tolist(), target, name)
-
-
-def _contains_temporal_type(data_type: pa.DataType) -> bool:
-    return contains_type(data_type, lambda inner: family(inner) in TEMPORAL)
