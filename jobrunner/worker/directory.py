@@ -83,8 +83,7 @@ def open_directory(path: str, cluster_id: str) -> Directory:
         os.close(lock)
         raise SpecError(f"{path} is in use by another worker process", path=path) from None
     try:
-        with open(file, "rb") as identity_file:
-            identity = json.loads(identity_file.read())
+        identity = json.loads(Path(file).read_bytes())
         directory_id = DirectoryId(identity["uuid"])
         stored_cluster_id = identity["cluster_id"]
     except (ValueError, KeyError, TypeError) as error:

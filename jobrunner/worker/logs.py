@@ -97,8 +97,7 @@ class AttemptLog:
     def traceback(self, text: str) -> None:
         """Write the user's traceback next to the stream files. Raises OSError."""
         _make_subdirectory(self._cluster_dir, self.directory)
-        with open(os.path.join(self.directory, "traceback"), "w", encoding="utf-8", errors="backslashreplace") as file:
-            file.write(text)
+        Path(self.directory, "traceback").write_text(text, encoding="utf-8", errors="backslashreplace")
 
     def close(self) -> None:
         self.stdout.close()
@@ -211,8 +210,7 @@ def keep_for_replay(cluster_dir: str, job: JobId, *, plan: str, code: str, large
         except FileExistsError:
             continue
         except OSError:  # Hard links do not work across file systems.
-            with open(blob, "rb") as file:
-                write_atomically(target, file.read(), sync_file=False, sync_name=False)
+            write_atomically(target, Path(blob).read_bytes(), sync_file=False, sync_name=False)
     for blob in large_blobs:
         with contextlib.suppress(FileExistsError):
             os.link(blob, replay_file(cluster_dir, job, os.path.basename(blob)))
@@ -292,8 +290,7 @@ class LogArchive:
 
     def _copy_stream(self, attempt: AttemptId, stream: str) -> None:
         try:
-            with open(os.path.join(log_directory(self._cluster_dir, attempt), stream), "rb") as file:
-                data = file.read()
+            data = Path(log_directory(self._cluster_dir, attempt), stream).read_bytes()
         except FileNotFoundError:  # The attempt wrote nothing to this stream.
             return
         url = f"{self._url}/{attempt}/{stream}"
@@ -317,8 +314,7 @@ class LogArchive:
         url = f"{self._url}/{attempt}/{stream}"
         try:
             if is_local(url):
-                with open(local_path(url), "rb") as file:
-                    data = file.read()
+                data = Path(local_path(url)).read_bytes()
             else:
                 use_config_dir(self._config_dir)
                 filesystem, path = open_filesystem(url)

@@ -9,6 +9,7 @@ import sys
 from collections.abc import Callable, Sequence
 from functools import partial
 from importlib.util import find_spec
+from pathlib import Path
 
 import msgspec
 
@@ -120,8 +121,7 @@ class JobCode(msgspec.Struct, frozen=True):
 def load_code(code_file: str, plan_file: str) -> JobCode:
     """Import the job's modules into this process, whose requirements must be installed. Import errors propagate."""
     plan = load_plan(plan_file)
-    with open(code_file, "rb") as file:
-        bundle = open_code(file.read())
+    bundle = open_code(Path(code_file).read_bytes())
     python = f"{sys.version_info.major}.{sys.version_info.minor}"
     if bundle.python != python:
         raise RuntimeError(f"the job was submitted with Python {bundle.python}, this worker runs {python}")
@@ -196,8 +196,7 @@ def _import_functions(bundle: Bundle, worker_directory: str) -> JobFunctions:
 
 
 def load_plan(plan_file: str) -> JobPlan:
-    with open(plan_file, "rb") as file:
-        plan = decode_plan(file.read())
+    plan = decode_plan(Path(plan_file).read_bytes())
     use_config_dir(plan.storage.config_dir)
     catalog.add_directory(os.path.dirname(os.path.abspath(plan_file)), plan.large_blobs)
     return plan

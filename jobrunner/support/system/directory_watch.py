@@ -18,9 +18,8 @@ def check_own_directory(file: str, uuid: str) -> None:
     are ignored here, because the next read or write will report them.
     """
     try:
-        with open(file, "rb") as stored:
-            if uuid.encode() in stored.read():
-                return
+        if uuid.encode() in Path(file).read_bytes():
+            return
     except (FileNotFoundError, NotADirectoryError):
         pass
     except OSError:
