@@ -129,7 +129,7 @@ def with_polars(trial: Trial) -> None:
 
 def with_daft(trial: Trial) -> None:
     source, _ = _connect(trial)
-    os.environ.update(DO_NOT_TRACK="1", DAFT_PROGRESS_BAR="0")
+    os.environ.update(DAFT_PROGRESS_BAR="0")
     import daft
 
     s3 = daft.io.S3Config(endpoint_url=os.environ["AWS_ENDPOINT_URL"], region_name="us-east-1", use_ssl=False)

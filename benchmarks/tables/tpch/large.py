@@ -43,7 +43,7 @@ def with_duckdb(trial: Trial) -> None:
 
 
 def with_daft(trial: Trial) -> None:
-    os.environ.update(DO_NOT_TRACK="1", DAFT_PROGRESS_BAR="0", DAFT_MEMORY_LIMIT=str(MEMORY_BYTES))
+    os.environ.update(DAFT_PROGRESS_BAR="0", DAFT_MEMORY_LIMIT=str(MEMORY_BYTES))
     import daft
 
     query = SQL[trial.workload]
