@@ -5,6 +5,7 @@ from collections.abc import Mapping, Sequence
 
 from msgspec.structs import replace
 
+from jobrunner.protocol.client import EdgeKind
 from jobrunner.protocol.status import JobStatus, StageStatus
 from jobrunner.support.ids import StageName
 
@@ -30,7 +31,7 @@ def _display_name(stage: StageStatus, job: JobStatus) -> str:
 
 
 def _merge_stages(name: str, members: Sequence[StageStatus]) -> StageStatus:
-    intermediate = {edge.source for stage in members for edge in stage.edges}
+    intermediate = {edge.source for stage in members for edge in stage.edges if edge.kind != EdgeKind.HEADERS}
     last_stages = [stage for stage in members if stage.name not in intermediate]
     return StageStatus(
         name=StageName(name),

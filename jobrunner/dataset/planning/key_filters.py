@@ -19,23 +19,9 @@ from typing import NamedTuple
 from msgspec.structs import replace
 
 from jobrunner.data.formats.lazy_imports import arrow_types, pa
+from jobrunner.dataset import plan as nodes
 from jobrunner.dataset.expressions.tree import conjuncts
-from jobrunner.dataset.plan import (
-    AggregateNode,
-    DistinctNode,
-    FilterNode,
-    JoinNode,
-    KeyedNode,
-    KeyFilterNode,
-    KeySetNode,
-    LimitNode,
-    MapNode,
-    Node,
-    ReadNode,
-    SampleNode,
-    UnionNode,
-    topological,
-)
+from jobrunner.dataset.plan import JoinNode, KeyFilterNode, KeySetNode, Node, ReadNode, topological
 from jobrunner.dataset.planning.estimates import Estimates
 from jobrunner.dataset.planning.pushdown import column_sources
 from jobrunner.dataset.planning.schemas import ResolvedPlan
@@ -82,8 +68,8 @@ class _FilterPlace(NamedTuple):
 
 def with_key_filters(plan: ResolvedPlan) -> ResolvedPlan:
     """Add key filters and pin the join strategies. If the plan changes, the caller must prune its columns again."""
-    nodes = topological(plan.root)
-    joins = [node for node in nodes if isinstance(node, JoinNode) and plan.joins_tables(node) and not node.functions]
+    all_joins = [node for node in topological(plan.root) if isinstance(node, JoinNode)]
+    joins = [join for join in all_joins if plan.joins_tables(join) and not join.functions]
     if not joins:
         return plan
     planner = _FilterPlanner(plan)
@@ -119,17 +105,17 @@ class _FilterPlanner:
         inputs = [self._row_estimates[source] for source in node.inputs]
         rows, selectivity = inputs[0]
         match node:
-            case FilterNode(condition=condition):
+            case nodes.FilterNode(condition=condition):
                 selectivity *= _CONDITION_SELECTIVITY ** len(list(conjuncts(condition)))
-            case MapNode(method="filter"):
+            case nodes.MapNode(method="filter"):
                 selectivity *= _CONDITION_SELECTIVITY
-            case SampleNode(fraction=fraction):
+            case nodes.SampleNode(fraction=fraction):
                 selectivity *= fraction
-            case LimitNode(count=count):
+            case nodes.LimitNode(count=count):
                 return _RowEstimate(min(count, rows * selectivity))
-            case AggregateNode(is_global=True):
+            case nodes.AggregateNode(is_global=True):
                 return _RowEstimate(1)
-            case UnionNode():
+            case nodes.UnionNode():
                 return _RowEstimate(sum(estimate.rows for estimate in inputs))
             case JoinNode(spec=spec):  # Assume a join of a foreign key with its primary key.
                 if not spec.is_semi_or_anti:
@@ -153,11 +139,10 @@ class _FilterPlanner:
 
     def _side_to_filter(self, join: JoinNode) -> int | None:
         for position in _FILTERED_SIDES[join.spec.how]:
-            is_broadcast = self._plan.strategy(join) == ("broadcast left", "broadcast right")[position]
             other = self._row_estimates[join.inputs[1 - position]]
             ratio = _UNFILTERED_RATIO if other.selectivity == 1 else 1
             is_larger = self._row_estimates[join.inputs[position]].rows > ratio * other.rows
-            if is_larger and not is_broadcast and other.rows <= _ROWS_MAX:
+            if is_larger and not self._plan.is_broadcast(join, position) and other.rows <= _ROWS_MAX:
                 return position
         return None
 
@@ -183,16 +168,16 @@ class _FilterPlanner:
         sources, copyable = column_sources(self._plan, node)  # For each input, maps result columns to its columns.
         if isinstance(node, JoinNode) and node.spec.how in ("inner", "semi"):
             sources = copyable  # These also map the left key columns to the right ones.
-        if isinstance(node, KeyedNode) or (isinstance(node, JoinNode) and self._plan.strategy(node) == "shuffle"):
+        if isinstance(node, nodes.KeyedNode) or (isinstance(node, JoinNode) and self._plan.strategy(node) == "shuffle"):
             place = place._replace(saves_shuffle=True)
-        if isinstance(node, AggregateNode | DistinctNode):
+        if isinstance(node, nodes.AggregateNode | nodes.DistinctNode):
             place = place._replace(precedes_groups=True)
         places = []
         for position, names in enumerate(sources):
             if names.keys() >= set(place.columns):
                 columns = tuple(names[name] for name in place.columns)
                 places.append(place._replace(consumer=node, position=position, columns=columns))
-            elif isinstance(node, UnionNode):
+            elif isinstance(node, nodes.UnionNode):
                 return []
         return places
 

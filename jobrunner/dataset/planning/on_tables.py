@@ -94,7 +94,7 @@ class TablePlanner:
         self._estimates = estimates
         self._records = records
         self._hidden_count = 0  # Hidden columns hold intermediate values, and never reach the result.
-        self._sides: dict[tuple[Node, int], _Side] = {}  # By join and position. A key set needs one before its join.
+        self._sides: dict[tuple[Node, int], _Side] = {}  # By join and position. `key_set` and `_join` share them.
 
     def can_compile(self, node: Node) -> bool:
         """Return whether a node can run on Arrow batches, given that all its inputs have a schema."""
@@ -429,29 +429,27 @@ class TablePlanner:
         if node.functions:
             left = self.in_order(left)
             right = self.in_order(right)
-        sides = (
-            self._join_side(node, 0, left, is_ordered=is_ordered),
-            self._join_side(node, 1, right, is_ordered=is_ordered),
-        )
+        left_side = self._join_side(node, 0, left, is_ordered=is_ordered)
+        right_side = self._join_side(node, 1, right, is_ordered=is_ordered)
         if self._plan.strategy(node) == "broadcast right":
-            return self._broadcast_join(node, probe=sides[0], build=sides[1])
+            return self._broadcast_join(node, probe=left_side, build=right_side)
         if self._plan.strategy(node) == "broadcast left":
-            return self._broadcast_join(node, probe=sides[1], build=sides[0])
-        joined = self._shuffle_join(node, *sides, is_ordered=is_ordered)
+            return self._broadcast_join(node, probe=right_side, build=left_side)
+        joined = self._shuffle_join(node, left_side, right_side, is_ordered=is_ordered)
         outputs = _column_references(self._plan.columns(node))
         if spec.how == "outer":
-            for field, name in zip(spec.left.fields, sides[0].keys, strict=True):
+            for field, name in zip(spec.left.fields, left_side.keys, strict=True):
                 if isinstance(field, str) and field in spec.shared_keys and field in outputs:
                     outputs[field] = Column(name)
         return self._project(joined, outputs)
 
     def _join_side(self, node: nodes.JoinNode, position: int, table: TypedBranches, *, is_ordered: bool) -> "_Side":
-        """Return the left (0) or right (1) side of a join. Unless it probes a broadcast, its rows are stored, once."""
+        """Return the left (0) or right (1) side of a join. The first call adds any stages that store its rows."""
         if (node, position) not in self._sides:
             side = self._projected_side(node, position, table)
             if self._plan.strategy(node) == "shuffle":
                 side = self._shuffled_side(node, position, side, is_ordered=is_ordered)
-            elif self._plan.strategy(node) == ("broadcast left", "broadcast right")[position]:
+            elif self._plan.is_broadcast(node, position):
                 side = self._broadcast_side(node, side)
             self._sides[node, position] = side
         return self._sides[node, position]
@@ -514,11 +512,11 @@ class TablePlanner:
         left_types = left.types(left_extras)
         right_types = right.types([key.name for key in right.table.order])
         hash_join = HashJoin(how, left.keys, right.keys, pa.schema(left_types), pa.schema(right_types))
-        lefts, rights = left.stages, right.stages
-        edges = range(len(lefts) + len(rights))
-        sides = node.spec.divisible_sides(left=edges[: len(lefts)], right=edges[len(lefts) :])
-        branch = Branch(parents=(*lefts, *rights), shuffle=ShuffleOptions(sides=sides))
-        joined = TypedBranches([branch.then(ShuffleJoin(hash_join, len(lefts)), node.call)], left_types | right_types)
+        parents = (*left.stages, *right.stages)
+        left_count = len(left.stages)
+        sides = node.spec.divisible_sides(left=range(left_count), right=range(left_count, len(parents)))
+        branch = Branch(parents=parents, shuffle=ShuffleOptions(sides=sides))
+        joined = TypedBranches([branch.then(ShuffleJoin(hash_join, left_count), node.call)], left_types | right_types)
         if not is_ordered:
             return joined
         outputs = _column_references(list(joined.types))

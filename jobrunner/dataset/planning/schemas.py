@@ -71,6 +71,10 @@ class ResolvedPlan(msgspec.Struct, frozen=True):
     def strategy(self, node: JoinNode) -> JoinStrategy:
         return node.strategy or self.strategies.get(node, "shuffle")
 
+    def is_broadcast(self, node: JoinNode, side: int) -> bool:
+        """Return whether the left (0) or right (1) side of a join is broadcast."""
+        return self.strategy(node) == ("broadcast left", "broadcast right")[side]
+
     def columns(self, node: Node) -> list[str]:
         """Return the columns that a node with a schema must give, in order."""
         used = self.used.get(node)
