@@ -59,6 +59,13 @@ def _bit_patterns() -> Words:
 _PATTERNS = _bit_patterns()
 
 
+def _set_bits(words: np.ndarray, indexes: Integers, bits: np.ndarray) -> None:
+    """Do what `np.bitwise_or.at` does, about twice as fast."""
+    words[indexes] |= bits  # If an index is repeated, only one of its updates survives.
+    lost = np.flatnonzero(words[indexes] & bits != bits)
+    np.bitwise_or.at(words, indexes[lost], bits[lost])
+
+
 class _BloomFilter(msgspec.Struct, frozen=True):
     """An approximate set of fingerprints. The number of words is a power of two."""
 
@@ -72,7 +79,7 @@ class _BloomFilter(msgspec.Struct, frozen=True):
 
     def add(self, keys: Integers) -> None:
         word_indexes, bits = self._locate(keys)
-        np.bitwise_or.at(self.words, word_indexes, bits)
+        _set_bits(self.words, word_indexes, bits)
 
     def may_contain(self, keys: Integers) -> Mask:
         word_indexes, bits = self._locate(keys)
@@ -99,7 +106,7 @@ class _Bitmap(msgspec.Struct, frozen=True):
         byte_count = (keys.max() - self.start) // 8 + 1 - first_byte
         if byte_count > _DENSE_BYTES_PER_KEY * len(keys):
             byte_indexes, bit_indexes = self._locate(keys)
-            np.bitwise_or.at(data, byte_indexes, np.uint8(1) << bit_indexes)
+            _set_bits(data, byte_indexes, np.uint8(1) << bit_indexes)
         else:
             is_set = np.zeros(8 * byte_count, np.bool_)
             is_set[keys - (self.start + 8 * first_byte)] = True

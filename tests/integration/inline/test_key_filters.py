@@ -105,6 +105,13 @@ def test_bitmap_keeps_the_keys_of_all_batches() -> None:
     assert set(candidates[bitmap.may_contain(candidates)].tolist()) == set().union(*batches)
 
 
+def test_bloom_filter_keeps_keys_that_share_a_word() -> None:
+    keys = np.arange(200)
+    bloom_filter = key_filters._BloomFilter(np.zeros(64, np.uint64))
+    bloom_filter.add(keys)
+    assert bloom_filter.may_contain(keys).all()
+
+
 def test_filter_reaches_the_scan_below_an_aggregate(items: Rows) -> None:
     totals = items.rename({"id": "key"}).groupby("key").aggregate(total=jr.Sum(c("n") * 2))
     joined = totals.join(WANTED, "key", "id")
