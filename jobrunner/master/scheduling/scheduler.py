@@ -31,14 +31,7 @@ from jobrunner.master.scheduling.capacity import (
     unfit_workers,
     workers_to_avoid,
 )
-from jobrunner.master.scheduling.fair_share import (
-    FairOrder,
-    OpenJob,
-    PendingWork,
-    SlotLimits,
-    UsageHistory,
-    slots_left,
-)
+from jobrunner.master.scheduling.fair_share import FairOrder, OpenJob, PendingWork, SlotLimits, UsageHistory, slots_left
 from jobrunner.master.scheduling.locality import DataLocalMaps, InputLocator
 from jobrunner.master.state.commands import Placement
 from jobrunner.master.state.jobs import JobRecord
