@@ -87,11 +87,11 @@ class Grouper:
 
     def _read_ones(self) -> list[str]:
         keys: list[str] = []
-        one = 1
+        integer_one = 1
         type_ = type  # Locals are faster than built-ins.
         str_ = str
         for key, value in islice(self.rest, _BATCH_PAIRS):
-            if value is not one or type_(key) is not str_:
+            if value is not integer_one or type_(key) is not str_:
                 self.rest = chain([(key, value)], self.rest)
                 self._has_only_ones = False
                 return keys

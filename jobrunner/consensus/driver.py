@@ -425,7 +425,7 @@ class Driver:
                     self._current_at = now
 
     def acknowledged_by(self, member: MemberId) -> tuple[int, int]:
-        """Return (term, index) of the latest committed entry that `member` acknowledged to this process, or zeros."""
+        """Return the last term and highest committed index that `member` acknowledged to this process, or zeros."""
         return self._engine.acknowledged_by(member)
 
     # --- the cycle ---

@@ -139,7 +139,7 @@ class MemberState:
         self.role = Follower(self.election_deadline(), leader, self.now_ms)
 
     def acknowledged_by(self, member: MemberId) -> tuple[int, int]:
-        """Return (term, index) of the latest committed entry that `member` acknowledged to this process, or zeros.
+        """Return the last term and highest committed index that `member` acknowledged to this process, or zeros.
 
         `member` made that entry durable and must never lose it. If its log ends earlier, its directory is stale.
         """

@@ -124,7 +124,7 @@ def value_type(data_type: pa.DataType) -> pa.DataType:
     return data_type
 
 
-def unit_range(data_type: pa.DataType) -> tuple[int, int]:
+def unscaled_range(data_type: pa.DataType) -> tuple[int, int]:
     """Return the minimum and maximum unscaled value of an integer, decimal or temporal type."""
     if pa.types.is_decimal(data_type):
         greatest = 10**data_type.precision - 1

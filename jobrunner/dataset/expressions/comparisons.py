@@ -14,7 +14,7 @@ import pyarrow as pa
 
 from jobrunner.data.columns.arrow import array_of, stored, validity
 from jobrunner.data.columns.rows import column_of
-from jobrunner.data.columns.types import EXACT, MOMENTS, NUMBERS, TEMPORAL, WALL_CLOCK, Family, family, unit_range
+from jobrunner.data.columns.types import EXACT, MOMENTS, NUMBERS, TEMPORAL, WALL_CLOCK, Family, family, unscaled_range
 from jobrunner.dataset.expressions.arguments import shown_value
 from jobrunner.dataset.expressions.arrays import boolean, both_valid, broadcast
 from jobrunner.dataset.expressions.constants import adapt_constant, constant_array
@@ -154,7 +154,7 @@ def _rounded_down(number: Fraction | float, data_type: pa.DataType) -> tuple[pa.
             rounded = math.nextafter(rounded, -math.inf)
         return array_of(np.array([rounded]), data_type), rounded == number
     units = number / _unit(data_type)
-    least, greatest = unit_range(data_type)
+    least, greatest = unscaled_range(data_type)
     if not least <= units <= greatest:
         return None, False
     return array_of_units(np.array([math.floor(units)], object), data_type), units.denominator == 1
@@ -218,7 +218,7 @@ def make_value_set(constants: Sequence[object], data_type: pa.DataType) -> Value
             floats.append(-0.0)  # Arrow compares bit patterns, so 0.0 would not match -0.0.
         return ValueSet(array_of(np.array(floats, np.float64), data_type), has_null)
     unit = _unit(data_type)
-    least, greatest = unit_range(data_type)
+    least, greatest = unscaled_range(data_type)
     units = [number / unit for number in numbers if isinstance(number, Fraction)]
     whole_units = [int(count) for count in units if count.denominator == 1 and least <= count <= greatest]
     return ValueSet(array_of_units(np.array(whole_units, object), data_type), has_null)

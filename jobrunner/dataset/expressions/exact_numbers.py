@@ -13,7 +13,7 @@ import numpy as np
 import pyarrow as pa
 
 from jobrunner.data.columns.arrow import Mask, array_of, stored, validity
-from jobrunner.data.columns.types import Family, family, unit_range
+from jobrunner.data.columns.types import Family, family, unscaled_range
 from jobrunner.dataset.expressions.arrays import Numbers, fail_where, is_true
 
 INT64_MAX = 2**63 - 1
@@ -144,7 +144,7 @@ def scale_of(data_type: pa.DataType) -> int:
 def exact_array(numbers: ScaledIntegers, data_type: pa.DataType) -> DeferredArray:
     """Convert numbers to an integer, decimal or temporal type. Raises NoResult if a value does not fit exactly."""
     numbers = numbers.at_scale(scale_of(data_type))
-    least, greatest = unit_range(data_type)
+    least, greatest = unscaled_range(data_type)
     if numbers.bound > min(greatest, -least, INT64_MAX):
         numbers = scaled_integers(numbers.units, numbers.scale, numbers.valid)
     if numbers.bound > min(greatest, -least):
@@ -165,7 +165,7 @@ def as_array(operand: Operand) -> pa.Array:
 
 
 def array_of_units(units: Numbers, data_type: pa.DataType, valid: Mask | None = None) -> pa.Array:
-    """Build an Arrow array from unscaled values, which must be within the `unit_range` of the type."""
+    """Build an Arrow array from unscaled values, which must be within the `unscaled_range` of the type."""
     if data_type.bit_width <= _WORD_BITS:
         return array_of(units.astype(_integer_dtype(data_type), copy=False), data_type, valid)
     words = np.empty((len(units), data_type.bit_width // _WORD_BITS), np.int64)

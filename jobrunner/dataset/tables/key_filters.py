@@ -150,7 +150,7 @@ class CollectKeys(Partitioner, frozen=True):
     def run(self, items: Iterator[pa.RecordBatch]) -> Iterator[object]:
         context = task()
         header_partition = context.output_partitions
-        # Any limit gives a correct filter. `context.stage_tasks` would make `resume` repeat the task if it changed.
+        # Not `context.stage_tasks`, because reading that prevents a run with another task count from reusing this task.
         tasks = context.plan.stage(context.stage).tasks
         keys_left = min(KEYS_MAX, _SKEW_FACTOR * KEYS_MAX // tasks)
         bounds: dict[str, pa.Array] = {}

@@ -314,7 +314,7 @@ class _StagePlanner:
         """Return the stages whose rows are regrouped by partition directory, so that each directory gets few files.
 
         This applies to stages that follow a hash shuffle. With a partitioner, the user has chosen each row's part.
-        A small copy to a remote store is regrouped too, because the requests for its files cost more than its rows.
+        It also applies to a small job without user functions that writes to a remote store, where each file is slow.
         """
         hashed = set[str]()
         regrouped = set[str]()
@@ -331,7 +331,7 @@ class _StagePlanner:
         return regrouped
 
     def _is_small_copy(self, stage: Stage) -> bool:
-        """Return whether the job only copies files through expressions. Regrouping needs such deterministic tasks."""
+        """Return whether a small job with remote output is deterministic: one stage, files, no user functions."""
         if not self._is_small_and_remote or len(self._graph.stages) > 1 or self._tasks[stage.name] < 2:
             return False
         has_only_files = all(isinstance(source.format._underlying, FileInputFormat) for source in stage.sources)

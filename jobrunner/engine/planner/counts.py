@@ -56,8 +56,8 @@ def small_split_bytes(input_bytes: int) -> int:
 def default_reducers(input_bytes: int, *, slots: int, tasks_max: int, earlier: int = 0) -> int:
     """Return the default number of reducers: one for each slot, in as many waves as the input needs.
 
-    `earlier` is the number of reducers of the run that is being resumed, or 0. It is kept unless the input has more
-    than doubled, because any other number would discard all map output.
+    `earlier` is the number of reducers of the run that is being resumed, or 0. It is kept unless the input needs more
+    than twice as many, because any other number would discard all map output.
     """
     split_bytes = split_bytes_for(input_bytes, slots=lambda: 0, tasks_max=tasks_max)
     reducer_bytes = max(_REDUCER_BYTES_MIN, _SPLITS_PER_REDUCER * split_bytes)

@@ -379,21 +379,21 @@ def give_up(state: MasterState, job: JobRecord) -> None:
         fail_with_unknown_outcome(state, job, problem)
     else:
         job.error = job.error or _stranded_error(state, job, needed, problem)
-        state.move_job(job, JobEvent.GIVE_UP)
+        state.transition_job(job, JobEvent.GIVE_UP)
 
 
 def fail_with_unknown_outcome(state: MasterState, job: JobRecord, problem: str) -> None:
     """Fail a job whose publication no worker can finish or roll back. Its staged files are kept."""
     advice = f"run `jobrunner recover {job.submit.output}` on a host that can access it"
     job.error = JobError(UNKNOWN_OUTCOME_ERROR, f"the output may or may not be published: {problem}; {advice}")
-    state.move_job(job, JobEvent.GIVE_UP)
+    state.transition_job(job, JobEvent.GIVE_UP)
     _abandon_cleanup(state, job)
 
 
 def _abandon_cleanup(state: MasterState, job: JobRecord) -> None:
     for running in job.commit_stages[_CLEANUP].attempts():
         state.drop_attempt(running, EndCause.OPERATOR, "cleanup was abandoned")
-    state.move_job(job, JobEvent.CLEANED_UP)
+    state.transition_job(job, JobEvent.CLEANED_UP)
 
 
 def _stranded_error(state: MasterState, job: JobRecord, needed: Requirement, problem: str) -> JobError:

@@ -396,7 +396,7 @@ def _rerun(state: MasterState, job: JobRecord, stage: StageRecord, partitions: l
 
 def _reopen(state: MasterState, job: JobRecord, stage: StageRecord, partitions: list[int], *, event: str) -> None:
     for partition in partitions:
-        stage.move(partition, TaskEvent.OUTPUT_LOST)
+        stage.transition(partition, TaskEvent.OUTPUT_LOST)
         stage.record_change(partition)
         job.add_attempt_event(AttemptId(job.submit.job, stage.spec.name, partition, NO_TASK), state.at_ms, event)
     job.version += len(partitions)

@@ -288,7 +288,7 @@ def _kill(state: MasterState, command: commands.Kill) -> Result:
         stop_publication(state, job, "the job was killed")
         event = JobEvent.PUBLISH_REFUSED
     with JobErrorBoundary(state, command.job):
-        state.move_job(job, event)
+        state.transition_job(job, event)
     return job.state
 
 

@@ -117,7 +117,7 @@ def reopen_narrow_tables(state: MasterState, job: JobRecord) -> list[tuple[Stage
         state.locks.unseal(id, stage.spec.name, narrow)
         for partition, attempt in narrow.items():
             stage.revoke(partition, attempt, state.locks.next_token())  # A late duplicate report must not win.
-            stage.move(partition, TaskEvent.OUTPUT_LOST)
+            stage.transition(partition, TaskEvent.OUTPUT_LOST)
         cause = f"{len(narrow)} of {stage.spec.tasks} parts had a schema other than {schema}"
         job.add_event(state.at_ms, "rewritten", cause=cause)
         reopened.append((stage, list(narrow)))
@@ -195,7 +195,7 @@ def commit(state: MasterState, job: JobRecord) -> bool:
             for stage, partitions in reopened:
                 lost_output.rerun_inputs(state, job, stage, partitions)
             return False
-    if not job.move(JobEvent.COMMIT):
+    if not job.transition(JobEvent.COMMIT):
         return False
     job.add_event(state.at_ms, job.state, cause="every partition is sealed")
     for stage in job.stages.values():
@@ -433,7 +433,7 @@ def _end_commit_task(
         event = JobEvent.WITHDRAWN_AFTER_KILL
     if event in (JobEvent.PUBLISHED, JobEvent.PUBLISHED_AFTER_ALL):
         job.report = item.report
-    state.move_job(job, event)
+    state.transition_job(job, event)
     return Verdict.ACCEPTED
 
 
@@ -460,7 +460,7 @@ def _finish(
             state.assigned.remove(running, job.submit)
         else:
             state.drop_attempt(running, EndCause.SUPERSEDED, f"attempt {item.attempt.attempt} has finished")
-    stage.move(item.attempt.partition, TaskEvent.FINISHED)
+    stage.transition(item.attempt.partition, TaskEvent.FINISHED)
     stage.memory.pop(item.attempt.partition, None)
     if (losses := job.losses.get(stage.spec.name)) is not None:
         losses.pop(item.attempt.partition, None)

@@ -293,7 +293,7 @@ class JobRecord(msgspec.Struct):
         losses = len(self.losses_of(stage, partition))
         return losses > 0 and losses >= min(LOSSES_BEFORE_ISOLATION, self.submit.rules.losses_max - 1)
 
-    def move(self, event: JobEvent) -> bool:
+    def transition(self, event: JobEvent) -> bool:
         """Apply an event and return whether the phase changed. May raise Refused or ImpossibleEvent."""
         old_phase = self.phase
         self.phase = next_phase(self.phase, event)

@@ -429,7 +429,7 @@ class MasterState:
         stage.end_running(running, cause)
         self.assigned.remove(running, job.submit)
         if running.attempt.partition not in stage.running:
-            stage.move(running.attempt.partition, TaskEvent.ENDED)
+            stage.transition(running.attempt.partition, TaskEvent.ENDED)
         job.version += 1
 
     def drop_attempt(
@@ -482,25 +482,25 @@ class MasterState:
     def fail_job(self, job: JobRecord, error: JobError) -> None:
         if not job.ended:
             job.error = error
-            self.move_job(job, JobEvent.FAIL)
+            self.transition_job(job, JobEvent.FAIL)
 
     def give_up_task(self, job: JobRecord, stage: StageRecord, error: JobError) -> None:
         """Handle a task that has run out of retries."""
         kind = stage.spec.kind
         if kind == TaskKind.PUBLISH:
             job.error = job.error or error
-            self.move_job(job, JobEvent.PUBLISH_REFUSED)
+            self.transition_job(job, JobEvent.PUBLISH_REFUSED)
         elif kind == TaskKind.CLEANUP:
             job.cleanup_error = error.message
-            self.move_job(job, JobEvent.CLEANED_UP)
+            self.transition_job(job, JobEvent.CLEANED_UP)
         elif kind == TaskKind.RETRACT:
             stage.faults.clear()  # Keep retrying: only a retraction can determine whether the output was published.
         else:
             self.fail_job(job, error)
 
-    def move_job(self, job: JobRecord, event: JobEvent) -> None:
+    def transition_job(self, job: JobRecord, event: JobEvent) -> None:
         """Apply an event to a job, along with the side effects of its new phase."""
-        if not job.move(event):
+        if not job.transition(event):
             return
         job.version += 1
         self.index_job(job)

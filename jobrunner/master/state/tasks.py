@@ -201,7 +201,7 @@ class StageRecord(msgspec.Struct):
         unassigned = (partition for partition in range(len(self.state), self.spec.tasks) if partition not in excluded)
         return [*reopened, *islice(unassigned, count - len(reopened))]
 
-    def move(self, partition: int, event: TaskEvent) -> None:
+    def transition(self, partition: int, event: TaskEvent) -> None:
         old_state = self.state_of(partition)
         new_state = TRANSITIONS.get((old_state, event))
         assert new_state is not None, f"{self.spec.name}/{partition}: {event.name} while {old_state.name}"
@@ -260,7 +260,7 @@ class StageRecord(msgspec.Struct):
             self.speculative[partition] = assigned
             self.speculative_started += 1
         else:
-            self.move(partition, TaskEvent.ASSIGNED)
+            self.transition(partition, TaskEvent.ASSIGNED)
             self.running[partition] = assigned
         self.started += 1
         return assigned
@@ -385,7 +385,7 @@ class StageRecord(msgspec.Struct):
         if not self.done_token[partition]:
             return
         if self.state[partition] == TaskState.DONE:
-            self.move(partition, TaskEvent.OUTPUT_LOST)
+            self.transition(partition, TaskEvent.OUTPUT_LOST)
         self.digest_sum = (self.digest_sum - self.digest[partition]) & DIGEST_MASK
         self.moving.pop(partition, None)
         self.recorded -= 1
@@ -395,7 +395,7 @@ class StageRecord(msgspec.Struct):
 
     def cancel_move(self, partition: int) -> None:
         """Leave a task's output on its draining worker, and mark it done again. It must have no running attempt."""
-        self.move(partition, TaskEvent.FINISHED)
+        self.transition(partition, TaskEvent.FINISHED)
         self._count_output(SessionId(self.owner[partition]), 1)
         self.record_change(partition)
 

@@ -54,7 +54,7 @@ class InputFile(PlanValue, frozen=True, omit_defaults=True, gc=False, tag=0):
     mtime_ns: int  # -1 if the store has none.
     etag: str = ""
     source: int = 0  # Index of the job input that the file belongs to, which determines format and map function.
-    link: str = ""  # The symlinked path under which it was listed, if records show it or it adds partition columns.
+    link: str = ""  # The symlink it was listed under, if each file is one record or the link adds partition columns.
     # For a part of a jobrunner output: the names of its partition columns, and of their Arrow types.
     partition_types: tuple[tuple[str, str], ...] = ()
     # If a dataset's filter skips some row groups: the sorted byte ranges [start, end) in which the kept groups start.

@@ -26,7 +26,7 @@ def test_large_job_queries_do_not_trigger_election(tmp_path: Path) -> None:
     """Listing all attempts for each page would block the leader for longer than the election timeout."""
     state = large_state(TASKS)
     apply(state, Kill(LARGE_JOB, "it is large enough"))
-    state.move_job(state.jobs[LARGE_JOB], JobEvent.CLEANED_UP)
+    state.transition_job(state.jobs[LARGE_JOB], JobEvent.CLEANED_UP)
     settings = checked_settings({})
     about = BackupInfo("c", MemberId("m"), 100, 1, wall_ms(), True, 3, 1, dump_toml(settings))
     restore_cluster(Backup(about, encode_state(state)), "file", tmp_path / "c", settings, workers=0, now_ms=wall_ms())

@@ -296,7 +296,7 @@ def task_reopens_despite_speculative_attempt(patch: Patch) -> None:
     ) -> None:
         stage.end_running(running, cause)
         self.assigned.remove(running, job.submit)
-        stage.move(running.attempt.partition, TaskEvent.ENDED)
+        stage.transition(running.attempt.partition, TaskEvent.ENDED)
         job.version += 1
 
     patch.setattr(MasterState, "end_running", end_running)

@@ -33,8 +33,8 @@ def large_state(tasks: int, workers: int = 20, jobs: int = 0) -> MasterState:
     setup = job.commit_stages[StageName(TaskKind.SETUP.value)]
     setup._add_rows(0)
     setup.started, setup.ends = 1, {"done": 1}
-    setup.move(0, TaskEvent.FINISHED)
-    state.move_job(job, JobEvent.SET_UP)
+    setup.transition(0, TaskEvent.FINISHED)
+    state.transition_job(job, JobEvent.SET_UP)
     _finish(state, job.stages[MAPS], tasks, [SessionId(id) for id in sessions if isinstance(id, int)])
     _finish(state, job.stages[REDUCES], tasks // 2, [])
     winners = state.locks.winners[LARGE_JOB, REDUCES] = PackedWinners()

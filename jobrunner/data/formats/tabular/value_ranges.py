@@ -14,7 +14,7 @@ import pyarrow as pa
 
 from jobrunner.data.columns.arrow import binary_column
 from jobrunner.data.columns.conversion import conform
-from jobrunner.data.columns.types import unit_range
+from jobrunner.data.columns.types import unscaled_range
 
 Bound = int | float | bytes | None
 
@@ -89,7 +89,7 @@ def _is_stored_as_integer(data_type: pa.DataType) -> bool:
 
 def checked_bound(value: int, data_type: pa.DataType) -> int | None:
     """Return `value` if it is in range for this integer, decimal or temporal type, and otherwise None."""
-    least, greatest = unit_range(data_type)
+    least, greatest = unscaled_range(data_type)
     if least <= value <= greatest:
         return value
     return None

@@ -46,7 +46,7 @@ class BatchWriter:
     """The writer of one attempt's block file. In a `with` block, call `add` any number of times, then `finish` once.
 
     It buffers at most `plan.buffer_bytes` plus one batch. A batch must not change after it has been added.
-    A header partition has the number `partitions`. It counts towards neither the digest nor the reported rows.
+    Headers go to an extra partition at index `partitions`, which the digest and the reported row count exclude.
     """
 
     def __init__(

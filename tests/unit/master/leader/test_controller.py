@@ -230,7 +230,7 @@ def test_open_tasks_are_ordered_without_full_scan() -> None:
     for partition in (17, 3, 11, 3, 5):
         if table.state_of(partition) is TaskState.RUNNING:
             table.end_running(table.running[partition], EndCause.LOST_WORKER)
-            table.move(partition, 2)  # type: ignore[arg-type]
+            table.transition(partition, 2)  # type: ignore[arg-type]
     assert table.next_open(3) == [3, 5, 11]
     assert table.next_open(6) == [3, 5, 11, 17, 20, 21]
 

@@ -64,7 +64,7 @@ def rerun(state: MasterState, partitions: list[int]) -> None:
     maps = maps_of(state)
     owners = list(state.sessions.live)
     for partition in partitions:
-        maps.move(partition, TaskEvent.FINISHED)
+        maps.transition(partition, TaskEvent.FINISHED)
         owner = owners[partition % len(owners)]
         maps.record_output(partition, attempt=1, token=Token(2**40 + partition), owner=owner, digest=7, bytes=0)
 
