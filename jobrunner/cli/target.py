@@ -156,7 +156,7 @@ def _user_error(source: str, error: BaseException) -> SpecError:
     while frames is not None and _is_internal(frames.tb_frame.f_code.co_filename):
         frames = frames.tb_next
     text = "".join(traceback.format_exception(type(error), error, frames))
-    line = traceback.format_exception_only(error)[-1].strip()
+    line = traceback.format_exception_only(error)[0].strip()
     return SpecError(f"TARGET: {source} raised an exception on import: {line}", traceback=text)
 
 

@@ -3,6 +3,7 @@
 import inspect
 import sys
 from collections.abc import AsyncIterable, Awaitable, Callable, Iterable, Iterator, Mapping, Sequence
+from contextlib import suppress
 from importlib.util import find_spec
 from os import PathLike
 from typing import TYPE_CHECKING, Any, Generic, NoReturn, TypedDict, TypeVar, Unpack, get_args, overload
@@ -1342,6 +1343,14 @@ def _field_names(option: str, names: object) -> tuple[str, ...] | None:
     raise SpecError(f"join: {option}= must be a list of field names, not {names!r:.200}")
 
 
+def _check_constructor(method: str, cls: type) -> None:
+    try:
+        with suppress(ValueError):  # Some native classes have no signature.
+            inspect.signature(cls, follow_wrapped=False).bind()
+    except TypeError:
+        raise SpecError(f"{method}: {cls.__name__}() needs arguments; pass an object, {cls.__name__}(...)") from None
+
+
 def _check_function(method: str, fn: object) -> None:
     _refuse_uncalled(method, fn)
     note_variables(fn)  # To detect later that `fn` uses a loop variable that has changed since.
@@ -1357,6 +1366,8 @@ def _check_function(method: str, fn: object) -> None:
         call = fn
     elif isinstance(fn, type):
         call = fn.__call__
+        if inspect.isfunction(call):  # Each task creates an instance. A class such as `int` is itself the function.
+            _check_constructor(method, fn)
     else:
         call = type(fn).__call__
     if method in ("map", "filter") and (inspect.isgeneratorfunction(call) or inspect.isasyncgenfunction(call)):

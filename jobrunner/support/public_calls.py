@@ -57,6 +57,8 @@ def public_call(function: Callable[Parameters, Result]) -> Callable[Parameters, 
             elif unknown and signature.varkw is None:
                 name = unknown[0]
                 advice = ""
+            elif signature.varkw and not signature.varargs and len(arguments) > len(signature.args):
+                raise TypeError(f"{function.__name__}() takes its {signature.varkw} as keywords: name=...") from None
             else:
                 raise
             if _EQUIVALENT_KEYWORDS.get(name) in valid:

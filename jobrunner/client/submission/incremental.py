@@ -89,8 +89,7 @@ def _check_request(request: JobRequest) -> None:
     if not isinstance(format, LakehouseFormat):
         raise SpecError(
             f"{option('incremental', True)} needs a Delta or Iceberg table as the output, to record what it has "
-            "loaded; "
-            'for a database, read all rows and write them with mode="merge"'
+            f"loaded; for a database, read all rows and write them with {option('mode', 'merge')}"
         )
     if format.mode not in _SUPPORTED_MODES:
         raise SpecError(

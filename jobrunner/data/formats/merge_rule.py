@@ -8,6 +8,7 @@ import msgspec
 
 from jobrunner.data.formats.lazy_imports import pa
 from jobrunner.support.errors import SpecError
+from jobrunner.support.spelling import option
 
 
 class MergeRule(msgspec.Struct, frozen=True):
@@ -18,12 +19,14 @@ class MergeRule(msgspec.Struct, frozen=True):
     def check(self, name: str, *, mode: str) -> None:
         """Raise SpecError unless these options are valid in this mode. `name` is the format's name, for messages."""
         non_keys = [column for column in (self.sequence_by, self.delete_if) if column is not None]
+        merge_mode = option("mode", "merge")
         if mode != "merge":
             if self.on or non_keys:
-                raise SpecError(f'{name}: on=, sequence_by= and delete_if= are for merging; pass mode="merge"')
+                raise SpecError(f"{name}: on=, sequence_by= and delete_if= are for merging; pass {merge_mode}")
             return
         if not self.on:
-            raise SpecError(f'{name}: mode="merge" needs the key columns, as in on="id"')
+            example = f"--output-format {name.lower()}:on=id" if merge_mode.startswith("--") else 'on="id"'
+            raise SpecError(f"{name}: {merge_mode} needs the key columns, as in {example}")
         if not all(isinstance(column, str) and column for column in non_keys):
             raise SpecError(f"{name}: sequence_by= and delete_if= must each name one column, but they are {non_keys}")
         if len({*self.on, *non_keys}) < len(self.on) + len(non_keys):

@@ -432,9 +432,9 @@ def param(name: str, default: object = MISSING) -> object:
     if _current is not None:
         return _current.parameters.read(name, default)
     if IN_TASK in os.environ:
-        raise OutsideTask(f"param {name!r}: a child process of a task cannot read parameters; pass it the value")
+        raise SpecError(f"param {name!r}: a child process of a task cannot read parameters; pass it the value")
     if default is MISSING:
-        raise OutsideTask(f"param {name!r} has no value outside a map or reduce function; give it a default")
+        raise SpecError(f"param {name!r} has no value outside a map or reduce function; give it a default")
     if name not in read_outside:  # Remember the caller, for the error if a job then sets this parameter.
         caller = sys._getframe(1)
         read_outside[name] = f"{caller.f_code.co_filename}:{caller.f_lineno}"

@@ -63,6 +63,6 @@ def default_reducers(input_bytes: int, *, slots: int, tasks_max: int, earlier: i
     reducer_bytes = max(_REDUCER_BYTES_MIN, _SPLITS_PER_REDUCER * split_bytes)
     reducers_min = max(1, divide_up(input_bytes, reducer_bytes))
     if 2 * earlier >= reducers_min:
-        return earlier
+        return min(earlier, tasks_max)
     wave = max(1, slots)
     return min(divide_up(reducers_min, wave) * wave, tasks_max)

@@ -48,7 +48,7 @@ _NO_MODULE_HINT = (
     "(not installed on this worker: install the package there, or list it in requirements= (--requirements FILE); "
     "your own modules ship with the job if an import statement names them)"
 )
-_SKIP_HINT = '(on_error="skip" in the source, or input.bad_records = skip, ignores such records; keep stores them)'
+_SKIP_HINT = '(on_error="skip" in the source, or --set input.bad_records=skip, drops such records; "keep" stores them)'
 _STORAGE_ERRORS = (OSError, StorageFailed, CorruptData, Refused)
 _RECORD_ATTRIBUTE = "__jobrunner_record__"
 _UNAWAITED_FILTER = ("error", re.compile("coroutine .* was never awaited"), RuntimeWarning, None, 0)

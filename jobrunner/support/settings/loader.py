@@ -8,7 +8,7 @@ import os
 import pickle
 import subprocess
 import sys
-from collections.abc import Mapping, Sequence
+from collections.abc import Mapping
 from functools import lru_cache
 from pathlib import Path
 
@@ -16,7 +16,14 @@ import msgspec
 
 from jobrunner.support.errors import SpecError, Unavailable
 from jobrunner.support.settings.cluster_file import unedited_settings
-from jobrunner.support.settings.sources import SettingsSource, from_environment, from_flags, from_toml, single_value
+from jobrunner.support.settings.sources import (
+    Overrides,
+    SettingsSource,
+    from_environment,
+    from_flags,
+    from_toml,
+    single_value,
+)
 from jobrunner.support.settings.structs import Settings
 
 _CHILD_TIMEOUT_S = 120.0
@@ -24,9 +31,7 @@ _CHILD_TIMEOUT_S = 120.0
 # --- for commands and the Python API ---------------------------------------------------------------------------------
 
 
-def load_settings(
-    file: Path | None = None, sets: Sequence[str] = (), environ: Mapping[str, str] | None = None
-) -> Settings:
+def load_settings(file: Path | None = None, sets: Overrides = (), environ: Mapping[str, str] | None = None) -> Settings:
     """Load settings from `sets` (each `section.key=value`), `environ` and the TOML `file`, in that precedence.
 
     `environ` defaults to `os.environ`. Raises SpecError with the key, its source, its value and the allowed values.
@@ -37,7 +42,7 @@ def load_settings(
 
 
 def load_settings_text(
-    text: str, source: str, sets: Sequence[str] = (), environ: Mapping[str, str] | None = None
+    text: str, source: str, sets: Overrides = (), environ: Mapping[str, str] | None = None
 ) -> Settings:
     """Like `load_settings`, for the text of a file. `source` names the text in errors."""
     if environ is None:
@@ -58,7 +63,7 @@ def checked_settings(settings: Settings | Mapping[str, object] | None, file: Pat
     A Settings object is validated too, because daemons will trust it. Raises SpecError.
     """
     if not isinstance(settings, Settings):
-        return load_settings(file, [f"{key}={value}" for key, value in (settings or {}).items()])
+        return load_settings(file, settings or {})
     if settings == Settings():  # The defaults are valid, and the validator is slow to import.
         return Settings()
     from jobrunner.support.settings.validator import validate

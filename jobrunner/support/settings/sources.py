@@ -11,6 +11,7 @@ import msgspec
 from jobrunner.support.errors import SpecError
 
 _PREFIX = "JOBRUNNER_"
+Overrides = Sequence[str] | Mapping[str, object]  # The values of --set, or the dict of `settings=`.
 
 
 class SettingsSource(msgspec.Struct, frozen=True):
@@ -29,8 +30,11 @@ def single_value(name: str, path: Sequence[str], value: object) -> SettingsSourc
     return SettingsSource(name, tables)
 
 
-def from_flags(sets: Sequence[str]) -> list[SettingsSource]:
-    """Parse each `section.key=value`. A later flag overrides an earlier one. Raises SpecError."""
+def from_flags(sets: Overrides) -> list[SettingsSource]:
+    """Parse each `section.key=value`. A later one overrides an earlier one. Raises SpecError."""
+    if isinstance(sets, Mapping):
+        as_flags = from_flags([f"{key}={value}" for key, value in sets.items()])
+        return [SettingsSource("settings=", source.tables) for source in as_flags]
     sources = []
     for text in reversed(sets):
         key, equals, value = text.partition("=")

@@ -17,7 +17,7 @@ from typing import Any
 
 from jobrunner.support.errors import SpecError
 
-MISSING: Any = object()
+MISSING: Any = ...  # Stands for "no default", and is readable in the signature that `help` shows.
 
 # A parameter is text, except that a Python bool remains a bool, because the string "False" is truthy.
 Params = dict[str, str | bool]

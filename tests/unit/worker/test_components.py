@@ -178,7 +178,7 @@ def test_descriptors_stay_with_their_frame() -> None:
 
 def test_context_raises_outside_task() -> None:
     for call in (task, lambda: param("a")):
-        with pytest.raises(OutsideTask, match="a map or reduce function"):
+        with pytest.raises((OutsideTask, SpecError), match="a map or reduce function"):
             call()
 
 
@@ -320,7 +320,7 @@ def test_failure_has_position_and_user_frames() -> None:
     assert "raise error" in failure.traceback
     failure = user_code.describe_failure(BadInput("long", url="/in.txt", offset=3))
     assert failure.position == RecordPosition("/in.txt", 3)
-    assert "input.bad_records = skip" in user_code.describe_failure(BadRecord("short", url="/in.txt", offset=3)).message
+    assert "input.bad_records=skip" in user_code.describe_failure(BadRecord("short", url="/in.txt", offset=3)).message
 
 
 def test_failure_with_unencodable_message_is_still_reported() -> None:
@@ -340,7 +340,7 @@ def test_failure_with_unencodable_message_is_still_reported() -> None:
 
 def test_traceback_ends_at_last_user_frame() -> None:
     """The last line shown is the one to fix."""
-    with pytest.raises(OutsideTask) as caught:
+    with pytest.raises(SpecError) as caught:
         param("nosuch")
     shown = user_code.describe_failure(caught.value).traceback.splitlines()
     assert len([line for line in shown if line.startswith("  File ")]) == 1 and 'param("nosuch")' in shown[2]
