@@ -184,6 +184,9 @@ class Dataset(Generic[T]):
             gpus: GPUs for each such task. With 0.5, two tasks share a device.
             memory: Memory for each such task, in bytes or as text such as "8GiB".
 
+        Raises:
+            SpecError: `fn` is not callable or yields, or another argument is invalid.
+
         Examples:
             >>> jr.from_items(["1", "x", "3"]).map(int, on_error="skip").collect()
             [1, 3]
@@ -239,6 +242,9 @@ class Dataset(Generic[T]):
             gpus: GPUs for each such task. With 0.5, two tasks share a device.
             memory: Memory for each such task, in bytes or as text such as "8GiB".
 
+        Raises:
+            SpecError: `fn` is not callable, or another argument is invalid.
+
         Examples:
             >>> jr.from_items(["a b", "c"]).flat_map(str.split).collect()
             ['a', 'b', 'c']
@@ -286,6 +292,9 @@ class Dataset(Generic[T]):
             retries: How often a failed call is repeated.
             retry_delay: Seconds before the first retry, by default 1. The delay doubles each time, up to 60.
             timeout: Seconds after which a call counts as failed, even in native code. Inline runs ignore it.
+
+        Raises:
+            SpecError: An argument is invalid, or needs a function although `fn` is an expression.
 
         Examples:
             >>> jr.from_items([{"n": 1}, {"n": 5}]).filter(jr.col("n") > 2).collect()
@@ -336,6 +345,9 @@ class Dataset(Generic[T]):
             cpus: CPUs to reserve for each task that calls `fn`. By default, those of the run.
             gpus: GPUs for each such task. With 0.5, two tasks share a device.
             memory: Memory for each such task, in bytes or as text such as "8GiB".
+
+        Raises:
+            SpecError: `fn` is not callable, another argument is invalid, or pandas is needed but not installed.
 
         Examples:
             >>> class Model:
@@ -392,6 +404,9 @@ class Dataset(Generic[T]):
 
         A string among the expressions is the name of a column.
 
+        Raises:
+            SpecError: No column is given, or a name is repeated. A missing column is reported by `schema` or the run.
+
         Examples:
             >>> jr.from_items([{"a": 1, "b": 2}]).select("a", twice=jr.col("b") * 2).collect()
             [{'a': 1, 'twice': 4}]
@@ -408,6 +423,9 @@ class Dataset(Generic[T]):
     def with_columns(self, /, **expressions: Expression | str) -> "Dataset[Row]":
         """Return a dataset with the named `expressions` as new or replaced columns. Each is computed from the input.
 
+        Raises:
+            SpecError: A value is not an expression or name. A missing column is reported by `schema` or the run.
+
         Examples:
             >>> jr.from_items([{"a": 1, "b": 2}]).with_columns(c=jr.col("a") + jr.col("b")).collect()
             [{'a': 1, 'b': 2, 'c': 3}]
@@ -419,6 +437,9 @@ class Dataset(Generic[T]):
     def drop(self, *names: str) -> "Dataset[Row]":
         """Return a dataset without the columns `names`, which must exist.
 
+        Raises:
+            SpecError: A name is repeated or is not a string. A missing column is reported by `schema` or the run.
+
         Examples:
             >>> jr.from_items([{"a": 1, "b": 2}]).drop("a").collect()
             [{'b': 2}]
@@ -428,6 +449,9 @@ class Dataset(Generic[T]):
 
     def rename(self, names: Mapping[str, str]) -> "Dataset[Row]":
         """Return a dataset with renamed columns, in the same order. `names` maps each old name to its new one.
+
+        Raises:
+            SpecError: Two columns get the same name. A missing column is reported by `schema` or the run.
 
         Examples:
             >>> jr.from_items([{"a": 1, "b": 2}]).rename({"a": "id"}).collect()
@@ -441,6 +465,9 @@ class Dataset(Generic[T]):
     def explode(self, name: str) -> "Dataset[Row]":
         """Return a dataset with a row for each item of the list column `name`. An empty list or None gives no row.
 
+        Raises:
+            SpecError: `name` is not a string. A column that is not a list is reported by `schema` or the run.
+
         Examples:
             >>> jr.from_items([{"id": 1, "tag": ["a", "b"]}]).explode("tag").collect()
             [{'id': 1, 'tag': 'a'}, {'id': 1, 'tag': 'b'}]
@@ -450,6 +477,9 @@ class Dataset(Generic[T]):
 
     def unnest(self, name: str) -> "Dataset[Row]":
         """Return a dataset in which the fields of the struct or dict `name` are columns. Their names must be unused.
+
+        Raises:
+            SpecError: `name` is not a string. A clash of names is reported by `schema` or the run.
 
         Examples:
             >>> jr.from_items([{"id": 1, "point": {"x": 2, "y": 3}}]).unnest("point").collect()
@@ -471,6 +501,9 @@ class Dataset(Generic[T]):
             key: A column name, an expression, a list of those, or a function of a record.
             *more: Further parts of the key: `groupby("a", "b")` means `groupby(["a", "b"])`.
 
+        Raises:
+            SpecError: The key has none of these forms. A missing column is reported by `schema` or the run.
+
         Examples:
             >>> jr.from_items([{"day": 1}, {"day": 1}]).groupby("day").aggregate(orders=jr.Count()).collect()
             [{'day': 1, 'orders': 2}]
@@ -483,6 +516,9 @@ class Dataset(Generic[T]):
         """Return a dataset of exactly one row, with the named `reducers` applied to all records.
 
         `GroupedDataset.aggregate` describes the reducers.
+
+        Raises:
+            SpecError: There is no reducer, or a value is not a built-in reducer.
 
         Examples:
             >>> jr.from_items([{"n": 1}, {"n": 5}]).aggregate(total=jr.Sum("n"), rows=jr.Count()).collect()
@@ -523,6 +559,9 @@ class Dataset(Generic[T]):
             left_fields: The field names of this dataset, in case it has neither a schema nor any records.
             right_fields: The same for `other`.
 
+        Raises:
+            SpecError: An argument is invalid, or `on` and `right_on` have different numbers of parts.
+
         Examples:
             >>> users = jr.from_items([{"id": 1, "name": "Ada"}])
             >>> jr.from_items([{"id": 1, "cents": 5}, {"id": 2, "cents": 7}]).join(users, on="id").collect()
@@ -560,6 +599,9 @@ class Dataset(Generic[T]):
             key: A column name, an expression, a list of those, or a function of a record. By default, the record.
             *more: Further parts of the key: `distinct("a", "b")` means `distinct(["a", "b"])`.
 
+        Raises:
+            SpecError: The key has none of these forms. A missing column is reported by `schema` or the run.
+
         Examples:
             >>> jr.from_items([{"id": 1, "n": 5}, {"id": 1, "n": 7}]).distinct("id").collect()
             [{'id': 1, 'n': 5}]
@@ -578,6 +620,9 @@ class Dataset(Generic[T]):
         Args:
             key: A column name, an expression, a list of those, or a function of a record. By default, the record.
             descending: True puts the greatest first. If `key` is a list, this may be a list of the same length.
+
+        Raises:
+            SpecError: The key has none of these forms, or `descending` does not match it.
 
         Examples:
             >>> jr.from_items([{"n": 1}, {"n": None}, {"n": 5}]).sort("n", descending=True).collect()
@@ -616,6 +661,9 @@ class Dataset(Generic[T]):
     def union(self, other: "Dataset[U]") -> "Dataset[T | U]":
         """Return a dataset of these records, followed by those of `other`. Duplicates are kept.
 
+        Raises:
+            SpecError: `other` is not a Dataset. Incompatible column types are reported by `schema` or the run.
+
         Examples:
             >>> jr.from_items([1, 2]).union(jr.from_items([2])).collect()
             [1, 2, 2]
@@ -627,6 +675,9 @@ class Dataset(Generic[T]):
         """Return a dataset of at most `n` records, after skipping the first `offset` records of the whole dataset.
 
         The steps that follow run in a single task, up to the next shuffle.
+
+        Raises:
+            SpecError: `n` or `offset` is not a non-negative integer.
 
         Examples:
             >>> jr.from_items(range(10)).limit(2, offset=5).collect()
@@ -648,6 +699,9 @@ class Dataset(Generic[T]):
         The choice depends only on `seed` and on the record's position in the dataset, not on the number of tasks. To
         find those positions, the job stores the records before it samples them.
 
+        Raises:
+            SpecError: `fraction` is out of range, or `seed` is not a non-negative integer.
+
         Examples:
             >>> 50 < jr.from_items(range(1000)).sample(0.1, seed=7).count() < 150
             True
@@ -664,6 +718,9 @@ class Dataset(Generic[T]):
         For a table, it shows the columns that are read, the filters, and how many files they rule out. After a run, it
         adds the rows and bytes of each stage, the seconds in each of your functions, and advice if the run was slow.
 
+        Raises:
+            SpecError: A source cannot be read, or a step uses a wrong name or type.
+
         Examples:
             >>> "(shuffle)" in jr.from_items([2, 1]).sort().explain()
             True
@@ -676,6 +733,9 @@ class Dataset(Generic[T]):
         Args:
             output_format: A name such as "parquet", or a format such as `Delta(mode="append")`.
             **options: `name` and `outputs` as in `Job`; `checks`, `min_rows` and the "Tasks" group of `RunOptions`.
+
+        Raises:
+            SpecError: The format or an option is invalid.
 
         Examples:
             >>> job = jr.from_items([{"n": 1}]).to_job("parquet", name="numbers")
@@ -1158,6 +1218,9 @@ class GroupedDataset(Generic[T]):
                 else receives whole records. All but `First` and `Collect` skip None. If no value is left, `Count` and
                 `Distinct` give 0, `TopK` an empty list, and the others None.
 
+        Raises:
+            SpecError: A value is not a built-in reducer, or its name is that of a key field.
+
         Examples:
             >>> orders = jr.from_items([{"day": 1, "cents": 5}, {"day": 1, "cents": 7}])
             >>> orders.groupby("day").aggregate(total=jr.Sum("cents"), largest=jr.Max("cents")).collect()
@@ -1236,6 +1299,9 @@ class GroupedDataset(Generic[T]):
             cpus: CPUs to reserve for each task that calls `fn`. By default, those of the run.
             gpus: GPUs for each such task. With 0.5, two tasks share a device.
             memory: Memory for each such task, in bytes or as text such as "8GiB".
+
+        Raises:
+            SpecError: `fn` is async or not callable, or another argument is invalid.
 
         Examples:
             >>> visits = jr.from_items([{"user": "a", "time": 9}, {"user": "a", "time": 4}])
