@@ -424,7 +424,7 @@ class Dataset(Generic[T]):
         """Return a dataset with the named `expressions` as new or replaced columns. Each is computed from the input.
 
         Raises:
-            SpecError: A value is not an expression or name. A missing column is reported by `schema` or the run.
+            SpecError: A value is not a valid expression. A missing column is reported by `schema` or the run.
 
         Examples:
             >>> jr.from_items([{"a": 1, "b": 2}]).with_columns(c=jr.col("a") + jr.col("b")).collect()

@@ -130,6 +130,11 @@ def test_sources_methods_reducers_and_expressions_have_an_example() -> None:
             assert ">>>" in value.__doc__, name
 
 
+def test_dataset_methods_name_their_errors() -> None:
+    methods = [name for name in PUBLIC if name.startswith(("Dataset.", "GroupedDataset."))]
+    assert not [name for name in methods if "Error" not in PUBLIC[name].__doc__]
+
+
 def public_members(cls: type) -> set[str]:
     return {name for name in dir(cls) if not name.startswith("_")}
 

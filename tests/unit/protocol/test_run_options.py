@@ -6,6 +6,7 @@ import pytest
 import typer
 from typer.testing import CliRunner
 
+import jobrunner as jr
 from jobrunner import Job
 from jobrunner.cli.app import make_app
 from jobrunner.cli.options import JobArguments, takes_job
@@ -23,6 +24,7 @@ from jobrunner.protocol.run_options import (
 )
 from jobrunner.protocol.values import Priority
 from jobrunner.support.errors import SpecError
+from jobrunner.support.spelling import spelled_as_flags
 from tests.support.fakes.cli import FakeMasters, client_over, invoke, masters  # noqa: F401 - a fixture
 
 JOB = Job(map=str.split)
@@ -78,6 +80,25 @@ def test_unknown_or_missing_option_is_type_error() -> None:
         JOB.run(input="in.txt")  # type: ignore[call-arg]
     with client_over(FakeMasters()) as client, pytest.raises(TypeError, match="unknown option 'workers'"):
         client.submit(JOB, output="out", workers=2)  # type: ignore[call-arg]
+
+
+def test_mistakes_in_a_call_name_their_fix() -> None:
+    class Model:
+        def __init__(self, path: str) -> None: ...
+        def __call__(self, batch: object) -> None: ...
+
+    rows = jr.from_items([{"n": 1}])
+    with pytest.raises(TypeError, match=r"aggregate\(\) takes its reducers as keywords"):
+        rows.aggregate(jr.Sum("n"))  # type: ignore[call-arg]
+    with pytest.raises(SpecError, match=r"pass an object, Model\(...\)"):
+        rows.map_batches(Model)
+    with pytest.raises(SpecError, match=r"input.split_bytes \(settings=\) must be"):
+        rows.count(settings={"input.split_bytes": -1})
+
+
+def test_merge_without_keys_is_explained_with_flags() -> None:
+    with spelled_as_flags({"mode": "--mode"}), pytest.raises(SpecError, match=r"--mode merge .* delta:on=id"):
+        jr.Delta(mode="merge")
 
 
 def test_priority_may_be_enum_member() -> None:
