@@ -15,15 +15,13 @@ from jobrunner.support.errors import SpecError
 Command = Callable[..., None]
 
 SlotsOpt = Annotated[
-    int | None,
-    typer.Option("--slots", metavar="N", help="Concurrent tasks per worker.  [default: CPUs / workers]"),
+    int | None, typer.Option("--slots", metavar="N", help="Concurrent tasks per worker.  [default: CPUs / workers]")
 ]
 ConfigOpt = Annotated[
     Path | None, typer.Option("--config", metavar="FILE", help="Settings file (TOML). See conf/local.toml.")
 ]
 SetOpt = Annotated[
-    list[str] | None,
-    typer.Option("--set", metavar="SECTION.KEY=VALUE", help="Override a setting. Repeatable."),
+    list[str] | None, typer.Option("--set", metavar="SECTION.KEY=VALUE", help="Override a setting. Repeatable.")
 ]
 JsonOpt = Annotated[bool, typer.Option("--json", help="Print one JSON object to stdout, and messages to stderr.")]
 StaleOpt = Annotated[
@@ -39,15 +37,10 @@ TokenFileOpt = Annotated[
 ]
 ConnectTimeoutOpt = Annotated[
     float | None,
-    typer.Option(
-        "--connect-timeout",
-        metavar="S",
-        help="Exit 3 after S seconds without a response.  [default: 60]",
-    ),
+    typer.Option("--connect-timeout", metavar="S", help="Exit 3 after S seconds without a response.  [default: 60]"),
 ]
 JobArg = Annotated[
-    str,
-    typer.Argument(metavar="JOB", help="Job id or a unique prefix, such as j-06f0.", show_default=False),
+    str, typer.Argument(metavar="JOB", help="Job id or a unique prefix, such as j-06f0.", show_default=False)
 ]
 
 

@@ -208,12 +208,7 @@ def restore_cluster(
             daemon.founded = True
 
     return create_cluster_dir(
-        directory,
-        settings,
-        workers=workers,
-        slots=info.slots,
-        addresses=addresses,
-        initialize=initialize,
+        directory, settings, workers=workers, slots=info.slots, addresses=addresses, initialize=initialize
     )
 
 

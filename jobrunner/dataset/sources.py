@@ -201,12 +201,7 @@ def read_json(
         >>> jr.read_json("events.jsonl").collect()
         [{'id': 1, 'tags': ['a']}]
     """
-    format = JsonLines(
-        schema=schema,
-        columns=columns,
-        types=cast(dict[str, object], types or {}),
-        encoding=encoding,
-    )
+    format = JsonLines(schema=schema, columns=columns, types=cast(dict[str, object], types or {}), encoding=encoding)
     format = with_hints(format, path_column=include_file_paths)
     return _read("read_json", urls, format, on_error=on_error, incremental=incremental, on_changed=on_changed)
 
@@ -243,9 +238,7 @@ def read_parquet(
         [{'b': 2}]
     """
     format = Parquet(
-        columns=cast(tuple[str, ...], columns),
-        nanoseconds=nanoseconds,
-        types=cast(dict[str, object], types or {}),
+        columns=cast(tuple[str, ...], columns), nanoseconds=nanoseconds, types=cast(dict[str, object], types or {})
     )
     format = with_hints(format, path_column=include_file_paths)
     return _read("read_parquet", urls, format, incremental=incremental, on_changed=on_changed)

@@ -228,13 +228,9 @@ def master(
     ],
     master_id: Annotated[int, typer.Option("--id", metavar="N", help="Master id: 0, 1, 2 ...")],
     init: Annotated[
-        bool,
-        typer.Option("--init", help="If there is no local log, bootstrap a new group or join the running one."),
+        bool, typer.Option("--init", help="If there is no local log, bootstrap a new group or join the running one.")
     ] = False,
-    join: Annotated[
-        bool,
-        typer.Option("--join", help="If there is no local log, join the running group."),
-    ] = False,
+    join: Annotated[bool, typer.Option("--join", help="If there is no local log, join the running group.")] = False,
     bind: BindOpt = None,
 ) -> None:
     """Run one master in the foreground.
@@ -263,8 +259,7 @@ def worker(
         Path, typer.Option("--config", metavar="DIR/cluster.toml", help="Settings file in the cluster directory.")
     ],
     number: Annotated[
-        int | None,
-        typer.Option("--id", metavar="N", help="Use DIR/worker-N.  [default: an unused directory]"),
+        int | None, typer.Option("--id", metavar="N", help="Use DIR/worker-N.  [default: an unused directory]")
     ] = None,
     host: Annotated[
         str | None,

@@ -167,8 +167,7 @@ def priority(
     where: ClusterOptions,
     job: JobArg,
     level: Annotated[
-        str,
-        typer.Argument(metavar="LEVEL", help="very-high, high, normal, low or very-low.", show_default=False),
+        str, typer.Argument(metavar="LEVEL", help="very-high, high, normal, low or very-low.", show_default=False)
     ],
 ) -> None:
     """Change the priority of a job.

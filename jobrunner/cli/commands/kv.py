@@ -99,11 +99,7 @@ def delete(where: ClusterOptions, key: KeyArg, if_modified: IfModifiedOpt = None
 
 @kv.command("list")
 @takes_cluster
-def list_keys(
-    where: ClusterOptions,
-    prefix: PrefixArg = "",
-    as_json: JsonOpt = False,
-) -> None:
+def list_keys(where: ClusterOptions, prefix: PrefixArg = "", as_json: JsonOpt = False) -> None:
     """List keys. With --json, include their values.
 
     \b

@@ -136,18 +136,13 @@ def _in_foreground(group: int) -> Iterator[None]:
 
 
 locks = typer.Typer(
-    help="List locks, or forcibly release one.\n\n\b\nExample:\n  jobrunner locks",
-    rich_markup_mode=None,
+    help="List locks, or forcibly release one.\n\n\b\nExample:\n  jobrunner locks", rich_markup_mode=None
 )
 
 
 @locks.callback(invoke_without_command=True)
 @takes_cluster
-def show(
-    where: ClusterOptions,
-    ctx: typer.Context,
-    as_json: JsonOpt = False,
-) -> None:
+def show(where: ClusterOptions, ctx: typer.Context, as_json: JsonOpt = False) -> None:
     """List locks with their holders, ages and number of waiters."""
     if ctx.invoked_subcommand is not None:
         return

@@ -320,8 +320,7 @@ def _master_object(master: "SurvivingMaster") -> dict[str, object]:
 @masters.command("add")
 def add(
     master_id: Annotated[
-        int | None,
-        typer.Option("--id", metavar="N", help="Id of the new master.  [default: the lowest unused]"),
+        int | None, typer.Option("--id", metavar="N", help="Id of the new master.  [default: the lowest unused]")
     ] = None,
     replace: Annotated[int | None, typer.Option("--replace", metavar="N", help="Replace the lost master N.")] = None,
     directory: DirOpt = None,

@@ -31,8 +31,7 @@ def replay(
         str, typer.Argument(metavar="ATTEMPT", help="Attempt id, such as j-06f0/map/17/2.", show_default=False)
     ],
     output: Annotated[
-        Path | None,
-        typer.Option("--output", metavar="DIR", help="Write the attempt's output to this new directory."),
+        Path | None, typer.Option("--output", metavar="DIR", help="Write the attempt's output to this new directory.")
     ] = None,
     debug: Annotated[bool, typer.Option("--pdb", help="Start the Python debugger on failure.")] = False,
     target: Annotated[

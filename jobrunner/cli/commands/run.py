@@ -107,12 +107,7 @@ def run(
 
 @takes_cluster
 @takes_job(SubmitOptions)
-def submit(
-    where: ClusterOptions,
-    arguments: JobArguments,
-    config: ConfigOpt = None,
-    sets: SetOpt = None,
-) -> None:
+def submit(where: ClusterOptions, arguments: JobArguments, config: ConfigOpt = None, sets: SetOpt = None) -> None:
     """Submit a job to a running cluster.
 
     Prints the job id and returns without waiting. If the connection is lost (exit status 3), the job may or may not

@@ -32,8 +32,7 @@ def drain(
     worker: OptionalWorkerArg = None,
     all_workers: AllOpt = False,
     wait: Annotated[
-        float | None,
-        typer.Option("--wait", metavar="S", help="Wait up to S seconds for the drain; exit 3 on timeout."),
+        float | None, typer.Option("--wait", metavar="S", help="Wait up to S seconds for the drain; exit 3 on timeout.")
     ] = None,
     reason: Annotated[str, typer.Option("--reason", metavar="TEXT", help="Reason, shown by `cluster status`.")] = "",
 ) -> None:

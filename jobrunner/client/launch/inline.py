@@ -274,12 +274,7 @@ def _status(built: BuiltJob, local: LocalJob, outcome: RunReport | JobError) -> 
     specs = [msgspec.structs.replace(spec, tasks=local.tasks.get(spec.name, spec.tasks)) for spec in submit.stages]
     stages = [base_stage_status(submit, spec, local.tally, done=local.done[spec.name]) for spec in specs]
     status = base_job_status(submit, local.tally, JobState.COMMITTED, stages)
-    status = msgspec.structs.replace(
-        status,
-        advice=advise(status),
-        finished_at=rfc3339(wall_ms()),
-        cleaned_up=True,
-    )
+    status = msgspec.structs.replace(status, advice=advise(status), finished_at=rfc3339(wall_ms()), cleaned_up=True)
     if isinstance(outcome, JobError):
         return msgspec.structs.replace(status, state=JobState.FAILED, error=outcome)
     files = []

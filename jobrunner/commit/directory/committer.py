@@ -50,12 +50,7 @@ class DirectoryCommitter(OutputCommitter):
     discards_eagerly = True  # Workers delete a rejected attempt's files at once, without waiting for cleanup.
 
     def __init__(
-        self,
-        plan: CommitPlan,
-        *,
-        disk: Disk | None = None,
-        path: str = "",
-        sleep: Callable[[float], None] = time.sleep,
+        self, plan: CommitPlan, *, disk: Disk | None = None, path: str = "", sleep: Callable[[float], None] = time.sleep
     ) -> None:
         """Create a committer. For a non-local URL, `path` is the output's path on `disk`."""
         if path:

@@ -138,8 +138,7 @@ def read_identity(directory: str, files: FileSystem | None = None) -> Identity:
             return msgspec.json.decode(file.read(0, file.size()), type=Identity)
     except FileNotFoundError:
         raise CorruptData(
-            f"{directory} has no {MEMBER_FILE}: a master that has lost its state must not vote again",
-            path=path,
+            f"{directory} has no {MEMBER_FILE}: a master that has lost its state must not vote again", path=path
         ) from None
     except msgspec.MsgspecError as error:
         raise CorruptData(f"{path} is damaged: {error}", path=path) from None

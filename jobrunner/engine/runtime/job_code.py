@@ -56,10 +56,7 @@ class StageCode(msgspec.Struct, frozen=True):
     reuse_processes: bool = False
 
     def run_attempt(
-        self,
-        run: ipc.ExecuteAttempt,
-        progress: Callable[[], None],
-        tracker: OutputTracker | None,
+        self, run: ipc.ExecuteAttempt, progress: Callable[[], None], tracker: OutputTracker | None
     ) -> MapResult | OutputResult:
         """Run an attempt. Raises LostOutput and propagates errors from user code and I/O."""
         if not self.plan.is_small_query:
@@ -74,10 +71,7 @@ class StageCode(msgspec.Struct, frozen=True):
                 opened_files.observer.forget_tasks()  # Clears the record of the files that tasks have read.
 
     def _compute(
-        self,
-        run: ipc.ExecuteAttempt,
-        progress: Callable[[], None],
-        tracker: OutputTracker | None,
+        self, run: ipc.ExecuteAttempt, progress: Callable[[], None], tracker: OutputTracker | None
     ) -> MapResult | OutputResult:
         function_times.begin()
         run_task = run_reduce if run.start.kind is TaskKind.REDUCE else run_map

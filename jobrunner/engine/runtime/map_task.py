@@ -85,11 +85,7 @@ def _name_of_map(code: StageFunctions, stage: StagePlan) -> str:
 
 
 def _open_input(
-    run: ipc.ExecuteAttempt,
-    plan: JobPlan,
-    stage: StagePlan,
-    task: Task,
-    tracker: OutputTracker | None,
+    run: ipc.ExecuteAttempt, plan: JobPlan, stage: StagePlan, task: Task, tracker: OutputTracker | None
 ) -> tuple[MapInput, int]:
     """Return the attempt's records, and the digest of the map output that it reads."""
     bad = BadRecords(plan.input)

@@ -62,11 +62,7 @@ class TaskRunner(Protocol):
 
 
 def write_results(
-    run: ipc.ExecuteAttempt,
-    plan: JobPlan,
-    code: StageFunctions,
-    runner: TaskRunner,
-    input_digest: int,
+    run: ipc.ExecuteAttempt, plan: JobPlan, code: StageFunctions, runner: TaskRunner, input_digest: int
 ) -> MapResult | OutputResult:
     """Write all results of an attempt, and return its report. Propagates errors from user code and I/O."""
     stage = plan.stage(run.start.attempt.stage)

@@ -237,13 +237,7 @@ class StageRecord(msgspec.Struct):
                 heappush(self.reopened, row)
 
     def assign(
-        self,
-        attempt: AttemptId,
-        token: Token,
-        session: SessionId,
-        size: AttemptSize = AttemptSize(),
-        *,
-        at_ms: int = 0,
+        self, attempt: AttemptId, token: Token, session: SessionId, size: AttemptSize = AttemptSize(), *, at_ms: int = 0
     ) -> AssignedAttempt:
         """Start an attempt, speculative if the task is running. Its number must be `next_attempt(partition)`."""
         partition = attempt.partition

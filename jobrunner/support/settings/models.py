@@ -234,8 +234,7 @@ class OutputSection(Section):
         description="how long an interrupted publication waits for a worker that can access the output",
     )
     commit: str = Field(
-        default="auto",
-        description="preferred committer: auto (the store's best) or manifest (leave files in place)",
+        default="auto", description="preferred committer: auto (the store's best) or manifest (leave files in place)"
     )
     compression: TextCompression = Field(
         default="none",

@@ -110,9 +110,7 @@ class Agent:
         self._load_web = load_web
         self._settings = config.settings
         self._core = AttemptTable(  # The state machine of attempts and slots. It does no I/O, and returns actions.
-            config.slots,
-            slot_attempts_max=config.settings.attempt.slot_attempts_max,
-            gpus=config.gpus,
+            config.slots, slot_attempts_max=config.settings.attempt.slot_attempts_max, gpus=config.gpus
         )
         self._directory = open_directory(config.directory, config.cluster_id)
         self._blocks = Path(self._directory.below("blocks"))

@@ -69,12 +69,7 @@ class SlotProcess:
     """
 
     def __init__(
-        self,
-        agent: socket.socket,
-        attempts: socket.socket,
-        *,
-        code: JobCode | None,
-        code_file: str = "",
+        self, agent: socket.socket, attempts: socket.socket, *, code: JobCode | None, code_file: str = ""
     ) -> None:
         self._agent: ipc.MessageSocket[ipc.SlotResponse] = ipc.MessageSocket(agent, ipc.SlotResponse)
         self._request_lock = threading.Lock()  # Held while a request to the agent awaits its response.

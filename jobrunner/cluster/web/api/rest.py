@@ -83,8 +83,7 @@ _ROWS_PER_STEP = 25  # Rows built per step before yielding to the master's other
 ResponseT = TypeVar("ResponseT", bound=Message)
 Limit = Annotated[int, msgspec.Meta(ge=1, le=1000, description="Maximum number of results. Use `next` to fetch more.")]
 Fresh = Annotated[
-    bool,
-    msgspec.Meta(description="Read from the leader. By default any master responds, possibly with stale data."),
+    bool, msgspec.Meta(description="Read from the leader. By default any master responds, possibly with stale data.")
 ]
 JobText = Annotated[str, msgspec.Meta(pattern=GIVEN_JOB_ID_PATTERN, description="The id of a run, as j-… or a UUID.")]
 Number = Annotated[int, msgspec.Meta(ge=0, le=2**31 - 1)]

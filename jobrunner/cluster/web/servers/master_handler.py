@@ -90,11 +90,7 @@ class MasterWebHandler:
         authorizer = Authorizer(
             cluster_id=parts.config.cluster_id,
             cluster_token=parts.config.cluster_token,
-            host_names=[
-                *settings.web.hosts.split(","),
-                roster.own_address,
-                *roster.other_addresses(),
-            ],
+            host_names=[*settings.web.hosts.split(","), roster.own_address, *roster.other_addresses()],
             generation=parts.master.token_generation,  # A counter for each user, which a revocation increases.
         )
         self._app = App(self._source)

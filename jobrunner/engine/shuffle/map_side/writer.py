@@ -393,10 +393,7 @@ class MapOutputWriter:
             return self._write(tally, input_digest, side_partitions)
 
     def _write(
-        self,
-        tally: TallyFunction,
-        input_digest: int,
-        side_partitions: Sequence[Iterable[pa.RecordBatch]],
+        self, tally: TallyFunction, input_digest: int, side_partitions: Sequence[Iterable[pa.RecordBatch]]
     ) -> BlockSummary:
         if self._pending:
             pending = concat_rows(self._pending)
