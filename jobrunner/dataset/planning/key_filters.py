@@ -46,7 +46,7 @@ class _RowEstimate(NamedTuple):
         return self.source_rows * self.selectivity
 
 
-class _KeyPart(NamedTuple):
+class _FilteredColumn(NamedTuple):
     column: str  # The key column of the filtered side.
     position: int  # Its position in the join's key.
     type: pa.DataType
@@ -127,7 +127,7 @@ class _FilterPlanner:
     def add(self, join: JoinNode) -> None:
         """Plan the filter of a join, if a filter is allowed and may save time."""
         filtered_side = self._side_to_filter(join)
-        if filtered_side is None or not (parts := list(_key_parts(self._plan, join, filtered_side))):
+        if filtered_side is None or not (parts := list(_filtered_columns(self._plan, join, filtered_side))):
             return
         columns, positions, types = zip(*parts, strict=True)
         start = _FilterPlace(join, filtered_side, columns, saves_shuffle=self._plan.strategy(join) == "shuffle")
@@ -218,7 +218,7 @@ class _FilterPlanner:
         return replace(plan, root=copies[plan.root])
 
 
-def _key_parts(plan: ResolvedPlan, join: JoinNode, filtered_side: int) -> Iterator[_KeyPart]:
+def _filtered_columns(plan: ResolvedPlan, join: JoinNode, filtered_side: int) -> Iterator[_FilteredColumn]:
     """Yield the parts of a key that are columns of the filtered side, unless converting one of them could fail."""
     from jobrunner.dataset.planning.type_rules import key_types  # Lazy, because it imports pyarrow.
 
@@ -229,4 +229,4 @@ def _key_parts(plan: ResolvedPlan, join: JoinNode, filtered_side: int) -> Iterat
             data_type = arrow_types.value_type(common_type)
             may_overflow = pa.types.is_temporal(data_type) or pa.types.is_decimal256(data_type)
             if not may_overflow or arrow_types.value_type(schemas[filtered_side].field(column).type) == data_type:
-                yield _KeyPart(column, position, data_type)
+                yield _FilteredColumn(column, position, data_type)
