@@ -6,6 +6,7 @@ import gc
 import os
 import signal
 import sys
+import warnings
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
@@ -240,3 +241,12 @@ def _reason(longrepr: Any) -> Iterator[str]:
     yield from crash.message[:_REASON_CHARS].splitlines()[:_REASON_LINES]
     places = [getattr(entry, "reprfileloc", None) for entry in longrepr.reprtraceback.reprentries]
     yield "at " + " > ".join(f"{place.path}:{place.lineno}" for place in places if place is not None)
+
+
+@pytest.fixture
+def unawaited_coroutines() -> Iterator[None]:
+    """Let a test drop coroutines. Free them afterwards, since an inline task fails if they are freed while it runs."""
+    with warnings.catch_warnings():
+        warnings.filterwarnings("ignore", "coroutine .* was never awaited")
+        yield
+        gc.collect()

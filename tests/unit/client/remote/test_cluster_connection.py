@@ -178,7 +178,7 @@ def interrupted_at(step: int) -> Iterator[None]:
             sys.setprofile(None)
 
 
-@pytest.mark.filterwarnings("ignore:coroutine .* was never awaited")
+@pytest.mark.usefixtures("unawaited_coroutines")
 @pytest.mark.filterwarnings("ignore::pytest.PytestUnraisableExceptionWarning")
 def test_job_can_be_killed_after_an_interrupt_anywhere_in_watch(monkeypatch: pytest.MonkeyPatch) -> None:
     """An interrupt must not leave a lock held that the loop's thread needs. The call that kills the job would hang."""

@@ -280,7 +280,7 @@ async def forgets_to_await(number: int) -> Any:
     return returns(number)
 
 
-@pytest.mark.filterwarnings("ignore:coroutine .* was never awaited")
+@pytest.mark.usefixtures("unawaited_coroutines")
 @pytest.mark.parametrize(
     "step",
     [
@@ -331,7 +331,7 @@ def test_base_exception_fails_the_task_even_when_skipping(error: type[BaseExcept
     assert original_error(caught.value) is caught.value
 
 
-@pytest.mark.filterwarnings("ignore:coroutine .* was never awaited")
+@pytest.mark.usefixtures("unawaited_coroutines")
 def test_plain_function_that_returns_a_coroutine_gets_the_fix() -> None:
     with pytest.raises(BadResult, match="async def"):
         run_inline(Job(map=lambda number: returns(number, 3)), NUMBERS)
