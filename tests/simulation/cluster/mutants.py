@@ -591,7 +591,7 @@ MUTANTS = {
         Mutant(job_evicted_before_workers_are_notified, "keeps blocks", FORGETFUL, first=9),
         Mutant(lost_upstream_output_not_recomputed, "which are gone", CHAINS, first=5),
         Mutant(downstream_keeps_stale_results, "from stale output", CHAINS, first=5),
-        Mutant(only_first_consumer_needs_output, "which are gone", GRAPHS, first=3),
+        Mutant(only_first_consumer_needs_output, "which are gone", GRAPHS, first=0),
         Mutant(broadcast_edge_is_no_dependency, "from stale output", GRAPHS, first=9),
         Mutant(coalesced_task_reads_one_partition, "exactly once", BALANCED),
         Mutant(pieces_divide_both_sides, "exactly once|lacks the headers", BALANCED, first=2),
