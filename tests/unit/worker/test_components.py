@@ -177,9 +177,10 @@ def test_descriptors_stay_with_their_frame() -> None:
 
 
 def test_context_raises_outside_task() -> None:
-    for call in (task, lambda: param("a")):
-        with pytest.raises((OutsideTask, SpecError), match="a map or reduce function"):
-            call()
+    with pytest.raises(OutsideTask, match="a map or reduce function"):
+        task()
+    with pytest.raises(SpecError, match="a map or reduce function"):
+        param("a")
 
 
 def test_params_are_converted_to_type_of_default() -> None:
