@@ -114,7 +114,7 @@ def _job_overrides(
         typer.Option(
             "--output-format",
             metavar="NAME[:K=V,...]",
-            help="Such as parquet or delta:on=id,partition_by=day.  [default: the job's format]",
+            help="Such as parquet or delta:partition_by=day.  [default: the job's format]",
         ),
     ] = None,
     requirements: Annotated[

@@ -384,7 +384,7 @@ class Dataset(Generic[T]):
         **options: Any,
     ) -> "Dataset[Any]":
         _check_function(method, fn)
-        schema = declared_schema(method, schema)
+        schema = declared_schema(schema)
         check_call_limits(concurrency, rate_limit, [fn])
         if policy is not None and policy.timeout_s:
             check_timeout(fn, concurrency=concurrency)
@@ -1309,7 +1309,7 @@ class GroupedDataset(Generic[T]):
             [{'user': 'a', 'time': 4}]
         """
         _check_function("map_groups", fn)
-        schema = declared_schema("map_groups", schema)
+        schema = declared_schema(schema)
         order = None
         if sort_by is not None:
             order = nodes.parse_key("map_groups", sort_by)

@@ -47,6 +47,7 @@ EXCLUDED_OPTIONS = {
 }
 _NAME_MAX = 200  # Maximum length of a user or queue name.
 _PARAMS_MAX = 1_000
+_MODES = "'error', 'overwrite', 'overwrite_all' (for files), or 'append', 'overwrite_partitions', 'merge' (for tables)"
 
 
 class OptionType(msgspec.Struct, frozen=True):
@@ -236,7 +237,7 @@ class DataOptions(TypedDict, total=False):
     mode: Annotated[
         OutputMode,
         Option(
-            choice(*get_args(OutputMode), metavar="MODE"),
+            typed(OutputMode, _MODES, "MODE"),
             "What to do if the output exists: error or overwrite. Files also take overwrite_all, which may drop "
             "partitions. Tables also take append, overwrite_partitions and merge.",
             "error",
@@ -465,7 +466,7 @@ def flag_of(name: str, option: Option) -> str:
 
 
 def check_names(group: Any, given: Mapping[str, object]) -> None:
-    """Raise TypeError, as for keyword arguments, if an option is unknown or a required one is missing."""
+    """Raise TypeError for an unknown option, as for a keyword argument, and SpecError if `output` is missing."""
     for name in given:
         if name not in declared(group) and name in declared(TaskOptions):
             raise UnknownOption(name, (), f"; it is an argument of the job, as in Job({name}=...)")
@@ -473,9 +474,8 @@ def check_names(group: Any, given: Mapping[str, object]) -> None:
             raise UnknownOption(name, (), "; it does not apply to this call")
         if name not in declared(group):
             raise UnknownOption(name, list(declared(group)), "")
-    for name in declared(group):
-        if name in group.__required_keys__ and name not in given:
-            raise TypeError(f"missing required option {name!r}")
+    if "output" in group.__required_keys__ and "output" not in given:
+        raise SpecError("a job needs output=, the directory or table to write")
 
 
 def select_options(group: type[Group], given: Mapping[str, object]) -> Group:

@@ -34,3 +34,10 @@ def option(keyword: str, value: object = None) -> str:
     if isinstance(value, str):
         return f'{keyword}="{value}"'
     return f"{keyword}={value!r}"
+
+
+def output_format_option(keyword: str, value: str) -> str:
+    """Like `option`, for an option of the output format, which has no flag of its own."""
+    if _flags.get({}):
+        return f"--output-format NAME:{keyword}={value}"
+    return option(keyword, value)

@@ -127,7 +127,7 @@ def test_long_quoted_field_is_read(tmp_path: Path) -> None:
 def test_short_row_error_reports_position(tmp_path: Path) -> None:
     """A bare `list index out of range` is useless for a gigabyte file."""
     (tmp_path / "x").write_text("1;2\n\n3\n")
-    with pytest.raises(BadInput, match="the line at byte 5: 1 fields, expected 2"):
+    with pytest.raises(BadInput, match="the line at byte 5: 1 field, expected 2"):
         read(tmp_path / "x", Csv(names=("a", "b"), delimiter=";"))
 
 

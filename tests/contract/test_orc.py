@@ -120,7 +120,7 @@ def test_uncertain_second_follows_time_zone(tmp_path: Path) -> None:
 @pytest.mark.parametrize("seconds", [1_700_000_000, 9_223_372_000])
 def test_nanoseconds_are_refused_or_dropped(tmp_path: Path, seconds: int) -> None:
     path = by_pyarrow(tmp_path / "x", at=pa.array([seconds * 10**9 + 1_999], pa.timestamp("ns")))
-    with pytest.raises(BadInput, match=r"column at: .*Orc\(nanoseconds='drop'\)"):
+    with pytest.raises(BadInput, match=r"column at: .*nanoseconds='drop'"):
         read_file("orc", path)
     assert read_file(Orc(nanoseconds="drop"), path) == [{"at": datetime(1970, 1, 1) + timedelta(0, seconds, 1)}]
 
@@ -174,5 +174,5 @@ def test_unreadable_files_are_named(tmp_path: Path) -> None:
 
 @pytest.mark.parametrize("options", [{"columns": "id"}, {"nanoseconds": "round"}, {"uncertain_times": True}])
 def test_invalid_option_is_refused(options: dict[str, Any]) -> None:
-    with pytest.raises(SpecError, match=f"Orc: {next(iter(options))}= must be"):
+    with pytest.raises(SpecError, match=f"{next(iter(options))}= must be"):
         Orc(**options)

@@ -576,7 +576,7 @@ def test_parquet_compression(tmp_path: Path, codec: str, record: Any) -> None:
 
 @pytest.mark.parametrize("options", [{"compression": "xz"}, {"max_file_bytes": 100}, {"max_file_bytes": "1GiB"}])
 def test_invalid_parquet_options_are_refused(options: dict[str, Any]) -> None:
-    with pytest.raises(jr.SpecError, match=f"Parquet: {next(iter(options))}= must be"):
+    with pytest.raises(jr.SpecError, match=f"{next(iter(options))}= must be"):
         jr.Parquet(**options)
 
 

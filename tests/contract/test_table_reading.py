@@ -309,7 +309,7 @@ def test_delta_variant_is_refused_if_it_is_read(delta: Lake) -> None:
     fields = [column("n", "long"), column("v", "variant"), column("nested", nested)]
     delta_by_hand(delta, fields, {"a.parquet": {}}, ["variantType"])
     assert delta.read(columns=["n"]) == [{"n": 1}]
-    with pytest.raises(SpecError, match=r"column nested has the type VARIANT.*Delta\(columns="):
+    with pytest.raises(SpecError, match=r"column nested has the type VARIANT.*columns="):
         delta.read(columns=["n", "nested"])
     with pytest.raises(SpecError, match="column v has the type VARIANT"):
         list(open_output(delta.name))

@@ -28,16 +28,15 @@ class ColumnOptions(FileInputFormat):
 
     def _check_column_options(self, *other_list_options: str) -> None:
         """Validate the options and normalize them for storage in a plan. Raises SpecError."""
-        format_name = type(self).__name__
         for option in ("columns", *other_list_options):
             texts = getattr(self, option)
             is_list = isinstance(texts, list | tuple) and all(isinstance(text, str) for text in texts)
             if not is_list or len(set(texts)) < len(texts):
-                raise SpecError(f"{format_name}: {option}= must be a list of distinct strings, not {texts!r:.200}")
+                raise SpecError(f"{option}= must be a list of distinct strings, not {texts!r:.200}")
             force_setattr(cast(Any, self), option, tuple(texts))
         if not isinstance(self.types, Mapping):
-            raise SpecError(f"{format_name}: types= must be a dict such as {{'id': 'string'}}, not {self.types!r:.200}")
-        type_names = {name: _type_name(format_name, name, kind) for name, kind in self.types.items()}
+            raise SpecError(f"types= must be a dict such as {{'id': 'string'}}, not {self.types!r:.200}")
+        type_names = {name: _type_name(name, kind) for name, kind in self.types.items()}
         force_setattr(cast(Any, self), "types", type_names)
         if not isinstance(self._hints.path_column, str | None) or self._hints.path_column in ("", *self.types):
             raise self._path_column_error()
@@ -59,11 +58,11 @@ class ColumnOptions(FileInputFormat):
         return {name: kind for name, kind in types.items() if not self.columns or name in self.columns}
 
 
-def _type_name(format_name: str, column: str, kind: object) -> str:
+def _type_name(column: str, kind: object) -> str:
     """Return the name under which a plan stores a value of the option `types`. Raises SpecError."""
     if isinstance(kind, str):
         if kind.lower() == "float":
-            raise SpecError(f"{format_name}: column {column!r}: {AMBIGUOUS_FLOAT}")
+            raise SpecError(f"types= for column {column!r}: {AMBIGUOUS_FLOAT}")
         with suppress(ValueError):
             if kind not in ("int64", "float64", "string"):  # Accept these common names without importing pyarrow.
                 value_texts.named_type(kind)
@@ -71,4 +70,4 @@ def _type_name(format_name: str, column: str, kind: object) -> str:
     elif isinstance(kind, pa.DataType):
         return value_texts.type_name(kind)
     expected = "a pyarrow type or an alias such as 'string', 'int64', 'float64', 'date32' or 'decimal(10, 2)'"
-    raise SpecError(f"{format_name}: the type of column {column!r} must be {expected}, not {kind!r:.100}")
+    raise SpecError(f"the type of column {column!r} must be {expected}, not {kind!r:.100}")

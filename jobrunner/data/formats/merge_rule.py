@@ -8,7 +8,7 @@ import msgspec
 
 from jobrunner.data.formats.lazy_imports import pa
 from jobrunner.support.errors import SpecError
-from jobrunner.support.spelling import option
+from jobrunner.support.spelling import option, output_format_option
 
 
 class MergeRule(msgspec.Struct, frozen=True):
@@ -16,22 +16,21 @@ class MergeRule(msgspec.Struct, frozen=True):
     sequence_by: str | None = None  # Among the rows of one key, the row with the greatest value in this column wins.
     delete_if: str | None = None  # A boolean column that marks the keys to delete. It is not stored.
 
-    def check(self, name: str, *, mode: str) -> None:
-        """Raise SpecError unless these options are valid in this mode. `name` is the format's name, for messages."""
+    def check(self, *, mode: str) -> None:
+        """Raise SpecError unless these options are valid in this mode."""
         non_keys = [column for column in (self.sequence_by, self.delete_if) if column is not None]
         merge_mode = option("mode", "merge")
         if mode != "merge":
             if self.on or non_keys:
-                raise SpecError(f"{name}: on=, sequence_by= and delete_if= are for merging; pass {merge_mode}")
+                raise SpecError(f"on=, sequence_by= and delete_if= are for merging; pass {merge_mode}")
             return
         if not self.on:
-            example = f"--output-format {name.lower()}:on=id" if merge_mode.startswith("--") else 'on="id"'
-            raise SpecError(f"{name}: {merge_mode} needs the key columns, as in {example}")
+            raise SpecError(f"{merge_mode} needs the key columns, as in {output_format_option('on', 'id')}")
         if not all(isinstance(column, str) and column for column in non_keys):
-            raise SpecError(f"{name}: sequence_by= and delete_if= must each name one column, but they are {non_keys}")
+            raise SpecError(f"sequence_by= and delete_if= must each name one column, but they are {non_keys}")
         if len({*self.on, *non_keys}) < len(self.on) + len(non_keys):
             names = [*self.on, *non_keys]
-            raise SpecError(f"{name}: on=, sequence_by= and delete_if= must name different columns, not {names}")
+            raise SpecError(f"on=, sequence_by= and delete_if= must name different columns, not {names}")
 
     def compared_columns(self) -> Iterator[tuple[str, str]]:
         """Yield (option, column) for each column whose values a merge compares."""

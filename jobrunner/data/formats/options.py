@@ -38,10 +38,10 @@ def with_hints(format: Format, **hints: object) -> Format:
     return replace(format, _hints=replace(cast(Any, format)._hints, **hints))
 
 
-def check_choice(format_name: str, keyword: str, value: object, choices: Sequence[object]) -> None:
+def check_choice(keyword: str, value: object, choices: Sequence[object]) -> None:
     if value not in choices:
         *others, last = map(repr, choices)
-        raise SpecError(f"{format_name}: {keyword}= must be {', '.join(others)} or {last}, not {value!r}")
+        raise SpecError(f"{keyword}= must be {', '.join(others)} or {last}, not {value!r}")
 
 
 def normalize_column_names(format: msgspec.Struct, *keywords: str) -> None:
@@ -50,6 +50,5 @@ def normalize_column_names(format: msgspec.Struct, *keywords: str) -> None:
         value = getattr(format, keyword)
         names = tuple(value) if isinstance(value, Iterable) and not isinstance(value, str) else (value,)
         if not all(isinstance(name, str) and name for name in names) or len(set(names)) < len(names):
-            format_name = type(format).__name__
-            raise SpecError(f"{format_name}: {keyword}= must be a list of distinct column names, not {value!r:.200}")
+            raise SpecError(f"{keyword}= must be a list of distinct column names, not {value!r:.200}")
         force_setattr(format, keyword, names)

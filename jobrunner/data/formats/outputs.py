@@ -315,7 +315,7 @@ class PartitionedFormat(
             names = tuple(partition_by)
         else:
             names = (cast(str, partition_by),)
-        check_partition_names(type(self).__name__, names)
+        check_partition_names(names)
         msgspec.structs.force_setattr(self, "partition_by", names)
         if check_input_options := getattr(super(), "__post_init__", None):  # An input base class may define it.
             check_input_options()

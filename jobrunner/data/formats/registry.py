@@ -80,7 +80,7 @@ def output_format(value: object) -> OutputFormat:
     format: OutputFormat = _resolve("output_format", value, OutputFormat)
     if not format._writes_rows():
         _require_overrides("output_format", format, OutputFormat, "open")
-    check_partition_names(type(format).__name__, format.partitioning())
+    check_partition_names(format.partitioning())
     extension = getattr(format, "extension", None)
     if not isinstance(extension, str) or not _EXTENSION.fullmatch(extension):
         name = type(format).__name__
@@ -177,7 +177,7 @@ def _with_options(key: str, format: Any, text: str) -> Any:
             fix = f"write NAME=VALUE once for any of {', '.join(types)}" if types else "this format has no options"
             raise SpecError(f"{key}: the option {shown_url(item)!r} is invalid; {fix}")
         if choices := _literal_choices(types[name]):
-            check_choice(key, name, value, choices)
+            check_choice(name, value, choices)
         if is_list:
             items = re.split(r",(?![^(]*\))", value)  # A comma in parentheses does not separate items.
             options.setdefault(name, []).extend(items)

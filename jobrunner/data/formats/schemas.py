@@ -25,17 +25,17 @@ _EXAMPLE_VALUES = {  # The Arrow type of each class is inferred from an example 
 _PYDANTIC_TYPES = {"AwareDatetime": "timestamp[us, tz=UTC]", "NaiveDatetime": "timestamp[us]"}
 
 
-def declared_schema(owner: str, schema: SchemaLike) -> pa.Schema | None:
-    """Convert a pyarrow schema, dict of types, dataclass or pydantic model. A SpecError names the caller, `owner`."""
+def declared_schema(schema: SchemaLike) -> pa.Schema | None:
+    """Convert a pyarrow schema, dict of types, dataclass or pydantic model. Raises SpecError."""
     if schema is None or (isinstance(schema, pa.Schema) and len(set(schema.names)) == len(schema)):
         return schema
     try:
         fields = _declared_fields(schema, ())
     except (ValueError, TypeError, NameError) as error:
-        raise SpecError(f"{owner}: schema: {error}") from None
+        raise SpecError(f"schema= is invalid: {error}") from None
     if not fields:
         expected = 'a pyarrow.Schema with distinct names, a dict like {"id": "int64"}, a dataclass or a pydantic model'
-        raise SpecError(f"{owner}: schema= must be {expected}, not {schema!r:.200}")
+        raise SpecError(f"schema= must be {expected}, not {schema!r:.200}")
     return pa.schema(fields)
 
 

@@ -39,14 +39,14 @@ _ESCAPED = re.compile(r"(?![A-Za-z0-9_.~-])[\x00-\x7f]")
 _NAME_BYTES_MAX = 255  # For one path component, on all common file systems.
 
 
-def check_partition_names(subject: str, names: Sequence[str]) -> None:
-    """Raise SpecError unless these can be the names of partition columns. `subject` names the format."""
+def check_partition_names(names: Sequence[str]) -> None:
+    """Raise SpecError unless these can be the names of partition columns."""
     for name in names:
         if not isinstance(name, str) or not name.isprintable() or name[:1] in "_." or _ESCAPED.search(name):
             rule = "use letters, digits and -_.~, and do not start with _ or ., which readers would skip"
-            raise SpecError(f"{subject}: partition_by= cannot use the name {name!r}; {rule}")
+            raise SpecError(f"a partition column cannot have the name {name!r}; {rule}")
     if len(set(map(str.lower, names))) < len(names):
-        raise SpecError(f"{subject}: the names in partition_by={list(names)} must differ in more than case")
+        raise SpecError(f"the names of the partition columns {list(names)} must differ in more than case")
 
 
 def describe_hidden_field(partition_by: Sequence[str], fields: Iterable[str]) -> str:

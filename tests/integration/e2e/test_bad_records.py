@@ -56,7 +56,7 @@ def test_bad_records_are_kept_with_output(cluster: LocalCluster, tmp_path: Path,
     kept = kept_in(output)
     assert {one["file"] for one in kept} == {str(source)}
     assert [one["line"] - 2 for one in kept] == [7, 57, 60, 107, 157]
-    assert kept[2]["record"] == "60" and kept[2]["reason"].startswith("1 fields, expected 2")
+    assert kept[2]["record"] == "60" and kept[2]["reason"].startswith("1 field, expected 2")
     assert kept[3]["record"] == {"id": "107", "price": "n/a"} and kept[3]["reason"].startswith("ValueError: invalid")
     text = source.read_text()
     assert all(text[one["byte"] :].startswith(str(one["line"] - 2)) for one in kept)

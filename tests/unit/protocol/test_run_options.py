@@ -76,7 +76,7 @@ def test_job_name_defaults_to_file_name(masters: FakeMasters, words: tuple[str, 
 def test_unknown_or_missing_option_is_type_error() -> None:
     with pytest.raises(TypeError, match=r"unknown option 'reducer'; did you mean reducers\?"):
         JOB.run(output="out", reducer=2)  # type: ignore[call-arg]
-    with pytest.raises(TypeError, match="missing required option 'output'"):
+    with pytest.raises(SpecError, match="needs output="):
         JOB.run(input="in.txt")  # type: ignore[call-arg]
     with client_over(FakeMasters()) as client, pytest.raises(TypeError, match="unknown option 'workers'"):
         client.submit(JOB, output="out", workers=2)  # type: ignore[call-arg]

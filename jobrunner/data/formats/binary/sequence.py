@@ -70,7 +70,7 @@ class SequenceFile(msgspec.Struct, SeekingFormat, OutputFormat, frozen=True, kw_
     def __post_init__(self) -> None:
         for option, name in (("key_class", self.key_class), ("value_class", self.value_class)):
             if name != "":
-                check_choice("SequenceFile", option, name, list(_ENCODERS))
+                check_choice(option, name, list(_ENCODERS))
 
     def open(self, stream: BinaryIO, schema: str) -> RecordWriter:
         return open_pairs(stream, schema, self._open_blocks)

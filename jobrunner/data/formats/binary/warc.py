@@ -81,7 +81,7 @@ class Warc(msgspec.Struct, FileInputFormat, frozen=True, kw_only=True):
 
     def __post_init__(self) -> None:
         if not isinstance(self.record_types, tuple | list) or not all(kind in _TYPES for kind in self.record_types):
-            raise SpecError(f"Warc: record_types= must be a list of {', '.join(_TYPES)}, not {self.record_types!r}")
+            raise SpecError(f"record_types= must be a list of {', '.join(_TYPES)}, not {self.record_types!r}")
 
     def validate(self, file: InputFile, head: bytes) -> None:
         if head.startswith(b"\x5d\x2a\x4d\x18"):

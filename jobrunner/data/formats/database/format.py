@@ -76,14 +76,14 @@ class Database(msgspec.Struct, InputFormat, OutputFormat, frozen=True):
         for option in ("query", "partition_on"):
             value = getattr(self, option)
             if value is not None and not (isinstance(value, str) and value.strip() and "\0" not in value):
-                raise SpecError(f"Database: {option}= must be a string that is not empty, not {value!r:.200}")
+                raise SpecError(f"{option}= must be a string that is not empty, not {value!r:.200}")
         if self.table is not None:
             parse_table(self.table, self._address.kind)
             if self.query is not None:
-                raise SpecError("Database takes either table= or query=, not both")
-        check_choice("Database", "mode", self.mode, get_args(Mode))
+                raise SpecError("pass either table= or query=, not both")
+        check_choice("mode", self.mode, get_args(Mode))
         normalize_column_names(self, "columns", "on")
-        MergeRule(tuple(self.on), self.sequence_by, self.delete_if).check("Database", mode=self.mode)
+        MergeRule(tuple(self.on), self.sequence_by, self.delete_if).check(mode=self.mode)
 
     @property
     def _address(self) -> DatabaseAddress:
@@ -97,6 +97,7 @@ class Database(msgspec.Struct, InputFormat, OutputFormat, frozen=True):
 
     @property
     def preload(self) -> tuple[str, ...]:  # type: ignore[override]
+        """The modules that workers import before they start tasks, which depend on the kind of database."""
         package = "jobrunner.data.formats.database"
         return (f"{package}.reading", f"{package}.{self._address.kind}_source")
 

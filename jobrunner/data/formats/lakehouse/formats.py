@@ -77,34 +77,30 @@ class LakehouseFormat(TableFormat, InputFormat, frozen=True, kw_only=True):
         name = type(self).__name__
         if type(self).__module__ != __name__:
             raise SpecError(f"{name} is a subclass of {self._kind.title()}; use {self._kind.title()}(...) itself")
-        check_choice(name, "mode", self.mode, get_args(Mode))
+        check_choice("mode", self.mode, get_args(Mode))
         self._check_schema_mode()
         self._row_policy()  # Validates `on_error`.
         normalize_column_names(self, "partition_by", "columns", "on")
         self._check_merge_options()
-        try:  # Reuse the base class's validation of `schema` and `partition_by`.
-            TableFormat(schema=self.schema, partition_by=() if self._derives_partitions else self.partition_by)
-        except SpecError as error:
-            raise SpecError(error.message.replace(TableFormat.__name__, name)) from None
+        # Reuse the base class's validation of `schema` and `partition_by`.
+        TableFormat(schema=self.schema, partition_by=() if self._derives_partitions else self.partition_by)
         version = self._pinned_version
         if version is not None and (type(version) is not int or version < 0):
-            raise SpecError(f"{name}: {self._version_option}= must be an integer of at least 0, not {version!r}")
+            raise SpecError(f"{self._version_option}= must be an integer of at least 0, not {version!r}")
 
     def _check_schema_mode(self) -> None:
-        name = type(self).__name__
-        check_choice(name, "schema_mode", self.schema_mode, (*get_args(SchemaMode), None))
+        check_choice("schema_mode", self.schema_mode, (*get_args(SchemaMode), None))
         if self.schema_mode == "overwrite" and self.mode != "overwrite":
             raise SpecError(
-                f'{name}: schema_mode="overwrite" needs mode="overwrite", not "{self.mode}", because the old rows '
+                f'schema_mode="overwrite" needs mode="overwrite", not "{self.mode}", because the old rows '
                 'would not fit; schema_mode="merge" adds columns in any mode'
             )
 
     def _check_merge_options(self) -> None:
-        name = type(self).__name__
         mode = "merge" if self.mode == "overwrite" and self.on else self.mode  # This merges into an empty table.
-        MergeRule(tuple(self.on), self.sequence_by, self.delete_if).check(name, mode=mode)
+        MergeRule(tuple(self.on), self.sequence_by, self.delete_if).check(mode=mode)
         if self.delete_if and self.delete_if in [field.column for field in self._partition_fields()]:
-            raise SpecError(f"{name}: cannot partition by {self.delete_if!r}: the delete_if column is not stored")
+            raise SpecError(f"cannot partition by {self.delete_if!r}: the delete_if column is not stored")
 
     def _row_policy(self) -> ErrorPolicy | None:
         policy = error_policy(self.on_error, retries=0)
@@ -283,7 +279,7 @@ class Iceberg(LakehouseFormat, frozen=True, kw_only=True):
         for text in self.partition_by:
             if _FUNCTION_CALL.fullmatch(text) and not _TRANSFORM.fullmatch(text):
                 expected = "a column c, year(c), month(c), day(c), hour(c), bucket(N, c) or truncate(N, c)"
-                raise SpecError(f"Iceberg: an item of partition_by= must be {expected}, not {text!r}")
+                raise SpecError(f"an item of partition_by= must be {expected}, not {text!r}")
 
     def _address(self, url: str) -> TableAddress:
         """Return the address for an identifier, or for the directory of a table that a job has written."""

@@ -116,7 +116,7 @@ class SnapshotScan(msgspec.Struct, frozen=True):
     def check_decodable(self) -> None:
         """Raise SpecError if the scan includes a VARIANT column, which jobrunner cannot decode."""
         if self.variants:
-            raise SpecError(describe_undecoded(self.variants[0], type_name=VARIANT, format_name="Delta"))
+            raise SpecError(describe_undecoded(self.variants[0], type_name=VARIANT))
 
 
 class _ScanSplit(msgspec.Struct, frozen=True):

@@ -97,7 +97,7 @@ def _check_partitioning(target: LakehouseTarget, layout: TableLayout) -> None:
     if reason := _partitioning_problem(layout.schema, layout.partition):
         raise SpecError(f"{address} cannot be written by jobrunner: {reason}")
     if address.kind == "delta":
-        check_partition_names(str(address), [field.column for field in layout.partition])
+        check_partition_names([field.column for field in layout.partition])
 
 
 def _check_declared(target: LakehouseTarget, declared: pa.Schema, layout: TableLayout) -> None:

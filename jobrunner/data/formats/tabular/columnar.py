@@ -58,10 +58,9 @@ class ColumnFormat(SeekingFormat):
     nanoseconds: str  # What to do with times finer than a microsecond: "fail", or "drop" the extra digits.
 
     def __post_init__(self) -> None:
-        name = type(self).__name__
-        check_choice(name, "nanoseconds", self.nanoseconds, ("fail", "drop"))
+        check_choice("nanoseconds", self.nanoseconds, ("fail", "drop"))
         if not isinstance(self.columns, tuple | list) or not all(isinstance(column, str) for column in self.columns):
-            raise SpecError(f"{name}: columns= must be a list of names, not {self.columns!r}")
+            raise SpecError(f"columns= must be a list of names, not {self.columns!r}")
 
     def read(self, stream: BinaryIO, byte_range: ByteRange) -> RecordReader:
         return self._read_columns(stream, byte_range, None)
@@ -108,7 +107,7 @@ class ColumnFormat(SeekingFormat):
         fields = [field for field in stored if not self.columns or field.name in self.columns]
         self._check_decodable(file, [field.name for field in fields], undecoded)
         if repeated := repeated_name(fields):
-            fix = f"rename one, or omit both with {type(self).__name__}(columns=...)"
+            fix = "rename one, or omit both with columns="
             raise BadInput(f"{shown_url(file.url)}: has two columns named {repeated}; {fix}", url=file.url, offset=0)
         if self.nanoseconds == "drop":
             fields = [field.with_type(arrow.in_microseconds(field.type)) for field in fields]
@@ -184,12 +183,11 @@ class ColumnFormat(SeekingFormat):
     def _check_decodable(self, file: InputFile, names: Sequence[str], undecoded: Mapping[str, str]) -> None:
         for name, type_name in undecoded.items():
             if name in names:
-                reason = describe_undecoded(name, type_name=type_name, format_name=type(self).__name__)
+                reason = describe_undecoded(name, type_name=type_name)
                 raise BadInput(f"{shown_url(file.url)}: {reason}", url=file.url, offset=0)
 
     def _time_advice(self) -> str:
-        name = type(self).__name__
-        return f"{name}(nanoseconds='drop') truncates such times, {name}(columns=...) omits columns"
+        return "pass nanoseconds='drop' to truncate such times, or omit the column with columns="
 
 
 class _ColumnSubset(msgspec.Struct, SeekingFormat, frozen=True):
@@ -307,11 +305,9 @@ class ColumnarReader(RecordReader):
         return BadInput(f"{shown_url(self.url)}: {reason}", url=self.url, offset=self._offset)
 
 
-def describe_undecoded(column: str, *, type_name: str, format_name: str) -> str:
-    return (
-        f"column {column} has the type {type_name}, which jobrunner cannot decode: omit it with "
-        f"{format_name}(columns=...), or write it again as text or as a struct"
-    )
+def describe_undecoded(column: str, *, type_name: str) -> str:
+    fix = "omit it with columns=, or write it again as text or as a struct"
+    return f"column {column} has the type {type_name}, which jobrunner cannot decode: {fix}"
 
 
 def has_variant(field: pa.Field) -> bool:

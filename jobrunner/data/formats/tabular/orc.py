@@ -61,7 +61,7 @@ class Orc(msgspec.Struct, ColumnFormat, frozen=True, kw_only=True):
 
     def __post_init__(self) -> None:
         ColumnFormat.__post_init__(self)
-        check_choice("Orc", "uncertain_times", self.uncertain_times, ("fail", "read"))
+        check_choice("uncertain_times", self.uncertain_times, ("fail", "read"))
 
     def validate(self, file: InputFile, head: bytes) -> None:
         require_magic(head, b"ORC", what="an ORC file")

@@ -76,10 +76,10 @@ class Parquet(TableFormat, ColumnOptions, ColumnFormat, frozen=True):
     def __post_init__(self) -> None:
         super().__post_init__()
         self._check_column_options()
-        check_choice("Parquet", "compression", self.compression, get_args(Compression))
+        check_choice("compression", self.compression, get_args(Compression))
         limit = self.max_file_bytes
         if limit is not None and (type(limit) is not int or limit < _FILE_BYTES_MIN):
-            raise SpecError(f"Parquet: max_file_bytes= must be an integer of at least {_FILE_BYTES_MIN}, not {limit!r}")
+            raise SpecError(f"max_file_bytes= must be an integer of at least {_FILE_BYTES_MIN}, not {limit!r}")
 
     def check_files(self, files: Sequence[InputFile], context: ReadContext) -> set[int]:
         if self.compression != "snappy" or self.max_file_bytes:

@@ -30,17 +30,16 @@ class TableFormat(PartitionedFormat, frozen=True, kw_only=True):
         super().__post_init__()
         if self.schema is None or is_serialized_schema(self.schema):
             return
-        format_name = type(self).__name__
-        force_setattr(self, "schema", declared_schema(format_name, self.schema))
+        force_setattr(self, "schema", declared_schema(self.schema))
         names = self.schema.names
         if not set(names) > set(self.partition_by):
-            raise SpecError(f"{format_name}: schema= must have the partition_by fields and at least one more: {names}")
+            raise SpecError(f"schema= must have the partition_by fields and at least one more: {names}")
         if reason := describe_hidden_field(self.partition_by, names):  # Names that differ only in case.
-            raise SpecError(f"{format_name}: {reason}")
+            raise SpecError(reason)
         for field in map(self.schema.field, self.partition_by):
             if str(row_values.row_type(field.type)) not in PARTITION_TYPES:
                 problem = f"cannot partition by {field.name!r} of type {field.type}"
-                raise SpecError(f"{format_name}: {problem}; use text, integers or dates (date32)")
+                raise SpecError(f"{problem}; use text, integers or dates (date32)")
 
     def row_schema(self) -> pa.Schema | None:
         return load_schema(self.schema)

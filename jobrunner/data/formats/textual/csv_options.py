@@ -48,14 +48,14 @@ class CsvOptions(_CsvKeywords, ColumnOptions, LineFormat, frozen=True):
         for option, character in characters.items():
             is_character = isinstance(character, str) and len(character) == 1
             if not is_character or not character.isascii() or character in "\n\r":
-                raise SpecError(f"Csv: {option}= must be one ASCII character other than a newline, not {character!r}")
+                raise SpecError(f"{option}= must be one ASCII character other than a newline, not {character!r}")
         special = [character for character in (self._delimiter, self.quote, self.escape) if character]
         if len(set(special)) < len(special):
-            raise SpecError(f"Csv: delimiter=, quote= and escape= must be different characters, not {special}")
+            raise SpecError(f"delimiter=, quote= and escape= must be different characters, not {special}")
         self._check_column_options("names", "null_values")
         if not isinstance(self.infer_types, bool | None):
-            raise SpecError(f"Csv: infer_types= must be True or False, not {self.infer_types!r:.200}")
-        check_choice("Csv", "ragged", self.ragged, ("fail", "fill"))
+            raise SpecError(f"infer_types= must be True or False, not {self.infer_types!r:.200}")
+        check_choice("ragged", self.ragged, ("fail", "fill"))
 
     @property
     def _delimiter(self) -> str:

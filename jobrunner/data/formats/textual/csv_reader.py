@@ -33,6 +33,7 @@ from jobrunner.data.storage.filesystem import open_input, read_exactly
 from jobrunner.data.storage.partition_columns import file_columns
 from jobrunner.data.storage.read_ahead import remote_file_of
 from jobrunner.data.storage.urls import shown_url
+from jobrunner.support.error_text import counted
 from jobrunner.support.errors import BadInput
 from jobrunner.support.ids import RecordPosition
 from jobrunner.support.spec.error_policy import BAD_ROW_FIX
@@ -47,7 +48,7 @@ NULL_SPELLINGS = ("NA", "N/A", "n/a", "#N/A", "NULL", "null", "None", "\\N", "-"
 SAMPLE_BLOCK_BYTES = 1 << 18  # The size of a read when rows are sampled.
 
 _LINE = re.compile(rb"[^\r\n]*(?:\r\n|\r|\n)|[^\r\n]+")
-_MULTILINE_ADVICE = "if quoted fields contain newlines, use Csv(multiline=True) to read the file without splitting it"
+_MULTILINE_ADVICE = "if quoted fields contain newlines, pass multiline=True to read the file without splitting it"
 _HEADER_BYTES = 1 << 14  # The first read for a header.
 _STRING = "string"
 
@@ -180,7 +181,7 @@ class _CsvReaderBase(LineReader):
         untyped = {_normalized_name(name): name for name in names if name not in self.options.types}
         for name in self.options.types:
             if name not in names and (spelling := untyped.get(_normalized_name(name))):
-                reason = f"Csv(types=...) names {name!r}, but the file spells it {spelling!r}; add that spelling"
+                reason = f"types= names {name!r}, but the file spells it {spelling!r}; add that spelling"
                 raise BadInput(f"{self.url}: {reason}", url=self.url, offset=0)
 
     def first_row(self) -> list[str]:
@@ -277,7 +278,7 @@ class _CsvReaderBase(LineReader):
         if self.options.ragged == "fill" and not any(row[width:]):
             padding = [None] * (width - len(row))
             return [*row[:width], *padding]
-        reason = f"{len(row)} fields, expected {width}"
+        reason = f"{counted(len(row), 'field')}, expected {width}"
         if self._range_start:
             reason += f"; {_MULTILINE_ADVICE}"
         raise self._bad_row(number, reason)
@@ -300,7 +301,7 @@ class _CsvReaderBase(LineReader):
             if next(lines, None) is not None or "end of data" not in str(error):
                 reason = f"invalid CSV row: {error}"
                 if '\\"' in text:
-                    reason += "; if quotes are escaped, set Csv(escape=...)"
+                    reason += "; if quotes are escaped, pass the escape character as escape="
                 if self._lines_are_rows():
                     raise self._bad_row(self._count_records(rows), reason) from error
                 raise self._fatal_row_error(self._count_records(rows), reason) from error

@@ -69,7 +69,7 @@ def refuse_inference(options: CsvOptions, files: Sequence[InputFile], context: R
         raise SpecError(f"input: {error.message}") from error
     except OSError as error:
         raise SpecError(shown_url(f"input: cannot infer the types: {error}; pass infer_types=False")) from error
-    raise SpecError("Csv: types are inferred only for read_csv; pass infer_types=False, and declare them with types=")
+    raise SpecError("CSV types are inferred only for read_csv; pass infer_types=False, and declare them with types=")
 
 
 def infer_schema(options: CsvOptions, files: Sequence[InputFile], context: ReadContext) -> pa.Schema | None:
@@ -92,7 +92,7 @@ def infer_schema(options: CsvOptions, files: Sequence[InputFile], context: ReadC
     if options.columns:
         names = [name for name in options.columns if name in names]
     if invalid := [name for name in names if not is_utf8_encodable(name)]:
-        raise SpecError(f'Csv: the column name {invalid[0]!r:.100} is not UTF-8; pass encoding=, such as "cp1252"')
+        raise SpecError(f'the CSV column name {invalid[0]!r:.100} is not UTF-8; pass encoding=, such as "cp1252"')
     types = {name: value_texts.named_type(kind) for name, kind in options.types.items()}
     # `unparsed` columns stay text until they are written, so they need no inference.
     untyped_names = [name for name in names if name not in types and name not in context._expected.unparsed]
@@ -120,7 +120,7 @@ def _names_of(options: CsvOptions, context: ReadContext, file: InputFile) -> Seq
     reader = CsvReader(io.BytesIO(), ByteRange(file, 0, 0, context), untyped_options)  # It opens the file itself.
     if options.names and options.header is None and set(reader.first_row()) >= set(options.names):
         raise SpecError(
-            f"Csv: names={list(options.names)} is for files without a header, but {shown_url(file.url)} "
+            f"names={list(options.names)} is for files without a header, but {shown_url(file.url)} "
             "starts with these names; use columns= to select columns, or say header=True or header=False"
         )
     return reader.names()
@@ -130,9 +130,9 @@ def _describe_unknown(options: CsvOptions, known_columns: Mapping[str, object]) 
     columns = f"its columns are {', '.join(map(repr, known_columns)):.500}"
     if unknown := [name for name in options.columns if name not in known_columns]:
         fix = "names= gives names to the columns of files without a header"
-        return f"Csv: columns= names {', '.join(map(repr, unknown))}, which the input lacks; {columns}; {fix}"
+        return f"columns= names {', '.join(map(repr, unknown))}, which the CSV input lacks; {columns}; {fix}"
     unknown = [name for name in options.types if name not in known_columns]
-    return f"Csv: types= names {', '.join(map(repr, unknown))}, which the input lacks; {columns}"
+    return f"types= names {', '.join(map(repr, unknown))}, which the CSV input lacks; {columns}"
 
 
 # --- the sample ------------------------------------------------------------------------------------------------------

@@ -105,7 +105,7 @@ class JsonLines(_JsonKeywords, ColumnOptions, LineFormat, frozen=True):
         self._check_column_options()
         if self.schema is None or is_serialized_schema(self.schema):
             return
-        force_setattr(self, "schema", declared_schema("JsonLines", self.schema))
+        force_setattr(self, "schema", declared_schema(self.schema))
         if self.types:
             raise SpecError("JsonLines takes either schema= or types=, not both")
 
@@ -389,7 +389,7 @@ class JsonBatchReader(JsonReader, BatchReader):
                 yield batch
                 self._earlier_records += len(batch)
         except value_batches.BatchConversionError as error:
-            advice = 'JsonLines(types={"a": "float64"}) reads all numbers in column a as floats'
+            advice = 'types={"a": "float64"} reads all numbers in column a as floats'
             raise self._error(0, f"at or after this line: {error}; {advice}").as_fatal() from error
 
 

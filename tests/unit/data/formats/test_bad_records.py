@@ -77,7 +77,7 @@ def test_rows_with_wrong_field_count_are_skipped(tmp_path: Path) -> None:
     records, bad = read(path, Csv())
     assert [row["id"] for row in records] == ["1", "3", "5"]
     assert [(one["byte"], one["line"], one["record"]) for one in bad] == [(12, 3, "2"), (22, 6, "4,d,e")]
-    assert bad[0]["file"] == str(path) and bad[0]["reason"] == "1 fields, expected 2"
+    assert bad[0]["file"] == str(path) and bad[0]["reason"] == "1 field, expected 2"
 
 
 def test_invalid_json_lines_are_skipped(tmp_path: Path) -> None:
