@@ -32,7 +32,7 @@ class KeptRecords(Output):
     """The kept records of one or more jobs, oldest job first. In Arrow, `record` is JSON text."""
 
     def __init__(self, url: str, manifests: Sequence[Manifest]) -> None:
-        super().__init__(url, manifests[-1], BAD_RECORDS_NAME)
+        self._open(url, manifests[-1], BAD_RECORDS_NAME)
         self._manifests = manifests
 
     @property

@@ -32,6 +32,7 @@ from jobrunner.protocol.values import BAD_RECORDS, MAIN_OUTPUT
 from jobrunner.support.encoding.checksum import crc32
 from jobrunner.support.errors import CorruptData, SpecError
 from jobrunner.support.ids import JobId
+from jobrunner.support.public_calls import NoPublicConstructor, private_constructor
 from jobrunner.support.spec.column_types import ColumnType
 from jobrunner.support.spec.plan_values import InputFile
 
@@ -47,7 +48,7 @@ class NoOutput(SpecError):
     """There is no _SUCCESS file."""
 
 
-class Output:
+class Output(NoPublicConstructor):
     """A committed output, returned by `open_output`. Iterate over it to get (key, value) pairs, or rows as dicts.
 
     If the output is replaced after it was opened, reading records or lines raises CorruptData.
@@ -58,13 +59,15 @@ class Output:
         format: The format that was passed to `open_output`, or None for the one that the job used.
     """
 
-    def __init__(
-        self, url: str, manifest: Manifest, name: str = MAIN_OUTPUT, format: OutputFormat | None = None
-    ) -> None:
+    _created_by = "open_output()"
+
+    def _open(self, url: str, manifest: Manifest, name: str = MAIN_OUTPUT, format: OutputFormat | None = None) -> None:
         self.url = url
         self.name = name
         self.format = format
         self._manifest = manifest
+
+    _create = private_constructor(_open)
 
     def __repr__(self) -> str:
         return f"<Output {self.name} of {shown_url(self.url)}>"
@@ -347,8 +350,8 @@ def open_output(
     if name not in names:
         raise SpecError(f"{shown_url(output)} has no output named {name!r}; its outputs are {', '.join(names)}")
     if format is None:
-        return Output(output, manifest, name)
-    return Output(output, manifest, name, output_format(format))
+        return Output._create(output, manifest, name)
+    return Output._create(output, manifest, name, output_format(format))
 
 
 def _check_links(output: str, manifest: Manifest) -> None:

@@ -35,7 +35,7 @@ from jobrunner.engine.graph.limits import StepResources, check_call_limits, chec
 from jobrunner.engine.shipping.loop_variables import note_variables
 from jobrunner.protocol.run_options import CheckOptions, CollectOptions, OutputMode, TaskOptions, WriteOptions, choice
 from jobrunner.support.errors import SpecError
-from jobrunner.support.public_calls import public_call, public_methods
+from jobrunner.support.public_calls import NoPublicConstructor, private_constructor, public_call, public_methods
 from jobrunner.support.settings.structs import TextCompression
 from jobrunner.support.spec.error_policy import ErrorPolicy, error_policy, refuse_policy
 from jobrunner.support.spec.plan_values import BadRecordPolicy, FileMode
@@ -85,7 +85,7 @@ class MapKeywords(FilterKeywords, StepKeywords):
 
 
 @public_methods
-class Dataset(Generic[T]):
+class Dataset(NoPublicConstructor, Generic[T]):
     """A lazy sequence of records, which may be any Python values. Create one with `read_json`, `from_items` and so on.
 
     Nothing runs until `take`, `collect`, `count` or a `write` method is called. The whole chain then runs as one job,
@@ -101,7 +101,10 @@ class Dataset(Generic[T]):
         [{'day': 1, 'total': 5}]
     """
 
-    def __init__(self, node: Node) -> None:
+    _created_by = "from_items(), read_csv() or another source"
+
+    @private_constructor
+    def _create(self, node: Node) -> None:
         self._node = node
         self._runs = results.Runs(node)  # Runs the plan, and keeps the last run's statistics for `explain`.
 
@@ -306,7 +309,9 @@ class Dataset(Generic[T]):
             return self._apply("filter", fn, concurrency, rate_limit, policy=policy, retry_delay_s=delay_s)
         refuse_policy(policy, "with an expression, which calls no function for each record")
         check_call_limits(concurrency, rate_limit, [])
-        return Dataset(nodes.FilterNode(_call_site_with_expressions("filter", str(fn), [fn]), (self._node,), fn))
+        return Dataset._create(
+            nodes.FilterNode(_call_site_with_expressions("filter", str(fn), [fn]), (self._node,), fn)
+        )
 
     def map_batches(
         self,
@@ -395,7 +400,7 @@ class Dataset(Generic[T]):
             retry_delay_s=retry_delay_s,
         )
         call = nodes.call_site(method, short_name(fn), short_name(fn))
-        return Dataset(nodes.MapNode(call, (self._node,), method, fn, limits, schema, policy, **options))
+        return Dataset._create(nodes.MapNode(call, (self._node,), method, fn, limits, schema, policy, **options))
 
     # --- columns -----------------------------------------------------------------------------------------------------
 
@@ -473,7 +478,7 @@ class Dataset(Generic[T]):
             [{'id': 1, 'tag': 'a'}, {'id': 1, 'tag': 'b'}]
         """
         (name,) = _column_names("explode", [name])
-        return Dataset(nodes.ExplodeNode(nodes.call_site("explode", repr(name)), (self._node,), name))
+        return Dataset._create(nodes.ExplodeNode(nodes.call_site("explode", repr(name)), (self._node,), name))
 
     def unnest(self, name: str) -> "Dataset[Row]":
         """Return a dataset in which the fields of the struct or dict `name` are columns. Their names must be unused.
@@ -490,7 +495,7 @@ class Dataset(Generic[T]):
 
     def _project(self, projection: nodes.Projection, method: str, arguments: str) -> "Dataset[Row]":
         call = _call_site_with_expressions(method, arguments, projection.computed.values())
-        return Dataset(nodes.ProjectNode(call, (self._node,), projection))
+        return Dataset._create(nodes.ProjectNode(call, (self._node,), projection))
 
     # --- with a shuffle ----------------------------------------------------------------------------------------------
 
@@ -509,8 +514,8 @@ class Dataset(Generic[T]):
             [{'day': 1, 'orders': 2}]
         """
         if more:
-            return GroupedDataset(self._node, nodes.parse_key("groupby", [key, *more]))
-        return GroupedDataset(self._node, nodes.parse_key("groupby", key))
+            return GroupedDataset._create(self._node, nodes.parse_key("groupby", [key, *more]))
+        return GroupedDataset._create(self._node, nodes.parse_key("groupby", key))
 
     def aggregate(self, /, **reducers: Reducer) -> "Dataset[Row]":
         """Return a dataset of exactly one row, with the named `reducers` applied to all records.
@@ -590,7 +595,7 @@ class Dataset(Generic[T]):
             left_fields=_field_names("left_fields", left_fields),
             right_fields=_field_names("right_fields", right_fields),
         )
-        return Dataset(nodes.JoinNode(call, (self._node, other._node), spec, broadcast))
+        return Dataset._create(nodes.JoinNode(call, (self._node, other._node), spec, broadcast))
 
     def distinct(self, key: KeyOf[T] | None = None, *more: str | Expression) -> "Dataset[T]":
         """Return a dataset with only the first record for each key.
@@ -612,7 +617,9 @@ class Dataset(Generic[T]):
             parsed_key = _whole_record_key("distinct")
         else:
             parsed_key = nodes.parse_key("distinct", key)
-        return Dataset(nodes.DistinctNode(nodes.call_site("distinct", str(parsed_key)), (self._node,), parsed_key))
+        return Dataset._create(
+            nodes.DistinctNode(nodes.call_site("distinct", str(parsed_key)), (self._node,), parsed_key)
+        )
 
     def sort(self, key: KeyOf[T] | None = None, descending: bool | Sequence[bool] = False) -> "Dataset[T]":
         """Return a dataset that is sorted by a key. The sort is stable, and None is always last.
@@ -633,7 +640,9 @@ class Dataset(Generic[T]):
         else:
             parsed_key = nodes.parse_key("sort", key)
         descending = _parse_directions("sort", descending, parsed_key)
-        return Dataset(nodes.SortNode(nodes.call_site("sort", str(parsed_key)), (self._node,), parsed_key, descending))
+        return Dataset._create(
+            nodes.SortNode(nodes.call_site("sort", str(parsed_key)), (self._node,), parsed_key, descending)
+        )
 
     def shuffle(self, seed: int | None = None) -> "Dataset[T]":
         """Put all records in a random order.
@@ -654,7 +663,7 @@ class Dataset(Generic[T]):
         """
         if seed is not None:
             _check_count("seed", seed, minimum=0)
-        return Dataset(nodes.ShuffleNode(nodes.call_site("shuffle", f"seed={seed}"), (self._node,), seed))
+        return Dataset._create(nodes.ShuffleNode(nodes.call_site("shuffle", f"seed={seed}"), (self._node,), seed))
 
     # --- others ------------------------------------------------------------------------------------------------------
 
@@ -669,7 +678,7 @@ class Dataset(Generic[T]):
             [1, 2, 2]
         """
         _check_dataset("union", other)
-        return Dataset(nodes.UnionNode(nodes.call_site("union"), (self._node, other._node)))
+        return Dataset._create(nodes.UnionNode(nodes.call_site("union"), (self._node, other._node)))
 
     def limit(self, n: int, offset: int = 0) -> "Dataset[T]":
         """Return a dataset of at most `n` records, after skipping the first `offset` records of the whole dataset.
@@ -685,7 +694,7 @@ class Dataset(Generic[T]):
         """
         _check_count("the argument of limit()", n, minimum=0)
         _check_count("offset=", offset, minimum=0)
-        return Dataset(self._limit_node(min(n, sys.maxsize - offset), offset))
+        return Dataset._create(self._limit_node(min(n, sys.maxsize - offset), offset))
 
     def _limit_node(self, n: int, offset: int = 0) -> nodes.LimitNode:
         arguments = str(n)
@@ -710,7 +719,7 @@ class Dataset(Generic[T]):
             raise SpecError(f"sample() takes a fraction from 0 to 1, not {fraction!r}; for a count, add limit()")
         _check_count("seed=", seed, minimum=0)
         call = nodes.call_site("sample", f"{fraction}, seed={seed}")
-        return Dataset(nodes.SampleNode(call, (self._node,), float(fraction), seed))
+        return Dataset._create(nodes.SampleNode(call, (self._node,), float(fraction), seed))
 
     def explain(self) -> str:
         """Return a description of the job's stages, with the functions in each.
@@ -1193,10 +1202,13 @@ class Dataset(Generic[T]):
 
 
 @public_methods
-class GroupedDataset(Generic[T]):
+class GroupedDataset(NoPublicConstructor, Generic[T]):
     """The result of `Dataset.groupby`. Within a group, the records are in the order of the dataset."""
 
-    def __init__(self, node: Node, key: nodes.Key) -> None:
+    _created_by = "Dataset.groupby()"
+
+    @private_constructor
+    def _create(self, node: Node, key: nodes.Key) -> None:
         self._node = node
         self._key = key
 
@@ -1241,7 +1253,7 @@ class GroupedDataset(Generic[T]):
         if key_names:
             arguments.insert(0, f"by {self._key}")
         call = nodes.call_site("aggregate", ", ".join(arguments))
-        return Dataset(nodes.AggregateNode(call, (self._node,), self._key, reducers))
+        return Dataset._create(nodes.AggregateNode(call, (self._node,), self._key, reducers))
 
     @overload
     def map_groups(
@@ -1318,7 +1330,9 @@ class GroupedDataset(Generic[T]):
             raise SpecError("map_groups: descending= needs sort_by=")
         call = nodes.call_site("map_groups", f"by {self._key}, {short_name(fn)}", short_name(fn))
         resources = StepResources.read(cpus=cpus, memory=memory, gpus=gpus)
-        return Dataset(nodes.MapGroupsNode(call, (self._node,), self._key, fn, order, descending, schema, resources))
+        return Dataset._create(
+            nodes.MapGroupsNode(call, (self._node,), self._key, fn, order, descending, schema, resources)
+        )
 
 
 def _call_site_with_expressions(method: str, arguments: str, expressions: Iterable[Expression]) -> nodes.CallSite:

@@ -376,7 +376,7 @@ def from_items(items: Iterable[T]) -> Dataset[T]:
     """
     if isinstance(items, list):
         items = items.copy()  # The caller may refill the list before the job runs.
-    return Dataset(ReadNode(call_site("from_items"), (), Input.from_items(items)))
+    return Dataset._create(ReadNode(call_site("from_items"), (), Input.from_items(items)))
 
 
 @public_call
@@ -395,7 +395,7 @@ def from_arrow(data: object) -> Dataset[Row]:
         >>> jr.from_arrow(pa.table({"n": [1, 2]})).collect()
         [{'n': 1}, {'n': 2}]
     """
-    return Dataset(ReadNode(call_site("from_arrow"), (), Input(ARROW_URL, ArrowData.read_from(data))))
+    return Dataset._create(ReadNode(call_site("from_arrow"), (), Input(ARROW_URL, ArrowData.read_from(data))))
 
 
 def _read(
@@ -420,4 +420,4 @@ def _read(
     if len(parsed_urls) > 1:
         arguments += ", ..."
     source = Input(parsed_urls, format, on_error=on_error, incremental=incremental, on_changed=on_changed)
-    return Dataset(ReadNode(call_site(method, arguments), (), source))
+    return Dataset._create(ReadNode(call_site(method, arguments), (), source))

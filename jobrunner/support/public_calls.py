@@ -1,10 +1,10 @@
-"""Decorators for the public API that remove jobrunner's internal details from the errors that users see."""
+"""Helpers that keep jobrunner's internal details out of the signatures and the errors that users see."""
 
 import functools
 import inspect
 import traceback
 from collections.abc import Callable
-from typing import ParamSpec, TypeVar
+from typing import ClassVar, Concatenate, Never, ParamSpec, TypeVar, cast
 
 from jobrunner.support.error_text import nearest
 from jobrunner.support.errors import JobrunnerError, SpecError
@@ -35,6 +35,29 @@ _INTERNAL_PACKAGES = ("jobrunner", "contextlib", "functools", "concurrent", "asy
 
 class UnknownOption(TypeError):
     """A name that `**options` does not accept. The `args` are that name, the accepted names, and advice or ""."""
+
+
+class NoPublicConstructor:
+    """The base of public classes whose objects only jobrunner creates, with a `private_constructor`."""
+
+    __slots__ = ()
+    _created_by: ClassVar[str]  # The public call that returns such an object.
+
+    def __init__(self, *arguments: Never, **keywords: Never) -> None:
+        """Raise TypeError, naming the call that returns an object of this class."""
+        raise TypeError(f"{type(self).__name__} has no public constructor; use {self._created_by}")
+
+
+def private_constructor(initialize: Callable[Concatenate[Result, Parameters], None]) -> Callable[Parameters, Result]:
+    """Turn a method that is written like `__init__` into a class method that returns a new object."""
+
+    @functools.wraps(initialize)
+    def create(cls: type[Result], /, *arguments: Parameters.args, **keywords: Parameters.kwargs) -> Result:
+        instance = object.__new__(cls)
+        initialize(instance, *arguments, **keywords)
+        return instance
+
+    return cast(Callable[Parameters, Result], classmethod(create))
 
 
 def public_call(function: Callable[Parameters, Result]) -> Callable[Parameters, Result]:

@@ -96,8 +96,10 @@ def test_everything_public_has_a_docstring_and_no_private_parameter() -> None:
 
 
 def annotations_of(value: Any) -> list[object]:
-    """Return the annotations of a function, a property, or the public attributes of a class."""
+    """Return the annotations of a function, a property, or the constructor and public attributes of a class."""
     annotations = inspect.get_annotations(getattr(value, "fget", value))
+    if inspect.isclass(value) and inspect.isfunction(value.__init__):
+        annotations |= inspect.get_annotations(value.__init__)
     return [annotation for name, annotation in annotations.items() if not name.startswith("_")]
 
 
@@ -112,6 +114,12 @@ def test_no_public_annotation_names_an_internal_class() -> None:
             words = re.findall(r"\w+", str(annotations_of(value)))
             exposed += [f"{name}: {word}" for word in words if word in internal]
     assert not exposed
+
+
+def test_constructor_that_is_not_public_names_the_call_to_use() -> None:
+    for name in filter(NOT_CONSTRUCTED.fullmatch, jr.__all__):
+        with pytest.raises(TypeError, match=rf"{name} has no public constructor; use [\w.]+\(\)"):
+            PUBLIC[name]("orders")
 
 
 def test_every_argument_is_explained() -> None:

@@ -77,7 +77,7 @@ class AsyncClient:
         handle = make_lock_handle(
             sessions, self.client.settings.locks, name, ttl=ttl, timeout=timeout, shared=shared, delay=delay
         )
-        return AsyncLock(sessions.connection, handle, interrupt=interrupt)
+        return AsyncLock._create(sessions.connection, handle, interrupt=interrupt)
 
     async def locks(self, prefix: str = "") -> LockList:
         """List the locks whose names start with `prefix`. See `Client.locks`."""

@@ -190,7 +190,7 @@ class Client:
         `id` identifies a run, as in `JobHandle.id`. Raises SpecError if it is malformed.
         """
         try:
-            return JobHandle(self._connection, parse_job_id(id))
+            return JobHandle._create(self._connection, parse_job_id(id))
         except ValueError as error:
             raise SpecError(str(error)) from error
 
@@ -359,7 +359,7 @@ class Client:
         handle = make_lock_handle(
             self._sessions, self.settings.locks, name, ttl=ttl, timeout=timeout, shared=shared, delay=delay
         )
-        return Lock(self._connection, handle, on_in_doubt=on_in_doubt, interrupt=interrupt)
+        return Lock._create(self._connection, handle, on_in_doubt=on_in_doubt, interrupt=interrupt)
 
     def locks(self, prefix: str = "") -> "LockList":
         """List the locks whose names start with `prefix` and that are held, awaited, or within their lock delay.

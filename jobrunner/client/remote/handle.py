@@ -43,7 +43,7 @@ from jobrunner.protocol.values import TaskKind, parse_priority
 from jobrunner.support.encoding.terminal import escape_controls
 from jobrunner.support.errors import CorruptData, JobEnded, JobKilled, JobrunnerError, SpecError, TaskError
 from jobrunner.support.ids import JobId, RecordPosition, StageName, TaskId
-from jobrunner.support.public_calls import public_methods
+from jobrunner.support.public_calls import NoPublicConstructor, private_constructor, public_methods
 from jobrunner.support.spec.file_counts import BAD_RECORDS, bad_input_warnings
 from jobrunner.support.spec.params import unread_warnings
 
@@ -116,7 +116,7 @@ class JobResult:
 
 
 @public_methods
-class JobHandle:
+class JobHandle(NoPublicConstructor):
     """A handle to a job on a running cluster.
 
         handle = client.submit(job, input="books/", output="counts")
@@ -125,7 +125,10 @@ class JobHandle:
     Use `client.job(ID)` to get a handle for a previously submitted job. The attribute `id` holds that id.
     """
 
-    def __init__(self, connection: "ClusterConnection", job: JobId) -> None:
+    _created_by = "Client.submit() or Client.job()"
+
+    @private_constructor
+    def _create(self, connection: "ClusterConnection", job: JobId) -> None:
         self.id = job
         self._connection = connection
 

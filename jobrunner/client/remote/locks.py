@@ -38,7 +38,7 @@ from jobrunner.protocol.locks import (
 )
 from jobrunner.support.errors import LockBusy, LockInDoubt, LockLost, Refused, SessionEnded, SpecError, Unavailable
 from jobrunner.support.ids import Token
-from jobrunner.support.public_calls import public_methods
+from jobrunner.support.public_calls import NoPublicConstructor, private_constructor, public_methods
 from jobrunner.support.settings.structs import LocksSection
 from jobrunner.support.spelling import option
 
@@ -235,8 +235,8 @@ def make_lock_handle(
     return LockHandle(sessions, name, ttl_ms=ttl_ms, shared=shared, wait_s=timeout, delay_ms=delay_ms)
 
 
-class _LockBase:
-    def __init__(self, connection: ClusterConnection, handle: LockHandle) -> None:
+class _LockBase(NoPublicConstructor):
+    def _attach(self, connection: ClusterConnection, handle: LockHandle) -> None:
         self._connection = connection
         self._handle = handle
         self.name = handle.name
@@ -267,10 +267,13 @@ class Lock(_LockBase):
     A Lock object represents one holder, so competing threads must each create their own.
     """
 
-    def __init__(
+    _created_by = "Client.lock()"
+
+    @private_constructor
+    def _create(
         self, connection: ClusterConnection, handle: LockHandle, *, on_in_doubt: OnInDoubt | None, interrupt: bool
     ) -> None:
-        super().__init__(connection, handle)
+        self._attach(connection, handle)
         self._on_in_doubt = on_in_doubt
         self._interrupter: _Interrupter | None = None
         if interrupt:
@@ -383,8 +386,11 @@ class AsyncLock(_LockBase):
     lock.
     """
 
-    def __init__(self, connection: ClusterConnection, handle: LockHandle, *, interrupt: bool) -> None:
-        super().__init__(connection, handle)
+    _created_by = "AsyncClient.lock()"
+
+    @private_constructor
+    def _create(self, connection: ClusterConnection, handle: LockHandle, *, interrupt: bool) -> None:
+        self._attach(connection, handle)
         self._interrupt = interrupt
         self._body: asyncio.Task[object] | None = None
         self._loop: asyncio.AbstractEventLoop | None = None

@@ -82,7 +82,7 @@ def submit(cluster: Destination, request: JobRequest) -> JobHandle:
             )
     except IdleRun as idle:  # There is nothing to do, so the masters only record the run.
         cluster._connection.call(idle.submission(), SubmitResponse)
-        return JobHandle(cluster._connection, request.job)
+        return JobHandle._create(cluster._connection, request.job)
     try:
         return send(cluster, built)
     except OutputBusy:
@@ -100,7 +100,7 @@ def _find_running(cluster: Destination, request: JobRequest) -> JobHandle | None
         for status in page.jobs:
             if status.output == locate_output(request, cluster.settings):
                 logger.warning("job_id %r is already running as job %s", request.key.text, status.id)
-                return JobHandle(cluster._connection, status.id)
+                return JobHandle._create(cluster._connection, status.id)
     return None
 
 
@@ -125,7 +125,7 @@ def send(cluster: Destination, built: "BuiltJob") -> JobHandle:
             advice = "submitting again with the same job_id is safe"
         raise Unknown(f"{error}; {advice}", job=job) from error
     failpoint("client.submit.after")
-    return JobHandle(cluster._connection, response.job)
+    return JobHandle._create(cluster._connection, response.job)
 
 
 # --- upload -----------------------------------------------------------------------------------------------------------
@@ -177,7 +177,7 @@ def _wait_for_clean_up(cluster: Destination, refusal: Refused) -> bool:
     """Wait for the cleanup of a finished job that still holds the output. Return True if the output is now free."""
     if not (isinstance(refusal, OutputBusy) and refusal.fields["job"]):
         return False
-    holder = JobHandle(cluster._connection, JobId(refusal.fields["job"]))
+    holder = JobHandle._create(cluster._connection, JobId(refusal.fields["job"]))
     try:
         return holder.status().state in ENDED and bool(wait_while_cleaning_up(holder))
     except (TimeoutError, UnknownJob):

@@ -262,7 +262,7 @@ class TableOutput(Output):
     """The rows of a table's snapshot, whichever jobs wrote them. The manifest is that of the last job, if any."""
 
     def __init__(self, url: str, manifest: Manifest, scan: "SnapshotScan") -> None:
-        super().__init__(url, manifest)
+        self._open(url, manifest)
         self._scan = scan
 
     @property

@@ -15,12 +15,13 @@ from jobrunner.data.storage.read_ahead import PIECE_BYTES, RemoteFile
 from jobrunner.data.storage.urls import shown_url
 from jobrunner.support.errors import StorageFailed
 from jobrunner.support.ids import RecordPosition
+from jobrunner.support.public_calls import NoPublicConstructor, private_constructor
 from jobrunner.support.spec.plan_values import UNSIZED, InputFile
 
 _BUFFER_BYTES = 1 << 16
 
 
-class File:
+class File(NoPublicConstructor):
     """An input file, as `Files()` passes it to a map function. Nothing is loaded before `read` or `open`.
 
     It can be a value in a pair. Only its path and version are shuffled, and a reduce function can still read it.
@@ -28,8 +29,10 @@ class File:
     """
 
     __slots__ = ("_planned",)
+    _created_by = "read_files() or the input format Files()"
 
-    def __init__(self, planned: InputFile) -> None:
+    @private_constructor
+    def _create(self, planned: InputFile) -> None:
         self._planned = planned  # The file's URL, size and version at submission.
 
     @property
@@ -92,7 +95,7 @@ class File:
         return hash(self._planned)
 
     def __reduce__(self) -> tuple[object, ...]:
-        return File, (self._planned,)
+        return File._create, (self._planned,)
 
 
 def _read_local(planned: InputFile) -> bytes | None:
@@ -184,7 +187,7 @@ class Files(msgspec.Struct, FileInputFormat, frozen=True):
             stream.expect_start()
 
     def _range_reader(self, byte_range: ByteRange) -> RecordReader:
-        return _WholeFileReader(File(byte_range.file))
+        return _WholeFileReader(File._create(byte_range.file))
 
 
 class _WholeFileReader(RecordReader):

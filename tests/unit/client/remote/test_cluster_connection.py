@@ -196,7 +196,7 @@ def test_job_can_be_killed_after_an_interrupt_anywhere_in_watch(monkeypatch: pyt
 
     monkeypatch.setattr("jobrunner.client.remote.handle._POLL_S", 0.0001)
     remote = ClusterConnection(connect, LimitsSection())
-    handle = JobHandle(remote, JOB)
+    handle = JobHandle._create(remote, JOB)
     handle.status()
     for step in range(300):
         with suppress(KeyboardInterrupt), closing(handle.watch()) as statuses, interrupted_at(step):

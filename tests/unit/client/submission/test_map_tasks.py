@@ -268,7 +268,7 @@ def test_every_file_is_one_record_as_stored() -> None:
 
 def test_changed_or_unreadable_file_is_never_a_bad_record() -> None:
     Path("a").write_text("é\n")
-    file = File(stat_input(os.path.abspath("a")))
+    file = File._create(stat_input(os.path.abspath("a")))
     with file.open("r") as text:
         assert text.read() == "é\n"
     stream = file.open()

@@ -104,5 +104,5 @@ def test_whole_file_is_hashable_and_has_a_descriptor(tmp_path: Path) -> None:
 
 def test_whole_file_of_unknown_size_is_read_to_its_end(tmp_path: Path) -> None:
     (tmp_path / "in").write_bytes(b"abc")
-    file = jr.File(InputFile(str(tmp_path / "in"), UNSIZED, -1))
+    file = jr.File._create(InputFile(str(tmp_path / "in"), UNSIZED, -1))
     assert (file.size, file.read()) == (3, b"abc")
