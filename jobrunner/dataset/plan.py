@@ -164,6 +164,11 @@ def parse_key(method: str, key: object) -> Key:
     raise SpecError(f"{method}: the key must be {allowed}, not {key!r:.200}")
 
 
+def keeps_unmatched(how: How, *, is_left: bool) -> bool:
+    """Return whether the result of a join includes the records of this side that have no match."""
+    return how == "outer" or (is_left and how in ("left", "anti"))
+
+
 class JoinSpec(msgspec.Struct, frozen=True):
     left: Key
     right: Key

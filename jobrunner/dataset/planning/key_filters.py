@@ -21,7 +21,7 @@ from msgspec.structs import replace
 from jobrunner.data.formats.lazy_imports import arrow_types, pa
 from jobrunner.dataset import plan as nodes
 from jobrunner.dataset.expressions.tree import conjuncts
-from jobrunner.dataset.plan import JoinNode, KeyFilterNode, KeySetNode, Node, ReadNode, topological
+from jobrunner.dataset.plan import JoinNode, KeyFilterNode, KeySetNode, Node, ReadNode, keeps_unmatched, topological
 from jobrunner.dataset.planning.estimates import Estimates
 from jobrunner.dataset.planning.pushdown import column_sources
 from jobrunner.dataset.planning.schemas import ResolvedPlan
@@ -31,8 +31,6 @@ _CONDITION_SELECTIVITY = 0.2  # The fraction of rows that is assumed to pass one
 _STORED_ROW_BYTES = 50  # The assumed size of a row, for a source whose row count is unknown.
 _ROWS_MAX = 1 << 27  # The keys of more rows than this are unlikely to fit in a filter.
 _UNFILTERED_RATIO = 3  # An unfiltered side often contains every key, so it filters only a side this many times larger.
-# For each kind of join, the sides whose unmatched rows may be dropped: 0 is the left side, and 1 the right.
-_FILTERED_SIDES = {"inner": (0, 1), "semi": (0, 1), "left": (1,), "anti": (1,), "outer": ()}
 
 _Edge = tuple[Node, int]  # A consumer, and the position of one of its inputs.
 
@@ -138,7 +136,9 @@ class _FilterPlanner:
                 self._filters[place.consumer, place.position].append((place, self._key_sets[join]))
 
     def _side_to_filter(self, join: JoinNode) -> int | None:
-        for position in _FILTERED_SIDES[join.spec.how]:
+        for position in (0, 1):
+            if keeps_unmatched(join.spec.how, is_left=position == 0):
+                continue
             other = self._row_estimates[join.inputs[1 - position]]
             ratio = _UNFILTERED_RATIO if other.selectivity == 1 else 1
             is_larger = self._row_estimates[join.inputs[position]].rows > ratio * other.rows

@@ -532,8 +532,7 @@ class TablePlanner:
 
     def _shuffled_side(self, node: nodes.JoinNode, position: int, side: "_Side", *, is_ordered: bool) -> "_Side":
         table = side.table
-        keeps_unmatched = node.spec.how == "outer" or (position == 0 and node.spec.how in ("left", "anti"))
-        if not keeps_unmatched:
+        if not nodes.keeps_unmatched(node.spec.how, is_left=position == 0):
             table = table.then(RowsWhere(_all_not_null(side.keys)))
         needs_only_keys = position == 1 and node.spec.is_semi_or_anti
         if is_ordered and not needs_only_keys:

@@ -31,7 +31,7 @@ from jobrunner.data.formats.lazy_imports import object_reuse
 from jobrunner.dataset.fields import FieldStep, KnownFields, add_known_fields, known_fields
 from jobrunner.dataset.keys import canonical
 from jobrunner.dataset.operators import Group, Operator, Pair
-from jobrunner.dataset.plan import How, JoinSpec, Key, describe_clashes
+from jobrunner.dataset.plan import How, JoinSpec, Key, describe_clashes, keeps_unmatched
 from jobrunner.dataset.records.field_notes import FIELDS_MAX, without_sent_fields
 from jobrunner.dataset.records.key_reader import KeyReader, keyed_records
 from jobrunner.engine.functions.context import dismiss, fail_provisionally, task
@@ -346,7 +346,7 @@ class JoinSide(Operator, frozen=True):
 
         summary = Summary()
         is_left = self.is_left
-        keeps_unmatched = self.how == "outer" or (is_left and self.how in ("left", "anti"))
+        keeps_null_keys = keeps_unmatched(self.how, is_left=is_left)
         sends_only_keys = not is_left and self.how in ("semi", "anti")
         is_null = KeyTypes(summary.key_families.update).is_null
         seen_fields = summary.fields.keys()
@@ -358,7 +358,7 @@ class JoinSide(Operator, frozen=True):
             if type(record) is not dict or not record.keys() <= seen_fields:
                 summary.add_record(record)
             if is_null(key):
-                if not keeps_unmatched:
+                if not keeps_null_keys:
                     continue
                 key = LastKey.LAST  # Sorts after all other keys.
             if self.used_fields is not None and type(record) is dict:
@@ -575,7 +575,7 @@ class BroadcastJoin(Operator, frozen=True):
         items = reader.prepare(items)
         find = table.rows.get
         has_seen_match = False  # The first match takes the slow path, which checks the type of its key.
-        keeps_unmatched = self.spec.how == "left"
+        is_left_join = self.spec.how == "left"
         has_no_clash = table.merger.added_names.isdisjoint
         for run in reader.runs(items):  # Consecutive records. For some runs, `read` also times the key function.
             read = reader.read
@@ -596,7 +596,7 @@ class BroadcastJoin(Operator, frozen=True):
                 elif matches is not None or type(key) not in table.checked_types:
                     has_seen_match = has_seen_match or matches is not None
                     yield from table.join(key, record)
-                elif keeps_unmatched:
+                elif is_left_join:
                     yield table.merger.unmatched_left(record)
 
 
