@@ -309,9 +309,8 @@ class Dataset(NoPublicConstructor, Generic[T]):
             return self._apply("filter", fn, concurrency, rate_limit, policy=policy, retry_delay_s=delay_s)
         refuse_policy(policy, "with an expression, which calls no function for each record")
         check_call_limits(concurrency, rate_limit, [])
-        return Dataset._create(
-            nodes.FilterNode(_call_site_with_expressions("filter", str(fn), [fn]), (self._node,), fn)
-        )
+        call = _call_site_with_expressions("filter", str(fn), [fn])
+        return Dataset._create(nodes.FilterNode(call, (self._node,), fn))
 
     def map_batches(
         self,
@@ -617,9 +616,8 @@ class Dataset(NoPublicConstructor, Generic[T]):
             parsed_key = _whole_record_key("distinct")
         else:
             parsed_key = nodes.parse_key("distinct", key)
-        return Dataset._create(
-            nodes.DistinctNode(nodes.call_site("distinct", str(parsed_key)), (self._node,), parsed_key)
-        )
+        call = nodes.call_site("distinct", str(parsed_key))
+        return Dataset._create(nodes.DistinctNode(call, (self._node,), parsed_key))
 
     def sort(self, key: KeyOf[T] | None = None, descending: bool | Sequence[bool] = False) -> "Dataset[T]":
         """Return a dataset that is sorted by a key. The sort is stable, and None is always last.
@@ -640,9 +638,8 @@ class Dataset(NoPublicConstructor, Generic[T]):
         else:
             parsed_key = nodes.parse_key("sort", key)
         descending = _parse_directions("sort", descending, parsed_key)
-        return Dataset._create(
-            nodes.SortNode(nodes.call_site("sort", str(parsed_key)), (self._node,), parsed_key, descending)
-        )
+        call = nodes.call_site("sort", str(parsed_key))
+        return Dataset._create(nodes.SortNode(call, (self._node,), parsed_key, descending))
 
     def shuffle(self, seed: int | None = None) -> "Dataset[T]":
         """Put all records in a random order.
@@ -1330,9 +1327,8 @@ class GroupedDataset(NoPublicConstructor, Generic[T]):
             raise SpecError("map_groups: descending= needs sort_by=")
         call = nodes.call_site("map_groups", f"by {self._key}, {short_name(fn)}", short_name(fn))
         resources = StepResources.read(cpus=cpus, memory=memory, gpus=gpus)
-        return Dataset._create(
-            nodes.MapGroupsNode(call, (self._node,), self._key, fn, order, descending, schema, resources)
-        )
+        node = nodes.MapGroupsNode(call, (self._node,), self._key, fn, order, descending, schema, resources)
+        return Dataset._create(node)
 
 
 def _call_site_with_expressions(method: str, arguments: str, expressions: Iterable[Expression]) -> nodes.CallSite:
