@@ -11,7 +11,7 @@
 `jobrunner run wordcount.py books/ --output out` runs this job locally, with its own masters and worker.
 `job.run(input="books/", output="out")` does the same from Python. `Client` submits jobs to a running cluster.
 
-A package imports only from those after it:
+Each subpackage imports only from the subpackages that follow it in this list:
 
     cli ► testing, compat ► dataset ► client ► cluster ► master, worker ► engine ► commit ► protocol
         ► data, consensus ► support
@@ -21,7 +21,7 @@ Public names are imported lazily, so `import jobrunner` is fast.
 
 import importlib
 
-TYPE_CHECKING = False  # `typing` is slow to import, and the CLI starts Python twice to set the hash seed.
+TYPE_CHECKING = False  # Avoids the slow import of `typing`, which the CLI would pay twice when it re-executes itself.
 
 if TYPE_CHECKING:
     from jobrunner.client.configuration import configure
@@ -123,7 +123,7 @@ __all__ = [
     "read_files", "read_iceberg", "read_json", "read_parquet", "read_text", "struct", "task", "when", "whole_split",
 ]  # fmt: skip
 
-_HOMES = {
+_NAMES_BY_MODULE = {
     "jobrunner.client.configuration": ("configure",),
     "jobrunner.protocol.run_options": ("RunOptions",),
     "jobrunner.client.remote.async_client": ("AsyncClient",),
@@ -170,7 +170,7 @@ _HOMES = {
     "jobrunner.engine.functions.context": ("counter", "named_output", "param"),
     "jobrunner.engine.functions.task_context": ("task",),
 }  # fmt: skip
-_HOME = {name: module for module, names in _HOMES.items() for name in names}  # The module of each public name.
+_HOME = {name: module for module, names in _NAMES_BY_MODULE.items() for name in names}  # Public name -> its module.
 
 
 if not TYPE_CHECKING:  # A type checker would otherwise accept any attribute.

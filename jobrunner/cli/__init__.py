@@ -17,7 +17,7 @@ import sys
 
 from jobrunner.support.system.hash_seed import has_hash_seed, restart_with_hash_seed
 
-# These commands need the tasks' hash seed: they fork task processes, or import a job whose globals may use `hash()`.
+# These commands need the same PYTHONHASHSEED as tasks: they fork tasks, or import a job whose globals may use `hash()`.
 _NEED_HASH_SEED = frozenset({"run", "submit", "replay", "streaming", "mrjob", "worker"})
 _ENTRY_POINTS = ("jobrunner", os.path.join("jobrunner", "__main__.py"))  # Only these are safe to re-execute.
 _NON_EMBEDDED_FLAGS = ("--cluster", "--dir", "--inline", "--ray", "--help", "-h")

@@ -84,7 +84,6 @@ class _ScriptCommand(JobCommand):
 
 
 def report(error: JobrunnerError) -> None:
-    """Print the user's traceback, then the error as one line, then its notes."""
     trace = error.fields.get("traceback")
     if trace:
         print(str(trace).rstrip("\n"), file=sys.stderr)

@@ -38,7 +38,7 @@ class ClusterAddress(msgspec.Struct, frozen=True):
 
     @property
     def settings_file(self) -> Path | None:
-        """The cluster's settings, if its directory is known and has them."""
+        """The path of cluster.toml, or None if the cluster directory is unknown or has no such file."""
         if self.directory is None:
             return None
         file = self.directory / "cluster.toml"
@@ -89,7 +89,7 @@ def open_client(where: ClusterOptions, *, config: Path | None = None, sets: Sequ
     settings = settings_of(where, config=config or located.settings_file, sets=sets)
     settings = with_ca_beside(where.token_file or os.environ.get(TOKEN_FILE), located.token, settings)
     client = Client._with_valid_settings(located.addresses, located.token, located.cluster_id, settings)
-    client._connection.options = where.arguments().strip()  # For commands that messages suggest.
+    client._connection.options = where.arguments().strip()  # Added to the commands that error messages suggest.
     return client
 
 

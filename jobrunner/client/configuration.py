@@ -36,7 +36,7 @@ class _Layer:
         self.thread = threading.get_ident()
         self.scope_known = threading.Event()  # Set once it is known whether the call starts a `with` block.
         self.is_block = False
-        self.is_final = False  # True once the context manager is gone, so that `is_block` cannot change.
+        self.is_final = False  # True once `configure`'s result is garbage collected: `is_block` can no longer change.
 
 
 _program_layers: set[_Layer] = set()
@@ -92,7 +92,7 @@ def configure(**options: Unpack[DefaultOptions]) -> AbstractContextManager[None]
     check_names(DefaultOptions, options)
     resolve_options(DefaultOptions, {name: value for name, value in options.items() if value is not None})
     if options.get("settings") is not None:
-        from jobrunner.support.settings.loader import checked_settings  # Workers import this module too.
+        from jobrunner.support.settings.loader import checked_settings  # Lazy: workers do not need it.
 
         checked_settings(options["settings"])
     read_resource_request(options.get("cpus"), options.get("memory"), options.get("gpus"))

@@ -127,7 +127,7 @@ def serve_worker_of(
     fork_server: "ForkServerHandle",
     *,
     handle_sigint: bool,
-    finished: tuple[str, ...] = (),  # The directories for finished work, instead of worker-N/finished.
+    finished: tuple[str, ...] = (),  # Where to keep task output for resumed runs. Defaults to worker-N/finished.
 ) -> int:
     """Run worker `number` of a cluster directory in this process, using an already started fork server.
 
@@ -144,7 +144,7 @@ def serve_worker_of(
     worker_directory = directory.path / f"worker-{number}"
     worker_directory.mkdir(mode=0o700, exist_ok=True)
     file = directory.file
-    if file.reserved is None:  # Otherwise this is a worker on Ray, whose slots are added on demand.
+    if file.reserved is None:  # `reserved` is set only for a worker on Ray, whose slots are added on demand.
         slots = directory.worker_slots(settings)
         capacity, gpus = worker_capacity(settings, slots=slots, number=number, workers=max(1, len(file.workers)))
     else:
@@ -334,7 +334,7 @@ def _claim_number(directory: ClusterDir, requested_number: int | None) -> int:
     If `requested_number` is None, prefer directories with map output, so that the output is reused or deleted.
     """
     if requested_number is not None:
-        _claim(directory, requested_number)  # If the directory is in use, the agent reports the error.
+        _claim(directory, requested_number)  # If the directory is in use, the worker fails as it starts.
         return requested_number
     first_number = len(directory.file.workers)  # Lower numbers are reserved for `cluster up`.
     worker_directories = {path.parent.parent for path in directory.path.glob("worker-*/blocks/*")}

@@ -101,7 +101,7 @@ class ClusterFile(msgspec.Struct, omit_defaults=True):
     workers: list[Daemon]
     slots: int  # Per worker, unless `worker.slots` is set. If 0, each worker counts its machine's CPUs.
     ray: RayClusterRef | None = None  # None unless the masters run on Ray.
-    reserved: ReservedSlot | None = None  # The resources of each slot. Set only in an elastic worker's copy.
+    reserved: ReservedSlot | None = None  # The resources of each slot. Set only in a Ray worker's copy of the file.
     consensus: str = "raft"  # `consensus` and `commit_quorum` are fixed when the cluster is created.
     commit_quorum: int = 0
 
@@ -156,7 +156,7 @@ class ClusterDir(msgspec.Struct, frozen=True):
         return self.file.cluster_id
 
     @property
-    def addresses(self) -> list[str]:  # Of the masters.
+    def addresses(self) -> list[str]:  # The masters' addresses.
         recorded = [daemon.address for daemon in self.file.masters]
         return list(dict.fromkeys([*recorded, *self.seeds]))
 
@@ -194,7 +194,6 @@ class ClusterDir(msgspec.Struct, frozen=True):
         check_same_rules(settings.cluster, self.file.rules, self.path / CLUSTER_FILE)
 
     def worker_slots(self, settings: Settings) -> int:
-        """Return the slot count for a worker on this machine with `settings`."""
         return default_slots(settings, workers=len(self.file.workers), slots=settings.worker.slots or self.file.slots)
 
     def write(self) -> None:
@@ -277,7 +276,7 @@ class ClusterDir(msgspec.Struct, frozen=True):
         )
 
     # The masters' directories are replaced atomically: new ones are staged under temporary names, replacing
-    # cluster.json is the commit point, and `install_staged` renames them. After a crash, the next command does that.
+    # cluster.json is the commit point, and `install_staged` renames them. After a crash, the next command calls it.
 
     def staged(self, master_id: int) -> Path:
         return self.path / f".master-{master_id}.{self.master(master_id).member}"
@@ -427,7 +426,6 @@ def create_master_directory(directory: ClusterDir, daemon: Daemon) -> None:
 
 
 def daemon_argv(role: str, path: Path, number: int) -> list[str]:
-    """Return the command line of a master or worker of the cluster directory `path`."""
     config = str(path.absolute() / SETTINGS_FILE)
     return [sys.executable, "-P", "-m", "jobrunner", role, "--config", config, "--id", str(number)]
 

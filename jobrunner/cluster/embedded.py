@@ -89,7 +89,7 @@ class EmbeddedCluster:
         self._supervisor = supervisor
         self._pids = pids
         self._directory_lock = directory_lock
-        self._retention: ResumeSection | None = None  # Limits on finished work. Set once there is a job.
+        self._retention: ResumeSection | None = None  # Limits on the work kept for resuming. None without a job.
         self._job_count = 0
         self._watcher: threading.Thread | None = None
         self._on_failure: Callable[[str], None] | None = None
@@ -134,7 +134,7 @@ class EmbeddedCluster:
         return f"web UI: {run_link(self.addresses[0], self.token, 0)}"
 
     def job_committed(self, lineage: str) -> None:
-        """Mark the work saved for resuming this job (its `lineage`), or earlier jobs with its output, as obsolete."""
+        """Mark saved work as obsolete: this job's, stored under the name `lineage`, and older work for its output."""
         self._committed_lineage = lineage
 
     def job_cleaned_up(self) -> None:
@@ -337,9 +337,8 @@ def _supervisor_main(
         signal.signal(number, signal.SIG_IGN)  # The supervisor exits only when the command does.
     signal.pthread_sigmask(signal.SIG_UNBLOCK, [signal.SIGINT])  # It may have been blocked during startup.
     sockets = [command] if fork_server is None else [command, fork_server.socket]
-    redirect_to_null_except(
-        [sock.fileno() for sock in sockets]
-    )  # Do not hold the program's pipes, ports and locks open.
+    # Do not hold the program's pipes, ports and locks open.
+    redirect_to_null_except([sock.fileno() for sock in sockets])
     with gc_paused():
         _import_for_rpc()
         _import_for_daemons(has_workers=fork_server is not None)
@@ -416,7 +415,7 @@ class _Supervisor:
         directory = ClusterDir.read(path)
         settings = directory.settings()  # The children inherit the parsed file.
         if len(directory.file.workers) > 1 or settings.notify or settings.web.listen:
-            import_http()  # Once for all children. Other clusters rarely get or make an HTTP request.
+            import_http()  # Import once for all children. Without these features, a cluster rarely uses HTTP.
         if settings.resume.bytes_max:
             self._work_caches = run_directory.finished_work_directories(path)
         for daemon in directory.file.masters:

@@ -1,4 +1,4 @@
-"""The idle embedded cluster that a Python program keeps for its next run.
+"""The embedded cluster (masters and workers in child processes) that a Python program keeps idle for its next run.
 
     a run commits ─keep─► idle ─take─► the next run, if it would have started the same cluster
                            └─► stopped: by any other run, after `cluster.idle_ms`, or at exit
@@ -85,7 +85,7 @@ class ClusterCache:
         self.take(None)
 
     def stop_if_stale(self) -> None:
-        """Stop a cluster that no run can use, whatever its options."""
+        """Stop the idle cluster if it no longer works, or if the state that it inherited from this process changed."""
         with self._lock:
             idle = self._idle
             if idle and not (idle.cluster.is_reusable and idle.spec.inherited_state == InheritedState.read()):

@@ -105,7 +105,7 @@ def ignored_options(cluster: ClusterDir, settings: Settings, *, workers: int | N
     remedy = f"to change it, edit {SETTINGS_FILE} between `cluster down` and `cluster up`"
     for section, values in msgspec.to_builtins(current).items():
         for key, value in values.items():
-            requested = requested_sections[section].get(key, value)  # A queue or sink may be missing there.
+            requested = requested_sections[section].get(key, value)  # Queues and notification sinks may be absent.
             if requested != value and (section, key) not in _COUNT_SETTINGS:
                 lines.append(f"{section}.{key}: stays {value}, not {requested}; {remedy}")
     return lines

@@ -36,8 +36,6 @@ Log = Callable[[str], None]
 
 
 class MasterGroup(msgspec.Struct, frozen=True):
-    """A connection to the group of masters."""
-
     masters: MasterClient
     timeout_s: float
 

@@ -1,7 +1,7 @@
 """An early start for the fork server of an embedded cluster.
 
-The fork server has the most to import. It depends on neither the job nor the settings, so its imports can run on
-another core while the command line is parsed or a dataset is planned.
+The fork server is the process from which a worker forks its task processes, and its imports take longest. They depend
+on neither the job nor the settings, so they can run while the command line is parsed or a dataset is planned.
 """
 
 import contextlib
@@ -41,13 +41,13 @@ class InheritedState(msgspec.Struct, frozen=True, kw_only=True):
             environment=dict(os.environ),
             directory=directory,
             temporary_directory=tempfile.gettempdir(),
-            packages=[(entry, _installed_in(entry or ".")) for entry in map(str, sys.path)],
+            packages=[(entry, _installation_times(entry or ".")) for entry in map(str, sys.path)],
             attributes=portability.inherited_attributes(),
         )
 
 
-def _installed_in(path: str) -> dict[str, int] | None:
-    """Return when each package was installed. The directory's mtime is not used, since outputs change it too."""
+def _installation_times(path: str) -> dict[str, int] | None:
+    """Return when each package was installed. The directory's mtime is not used, since job outputs change it too."""
     try:
         if os.path.isfile(path):
             return {path: os.stat(path).st_ctime_ns}

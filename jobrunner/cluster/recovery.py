@@ -71,8 +71,8 @@ class _ReplayedState:
 class Recovery:
     """The selection of the most recent usable log in a stopped cluster. `make_new_group` recovers from that log.
 
-    A log is not used if its master was stopped by the corruption check: faulty memory may have changed entries before
-    they were checksummed. That log still counts in `has_quorum`.
+    A log is not used if its master was stopped because its state differed from the others': faulty memory may have
+    changed entries before they were checksummed. That log still counts in `has_quorum`.
 
     Raises SpecError if any of the cluster's daemons is running, here or elsewhere, and CorruptData if no log is usable.
     """
@@ -165,7 +165,7 @@ class Recovery:
         for daemon in cluster.file.masters:
             daemon.member = uuid.uuid4().hex
             daemon.pid = 0
-            daemon.founded = True  # It has had a directory, so it must not vote if that is ever missing.
+            daemon.founded = True  # Records that its directory exists. If the directory is lost, it must not vote.
             daemon.joins = False  # It is an initial member, and does not join a running group.
         snapshot = _snapshot(cluster, replayed.state, index=log.last_index, epoch=_highest_term(self.masters))
         for daemon in cluster.file.masters:

@@ -3,8 +3,8 @@
 Every process of a run holds a lock on the directory for its lifetime. The `temporary` file marks the directory as
 disposable once the lock is free. A failed run deletes that file to keep its directory.
 
-The run keeps its finished work in the user's cache. If the cache is on another file system, map output cannot be
-hard-linked there. The work then stays in this directory, and moves to the cache only if the job does not commit.
+Finished work (task output that a resumed run can reuse) is hard-linked into the user's cache. If the cache is on
+another file system, the work stays in this directory, and moves to the cache only if the job does not commit.
 
 `temporary` also records the run's job and output. All of the job's masters ran in this directory, so a free lock proves
 that the job is dead and its staged files can be deleted.
@@ -75,7 +75,7 @@ def record_job(path: Path, job: JobId, output: str) -> None:
 def job_of_run(path: Path) -> RunJob | None:
     """Return the record written by `record_job`, or None."""
     try:
-        if path.lstat().st_uid != os.getuid():  # The temporary directory is world-writable.
+        if path.lstat().st_uid != os.getuid():  # Any user can create a directory in /tmp.
             return None
         return msgspec.json.decode((path / TEMPORARY).read_bytes(), type=RunJob)
     except (OSError, msgspec.MsgspecError):
@@ -196,12 +196,12 @@ def _locked_if_killed(path: Path) -> Iterator[bool]:
         yield False
         return
     try:
-        yield _is_killed(descriptor) and not _is_of_another_machine(path)
+        yield _is_killed(descriptor) and not _ran_on_another_machine(path)
     finally:
         os.close(descriptor)
 
 
-def _is_of_another_machine(path: Path) -> bool:
+def _ran_on_another_machine(path: Path) -> bool:
     """Return whether the run was on another machine, whose locks may not be visible on a shared file system."""
     job = job_of_run(path)
     host = this_host()

@@ -115,8 +115,8 @@ class OutputCommitter(ABC):
     def check_writable(self, *, thorough: bool) -> None:
         """Raise OSError if this host cannot write the output.
 
-        With `thorough`, also test the staging directory and probe remote stores. Do not use it before setup, because
-        NFS clients cache negative lookups.
+        With `thorough`, also test the staging directory and probe remote stores. Do not set `thorough` before setup,
+        because an NFS client would cache the fact that the staging directory is missing.
         """
 
     @abstractmethod
@@ -238,7 +238,7 @@ def already_appended(job: JobId, table: str) -> SpecError:
 
 @contextmanager
 def verify_access_on_refusal(committer: OutputCommitter) -> Iterator[None]:
-    """Convert a refusal into StagingGone if this host cannot see the job's storage."""
+    """Convert CommitRefused or CorruptData into StagingGone if this host cannot see the job's storage."""
     try:
         yield
     except (CommitRefused, CorruptData):
@@ -248,7 +248,7 @@ def verify_access_on_refusal(committer: OutputCommitter) -> Iterator[None]:
 
 @contextmanager
 def mandatory_step(url: str) -> Iterator[None]:
-    """Raise the failure of a step that must not be skipped as StorageFailed, so that the masters repeat it."""
+    """Wrap a step that must not be skipped. Its errors become StorageFailed, so that the masters repeat the step."""
     try:
         yield
     except (CommitRefused, SpecError, OSError) as error:

@@ -1,6 +1,6 @@
 """COMMIT.json and _SUCCESS, which list the winners' files with their sizes and checksums.
 
-Both are derived only from the log and the plan, so every publisher writes identical bytes.
+Both are derived only from the masters' log and the job's plan, so every publisher writes identical bytes.
 
 COMMIT.json records a decided commit, and lets any process publish the output without a master.
 _SUCCESS is the manifest for readers. If it exists, so do all the files that it lists.
@@ -91,7 +91,7 @@ class RowSchema(msgspec.Struct, frozen=True):
     """The fields of an output of rows in their order, including partition columns, with their column types."""
 
     output: str
-    columns: str  # A JSON object, as a string: `listed_names` would mistake a column `name` or `path` for a file.
+    columns: str  # JSON text. In a nested object, `listed_names` would mistake a column `name` or `path` for a file.
 
 
 class Manifest(msgspec.Struct, frozen=True, omit_defaults=True):
@@ -108,7 +108,7 @@ class Manifest(msgspec.Struct, frozen=True, omit_defaults=True):
     formats: list[plan_values.FormatEntry] = []  # One per output.
     row_schemas: list[RowSchema] = []  # One per output that has rows instead of pairs.
     limit: int = 0  # If not 0, the job read only this many records of each input.
-    earlier_code: list[plan_values.EarlierCode] = []  # Tasks allowed to reuse the output of an older job's code.
+    earlier_code: list[plan_values.EarlierCode] = []  # Tasks that may reuse earlier results despite changed code.
     key: JobKey | None = None  # Set if the job had a `job_id`.
 
     @property

@@ -93,7 +93,7 @@ class Output(NoPublicConstructor):
         types = self._manifest.columns_of(self.name)
         if types is not None:
             return list(types)
-        schema = self._planned_schema()  # Partitions without rows have no parts.
+        schema = self._planned_schema()  # A partitioned output without rows has no parts to take the columns from.
         if schema is None:
             return None
         return list(schema.names)

@@ -57,7 +57,7 @@ class TextLines(msgspec.Struct, LineFormat, frozen=True, kw_only=True):
     separator:      Joins key and value in the lines that the mapper reads. None omits the key.
     key_separator:  Ends the key within a line, as in KeyValueTextInputFormat. None: the key is the line's offset.
     lines_per_task: Set for NLineInputFormat.
-    delimiter:      Ends a record, instead of a line terminator. Such a file is not split.
+    delimiter:      Ends a record, instead of a line terminator. If it is set, files are not split.
     combines_files: True for CombineTextInputFormat.
     splits_at_cr:   If true, a carriage return ends a line.
     """

@@ -72,7 +72,7 @@ _AGGREGATORS_BY_LOWER_CASE = {name.lower().encode(): function for name, function
 
 def aggregate(blocks: Iterator[bytes], workspace: Workspace) -> Iterator[bytes]:
     """Reduce the values of each key `Type:id` with the aggregator `Type`, like `-reducer aggregate`. Raises Fatal."""
-    for key, values in groups_of(runs_of(blocks, INTERNAL_FIELDS, values=True)):  # Adjacent lines with equal keys.
+    for key, values in groups_of(runs_of(blocks, INTERNAL_FIELDS, values=True)):  # Groups adjacent lines by key.
         kind, colon, name = key.partition(b":")
         aggregator = _AGGREGATORS_BY_LOWER_CASE.get(kind.lower())
         if not colon or aggregator is None:

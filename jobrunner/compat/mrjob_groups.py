@@ -3,7 +3,7 @@
 mrjob's protocols round-trip str and int exactly, so such pairs can be grouped and combined without encoding:
 
     (str, 1) ───► counted in columns ─┐
-    (str, int) ─► lists in a dict ────┴─► groups, in rounds of limited size
+    (str, int) ─► lists in a dict ────┴─► groups, in batches of limited size
     any other pair ends the grouping
 
 Each pair is examined before the mapper resumes, because the mapper may modify a list that it has yielded.

@@ -248,7 +248,7 @@ class _FunctionRun:
     def results(self, blocks: Iterator[bytes]) -> Iterator[Pair]:
         """Return the lazy results of the job's functions."""
         blocks = map(_strip_trailing_cr, blocks)
-        if self.groups_by_first_field:  # mrjob would also merge adjacent keys that are equal, such as 1 and 1.0.
+        if self.groups_by_first_field:  # Unlike mrjob, this compares encoded keys, so 1 and 1.0 form separate groups.
             groups = groups_of(self.report_progress(runs_of(blocks, FieldSplit())))
             return self.call(self._decoded(groups))
         pairs = self.report_progress(chain.from_iterable(map(self._pairs_of, resize_blocks(blocks, _DECODED_BYTES))))
@@ -287,7 +287,6 @@ class _FunctionRun:
         return self.report_progress(chain.from_iterable(results()))
 
     def encoded_groups(self, groups: Iterable[tuple[str, list[int]]]) -> Iterator[bytes]:
-
         def lines() -> Iterator[bytes]:
             for key, values in self.report_progress(groups):
                 if values.count(values[0]) < len(values):

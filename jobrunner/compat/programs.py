@@ -157,7 +157,7 @@ class _ProgramRun:
                 else:
                     self._stderr.write(data)
             self._let_pipes_fill(moved_bytes)
-            # Reset the attempt's timeout. `_check_for_hang` replaces it, and can report the program's stderr.
+            # Keep the attempt from timing out. `_check_for_hang` detects hangs instead, as it can also report stderr.
             self._workspace.task.progress()
             self._check_for_hang(idle_s)
         self._check_status()

@@ -27,7 +27,7 @@ _SHELL_WORDS = frozenset({"|", "||", "&&", ">", ">>", "<"})
 def streaming_job(line: CommandLine, files: SideFiles, *, runs_here: bool = False) -> Job:
     """Return the job for a command line, and add its files to `files`. Raises SpecError.
 
-    If the job `runs_here`, its programs must exist on this machine.
+    `runs_here` means that the job runs on this machine, so its programs must be installed here or shipped.
     """
     if line.value("inputreader"):
         raise SpecError("-inputreader is not supported; to read XML or other records, use Job with a custom format")

@@ -56,7 +56,7 @@ class ShuffleSink(msgspec.Struct, frozen=True):
         return (_pairs(*self.group(chunk)) for chunk in _chunks(blocks, workspace))
 
     def group(self, block: bytes) -> tuple[pa.Array, pa.Array]:
-        """Return the distinct shuffle keys of a block, and for each a value with its lines in their order."""
+        """Return the distinct shuffle keys of a block, and one value per key that holds the key's lines in order."""
         encoded = split_lines(block).dictionary_encode()  # Map output is repetitive, so parse distinct lines only.
         lines = encoded.dictionary
         line_numbers = arrow.numbers_of(encoded.indices)

@@ -54,7 +54,6 @@ OnResult = Callable[[object], None]  # Receives a proposal's result or error.
 
 
 def _complete_future(future: "asyncio.Future[object]") -> OnResult:
-
     def done(result: object) -> None:
         if future.done():
             return
@@ -482,7 +481,6 @@ class Driver:
             self._fatal(error)
 
     def _apply_then_save(self, ready: Ready) -> None:
-        """Respond to waiting clients first, then save."""
         completed = self._apply()
         if completed:
             self._on_completed()

@@ -1429,7 +1429,7 @@ def _check_constructor(method: str, cls: type) -> None:
 
 def _check_function(method: str, fn: object) -> None:
     _refuse_uncalled(method, fn)
-    note_variables(fn)  # To detect later that `fn` uses a loop variable that has changed since.
+    note_variables(fn)  # Record the loop variables that `fn` uses, to detect whether they change before the run.
     if not callable(fn) or isinstance(fn, BuiltinReducer):
         allowed = "a function, or a class or object with __call__"
         if method == "filter":

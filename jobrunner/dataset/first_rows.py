@@ -68,7 +68,7 @@ def _output_at(url: str) -> Output | None:
         return None
     try:
         return open_output(url)
-    except (NoOutput, CorruptData):  # The _SUCCESS may be Spark's. Input validation reports any real problem later.
+    except (NoOutput, CorruptData):  # Spark also writes a _SUCCESS file. Input validation reports real problems.
         return None
 
 

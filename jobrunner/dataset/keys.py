@@ -49,7 +49,7 @@ class _PinnedOffset(tzinfo):
 
 
 def with_fixed_offsets(value: object) -> object:
-    """Give ambiguous datetimes, also in tuples, a fixed offset so that they compare as instants.
+    """Give ambiguous datetimes, including those in tuples, a fixed offset so that they compare as instants.
 
     When clocks are set back, Python treats both occurrences of a local time as equal to each other, and as unequal to
     every time in another zone. `with_original_zones` reverses the conversion.

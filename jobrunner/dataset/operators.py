@@ -68,7 +68,7 @@ class Operator(msgspec.Struct, frozen=True):
     takes: ClassVar[Takes | Literal["chunks"]] = "records"
     gives: ClassVar[Gives | Literal["chunks"]] = "records"
     stops_early: ClassVar[bool] = False  # Whether it reads only the first items of each task.
-    has_headers: ClassVar[bool] = False  # Whether it needs every map's header rows, which come first with the key None.
+    has_headers: ClassVar[bool] = False  # Whether it first needs every map's metadata rows, which have the key None.
 
     def run(self, items: Iterator[Any]) -> Iterator[object]:
         raise NotImplementedError
@@ -99,7 +99,7 @@ class Operator(msgspec.Struct, frozen=True):
         )
 
     def for_branch(self, branch: int) -> Self:
-        """Return the operator for the branch with this index, which is part of the positions of its records."""
+        """Return the operator for one branch. Operators that key records by position need the branch's index."""
         if "branch" in self.__struct_fields__:
             return msgspec.structs.replace(self, branch=branch)
         return self
@@ -249,7 +249,7 @@ def slices_of(batches: Iterable["pa.RecordBatch"], rows_max: int | None) -> Iter
 
 
 def records_of(result: object, method: str) -> Iterable[object]:
-    """Return the records in the result of a function such as that of `flat_map`. Raises Fatal."""
+    """Return the records in a user function's result, as `flat_map` interprets it. Raises Fatal."""
     if result is None:
         return ()
     if isinstance(result, list | tuple):
@@ -572,8 +572,6 @@ def _copied_row(record: object) -> object:
 
 
 class Head(Operator, frozen=True):
-    """Skip `offset` records, and yield the next `count`."""
-
     count: int
     offset: int = 0
 
@@ -722,7 +720,7 @@ class BatchesToOutput(OnBatches, frozen=True):
 
 
 class ToPickles(Operator, frozen=True):
-    """Emit each record as a line with its pickle in Base64. The first also has the job id and the class numbering."""
+    """Emit each record as a line with its pickle in Base64. The first line also has the job id and class numbers."""
 
     def run(self, items: Iterator[object]) -> Iterator[tuple[bytes, str]]:
         header = msgspec.json.encode([task().job, *class_order()])  # Pickles refer to the job's classes by number.

@@ -81,7 +81,6 @@ def derived(
 
 
 def slice_with_origin(batch: pa.RecordBatch, start: int, length: int) -> Iterator[pa.RecordBatch]:
-    """Yield one slice of a batch, and record its origin."""
     piece = batch.slice(start, length)
     return derived(piece, batch, range(start, start + len(piece)))
 

@@ -153,7 +153,7 @@ def parse_key(method: str, key: object) -> Key:
     if isinstance(key, str | Expression):
         return Key(method, (parse_field(key),))
     if callable(key) and not is_async(key):
-        note_variables(key)  # To detect later that the function uses a loop variable that has changed since.
+        note_variables(key)  # Record the loop variables that it uses, to detect whether they change before the run.
         return Key(method, function=key)
     if isinstance(key, list | tuple) and key and all(isinstance(field, str | Expression) for field in key):
         fields = tuple(map(parse_field, key))
@@ -397,7 +397,7 @@ class DistinctNode(KeyedNode, frozen=True, eq=False):
 
 class SortNode(KeyedNode, frozen=True, eq=False):
     descending: Directions
-    count: int = 0  # If set, only this many of the first records are used.
+    count: int = 0  # If nonzero, later nodes use only the first `count` sorted records.
 
 
 class AggregateNode(KeyedNode, frozen=True, eq=False):
@@ -514,7 +514,7 @@ def drops_or_reorders(node: Node) -> bool:
 
 
 def depends_on_order(node: Node, *, is_ordered: bool) -> list[bool]:
-    """Return for each input whether its order affects the result, whose own order counts only if `is_ordered`."""
+    """Return whether each input's order affects the result. `is_ordered` says whether the result's order matters."""
     match node:
         case AggregateNode():
             return [any(map(_reducer_depends_on_order, node.reducers.values()))]
@@ -577,5 +577,4 @@ def topological(root: Node, inputs_of: Callable[[Node], Sequence[Node]] = attrge
 
 
 def summary(node: Node) -> str:
-    """Return the calls that make up a dataset, on one line."""
     return ", ".join(f"{step.call.method}({step.call.arguments})" for step in topological(node))

@@ -259,7 +259,7 @@ def _run_by_size(job: Job, plan: ResolvedPlan, options: dict[str, Any]) -> JobRe
     from jobrunner.client.launch.run import run_query
 
     schemaless_reads = [node for node in reads_of(plan.root) if node not in plan.scans]
-    spare_bytes = SMALL_BYTES_MAX - scanned_bytes(plan)  # What the sources without a schema may add to a small query.
+    spare_bytes = SMALL_BYTES_MAX - scanned_bytes(plan)  # The budget that is left for the sources without a schema.
     if spare_bytes < 0 or looks_large(schemaless_reads):
         return _run(job, options)
     if not schemaless_reads:  # The query will run in this process, where more tasks would only run in sequence.

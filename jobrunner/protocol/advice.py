@@ -24,7 +24,7 @@ SKEW_FACTOR = 3  # A partition is large if it has this multiple of the median si
 _COMPARED_TASKS_MIN = 5  # A worker is compared with others once it has finished this many tasks of a stage.
 _MANY_TASKS = 1_000
 _TINY_TASK_MS = 100
-_SKEWED_STAGE_SHARE_MIN = 0.2  # Of all task time.
+_SKEWED_STAGE_SHARE_MIN = 0.2  # Skew is reported only if the stage takes this share of all task time.
 _FETCH_SHARE_MAX = 0.15
 
 
@@ -54,7 +54,7 @@ class Timeline(msgspec.Struct, frozen=True, kw_only=True):
     is_sample: bool = False  # Some attempts are not in `runs`.
     busy_ms: Mapping[str, int] = {}  # For each stage, the time of its finished and running attempts.
     losses: Sequence[TimelineLoss] = ()
-    slots: int = 0  # The cluster's total.
+    slots: int = 0  # The number of slots in the cluster.
     is_split_by_size: bool = False  # `--mappers` would give the job more map tasks.
 
 

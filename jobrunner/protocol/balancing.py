@@ -13,8 +13,8 @@ range of maps.
 The rows of one key are split across tasks only if the reduce function allows it. In a join, one side is split, and
 every task reads the whole other side.
 
-The job's output does not depend on the slices, so the sizes may be estimates. Masters and inline runs share these
-functions.
+The job's output does not depend on the slices, so the sizes may be estimates. These functions are used both by the
+masters and by inline runs, which have no cluster.
 
 Source: the adaptive query execution of Apache Spark 3 (coalesced partitions and skew joins).
 """

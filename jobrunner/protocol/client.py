@@ -87,7 +87,7 @@ class StageSpec(Value, frozen=True, omit_defaults=True):
     locations: Hash = Hash("")  # The blob with the hosts of the stage's input splits.
     first_split: Natural = 0  # Task N reads split `first_split + N` of the job, if the stage reads splits.
     output: str = MAIN_OUTPUT  # The output that a final stage writes.
-    is_side: bool = False  # The stage runs no function, and writes the rows that its parent has stored for it.
+    is_side: bool = False  # A side stage runs no function. It writes the rows that its parent emitted to named outputs.
     balancing: BalancingRule | None = None  # How to coalesce or split partitions. None: reduce N reads partition N.
     resources: ResourceRequest = ResourceRequest()  # What each task requests.
 
@@ -105,7 +105,7 @@ class StageSpec(Value, frozen=True, omit_defaults=True):
 def check_graph(stages: Sequence[StageSpec]) -> None:
     """Raise SpecError unless the stages are a valid graph, in topological order.
 
-    The state machine applies this check, so changing its rules needs a new log level.
+    The state machine applies this check, so changing its rules needs a new LEVEL (see master/state/commands.py).
     """
     earlier_stages: dict[StageName, StageSpec] = {}
     partitions: dict[StageName, int] = {}  # The number of partitions that the consumers of each stage expect.
@@ -212,7 +212,7 @@ class WorkRetention(StrEnum):
     """Where a job keeps the output of finished tasks, so that another attempt can copy it."""
 
     WORKERS = "workers"
-    CHECKPOINT = "checkpoint"  # Also on shared storage, before a task is reported as finished.
+    CHECKPOINT = "checkpoint"  # On workers, and copied to shared storage before a task is reported as finished.
 
 
 class SubmitJob(Message, frozen=True):
@@ -246,7 +246,7 @@ class SubmitJob(Message, frozen=True):
     # The names of the user's functions in each stage, for display.
     labels: dict[StageName, str] = msgspec.field(default_factory=dict)
     operations: dict[StageName, str] = msgspec.field(default_factory=dict)  # The dataset operations of each stage.
-    key: JobKey | None = None
+    key: JobKey | None = None  # The user's `job_id`, with digests that identify a repeat of the same run.
     report: RunReport | None = None  # Set for a run with nothing to do, which has no stages and is only recorded.
     max_error_rate: float | None = None  # The job fails if a larger share of a function's records have failed.
     is_split_by_size: bool = False  # The number of map tasks was derived from the input size. For advice only.
@@ -444,7 +444,7 @@ class TransferResponse(Message, frozen=True):
 
 # --- event history ---------------------------------------------------------------------------------------------------
 
-NO_TASK = -1
+NO_TASK = -1  # The `partition` or `attempt` of an event that has none.
 
 
 class HistoryEvent(Value, frozen=True, array_like=True):
@@ -452,7 +452,7 @@ class HistoryEvent(Value, frozen=True, array_like=True):
 
     number: int  # Increases monotonically within the job.
     at_ms: int
-    what: str  # submitted, running, assigned, done, reopened, committed, worker lost, or an EndCause.
+    what: str  # submitted, running, assigned, done, output lost, committed, worker lost, an EndCause, etc.
     stage: StageName = StageName("")
     partition: int = NO_TASK
     attempt: int = NO_TASK

@@ -1,6 +1,6 @@
-"""Messages for administering workers and master membership.
+"""Messages for administering workers and master membership. All requests are idempotent.
 
-All requests are idempotent.
+An *elastic* worker has a varying number of slots, which an external scheduler such as Ray reserves on demand.
 """
 
 from jobrunner.protocol.values import Message, ResourceRequest, Value
@@ -74,7 +74,7 @@ class WorkerUsage(Value, frozen=True, array_like=True):
     name: int  # The N of worker-N.
     slots: int
     used: int  # The slots that have an attempt.
-    is_needed: bool  # It has attempts, or files that may still be read.
+    is_needed: bool  # The worker has attempts, or files that may still be read.
     is_draining: bool
 
 

@@ -81,7 +81,7 @@ class MapOutputsReader:
         self.outputs: MapOutputs | None = None  # An update replaces this object instead of mutating it.
         self._job = job
         self._stage = stage
-        self._table: MapOutputs | None = None  # Ahead of `outputs` during an update.
+        self._table: MapOutputs | None = None  # The working copy. It becomes `outputs` when an update completes.
         self._received = bytearray()
         self._checksum = 0
 

@@ -1,4 +1,4 @@
-"""The report of a successful run. The publisher derives it from the job's counters, and stores it with the output."""
+"""The report of a successful run. It is derived from the job's counters, and published with the output."""
 
 from collections.abc import Mapping
 from enum import StrEnum

@@ -30,7 +30,7 @@ _SECRET_WORDS = frozenset(
 _SECRET_PARTS = re.compile(
     r"secret|passw|passphrase|credential|token|(api|access|private|account|shared)[._-]?key", re.I
 )
-_KEY_OF_ACCOUNT = re.compile(r"(api|access|account|shared|encryption|signing|master|license|ssh)[._-]?key", re.I)
+_SECRET_KEY_NAME = re.compile(r"(api|access|account|shared|encryption|signing|master|license|ssh)[._-]?key", re.I)
 _HARMLESS_SUFFIXES = frozenset({"file", "path", "dir"})  # `token_file` is the location of a secret, not a secret.
 _SECRET_FORMS = re.compile(
     r"-----BEGIN |\beyJ[\w-]{8,}\.|\b(AKIA|ASIA)[A-Z0-9]{12,}|\b(gh[a-z]_|github_pat_|glpat-|xox[a-z]-|sk-|AIza|hf_|"
@@ -162,7 +162,7 @@ def _is_ambiguous_name(name: str) -> bool:
     words = [word.lower() for word in _WORD.findall(name)]
     other_words = [word for word in words if word not in _AMBIGUOUS_WORDS]
     has_other_hint = any(map(_is_secret_name, other_words))
-    return not has_other_hint and not _KEY_OF_ACCOUNT.search(name)
+    return not has_other_hint and not _SECRET_KEY_NAME.search(name)
 
 
 def _is_plain_words(value: str) -> bool:

@@ -85,7 +85,7 @@ class StageTally(msgspec.Struct, array_like=True):
     filtered_rows: int = 0  # Rows dropped early because their key cannot match in a join.
 
     def add_first_run(self, notes: AttemptNotes) -> None:
-        """Add the notes that describe an attempt rather than its output."""
+        """Add the timings and reuse counts of a task's first finished attempt. Reruns do not change them."""
         add_counts(self.phase_us, notes.phase_us)
         add_counts(self.phase_bytes, notes.phase_bytes)
         for function in notes.functions:

@@ -226,7 +226,7 @@ class Weights(Value, frozen=True):
 
 
 class BalancingRule(Value, frozen=True, omit_defaults=True):
-    """How the partitions of a reduce stage may be distributed over its tasks. See `balancing.py`.
+    """How the partitions of a reduce stage may be distributed over its tasks. See `protocol/balancing.py`.
 
     If `task_bytes_min` is 0, the number of tasks is fixed. Otherwise the stage gets one task per `task_bytes_max` of
     input, and more tasks to fill its `slots` as long as each still has `task_bytes_min`.
@@ -237,7 +237,7 @@ class BalancingRule(Value, frozen=True, omit_defaults=True):
     slots: Natural = 0  # 0: unknown.
     # The join sides that may be split while the other side is replicated. Each lists indexes into the stage's edges.
     sides: tuple[tuple[int, ...], ...] = ()
-    has_headers: bool = False  # Each task needs the header rows, which have the key None, of all maps.
+    has_headers: bool = False  # Each task needs every map's headers: rows with the key None that describe its output.
 
     @property
     def coalesces(self) -> bool:

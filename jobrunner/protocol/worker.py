@@ -50,7 +50,7 @@ class HeldAttempt(Value, frozen=True, omit_defaults=True):
 
     token: Token
     running: bool  # False until it gets a slot. Stays True after it ends, until its report is acknowledged.
-    waits: bool = False  # It waits for map output, or is ready to start while an attempt of its stage waits here.
+    waits: bool = False  # It waits for map output, or is queued while another local attempt of its stage does.
     run_ms: Natural = 0  # Run time so far, without waits for map output. 0 if it is waiting or has ended.
     delay: str = ""  # The wait reason, if remote storage or a package installation is delaying the attempt.
 
@@ -177,7 +177,7 @@ class Verdict(StrEnum):
     WON = "won"  # This attempt is the winner of its partition.
     LOST = "lost"  # Another attempt won. Delete this attempt's files.
     GONE = "gone"  # The job has ended or does not know the attempt. Delete this attempt's files.
-    REFUSED = "refused"  # This token already sealed different output, which is a bug. Change nothing.
+    REFUSED = "refused"  # The masters already accepted other output from this attempt: a bug. Change nothing.
 
 
 class ReportResponse(Message, frozen=True):
@@ -357,7 +357,7 @@ def combine_digests(digests: Sequence[int]) -> int:
 
 
 class EarlierAttempt(Value, frozen=True, array_like=True):
-    """The finished attempt whose output is being handed over, and the address of the worker that stores it."""
+    """A finished attempt whose output must be copied from a draining worker, and the address of that worker."""
 
     token: Token
     address: str
@@ -376,7 +376,7 @@ class Start(Value, tag=True, frozen=True, omit_defaults=True):
     check: int = 0  # The paths whose access to check first, as a bit mask. Bit 0 is the output, and the inputs follow.
     schemas: dict[str, str] = msgspec.field(default_factory=dict)  # Like `schema`, for the rows of other outputs.
     earlier: EarlierAttempt | None = None  # If set, copy that attempt's output or fail with LOST_INPUT.
-    stage_tasks: int = 0  # The number of tasks of its stage. After coalescing, it is lower than in the plan.
+    stage_tasks: int = 0  # The number of tasks of its stage. Lower than in the plan if partitions were coalesced.
     is_isolated: bool = False  # An earlier attempt has crashed, so the functions run in child processes.
 
     @property
@@ -401,7 +401,7 @@ class Forget(Value, tag=True, frozen=True, omit_defaults=True):
     """Stop all processes of a job and delete its data, which is no longer needed."""
 
     job: JobId
-    is_resumable: bool = False  # The job did not commit, so its finished work stays.
+    is_resumable: bool = False  # The job did not commit, so keep its finished tasks' output for `resume`.
 
 
 class Resize(Value, tag=True, frozen=True):

@@ -48,6 +48,7 @@ NAMES: dict[str, str] = {
     "commit.retract.trash": "worker: retracting, the staging directory is renamed to trash",
     "commit.retract.after": "worker: retraction decided, not yet reported",
     # The gate is a file that exists while a job may start a transaction. Fencing makes a started transaction fail.
+    # A mark records a job's commit or abort in the table. The sentinel is a file that identifies the job's storage.
     "table.attempt.written": "slot: a table's data files are durable, not yet reported",
     "table.publish.loaded": "worker: the table is loaded and lacks the job's mark",
     "table.schema.prepared": "worker: a Delta table has the new columns, but not yet the rows",

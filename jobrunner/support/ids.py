@@ -20,7 +20,7 @@ Token = NewType("Token", int)
 Epoch = NewType("Epoch", int)  # One per leadership. Strictly increasing.
 Hash = NewType("Hash", str)  # SHA-256 of a blob, 64 hex digits.
 HASH = re.compile(r"[0-9a-f]{64}")
-Natural = Annotated[int, msgspec.Meta(ge=0)]  # Validated on decoding, because masters use it as an index.
+Natural = Annotated[int, msgspec.Meta(ge=0)]  # Validated on decoding, because masters use such numbers as indexes.
 
 _DIGITS = "0123456789abcdefghjkmnpqrstvwxyz"
 # These patterns are not compiled, because other patterns and a JSON schema embed them.
@@ -59,7 +59,6 @@ class AttemptId(msgspec.Struct, frozen=True, order=True, array_like=True):
 
 
 def job_id_from_number(number: int) -> JobId:
-    """Return the job id for a 128-bit number."""
     if not 0 <= number < 1 << 128:
         raise ValueError(f"not a 128-bit number: {number}")
     return JobId("j-" + "".join(_DIGITS[(number >> shift) & 31] for shift in range(125, -1, -5)))

@@ -2,10 +2,10 @@
 
     worker-N/directory.json          {"uuid", "cluster_id"}; replaced only if the directory turns out to be a copy
     worker-N/blobs/<hash>            plans, code and large blobs, verified against their hash
-    worker-N/responses/<job>/...     long lists of map output locations and of winners, as files that slots read
+    worker-N/responses/<job>/...     long lists of map output locations and of winning attempts, for slots to read
     worker-N/scratch/<job>/slot-1/   per slot; emptied after each attempt, deleted after the slot exits
     worker-N/blocks/<job>/...        block files (map output)
-    worker-N/finished/...            finished work of running and failed jobs; see the package `resume`
+    worker-N/finished/...            finished work: task output kept for resuming a job; see `engine/resume`
     worker-N/trash/                  pending deletion
 
 Only one agent can use a directory: it holds a lock on directory.json until it exits.
@@ -192,7 +192,7 @@ def drop_job(directory: Directory, job: JobId, blobs: list[Hash]) -> list[str]:
     original path is returned.
     """
     paths = [directory.below(folder, job) for folder in _JOB_FOLDERS]
-    for blob in blobs:  # Delete immediately, because the next job may have the same code.
+    for blob in blobs:  # Delete now: a later deletion could hit the next job's blob with the same hash.
         with contextlib.suppress(OSError):
             if os.path.getsize(blob_file(directory, blob)) <= _UNLINK_BYTES_MAX:
                 os.unlink(blob_file(directory, blob))

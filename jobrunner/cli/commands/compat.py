@@ -21,8 +21,8 @@ if TYPE_CHECKING:
     from jobrunner.compat.steps import SideFiles
 
 # The options of `run` that these commands omit, because Hadoop and mrjob have equivalents or they would have no effect.
-# `resume` would be unsafe, because no fingerprint shows whether an external program has changed.
-# `limit` could not limit a `mapper_raw`, which reads its file itself.
+# `resume` would be unsafe, because jobrunner cannot detect whether an external program has changed.
+# `limit` would have no effect on mrjob's `mapper_raw`, which opens its input file itself.
 _OMITTED_OPTIONS = (
     "target", "inputs", "input", "params", "files", "archives", "input_format", "output_format", "concurrency",
     "rate_limit", "resume", "ignore_code_changes", "depends_on", "limit",

@@ -227,6 +227,6 @@ def verify(output: OutputArg, config: ConfigOpt = None, sets: SetOpt = None, as_
         raise CorruptData(f"{report.path} does not match its manifest; problems found: {len(report.problems)}")
     if not as_json:
         summary = f"{report.parts} parts, {report.records} records"
-        if report.job:  # A table may have only files from other writers.
+        if report.job:  # Empty for a table whose files were all written by other programs.
             summary = f"job {report.job}, {summary}"
         print(f"{report.path} is intact: {summary}")

@@ -207,7 +207,7 @@ def _with_overrides(job: "Job", overrides: dict[str, Any]) -> "Job":
 
 @contextmanager
 def _progress_display(started: RunStart) -> Iterator[OnStatus]:
-    """Show the job's progress. For an embedded cluster, also show its web UI and what the job's functions print."""
+    """Show the job's progress. If this run started the cluster, also show its web UI link and what tasks print."""
     with make_display() as display:
         shown_advice = set[str]()
         user_output = None

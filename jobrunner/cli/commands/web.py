@@ -163,7 +163,7 @@ def _show_url(url: str, address: str, *, opens: bool) -> None:
 
         webbrowser.open(url)
     elif connection := os.environ.get("SSH_CONNECTION", "").split():
-        server = connection[2]  # After the client's address and port.
+        server = connection[2]  # The fields are: client address, client port, server address, server port.
         _, _, port = address.rpartition(":")
         tunnel = f"ssh -N -L {port}:{address} {getpass.getuser()}@{server}"
         print(f"to open it from your own machine, first run this there: {tunnel}", file=sys.stderr)
@@ -193,7 +193,7 @@ def create(
     located = locate(where)
     with open_client(where) as client:
         revocation = client.kv.get(generation_key(name))
-    generation = 0  # The revision of the user's latest revocation. The next one invalidates this token.
+    generation = 0  # The revision of the user's latest revocation. A later revocation invalidates this token.
     if revocation is not None:
         generation = revocation.modified
     grant = Grant(

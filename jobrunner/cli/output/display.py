@@ -23,7 +23,7 @@ from jobrunner.support.errors import JobrunnerError, SpecError
 if TYPE_CHECKING:
     from rich.progress import TaskID
 
-_POLL_S = 0.5  # Log polling interval.
+_LOG_POLL_S = 0.5
 _SHOWN_BYTES_MAX = 1 << 20  # Output from the job's functions is truncated after this.
 _READ_BYTES = 1 << 16
 
@@ -110,7 +110,7 @@ class UserOutput:
 
     def poll(self, *, last: bool = False) -> None:
         """Show new lines. If `last` is true, include an unterminated final line."""
-        if self._bytes_left <= 0 or (not last and self._now() < self._polled_at + _POLL_S):
+        if self._bytes_left <= 0 or (not last and self._now() < self._polled_at + _LOG_POLL_S):
             return
         self._polled_at = self._now()
         for directory, _, names in sorted(os.walk(self._jobs)):
@@ -163,7 +163,7 @@ def print_result(url: str, format: OutputFormat) -> None:
     try:
         records = None
         with contextlib.suppress(SpecError):  # The format cannot read its own parts.
-            # Rows need no decoding if each line stands alone, as in JSON lines without partition directories.
+            # Rows can be printed without decoding if each line names all of its columns, as in unpartitioned JSONL.
             is_json = not format._writes_rows() or not (format._shares_schema or format.partitioning())
             is_printable = format.is_text and (output.columns is None or is_json)
             if not is_printable:

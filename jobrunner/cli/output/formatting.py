@@ -104,7 +104,7 @@ def to_json(value: object) -> str:
 
 def cluster_object(info: ClusterInfo, ray: "RayStatus | None" = None) -> object:
     """Return the JSON object for `cluster status`. The "ray" key is present only for clusters on Ray."""
-    fields = {name: value for name, value in public_fields(info).items() if name != "next"}  # All pages are merged.
+    fields = {name: value for name, value in public_fields(info).items() if name != "next"}  # Omit the page cursor.
     if ray is None:
         return fields
     return {**fields, "ray": ray_object(ray)}
@@ -121,7 +121,7 @@ def job_summary_line(status: JobStatus) -> str:
     if status.finished_at is not None:
         seconds = f" in {_seconds_between(status.submitted_at, status.finished_at):.1f} s"
     trial = ""
-    if note := trial_warning_of(status):  # Only a trial has this note.
+    if note := trial_warning_of(status):  # Empty unless the job ran with --limit.
         trial = f", {note}"
     return f"job {status.id} {status.state.value}{seconds}{trial}: its output is {status.output}"
 
@@ -152,12 +152,12 @@ def status_text(status: JobStatus, now_ms: int | None = None) -> str:
     ]
     if status.finished_at is not None:
         lines.append(f"finished   {status.finished_at}")
-    shows_edges = not _is_chain(status.stages)  # In a chain, the order of the lines shows the edges.
+    shows_edges = not _is_chain(status.stages)  # In a linear chain, each stage reads the one printed above it.
     for stage in status.stages:
         lines += _stage_lines(stage, shows_edges=shows_edges)
     if status.skew:
         lines += _skew_lines(status.skew)
-    lines += _tally_lines(status)
+    lines += _statistics_lines(status)
     if status.report:
         lines.append(f"report     {_report_text(status.report)}")
     lines += [f"advice     {advice}" for advice in status.advice]
@@ -246,7 +246,7 @@ def _stage_lines(stage: StageStatus, *, shows_edges: bool) -> Iterator[str]:
         yield indent + ", ".join(links)
 
 
-def _tally_lines(status: JobStatus) -> Iterator[str]:
+def _statistics_lines(status: JobStatus) -> Iterator[str]:
     for kind, phases in status.phases.items():
         spent = [f"{name} {phase.seconds:.1f}" for name, phase in phases.items() if phase.seconds >= _PHASE_MIN_S]
         if spent:
@@ -440,7 +440,6 @@ def change_object(change: KeyChange) -> dict[str, object]:
 
 
 def _value_object(value: bytes) -> dict[str, object]:
-    """Return the value as text, or as `value_base64` if it is not valid UTF-8."""
     try:
         return {"value": value.decode()}
     except UnicodeDecodeError:

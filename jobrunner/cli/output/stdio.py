@@ -37,7 +37,7 @@ class _EscapingFile(io.FileIO):
     """A file that escapes control characters, except inside `unescaped_output`."""
 
     is_escaping: ClassVar[bool] = True
-    _pending = b""  # The end of the last write, if that byte may start a two-byte control character.
+    _pending = b""  # The last byte of the previous write, held back because it may start a two-byte control character.
 
     def write(self, data: Any) -> int:
         rest = self._pending + bytes(data)

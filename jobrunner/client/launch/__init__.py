@@ -1,8 +1,8 @@
 """Running a job to completion: on an embedded cluster, on Ray, on an existing cluster or in this process.
 
 run            `run_job`, which Python and the command line both call
-progress       what a run reports to its caller
-job_cluster    a job on a cluster that was started for it
+progress       what a run reports to its caller; `progress_lines` formats the progress as text
+job_cluster    runs a job on an embedded cluster: one that this process has started for the job
 inline         runs one task at a time in this process
 replay_files   finds or downloads the plan and code of a failed job
 replay_plan    the plan with which `jobrunner replay` runs one attempt

@@ -59,7 +59,7 @@ _CLUSTER_ONLY_OPTIONS = ("resume", "checkpoint")
 class LocalJob:
     """The tasks of a job in this process.
 
-    After `run`, `tally` has the job's counters and notes, and `sealed` the winner of each partition of the output.
+    After `run`, `tally` has the job's counters and notes, and `sealed` the final result of each task that wrote output.
     """
 
     def __init__(self, built: BuiltJob) -> None:
@@ -133,7 +133,7 @@ class LocalJob:
                 self.tally.add(result)
                 self.done[stage.name] += 1
                 self._check_bad_records(plan)
-            # A task may report an error provisionally. It fails the job once no other task can disprove it.
+            # A task may report a provisional error, which fails the job only once no other task can dismiss it.
             if failure := self.tally.confirmed_error(_parents(plan), self.done):
                 failed_stage, reason = failure
                 self.attempt = AttemptId(plan.job, StageName(failed_stage), 0, 0)
@@ -195,7 +195,7 @@ def run_planned_inline(built: BuiltJob, settings: Settings) -> JobStatus:
     local = LocalJob(built)
     traffic_before = traffic.counts()
     committer = committer_for(built.plan)
-    # On a cluster, the masters repeat a step that raises OSError.
+    # Retry a commit step that raises OSError, as the masters would on a cluster.
     retry = RetryPolicy(settings.output.publish_attempts_max, settings.output.retry_ms)
     with sentinel(built.plan):
         try:

@@ -1,4 +1,4 @@
-"""Running a job on an embedded cluster, which serves one job at a time.
+"""Running a job on an embedded cluster: one that this process starts and stops, and that serves one job at a time.
 
 Ctrl-C kills the job before the cluster stops, so that the job's files are cleaned up.
 """

@@ -57,7 +57,6 @@ def format_age(ms: int) -> str:
 
 
 def stage_notes(stage: StageStatus) -> list[str]:
-    """Return the counts of a stage's running, failed and lost attempts."""
     counts = {"running": stage.running, "failed": stage.attempts.get("failed"), "lost": stage.attempts.get("lost")}
     return [f"{count} {name}" for name, count in counts.items() if count]
 

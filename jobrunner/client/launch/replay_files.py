@@ -26,7 +26,7 @@ from jobrunner.worker.logs import REPLAY_FILES, replay_file
 
 
 class ReplaySource(msgspec.Struct, frozen=True):
-    """The plan and the code of a job as it was submitted, and the stores that may have its finished work."""
+    """The plan and the code of a job as it was submitted, and the stores that may hold its finished tasks' output."""
 
     plan: Path
     code: Path
@@ -62,7 +62,7 @@ def find_source(cluster_directory: Path, job: JobId) -> ReplaySource | None:
 
 def download_source(client: Client, token: str, attempt: AttemptId, scratch: Path) -> ReplaySource:
     """Copy the job's files to `scratch` from a worker on which it failed. Raises SpecError or Denied."""
-    if client.grant is not None:  # A personal token. Workers check it too, but a refusal would look like a lost worker.
+    if client.grant is not None:  # Check a personal token here: a worker's refusal would be reported as "unreachable".
         client.grant.require(AccessRole.SUBMIT)
         owner = client.job(attempt.job).status().user
         if owner != client.grant.user:

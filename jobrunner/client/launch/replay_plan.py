@@ -21,7 +21,7 @@ from jobrunner.support.spec.plan_values import InputPlan
 def plan_replay(
     plan: JobPlan, code: bytes, attempt: AttemptId, stores: Iterable[WorkStore], job: JobGraph | None
 ) -> tuple[JobPlan, bytes]:
-    """Return the plan and the code bundle for a replay. The replay does not store its own finished work.
+    """Return the plan and the code bundle for a replay. The replay saves no task output for a later `resume`.
 
     With `job`, its functions replace the submitted ones. Raises SpecError if it does not fit the plan.
     """
@@ -62,7 +62,7 @@ def _with_code(plan: JobPlan, code: bytes, job: JobGraph, history: History | Non
         if actual != expected:
             submitted = f"the submitted job has {', '.join(expected) or 'none'}"
             raise SpecError(f"the job in --code has the {aspect} {', '.join(actual) or 'none'}, but {submitted}")
-    # Side files stay as they were submitted, since they may have come from the command line.
+    # Keep the submitted files, archives and requirements, since they may have come from the command line.
     job = replace(job, files=(), archives=(), requirements=())
     submitted_code = open_code(code)
     snapshot = snapshot_of(job)  # The new code and the global values that it uses.

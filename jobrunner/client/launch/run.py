@@ -66,7 +66,7 @@ _S3_MODULES = ("jobrunner.data.storage.s3", "jobrunner.commit.object_store.commi
 
 @atexit.register
 def _skip_last_collection() -> None:
-    """Skip the garbage collection at exit, a fifth of a small query's time, unless it may have to flush a file."""
+    """Skip garbage collection at exit (20% of a small query's time), unless an unclosed file may need flushing."""
     if not has_open_output():
         freeze_objects()
 
@@ -79,7 +79,7 @@ class Launch(msgspec.Struct, frozen=True, kw_only=True):
     load_settings: Callable[[], Settings]
     connect: "Callable[[], AbstractContextManager[Client]] | None"  # Set to use a running cluster and its settings.
     load_job: "Callable[[], JobRequest]"
-    shares_hash_seed: Callable[[], bool]  # Whether embedded tasks are forks of this process, with its `hash()` values.
+    shares_hash_seed: Callable[[], bool]  # Whether to fork tasks from this process, so that `hash()` agrees in both.
     handles_signals: bool = False  # SIGTERM and SIGHUP act like Ctrl-C, unless the job's cluster outlives this process.
     keeps_cluster: bool = False  # An embedded cluster may serve later runs of this process.
 
@@ -303,7 +303,7 @@ def _embedded_cluster(launch: Launch, options: LaunchOptions) -> "Iterator[tuple
 
     ray = _ray_address(options)
 
-    @cache  # Lazy, so that a first cluster is forked before the validator of the settings is imported.
+    @cache  # Lazy, so that the first cluster is forked before the slow import of the settings validator.
     def load_spec() -> EmbeddedSpec:
         settings = launch.load_settings()
         workers = options["workers"] if ray is None else 0

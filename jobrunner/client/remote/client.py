@@ -153,7 +153,7 @@ class Client:
         else:
             settings = checked_settings(settings, cluster.path / SETTINGS_FILE)
         client = cls._with_valid_settings(cluster.addresses, cluster.token, cluster.cluster_id, settings)
-        client._connection.options = f"--dir {quote(str(directory))}"  # For commands that messages suggest.
+        client._connection.options = f"--dir {quote(str(directory))}"  # Added to commands that error messages suggest.
         return client
 
     def __enter__(self) -> Self:

@@ -219,7 +219,6 @@ class BackgroundTask(Generic[T]):
             self._running.acquire(timeout=timeout_s)
 
     def result(self) -> T:
-        """Return the result of a task that is done, or raise its error."""
         assert self._task is not None
         if self._task.cancelled():
             raise concurrent.futures.CancelledError
@@ -237,7 +236,7 @@ class BackgroundTask(Generic[T]):
 
     def _finish(self, task: "asyncio.Task[T]") -> None:
         if not task.cancelled():
-            task.exception()  # Otherwise asyncio would log an error that nobody waits for.
+            task.exception()  # Mark the exception as retrieved, or asyncio would log it if no thread calls `result`.
         self.is_done = True
         self._running.release()
 
@@ -250,7 +249,7 @@ def _run(loop: asyncio.AbstractEventLoop) -> None:
         loop.close()
 
 
-TOKEN_FILE = "JOBRUNNER_TOKEN_FILE"  # An environment variable.
+TOKEN_FILE = "JOBRUNNER_TOKEN_FILE"  # The environment variable that holds the path of the token file.
 HOME = Path(".jobrunner")  # The cluster directory that commands and clients use by default.
 
 

@@ -33,12 +33,7 @@ from jobrunner.protocol.client import (
 from jobrunner.protocol.operations import by_operation
 from jobrunner.protocol.run_report import RunReport, describe_no_op_run
 from jobrunner.protocol.secret_masking import HIDDEN
-from jobrunner.protocol.status import (
-    STORE_DELAY,
-    JobHistory,
-    JobStatus,
-    trial_warning_of,
-)  # The warning of a trial run.
+from jobrunner.protocol.status import STORE_DELAY, JobHistory, JobStatus, trial_warning_of
 from jobrunner.protocol.values import TaskKind, parse_priority
 from jobrunner.support.encoding.terminal import escape_controls
 from jobrunner.support.errors import CorruptData, JobEnded, JobKilled, JobrunnerError, SpecError, TaskError
@@ -53,10 +48,10 @@ if TYPE_CHECKING:
 logger = logging.getLogger(__name__)
 
 ENDED = frozenset({JobState.COMMITTED, JobState.FAILED, JobState.KILLED})
-CLEAN_UP_S = 10.0  # How long to wait for a cleanup that no worker is running.
+CLEAN_UP_S = 10.0  # How long to wait for a job's cleanup before checking whether a worker is still running it.
 _CLEAN_UP_INTERVALS_MAX = 360  # Each lasts CLEAN_UP_S, so a running cleanup gets one hour.
 _CLEAN_UP_ATTEMPTS_MAX = 2
-_UNREACHABLE_VERSION = (1 << 63) - 1  # No job reaches it, so WaitJob returns early only if the job finishes.
+_UNREACHABLE_VERSION = (1 << 63) - 1  # No job's status reaches this version, so WaitJob waits for the job to finish.
 _SLOW_SETUP_S = 1.0
 _WAIT_MS = 10_000  # Long-poll timeout of a single WaitJob request.
 _POLL_S = 0.2  # Polling interval of `watch`.
@@ -472,7 +467,10 @@ def output_lines(status: JobStatus) -> Iterator[str]:
 
 
 def _delete_sentinel_if_no_access(status: JobStatus) -> None:
-    """If a job has failed because no worker can access its output, delete the sentinel that the submitter wrote."""
+    """If a job has failed because no worker can access its output, delete the sentinel that the submitter wrote.
+
+    The sentinel is a marker with which workers verify that they see the same output. Normally a worker deletes it.
+    """
     is_denied = any(worker.path and status.output.startswith(worker.path) for worker in status.excluded)
     if not is_denied or status.error is None or status.error.kind != NO_ACCESS_ERROR:
         return

@@ -64,7 +64,7 @@ class LockSession:
         self._connection = connection
         self._sequence = 0
         self._open_requests: set[int] = set()  # Sequence numbers whose callers are still waiting.
-        self._unacknowledged: set[int] = set()  # Also includes abandoned requests, which may arrive late.
+        self._unacknowledged: set[int] = set()  # Sequence numbers without a response, even if the caller has given up.
         self._locks: dict[Token, OnChange] = {}
         self._revoked: set[Token] = set()  # Locks force-released by an operator.
         self._lease = Lease(ttl_ms / 1000, sent_at=sent_at, grace_s=ttl_ms / 1000)
@@ -131,7 +131,7 @@ class LockSession:
         return response.outcome
 
     async def _cancel_abandoned(self, deadline_s: float | None) -> None:
-        """Ensure that no abandoned request is applied after the next request.
+        """Ensure that no abandoned request (one whose caller has stopped waiting) is applied after the next request.
 
         Otherwise a delayed Acquire could follow its own Release and orphan the lock. The masters reject sequence
         numbers below that of the oldest open request. Higher abandoned numbers are used up by sending an empty

@@ -76,7 +76,7 @@ def submit(cluster: Destination, request: JobRequest) -> JobHandle:
     if running := _find_running(cluster, request):
         return running
     try:
-        with unless_repeated(request, cluster.settings, is_active):  # Raises IdleRun if the key has committed.
+        with unless_repeated(request, cluster.settings, is_active):  # Raises IdleRun if the job_id has committed.
             built = prepare(
                 request, cluster.settings, slots=cluster.slots, one_host=one_host, stores=cluster._work_stores
             )
@@ -92,7 +92,7 @@ def submit(cluster: Destination, request: JobRequest) -> JobHandle:
 
 
 def _find_running(cluster: Destination, request: JobRequest) -> JobHandle | None:
-    """Return the unfinished run of the same job: one with this key, input, parameters and output."""
+    """Return the unfinished run of the same job: one with this `job_id`, input, parameters and output."""
     if request.key is None:
         return None
     query = ListJobs(states=tuple(state for state in JobState if state not in ENDED), repeated_by=request.key)
@@ -132,7 +132,7 @@ def send(cluster: Destination, built: "BuiltJob") -> JobHandle:
 
 
 def _upload_large(cluster: Destination, built: "BuiltJob") -> None:
-    """Store the blobs that bypass the log on a commit quorum of the masters."""
+    """Upload the large blobs to a commit quorum of the masters. They do not pass through the replicated log."""
     for blob in built.submit.large_blobs:
         with _open_large(built, blob.hash) as file:
             cluster._connection.upload_blob(BlobId(built.submit.job, blob.hash), file, blob.bytes)

@@ -1,4 +1,7 @@
-"""Garbage collection of the finished tasks that failed jobs keep for a resumed run."""
+"""Garbage collection of the finished tasks that failed jobs keep for a resumed run.
+
+The tasks are stored by *lineage*: a run together with the later runs that resume it.
+"""
 
 from collections.abc import Callable, Iterator
 from itertools import product
@@ -53,7 +56,7 @@ class WorkCollector:
                 warn(f"{store}: {error.strerror or error}")
 
     def _collect_lineage(self, store: WorkStore, lineage: str, *, delete: bool) -> str:
-        history = History(lineage)  # The records of the lineage's runs and finished tasks.
+        history = History(lineage)  # Holds the records of the lineage's runs and finished tasks.
         history.add(store)
         owner = f"job {history.latest.job} with output {history.latest.output}" if history.runs else lineage
         line = f"{owner}: {len(history.tasks)} finished tasks in {store}"

@@ -1,9 +1,9 @@
 """Selection of the files that incremental sources read: the files not yet loaded into the output table.
 
-    list the sources ─► drop the files that the table has loaded ─► drop those that filters rule out ─► NewFiles
+    list the sources ─► drop the files that the table has loaded ─► apply the query's filters ─► NewFiles
 
 Each source is listed here and nowhere else, so the job reads exactly the files that it records. The *record* is the
-table's list of loaded files. It is stored in files called *segments*, and the publisher checks it again (see
+table's list of loaded files. It is stored in files called *segments*, and is checked again at commit time (see
 `commit/lakehouse/loaded_files.py`).
 """
 
@@ -170,7 +170,7 @@ def with_new_files(request: JobRequest, settings: Settings) -> JobRequest:
                 _record_versions(job, new_files)
         raise _nothing_new(request, snapshot)
     if snapshot is None and format.row_schema() is None and not any(map(_has_data, loaded_sources)):
-        raise _nothing_new(request, snapshot)  # Creating a table needs rows, so leave these files for a later run.
+        raise _nothing_new(request, snapshot)  # Empty files give no schema for a new table; a later run records them.
     return replace(request, graph=graph, new_files=new_files)
 
 

@@ -148,7 +148,7 @@ def _convert_format_errors(format: InputFormat) -> Iterator[None]:
 
 
 _WARNINGS_MAX = 5
-_CHECKSUM_BYTES_MAX = 64 << 20  # Per output. `jobrunner verify` has no limit.
+_CHECKSUM_BYTES_MAX = 64 << 20  # The most bytes to checksum in each output. `jobrunner verify` has no limit.
 _OVERRIDE_HINT = "to read the files as they are, use --set input.directory_checks=warn"
 
 # Each named group matches the marker entry of one type of directory.
@@ -180,9 +180,9 @@ _LOG_FILES = {
     "iceberg": re.compile(r"v?\d+(-.+)?(\.gz)?\.metadata\.json(\.gz)?"),
     "paimon": re.compile(r"snapshot-\d+"),
 }
-# Besides key=value, this matches Paimon's buckets, Iceberg's hashes, and the directories of our jobs in a table.
+# Besides key=value, this matches Paimon's buckets, Iceberg's hashes, and jobrunner's per-job directories in a table.
 _PARTITION = re.compile(r".+=.*|bucket-\d+|[01]{4}|[01]{8}|" + JOB_ID_PATTERN)
-_OUR_MANIFEST = re.compile(rb'\s*\{\s*"job":\s*"j-')
+_JOBRUNNER_MANIFEST = re.compile(rb'\s*\{\s*"job":\s*"j-')
 
 
 class _Finding(msgspec.Struct, frozen=True):
@@ -344,7 +344,7 @@ class _Checker:
         try:
             manifest = decode_manifest(data, where=shown)
         except CorruptData:
-            if _OUR_MANIFEST.match(data):
+            if _JOBRUNNER_MANIFEST.match(data):
                 yield _Finding(f"{shown}/{SUCCESS} is damaged, so parts may be missing: restore it")
             return
         self._note_partition_types(url, manifest)
@@ -445,7 +445,7 @@ def _check_unfinished(directory: InputDirectory, names: Sequence[str], markers: 
         return _Finding(text, is_certain)
 
     if name := markers.get("temporary"):
-        if "success" in markers:  # An append, or a straggler's leftovers.
+        if "success" in markers:  # A job is appending to a complete output, or a slow task has left files behind.
             yield finding(name, is_certain=False)
         else:
             yield finding(f"{name} and no {SUCCESS}", is_certain=True)

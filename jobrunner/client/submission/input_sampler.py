@@ -36,7 +36,7 @@ _KEYS_MAX = 200_000  # With many reducers, the limit grows to `_KEYS_PER_PARTITI
 _KEYS_PER_PARTITION = 2 * SAMPLE_KEYS_PER_PARTITION
 _KEY_BYTES_MAX = 256 << 20  # The total size of the sampled keys. Larger samples are downsampled evenly.
 _KEY_OVERHEAD_BYTES = 48  # Approximate memory of a bytes object and its list entry, without the data.
-# An unsplittable file is costly to open, so its sample serves this many partitions.
+# An unsplittable file is costly to open, so with many reducers, only one file is sampled per this many partitions.
 _PARTITIONS_PER_FILE = SAMPLE_ROWS_MAX // _KEYS_PER_PARTITION
 
 

@@ -60,7 +60,7 @@ def clean_up_leftovers(
         leftovers = [leftover for leftover in location.leftovers() if leftover.job != job]
         active_jobs = {leftover.job for leftover in leftovers if leftover.job and is_active(leftover.job)}
         inactive_jobs = [leftover.job for leftover in leftovers if leftover.job and leftover.job not in active_jobs]
-        deleted = [other for other in inactive_jobs if _delete_if_over(location, other)]
+        deleted = [other for other in inactive_jobs if _delete_if_ended(location, other)]
         if deleted:  # Their unfinished uploads are gone too.
             leftovers = [leftover for leftover in location.leftovers() if leftover.job != job]
     except (JobrunnerError, OSError) as error:
@@ -77,7 +77,7 @@ def clean_up_leftovers(
         logger.warning("output %s: `jobrunner gc` lists %d more", shown, len(leftovers) - _SHOWN_LEFTOVERS_MAX)
 
 
-def _delete_if_over(location: OutputLocation, job: JobId) -> bool:
+def _delete_if_ended(location: OutputLocation, job: JobId) -> bool:
     try:
         return location.delete_if_ended(job)
     except (JobrunnerError, OSError) as error:  # The files may belong to another user. They are then reported.
@@ -89,7 +89,7 @@ def _describe(leftover: Leftover, output: str) -> str:
     gc = f"`jobrunner gc {output} --delete`"
     if not leftover.job:
         return f"there are {len(leftover.uploads)} unfinished uploads; if no other job runs there, {gc} deletes them"
-    if leftover.is_decided:  # Its winners are on record, so `recover` can publish them.
+    if leftover.is_decided:  # The decision to commit the job is recorded, so `recover` can publish its output.
         return (
             f"job {leftover.job} has not finished its commit. Its files in {leftover.path} are kept, with any output "
             f"that it replaces: see `jobrunner recover {output}` and `jobrunner gc {output}`"

@@ -20,7 +20,7 @@ logger = logging.getLogger(__name__)
 
 _STDIN = "<stdin>"
 
-_read_ahead: dict[str, BlobSpools] = {}  # By the name of the pipe.
+_read_ahead: dict[str, BlobSpools] = {}  # The copies that `read_pipe_ahead` has made, by pipe name.
 
 
 def pipe_name(url: str) -> str:
@@ -79,7 +79,7 @@ def _open_pipe(url: str, *, is_stdin: bool) -> AbstractContextManager[BinaryIO]:
         raise SpecError(
             f"cannot read the input {url}, because this program has no standard input; pass a list as items="
         )
-    return nullcontext(sys.stdin.buffer)  # It stays open.
+    return nullcontext(sys.stdin.buffer)  # Do not close standard input.
 
 
 def _chunks(url: str, *, is_stdin: bool) -> Iterator[bytes]:

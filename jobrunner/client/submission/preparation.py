@@ -157,7 +157,7 @@ def prepare(
 
     snapshot = _snapshot_with_inputs(request, division, output_url=target.url)
     bundle = pack_job(graph, spools, snapshot=snapshot, in_place=in_place, bytes_max=settings.limits.job_bytes_max)
-    has_user_classes = bool(snapshot.classes)  # Even without a function, a task may call methods of in-memory input.
+    has_user_classes = bool(snapshot.classes)  # Classes of in-memory input are user code: tasks may call their methods.
     # A small query has little input and no user code, so it runs in this process instead of on a cluster.
     is_small_query = request.is_small is not None and not has_user_classes and request.is_small(division.files)
     if not is_small_query:
@@ -358,7 +358,7 @@ def _check_output(request: JobRequest, settings: Settings) -> "OutputTarget":
 
         parse_external_lock(settings.output.external_lock)
     graph = request.graph
-    _check_table_is_alone(graph, settings)
+    _check_table_is_only_output(graph, settings)
     committer, output_request = choose_output(request, settings)
     target = committer.validate(output_request)
     refuse_ray_working_directory("output", target.url)
@@ -367,7 +367,7 @@ def _check_output(request: JobRequest, settings: Settings) -> "OutputTarget":
     return target
 
 
-def _check_table_is_alone(graph: JobGraph, settings: Settings) -> None:
+def _check_table_is_only_output(graph: JobGraph, settings: Settings) -> None:
     """Reject other outputs beside a table, since no transaction would cover both."""
     formats = {**graph.outputs, **graph.named_outputs}
     if len(formats) > 1 and any(map(is_table, formats.values())):
@@ -383,7 +383,7 @@ def _check_table_is_alone(graph: JobGraph, settings: Settings) -> None:
 
 
 def _check_partitioning(graph: JobGraph, url: str) -> None:
-    """Refuse to overwrite an output that is partitioned by other columns. The publisher checks partition values."""
+    """Refuse to overwrite an output that is partitioned by other columns. Partition values are checked at commit."""
     try:
         with open_input(f"{url}/{SUCCESS}") as file:
             manifest = decode_manifest(file.read(), where=url)
@@ -436,7 +436,7 @@ def _resumption(
     work = None
     if options["resume"]:
         work = stores(request.user, output) if stores else ClusterStores()
-    scope = scope_for(request.user, output, request.name)  # The name prefix of the lineages that may be resumed.
+    scope = scope_for(request.user, output, request.name)  # The name prefix under which resumable work is stored.
     return Resumption(scope, retention, checkpoint, work, ignores_code=options["ignore_code_changes"])
 
 

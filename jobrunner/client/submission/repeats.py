@@ -35,8 +35,8 @@ def unless_repeated(
 ) -> Iterator[None]:
     """Finish or delete what earlier runs have left at the output, and enter the block that plans the job.
 
-    Raises IdleRun if the job's key is committed, and SpecError if a different job has committed it. Jobs for which
-    `is_active` is true clean up after themselves.
+    Raises IdleRun if the job's key is committed, and SpecError if a different job has committed it. The files of
+    jobs for which `is_active` is true are left alone.
     """
     from jobrunner.client.submission.leftovers import clean_up_leftovers
 

@@ -21,7 +21,7 @@ def check_trial_output(request: JobRequest, target: OutputTarget) -> None:
     """Raise SpecError if a trial would replace the result of a full run."""
     from jobrunner.commit.reader import NoOutput, open_output
 
-    if request.file_mode == "error":  # This includes tables, whose committer lets a trial only create a new table.
+    if request.file_mode == "error":  # Nothing is replaced. Tables have this mode too: a trial may only create them.
         return
     try:
         is_trial = bool(open_output(target.url)._manifest.limit)

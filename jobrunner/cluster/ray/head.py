@@ -191,7 +191,6 @@ def _start_head(directory: Path, settings: Settings, cpus: int) -> tuple[str, in
 
 
 def last_error(output: str) -> str:
-    """Return the last line of Ray's output that names an error, or else its last line."""
     lines = output.strip().splitlines()
     if not lines:
         return "no output"
@@ -259,7 +258,7 @@ def _without_uv_hook() -> Iterator[None]:
     """Let a new local Ray use this interpreter.
 
     Under `uv run`, Ray would copy the working directory and install the project again there, where relative path
-    dependencies are missing. Ray reads its environment variable for this only when it is imported.
+    dependencies are missing. Ray reads UV_HOOK_VARIABLE only on import, so its constant is patched instead.
     """
     constants = vars(importlib.import_module("ray._private.ray_constants"))
     previous = constants.get(UV_HOOK_VARIABLE)

@@ -53,7 +53,7 @@ def replacement_node(nodes: Mapping[str, RayNode], current: str | None, occupied
     best = choose_node(nodes, occupied)
     if best is None or current is None or nodes[current].removal_in_s is not None:
         return best
-    # Masters on a head without CPUs stay there, so that Ray can scale to zero.
+    # Masters on a head node without CPUs stay there, so that Ray can remove all other nodes when they are idle.
     is_crowded = "CPU" in nodes[current].total and occupied.count(best) < occupied.count(current)
     if is_crowded and nodes[best].free.get("CPU") and "GPU" not in nodes[best].total:
         return best

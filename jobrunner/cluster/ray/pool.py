@@ -3,8 +3,8 @@
     reservation: pending ─► granted ─► a worker's slot ─idle─► the masters remove the slot ─► released
     worker:      starts where a reservation is granted ─► has no reservation and is not needed ─► stopped
 
-All slots of a worker have the same size (a `ResourceRequest`) and the same GPUs. A reservation is released only
-after the masters have confirmed that no attempt uses it.
+A reservation is an idle actor that holds Ray's resources for one task. It is released only after the masters have
+confirmed that no attempt uses it. All slots of a worker have the same size (a `ResourceRequest`) and the same GPUs.
 """
 
 import math
@@ -21,7 +21,7 @@ from jobrunner.support.ids import SessionId
 ANY_NODE = ""
 # The limit on pending reservations per resource request is the number already granted, but at least this many.
 _PENDING_MIN = 64
-_GPU_IDLE_S = 1.0  # Long enough for the commit after a job's last stage.
+_GPU_IDLE_S = 1.0  # How long an idle GPU slot is kept: just long enough to run the commit after a job's last stage.
 _WORKER_IDLE_S = 2.0  # A worker without slots stays this long, since a later stage may need it again.
 
 
@@ -44,7 +44,7 @@ class PoolLimits(msgspec.Struct, frozen=True, kw_only=True):
     idle_s: float = 10.0  # How long an unneeded reservation is kept.
     drain_margin_s: float = 5.0  # How long before the removal of its node a worker is stopped.
     worker_resources: Mapping[str, float] = {}  # Ray resources for each worker, divided among its `slots`.
-    driver_node: str = ""  # An idle worker stays there, because Ray cannot remove that node anyway.
+    driver_node: str = ""  # The node of Ray's driver. Idle workers stay there, because Ray cannot remove it anyway.
 
     def bundle(self, request: ResourceRequest) -> dict[str, float]:
         """Return what Ray must reserve for one task."""
@@ -76,7 +76,7 @@ class PoolWorker(msgspec.Struct, eq=False):
     number: int
     request: ResourceRequest
     grant: ResourceGrant
-    seen_at: float  # When it last had a session, or else when it was added.
+    seen_at: float  # When it last had a session with the masters, or else when it was added.
     needed_at: float = 0.0  # When it last had reservations, attempts or files that may be read, or had no session.
     reservations: list[SlotReservation] = []  # Reservations in use come first.
     usage: WorkerUsage | None = None  # None while it has no session.

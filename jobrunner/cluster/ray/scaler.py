@@ -132,7 +132,7 @@ class Scaler:
         )
         self._pool = WorkerPool(limits)
         self._actors: dict[PoolMember, Actor] = {}
-        self._calls: dict[PoolMember, ActorCall] = {}  # Each ends when Ray grants a reservation or an actor ends.
+        self._calls: dict[PoolMember, ActorCall] = {}  # Pending calls, which finish on a grant or on an actor's exit.
         self._failures: dict[ResourceRequest, _StartFailure] = {}
         self._must_adopt = self._is_long_running
         self._nodes = ray_nodes()

@@ -62,11 +62,11 @@ def bundle_modules(name: str) -> str:
     Each module becomes a constant, such as `$app_js`, that holds its exports. Circular imports are not supported.
     """
     bundle: dict[str, str] = {}
-    _join(name, bundle)
+    _add_module(name, bundle)
     return "\n".join(bundle.values())
 
 
-def _join(name: str, bundle: dict[str, str]) -> None:
+def _add_module(name: str, bundle: dict[str, str]) -> None:
     """Add a module to `bundle`, after its dependencies."""
     exports: dict[str, str] = {}
 
@@ -74,7 +74,7 @@ def _join(name: str, bundle: dict[str, str]) -> None:
         names, path = match.groups()
         dependency = posixpath.normpath(posixpath.join(posixpath.dirname(name), path))
         if dependency not in bundle:
-            _join(dependency, bundle)
+            _add_module(dependency, bundle)
         bindings = (names or "").removeprefix("* as ").replace(" as ", ": ")
         if not bindings:
             return ""

@@ -6,7 +6,8 @@ _jobrunner_jobs           a row for each job that runs or has committed; in Post
 _jobrunner_staging_JOB    PostgreSQL's staging area, an unlogged table
 FILE-jobrunner-JOB/       SQLite's staging area, a directory, so that tasks never lock the database
 
-The staging area is also the job's sentinel. Only the submitter creates it, so no stale attempt can write after cleanup.
+A part is one attempt's output. The staging area is also the job's sentinel: a worker that sees it has reached the right
+database. Only the submitter creates the staging area, so no stale attempt can write after cleanup.
 
 committer.py    the steps of a job, and validation
 protocol.py     the transactions that publish or abort a job, and cleanup

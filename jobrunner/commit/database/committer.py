@@ -58,7 +58,7 @@ class DatabaseCommitter(OutputCommitter):
         if table.name.lower().startswith(RESERVED_PREFIX):
             raise SpecError(f"cannot write to {table}, because names that start with {RESERVED_PREFIX} are reserved")
         mode = format.mode
-        if request.is_trial:  # A trial must not change a table, even one that appears while it runs.
+        if request.is_trial:  # A trial (a run with `limit`) must not change a table, even one created while it runs.
             mode = "error"
         table = resolve_table(address, table)
         target = DatabaseTarget(address=address, table=table, mode=mode, merge=format._merge_rule())
@@ -100,13 +100,13 @@ class DatabaseCommitter(OutputCommitter):
         if target.mode != "append" or not database_exists(target.address):
             return
         for id in earlier:
-            # The abort keeps a publisher that has outlived its run from committing after this check.
+            # Abort the earlier job, or one of its surviving workers could still commit after this check.
             if DatabaseJob(target.address, target.table, id, self._plan.output_settings).abort_unless_committed():
                 raise already_appended(id, str(self._job))
 
     def write_sentinel(self) -> None:
         try:
-            self._job.begin()  # The job's staging area serves as the sentinel.
+            self._job.begin()  # Creates the staging area. A worker that sees it has reached the right database.
         except (SpecError, OSError) as error:
             if not (isinstance(error, DatabaseError) and error.fields["is_transient"]):
                 with contextlib.suppress(OSError):

@@ -126,8 +126,8 @@ class SqlMerge:
                 UPDATE {table} AS stored SET {", ".join(f"{name} = given.{name}" for name in self._value_names)}
                 FROM {self._new_rows} AS given
                 WHERE {new_row_wins} AND NOT {is_deletion} AND {self._differs_from("stored")}"""
-        # The sort finds all missing rows before the first is inserted. Otherwise a plan for an empty table might scan
-        # the growing table once for each row.
+        # The sort finds all missing rows before the first is inserted. Otherwise a query plan made for an empty table
+        # might scan the growing table once for each row.
         insert = f"""
             INSERT INTO {self._session.table.sql} ({column_list(self._stored_columns)})
             WITH _jobrunner_missing AS MATERIALIZED (

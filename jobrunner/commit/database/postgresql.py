@@ -386,7 +386,7 @@ class _ByteSpool:
 
 
 class _ChunkSink(_ByteSpool):
-    """A part that is sent when its task ends, because the task may need the pool's connection to read its input."""
+    """An attempt's output, buffered until `sync` because the task may need the pool's only connection to read input."""
 
     def __init__(self, put: Callable[[int, bytes], object]) -> None:
         super().__init__()

@@ -238,7 +238,7 @@ class DatabaseJob:
     ) -> Commit:
         parts = [winner for winner in winners if winner.files]
         staging = session.staging(self.job)
-        # PostgreSQL empties an unlogged table when it recovers from a crash, so a sealed part may be gone.
+        # PostgreSQL empties an unlogged table when it recovers from a crash, so a finished part may be gone.
         sizes = staging.sizes()  # By the fencing token of the attempt that wrote each part.
         for winner in parts:
             if sizes.get(winner.token) != winner.files[0].bytes:
@@ -304,7 +304,7 @@ class DatabaseJob:
                 raise self._refusal(f"the column {column.name!r} changed while the job ran; run the job again")
 
     def _columns_of(self, staging: StagingArea, parts: Sequence[Winner]) -> tuple[TargetColumn, ...]:
-        """Return the columns of the widest part. The masters ensure that all parts with rows have the same columns."""
+        """Return the columns of the part with the longest schema. The masters ensure that all non-empty parts agree."""
         if not parts:
             return ()
         widest = max(parts, key=lambda winner: len(winner.files[0].schema))

@@ -91,7 +91,7 @@ class DatabaseSession(ABC):
 
     @abstractmethod
     def staging(self, job: JobId) -> StagingArea:
-        """Return a job's staging area that uses this connection, since a pool may have no second connection."""
+        """Return a job's staging area, accessed through this connection, since a pool may have no second connection."""
 
     @abstractmethod
     def schemas_with_jobs(self) -> list[str]:

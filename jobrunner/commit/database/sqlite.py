@@ -135,7 +135,7 @@ class SqliteSession(DatabaseSession):
         return f"{self.canonical_term(value, column)} COLLATE BINARY"
 
     def canonical_term(self, value: str, column: TargetColumn) -> str:
-        """Infer from the new values whether the column holds UUIDs or times, since its declared type may be TEXT."""
+        """Return SQL that normalizes UUIDs and times. They are detected from the new rows, as the type may be TEXT."""
         name = quoted(column.name)
         [(example,)] = self.run(f"SELECT max({name}) FROM {self.temporary_table.sql}")
         if _UUID.fullmatch(str(example)):

@@ -1,4 +1,4 @@
-"""The output files of one attempt, in a private directory on a file system. Runs in slot processes.
+"""The output files of one attempt, in a private directory on a file system. Runs in the task's process.
 
     open_attempt ──► create(file) ──► write ... ──► seal() ──► [OutputFile]   durable; never opened again
                                                └──► discard()                 all files deleted
@@ -192,8 +192,6 @@ class AttemptFiles(ABC):
 
 
 class DirectoryAttempt(AttemptFiles):
-    """The output files of one attempt, in its private directory."""
-
     def __init__(self, paths: StagingPaths, path: str, disk: Disk) -> None:
         super().__init__()
         self.path = path

@@ -28,7 +28,7 @@ from jobrunner.protocol.worker import CommitOutcome, Winners
 from jobrunner.support.errors import StagingGone
 from jobrunner.support.spec.plan_values import CommitPlan, OutputTarget
 
-if TYPE_CHECKING:  # Workers need neither validation nor maintenance, so both are imported on demand.
+if TYPE_CHECKING:
     from jobrunner.commit.recovery import ManifestLocation
 
 
@@ -70,7 +70,7 @@ class DirectoryCommitter(OutputCommitter):
 
     @classmethod
     def validate(cls, request: OutputRequest) -> OutputTarget:
-        from jobrunner.commit.directory.checks import check_output
+        from jobrunner.commit.directory.checks import check_output  # Imported on demand, as workers never validate.
 
         return OutputTarget(check_output(request.url, request.mode, request.inputs), "directory")
 
@@ -98,8 +98,8 @@ class DirectoryCommitter(OutputCommitter):
     def prove_access(self) -> None:  # Raises StagingGone unless this host sees the same storage as the submitter.
         paths = self.paths
         disk = self._disk
-        # Look for the sentinel first. In the other order, the job could be published and cleaned up between the two
-        # reads, and a host that has the mount would find neither.
+        # Look for the sentinel (the submitter's marker) before the output. In the other order, the job could be
+        # published and cleaned up between the two reads, and a host that has the mount would find neither.
         if staging.find_sentinel(paths, disk) is None and inspect_output(paths.output, disk).job != paths.job:
             problem = "is not the directory that the submitter saw"
             if disk.stat(paths.parent) is None:

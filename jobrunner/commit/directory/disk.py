@@ -132,8 +132,6 @@ class Disk(Protocol):
 
 
 class PosixDisk:
-    """A Disk backed by a locally mounted file system."""
-
     must_verify = False
 
     def mkdir(self, path: str) -> None:
@@ -146,7 +144,7 @@ class PosixDisk:
         make_parents(self, path, self.list_up_to_two)
 
     def list_up_to_two(self, path: str) -> list[str]:
-        """Return up to two entries of a directory, which may have millions. Sentinels are skipped."""
+        """Return up to two entries of a directory, which may have millions. Jobs' sentinel markers are skipped."""
         with os.scandir(path) as entries:
             names = (entry.name for entry in entries if not is_sentinel(entry.name))
             return list(islice(names, 2))

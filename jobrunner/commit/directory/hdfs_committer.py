@@ -44,4 +44,4 @@ class RenameCommitter(DirectoryCommitter):
         if store.list_files(f"{path}/{ROOT}"):  # Only the object store protocol creates this directory.
             return ObjectStoreCommitter.open_location(url)
         tree, _ = open_tree(output)
-        return DirectoryLocation(path, RenameDisk(tree, can_replace=False))  # Safe without probing the server.
+        return DirectoryLocation(path, RenameDisk(tree, can_replace=False))  # False is safe on any server.

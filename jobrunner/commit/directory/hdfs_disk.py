@@ -120,7 +120,7 @@ class RenameDisk:
             raise FileNotFoundError(errno.ENOENT, os.strerror(errno.ENOENT), parent)
 
     def _clear_target(self, source: str, target: str) -> None:
-        """Delete an empty target and reject any other, so a rename can only move into a directory created later."""
+        """Delete an empty target and reject any other, since the rename would move `source` inside an existing one."""
         entry = self._tree.info(target)
         if entry is None or self._tree.info(source) is None:
             return

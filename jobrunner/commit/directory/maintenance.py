@@ -2,7 +2,8 @@
 
 A job is "decided" once its COMMIT.json lists the winners. Its trash is its staging directory, renamed for deletion.
 An instance directory, commit/<random name>/ in the staging directory, holds final/ (the new output) and old/ (the
-replaced output, or PLACEHOLDER if there was none). `paths.record` is COMMIT.json.
+replaced output, or PLACEHOLDER if there was none). `paths.record` is COMMIT.json. The sentinel is an empty directory
+that the submitter creates, so that workers can check that they see the same storage.
 """
 
 import contextlib
@@ -55,7 +56,7 @@ class DirectoryLocation(msgspec.Struct, frozen=True):
             return
         if self._is_decided(paths):
             return
-        # A publisher may outlive its masters and write COMMIT.json now. The rename stops it, so check again afterwards.
+        # A surviving publisher can write COMMIT.json until the move to the trash, so look for it again afterwards.
         is_moved = self.disk.stat(paths.staging) is not None and move_to_trash(paths, self.disk)
         if is_moved and self.disk.stat(paths.trashed(paths.record)) is not None:
             self.disk.rename(paths.trash, paths.staging)

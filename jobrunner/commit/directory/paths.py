@@ -170,7 +170,6 @@ def directories_of(names: Iterable[str]) -> set[str]:
 
 
 def is_sentinel(name: str) -> bool:
-    """Return whether a directory entry is the sentinel of some job."""
     return name.endswith("-check") and _STAGING_NAME.fullmatch(name) is not None
 
 

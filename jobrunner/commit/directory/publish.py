@@ -157,7 +157,7 @@ class Publisher:
     def _publish_once(self) -> bool:
         """Try to publish. Return False if another process interfered and the caller should retry."""
         # Read the staging directory before the output. In the other order, a second publisher could rename `final`
-        # between the two reads, and this one would find it in neither place and refuse a job that is committed.
+        # between the two reads, and we would find the files in neither place and refuse a job that is committed.
         instance = find_instance(self._paths, self._disk)
         has_final = instance is not None and self._disk.stat(instance.final) is not None
         current = inspect_output(self._paths.output, self._disk)
@@ -230,7 +230,7 @@ class Publisher:
         directories = self._directories(instance)
         for _, level in groupby(sorted(directories, key=_depth), key=_depth):
             map_concurrently(self._make_directory, list(level))
-        # Otherwise a power failure could lose a directory and its files.
+        # Sync the parents of the new directories, or a power failure could lose a directory and its files.
         map_concurrently(self._disk.sync_directory, sorted(set(map(os.path.dirname, directories))))
         files = [(winner, file) for winner in self._record.winners for file in winner.files]
         sources = map_concurrently(lambda entry: self._find_file(*entry, instance), files)
@@ -291,7 +291,7 @@ class Publisher:
                 self._refuse_if_still_there(current.job)
                 return False
             failpoint("commit.replace.moved")
-            # A rename takes whatever is at the path, and a user or another cluster may have exchanged the output since
+            # A rename takes whatever is at the path, and a user or another cluster may have replaced the output since
             # we inspected it. Check what was really moved, because cleanup is going to delete it.
             moved = inspect_output(instance.old, self._disk)
             if moved.job is None:

@@ -28,7 +28,10 @@ _ROUNDS_MAX = 20  # Retry limit for cleanup while stale setups recreate the dire
 
 
 def write_sentinel(paths: StagingPaths, disk: Disk) -> None:
-    """Create the sentinel in the output's nearest existing ancestor. Runs in the submitter. Raises OSError."""
+    """Create the sentinel in the output's nearest existing ancestor. Runs in the submitter. Raises OSError.
+
+    The sentinel is an empty directory. A worker that sees it knows that it shares the submitter's storage.
+    """
     for path in paths.sentinels():
         with contextlib.suppress(FileNotFoundError):
             mkdir_if_missing(disk, path)

@@ -1,7 +1,7 @@
 """Exactly-once commits to Delta and Iceberg tables. Files never move: one table transaction makes them visible.
 
 TABLE/[data/]JOB/day=.../part-00000-TOKEN.parquet   the files of all attempts
-TABLE/_jobrunner/table/staging/JOB/SUBMITTED        the sentinel, with the table's address
+TABLE/_jobrunner/table/staging/JOB/SUBMITTED        the table's address; seeing it proves that a worker has access
                                    GATE             exists while the job may start a transaction
                                    COMMIT.json      the winners; written before the first transaction
                                    transactions/    a file for each state that a transaction has reached

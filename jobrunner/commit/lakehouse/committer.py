@@ -93,7 +93,7 @@ class LakehouseCommitter(OutputCommitter):
             else:
                 location = open_table(address).new_location()
             mode = format.mode
-            if request.is_trial:  # A trial must not change a table, even one that appears while it runs.
+            if request.is_trial:  # A trial (a run with `limit`) must not change a table, even one created meanwhile.
                 mode = "error"
             # A placeholder is a table that was created only to record that a job aborted.
             if snapshot and mode == "error" and not snapshot.is_placeholder():

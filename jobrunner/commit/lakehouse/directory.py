@@ -67,7 +67,7 @@ class _LocalDirectory:
     def exists(self, path: str) -> bool:
         parent, name = os.path.split(f"{self.url}/{path}")
         try:
-            os.close(os.open(parent, os.O_RDONLY | os.O_DIRECTORY))  # NFS clients then discard cached lookups.
+            os.close(os.open(parent, os.O_RDONLY | os.O_DIRECTORY))  # Makes an NFS client discard its cached lookups.
             return self._disk.stat(f"{parent}/{name}") is not None
         except (FileNotFoundError, NotADirectoryError):
             return False

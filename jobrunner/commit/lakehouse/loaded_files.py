@@ -313,7 +313,7 @@ class _RecordFiles:
             self._directory.put(self._marker, b"This table has a record of loaded files.\n")
         try:
             used_segments = {link.number for link in self.read_segment(self.segment).links()}
-        except _DamagedRecordError:  # A later job has replaced the segment, or the next job reports the damage.
+        except _DamagedRecordError:  # A later job may have replaced the segment. The next job reports real damage.
             return
         for name in self._directory.names(f"{LOADED}/{self.id}"):
             # A segment of a later generation may belong to a publisher that has written it and is about to commit.

@@ -164,7 +164,7 @@ class TableLocation:
             # A damaged job cannot be finished. Running it again is safe, because every commit checks the key.
             with contextlib.suppress(CorruptData, StagingGone):
                 stored = job.record()
-                # Without its gate, a job is being retracted, and its cluster may still need the sentinel.
+                # Skip a job without a gate: its cluster is aborting it, and may still need its staging files.
                 if stored and text_of(stored.record.key) == key and self._directory.exists(job.gate):
                     self._recover(job)
 

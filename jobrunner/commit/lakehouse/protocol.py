@@ -7,7 +7,7 @@ After any error, a process reloads the table and checks again, which is also how
     publish:  load ─► no mark? ─► check the files ─► write COMMIT.json ─► GATE exists? ─► commit files and mark
     abort:    delete GATE ─► COMMIT.json exists? ─► load ─► no mark? ─► commit only the mark ─► delete the files
 
-An error never proves that a commit was not applied, or will not be: a gateway may have sent the request twice. So no
+An error never proves that a commit was not applied, or will not be: a proxy may have sent the request twice. So no
 file that a transaction refers to is deleted before the table has the job's mark. The commit of the mark "aborted" is
 called the fence. The gate is the file GATE, which exists while the job may start a transaction. A catalog may reject
 the fence too, so each transaction records a state that determines the outcome in that case:
@@ -16,6 +16,7 @@ the fence too, so each transaction records a state that determines the outcome i
     rejected   a duplicate may still be applied   the job fails, and keeps its files
     open       it may still be applied            the outcome is unknown
 
+The sentinel is the file SUBMITTED. A host that sees it knows that it shares the submitter's storage.
 A segment is one file of the table's list of the input files that incremental jobs have loaded (see loaded_files.py).
 """
 
@@ -155,7 +156,7 @@ class TableJob:
             return f"{self.staging}/attempts/{token}.footprint"
         return f"{self.data}/{name.removesuffix('.parquet')}-{token}.parquet"
 
-    def written_files(self) -> list[str]:  # Of all attempts.
+    def written_files(self) -> list[str]:  # The data files and bad-record files of all attempts.
         paths = self.data, self.bad_records
         data_files, bad_record_files = map_urls(self.directory.files, paths, urls=[self.directory.url])
         return data_files + bad_record_files
@@ -283,7 +284,7 @@ class TableJob:
     def _write_loaded_files(
         self, target: LakehouseTarget, record: CommitRecord, snapshot: TableSnapshot | None
     ) -> dict[str, int]:
-        """Return the named versions that add the job's incremental input to the table's record of loaded files."""
+        """Write a segment that lists the job's incremental input. Return the table metadata that activates it."""
         if record.new_files is None:
             return {}
         replaces = target.mode == "overwrite"

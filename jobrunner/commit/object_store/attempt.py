@@ -1,4 +1,4 @@
-"""The output files of one attempt on an object store: durable, but not yet visible. Runs in slot processes.
+"""The output files of one attempt on an object store: durable, but not yet visible. Runs in the task's process.
 
     open_store_attempt ──► create(file) ──► write ... ──► seal() ──► [OutputFile]   durable; a publisher releases them
                                              <n>.begun    sealed.json
@@ -36,8 +36,6 @@ _sealed_decoder = msgspec.json.Decoder(dict[str, StagedObject])
 
 
 class StoreAttempt(AttemptFiles):
-    """The output files of one attempt, staged in the store."""
-
     def __init__(self, paths: StorePaths, store: ObjectStore, *, partition: int, attempt: int, token: int) -> None:
         super().__init__()
         self._paths = paths
@@ -60,7 +58,7 @@ class StoreAttempt(AttemptFiles):
         metadata = {JOB: self._paths.job, TOKEN: str(self._identity["token"])}
         sink = self._store.stage(self._paths.part(file_name), source, metadata)
         self._sinks[file_name] = sink
-        if self._store.kind != "manifest":  # That kind writes files in place, so none needs to be withdrawn.
+        if self._store.kind != "manifest":  # A "manifest" store writes files in place, with nothing to withdraw.
             self._record_upload(sink.staged)
         return sink
 
@@ -82,7 +80,7 @@ class StoreAttempt(AttemptFiles):
         """Close all files and make them durable. Any publisher can release them afterwards. Raises OSError."""
         files = self._finish_files(self._paths.url)
         listing_path = f"{self._paths.attempt(**self._identity)}/{LISTING}"
-        files = summarize(files, lambda data: self._store.put(listing_path, data))  # Only totals, if files are many.
+        files = summarize(files, lambda data: self._store.put(listing_path, data))  # Many files become one summary.
         staged = {name: sink.staged for name, sink in self._sinks.items()}
         self._store.put(self._paths.sealed(**self._identity), _encode(staged))
         self._is_sealed = True

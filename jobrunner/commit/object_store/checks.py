@@ -100,7 +100,7 @@ def check_tree_output(url: str, mode: FileMode, inputs: Iterable[str] = ()) -> O
         result = _try_renames(tree, path)
         if result not in (RenameResult.OCCUPIED, RenameResult.INSIDE):
             return None
-        can_replace = result is RenameResult.OCCUPIED  # The rename was refused. INSIDE: it moved into the target.
+        can_replace = result is RenameResult.OCCUPIED  # The server refuses to rename onto a non-empty directory.
         _check_tree(tree, path, shown_url(output), mode, can_replace=can_replace)
         refuse_nested(output)
     if can_replace:
@@ -144,7 +144,7 @@ def _check_tree(tree: FileTree, path: str, shown: str, mode: FileMode, *, can_re
             "remove another job's output; choose another output"
         )
     disk = RenameDisk(tree, can_replace=can_replace)
-    current = inspect_output(path, disk)  # `job` is the job that committed it. Foreign files are not from that job.
+    current = inspect_output(path, disk)  # `current.job` is the job that committed the existing output, if any.
     if current.job is not None and mode == "error":
         raise SpecError(describe_existing(shown, current))
     if current.job is None and not current.is_free:

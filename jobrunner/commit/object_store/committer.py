@@ -126,7 +126,8 @@ class ObjectStoreCommitter(OutputCommitter):
         return CommitOutcome.WITHDRAWN
 
     def clean_up(self) -> bool:
-        single_try = RetryPolicy(tries_max=1, retry_ms=0)  # Each request has its own retries, and the submitter waits.
+        # Each request already has its own retries. Repeating the whole step would only keep the submitter waiting.
+        single_try = RetryPolicy(tries_max=1, retry_ms=0)
         return single_try.run_mandatory(
             lambda: clean_up_store(self.paths, self.store), step="clean up after", url=self._shown_url
         )

@@ -38,8 +38,8 @@ class StoreLocation(msgspec.Struct, frozen=True):
         for job in sorted(jobs):
             paths = self._paths(job)
             staged = [file for file in files if file.startswith(f"{paths.staging}/")]
-            # Setup writes `marker`, and `replaced` is the old output's manifest. Without either, COMMIT.json (`record`)
-            # comes from a stale publisher that resumed after cleanup.
+            # COMMIT.json (`record`) counts only next to the file that setup writes (`marker`) or the old output's
+            # manifest (`replaced`). Otherwise it comes from a stale publisher that resumed after cleanup.
             is_decided = paths.record in staged and (paths.marker in staged or paths.replaced in staged)
             leftovers.append(
                 Leftover(job, len(staged), is_decided=is_decided, path=f"{shown_url(self.url)}/{ROOT}/{job}")
@@ -49,7 +49,7 @@ class StoreLocation(msgspec.Struct, frozen=True):
         return leftovers
 
     def delete(self, leftover: Leftover) -> None:
-        """Withdraw and delete a leftover, whose job must not be running. Raises OSError."""
+        """Delete a leftover's files and abort its uploads. Its job must not be running. Raises OSError."""
         if leftover.job:
             clean_up_store(self._paths(leftover.job), self.store)
         concurrently(self.url, *(partial(self.store.withdraw, upload) for upload in leftover.uploads))
@@ -72,7 +72,7 @@ class StoreLocation(msgspec.Struct, frozen=True):
         paths = self._paths(job)
         staged = set(self.store.list_files(paths.staging))
         was_cleaning_up = paths.marker not in staged and self._is_published(job)
-        # The sentinel is written first and deleted last. Only a stale setup writes these files after that.
+        # The sentinel file exists from submission until cleanup ends. After that, only a stale setup writes these two.
         is_stale = staged <= {paths.marker, paths.staged_success} and self.store.head(paths.sentinel) is None
         if was_cleaning_up or is_stale:
             self.delete(Leftover(job))
@@ -86,7 +86,7 @@ class StoreLocation(msgspec.Struct, frozen=True):
         return [self._recover_job(leftover) for leftover in self.leftovers() if leftover.job]
 
     def recover_key(self, key: str) -> None:
-        """Finish the decided commits of jobs with this key, and free the output's lock if one has abandoned it."""
+        """Finish the decided commits of jobs with this key, and free the output's lock if such a job abandoned it."""
         for leftover in self.leftovers():
             if not leftover.job:
                 continue

@@ -69,7 +69,7 @@ from jobrunner.support.ids import JobId
 #
 #     lock ──► release parts ──► release _SUCCESS ──► cleanup unlocks
 #
-# Clusters cannot see each other's path locks, and the store does not isolate their publishers. Parts are released
+# The masters lock an output only within their cluster, and the store does not isolate publishers. Parts are released
 # unconditionally, so a delayed request could overwrite a committed part. Some stores (SeaweedFS) even accept two
 # concurrent conditional completions of `_SUCCESS`. `_jobrunner/LOCK` therefore names the one job that may release
 # files. It is created by a single conditional request, which is atomic on every store that supports conditions.
@@ -139,7 +139,6 @@ def _decode_holder(data: bytes) -> JobId:
 
 
 def _is_lock_stale(paths: StorePaths, store: ObjectStore) -> bool:
-    """Return True if the job of `paths` can no longer release anything."""
     reservation = read_reservation(paths, store)
     if reservation is None:  # Retracted or cleaned up. A retraction in progress keeps REPLACED.json until cleanup.
         return store.head(paths.replaced) is None

@@ -58,7 +58,7 @@ def set_up_store(paths: StorePaths, store: ObjectStore, output: OutputPlan, prov
             return
         reserve()
         data = msgspec.json.encode(Marker(paths.job, paths.url, reserved, text_of(output.key)))
-        # A retried create also fails if its first try succeeded, so only the content shows that another setup won.
+        # A retried create also fails if its first try succeeded, so read the file to see whether another setup won.
         lost_race = not store.create(paths.marker, data) and read_reservation(paths, store) != reserved
         if lost_race:
             withdraw_success(paths, store, reserved)

@@ -61,7 +61,7 @@ def check_not_outdated(
 ) -> None:
     """Raise CorruptData if the log of master `master_id` in `directory` lacks entries that it has acknowledged.
 
-    A log that ends in a later term supersedes the acknowledgement.
+    An acknowledgement from a term before `term` is not checked.
     """
     for status in peer_statuses:
         if (status.term, status.index) > (term, last_index):

@@ -361,8 +361,8 @@ class Engine(MemberState, ABC):
         """Compact the log after `snapshot` has become durable.
 
         Keep at most `trailing` entries before the snapshot index, and no more bytes than the size of the snapshot or
-        of one segment. A member that lags further receives the snapshot, which is faster, and a restart has less to
-        read. The leader retains more for a member that is catching up.
+        of one log segment, whichever is larger. A member that lags further catches up faster from the snapshot, and a
+        short log speeds up restarts. The leader retains more for a member that is catching up.
         """
         previous_index = 0 if self.snapshot is None else self.snapshot.index
         if self.received_snapshot is None and (self.snapshot is None or snapshot.index > previous_index):

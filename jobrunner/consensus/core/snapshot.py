@@ -112,8 +112,6 @@ def read_chunk(source: SnapshotReader, *, term: int, offset: int, bytes_max: int
 
 @dataclass(slots=True)
 class IncomingSnapshot:
-    """A partially received snapshot."""
-
     index: int
     term: int
     size: int

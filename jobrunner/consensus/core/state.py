@@ -69,7 +69,7 @@ class MemberState:
         self.reads_ready: list[ReadState] = []  # Linearizable reads for which a quorum has confirmed the leader.
         self.reads_requested = 0  # Also the id of the latest read.
         self.elections = 0  # Elections started by this process.
-        self._acknowledged: dict[MemberId, tuple[int, int]] = {}  # From earlier terms as leader. See `acknowledged_by`.
+        self._acknowledged: dict[MemberId, tuple[int, int]] = {}  # `acknowledged_by` values, saved on stepping down.
         is_only_voter = list(self.voters) == [member]
         self.role: Role = Follower(0 if is_only_voter else self.election_deadline())
 
@@ -149,7 +149,6 @@ class MemberState:
         return self._acknowledged.get(member, (0, 0))
 
     def send(self, to: MemberId, message: ConsensusMessage) -> None:
-        """Queue a message to be sent immediately."""
         self.send_now.append(OutgoingMessage(to, message))
 
     def send_after_save(self, to: MemberId, message: ConsensusMessage) -> None:

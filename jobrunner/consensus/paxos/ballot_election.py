@@ -56,7 +56,7 @@ def request_ballot(me: PaxosState, member: MemberId) -> None:
 
 
 def on_request(me: PaxosState, sender: MemberId) -> None:
-    if not me.can_join_election:  # A reply would count toward the quorum of a handover.
+    if not me.can_join_election:  # Stay silent, since a member that is taking over counts any reply toward its quorum.
         return
     role = me.role
     available = isinstance(role, Follower | Elector) and not me.has_live_leader()
@@ -79,7 +79,7 @@ def on_request(me: PaxosState, sender: MemberId) -> None:
     if isinstance(role, Follower):
         start(me)  # This member may reach a quorum that the sender cannot.
     elif sender in me.replies and not me.replies[sender][1].available:
-        del me.replies[sender]  # The sender has lost its leader since then.
+        del me.replies[sender]  # The sender has lost its leader since that reply.
         request_ballot(me, sender)
 
 

@@ -37,7 +37,7 @@ class PaxosState(MemberState):
         # Recent messages of ballot leader election, with their arrival times.
         self.replies: dict[MemberId, tuple[int, BallotReply]] = {}
         self.requesters: dict[MemberId, int] = {}
-        self.handover: tuple[int, int] | None = None  # The ballot whose leader asked for a takeover, and a deadline.
+        self.handover: tuple[int, int] | None = None  # (ballot, deadline) of the leader's request to take over.
         self.handover_due_ms = 0  # When a leader may next offer its role to a preferred leader.
 
     @property

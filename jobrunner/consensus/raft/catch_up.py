@@ -20,10 +20,10 @@ Safety. A copy is not an append: no leader sends it and it is never acknowledged
    the first later term whose leader lacks e. Some member acknowledged e and then voted for that leader, so it must have
    lost e in between. The leaders before U did not remove e. Nor did a copy: the donor's log was more up to date than a
    log with e, and no entry of U or later could reach a member that had yet to vote in U. So that log ended after e in
-   term T, or in a term between T and U, and by 1 it had e. Only entries that conflict with the donor's log are removed.
-   A snapshot is a prefix of that log, and replaces only a log that is shorter or conflicts with it.
+   term T, or in a term between T and U, and by step 1 it had e. Only entries that conflict with the donor's log are
+   removed. A snapshot is a prefix of that log, and replaces only a log that is shorter or conflicts with it.
 3. Quorum overlap. Step 2 requires two majorities to intersect. A candidate counts votes by the last configuration in
-   its log, and by 1 it could have received the same log from a leader. The argument in `membership.py` therefore holds
+   its log, and by step 1 it could have received the same log from a leader. The argument in `membership.py` thus holds
    for any donor. A copy can add or remove configurations, however, so `elections.py` checks whether a member may
    campaign when the election starts, and nothing is copied during an election.
 4. Acknowledgements. A copy may replace an entry of an older term that the requester has acknowledged to the leader of
@@ -42,7 +42,6 @@ from jobrunner.support.ids import MemberId
 
 
 def next_request(me: RaftState) -> PreVoteRequest:
-    """Build a pre-vote request for the next term from the current log."""
     return PreVoteRequest(me.term + 1, *suffix.end_position(me))
 
 

@@ -150,7 +150,7 @@ def on_pre_vote_request(me: RaftState, sender: MemberId, message: PreVoteRequest
     else:
         me.send_now.append(OutgoingMessage(sender, catch_up.reject_with_missing_data(me, message), bulk=True))
     if me.now_ms < me.quick_election_until_ms:
-        if granted:  # Two simultaneous candidates would split the vote.
+        if granted:  # Postpone our own campaign, since two simultaneous candidates would split the vote.
             role.deadline_ms = max(role.deadline_ms, me.election_deadline())
     elif isinstance(role, Follower) or (isinstance(role, PreCandidate) and role.donor is None):
         # This member may reach a majority that the sender cannot. Campaign soon, but let the sender try first.

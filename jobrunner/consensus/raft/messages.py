@@ -36,7 +36,7 @@ class PreVoteReply(ConsensusMessage, frozen=True, tag=2):
 
 
 class VoteRequest(ConsensusMessage, frozen=True, tag=3):
-    """A request for a vote. `transfer` marks an election requested by the leader, which bypasses leader stickiness."""
+    """A request for a vote. `transfer` means that the leader asked for the election, so its followers may vote too."""
 
     last_index: Count
     last_term: Count

@@ -1,1 +1,1 @@
-"""Durable storage of a member: log segments and snapshots."""
+"""Durable storage of one member of a consensus group: log segments and snapshots."""

@@ -25,7 +25,7 @@ from jobrunner.consensus.storage.store import LogStore
 from jobrunner.support.system.clock import Clock, DurationCounts
 
 SLOW_SYNC_S = 0.004
-THREAD_SAVES_MAX = 64  # Cap on the number of saves sent to the thread after a slow one.
+THREAD_SAVES_MAX = 64  # At most this many saves are sent to the thread after a slow sync.
 LOOP_SAVE_BYTES_MAX = 262_144  # Larger saves use the thread.
 
 
@@ -59,8 +59,8 @@ class LogWriter:
         self._on_saved = on_saved
         self._on_failed = on_failed
         self._thread_saves_left = 0
-        self._next_thread_saves = 1
-        self._queued = 0  # Unfinished work in the thread. The loop must not write until it is 0.
+        self._next_thread_saves = 1  # How many saves go to the thread after the next slow sync.
+        self._queued = 0  # The thread's number of unfinished work items. The loop may write only while it is 0.
         self._loop = asyncio.get_running_loop()
         # Each item is a save with its messages, an index for `drop_prefix`, or None to stop the thread.
         self._work: queue.SimpleQueue[tuple[SaveRequest, tuple[OutgoingMessage, ...]] | int | None] = (

@@ -145,7 +145,7 @@ def end_of_nonzero(data: bytes, offset: int) -> int:
 
 
 def _declared_length(data: bytes, offset: int, header: SegmentHeader) -> int | None:
-    """Return the length of the frame at `offset`, or None if its head is corrupt."""
+    """Return the length of the frame at `offset`, or None if the fields before its payload are corrupt."""
     if offset + FRAME_BYTES > len(data):
         return None
     magic, length, _, _ = _FRAME.unpack_from(data, offset)
@@ -204,7 +204,7 @@ class OpenSegment(msgspec.Struct):
     path: str
     file: FileHandle
     header: SegmentHeader
-    size: int
+    size: int  # Offset after the last frame.
     last_index: int = 0  # The highest entry in this segment that no later frame has replaced.
     last_frame: int = HEADER_BYTES  # Offset of the last frame.
     preallocated: int = 0  # Zero bytes after `size`.
@@ -244,7 +244,7 @@ class FrameIndex:
         self.lengths = array("Q")
 
     def add(self, first: int, number: int, offset: int, length: int) -> None:
-        """Add a frame. Its entries replace all entries from `first` on."""
+        """Add a frame of the segment `number`. Its entries replace all entries from the index `first` on."""
         kept_count = len(self.first_indexes)
         while kept_count and self.first_indexes[kept_count - 1] >= first:
             kept_count -= 1

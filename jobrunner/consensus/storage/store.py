@@ -154,7 +154,7 @@ class LogStore:
     ) -> None:
         self.directory = directory
         self.identity = identity
-        self.state = HardState(0, None, 0)  # As last written.
+        self.state = HardState(0, None, 0)  # The term, vote and commit index that were last written.
         # `open` loads the log. After that, only the Raft or Paxos engine changes it.
         self.log = Log(read_older=self.read, cache_bytes_max=settings.cache_bytes_max)
         self.snapshot: StoredSnapshot | None = None  # The latest snapshot when the directory was opened.
@@ -394,7 +394,7 @@ class LogStore:
         snapshot = self.snapshot
         follows_snapshot = snapshot is not None and header.first_index == snapshot.index + 1
         if snapshot is not None and not self._segments and header.first_index > 1:
-            log.reset(header.first_index - 1, None)  # An old segment that `install` has not removed yet.
+            log.reset(header.first_index - 1, None)  # This is the oldest segment. Earlier entries were deleted.
         elif header.seed != self._seed or (header.first_index != self._next_index and not follows_snapshot):
             raise CorruptData(f"{path} does not continue the segment before it", path=path, offset=0)
         elif snapshot is not None and header.first_index != self._next_index:
@@ -431,13 +431,13 @@ class LogStore:
         number = self._segments[-1].number + 1
         path = _segment_path(self.directory, number)
         head, header = encode_header(self.identity.member, first_index=self._next_index, seed=self._seed)
-        state = SaveRequest(self.state, ())
-        frame, check = encode_frame(state, header, self._seed)
+        save = SaveRequest(self.state, ())
+        frame, check = encode_frame(save, header, self._seed)
         write_atomically(path, head + frame, files=self._files)
         segment = OpenSegment(number=number, path=path, file=self._files.open(path), header=header, size=HEADER_BYTES)
         with self._frames_lock:
             self._segments.append(segment)
-        self._record_frame(segment, state, offset=HEADER_BYTES, length=len(frame), check=check)
+        self._record_frame(segment, save, offset=HEADER_BYTES, length=len(frame), check=check)
 
     def _record_frame(self, segment: OpenSegment, save: SaveRequest, *, offset: int, length: int, check: int) -> None:
         """Index a frame's entries, superseding any that they replace."""
@@ -529,7 +529,7 @@ class LogSummary(msgspec.Struct, frozen=True):
     commit: int
     voters: frozenset[MemberId]  # According to its log. Empty if the member never received a configuration.
     took_part: bool  # False if the directory was never used. The member may then be running from a copy elsewhere.
-    election_quorum: int  # Among `voters`.
+    election_quorum: int  # How many of `voters` are needed to elect a leader.
 
     @property
     def order(self) -> tuple[int, int]:

@@ -1,8 +1,8 @@
 """Replacements for pyarrow functions that trigger slow imports.
 
 `pa.array` on a numpy array imports numpy.ma, and `Table.group_by` imports all of pyarrow.dataset. `pa.array` on a list,
-`pa.scalar` and `to_numpy` import pandas if it is installed. jobrunner needs none of these modules, and every process
-that is not forked would pay for importing them.
+`pa.scalar` and `to_numpy` import pandas if it is installed. jobrunner needs none of these modules, and importing them
+would slow down the start of every process that does not inherit them through a fork.
 """
 
 from collections.abc import Callable, Iterator, Mapping, Sequence
@@ -161,8 +161,8 @@ def text_column(values: Sequence[str | None]) -> pa.Array:
 
 def _text_ends(texts: Sequence[str], joined: str) -> Integers:
     """Return the offset after each string in the UTF-8 of their concatenation, `joined`."""
-    is_short = len(joined) <= _SHORT_TEXT_CHARS * len(texts)
-    if texts and is_short and "\0" not in joined:  # Finding separators is faster than measuring each string.
+    are_short = len(joined) <= _SHORT_TEXT_CHARS * len(texts)
+    if texts and are_short and "\0" not in joined:  # Finding separators is faster than measuring each string.
         separated = np.frombuffer("\0".join(texts).encode("utf-8", "surrogatepass") + b"\0", np.uint8)
         return np.flatnonzero(separated == 0) - np.arange(len(texts))
     parts: Sequence[str | bytes] = texts
@@ -415,7 +415,6 @@ def in_microseconds(data_type: pa.DataType) -> pa.DataType:
 
 
 def as_array(column: pa.ChunkedArray) -> pa.Array:
-    """Return a table column as a single array."""
     if column.num_chunks == 1:  # `combine_chunks` would copy it.
         return column.chunk(0)
     return column.combine_chunks()
@@ -487,13 +486,11 @@ def binary_spans(data: bytes | bytearray | Bytes, starts: Integers, ends: Intege
 
 
 def binary_scalar(value: bytes, data_type: pa.DataType = _BINARY) -> pa.Scalar:
-    """Convert bytes to an Arrow scalar for use in compute functions."""
     return binary_column([value], data_type)[0]
 
 
 @lru_cache(maxsize=64)
 def text_scalar(value: str) -> pa.Scalar:
-    """Convert a string to an Arrow scalar for use in compute functions."""
     return binary_column([value.encode()]).cast(pa.string())[0]
 
 

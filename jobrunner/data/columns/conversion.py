@@ -59,8 +59,8 @@ def conform(column: pa.Array, target: pa.DataType, path: str = "", *, is_stored:
     The types must both be numbers, or differ only in size, unit or encoding, so text is not parsed and numbers are not
     formatted. Conversions must be exact, except that floats are rounded to a narrower float.
 
-    is_stored: `target` is the declared type of a file's column, as in a table's schema. Other fields are then dropped,
-               nulls are not checked, and any of Arrow's casts is allowed, such as from bytes to text.
+    is_stored: The column was read from a file, and `target` is its type in the table. Fields that `target` lacks are
+               then dropped, nulls are not checked, and any of Arrow's casts is allowed, such as from bytes to text.
     """
     data_type = column.type
     if data_type == target and (is_stored or _allows_nulls(target)):
@@ -134,7 +134,7 @@ def in_plain_layout(column: pa.Array) -> pa.Array:
 
 
 def without_unused_categories(batch: pa.RecordBatch) -> pa.RecordBatch:
-    """Remove unused values from dictionaries. Ordered ones keep all values, which define their order."""
+    """Remove unused values from dictionaries, except from ordered dictionaries, whose values define the order."""
     return batch_of(list(map(_trim_dictionaries, batch.columns)), len(batch), batch.schema)
 
 

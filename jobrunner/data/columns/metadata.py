@@ -27,8 +27,8 @@ _DESCRIPTIONS_BY_KEY = {
     b"ARROW:extension:name": "extension types",
     b"ARROW:extension:metadata": "extension type parameters, such as shapes or coordinate systems",
 }
-_STORAGE_KEYS = (b"PARQUET:", b"iceberg.", b"delta.", b"_PL_")  # Field ids and dictionary layouts of the source.
-_PLAIN_FEATURES = ("Value", "List", "LargeList", "Sequence")  # They only repeat the Arrow type.
+_STORAGE_KEYS = (b"PARQUET:", b"iceberg.", b"delta.", b"_PL_")  # Prefixes of keys that apply only to the source file.
+_PLAIN_FEATURES = ("Value", "List", "LargeList", "Sequence")  # Hugging Face features that only repeat the Arrow type.
 _MALFORMED_ERRORS = (KeyError, TypeError, ValueError, AttributeError)
 
 

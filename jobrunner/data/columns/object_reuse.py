@@ -48,7 +48,6 @@ def check_no_reused_lists(pairs: list[Any], kinds: set[type]) -> None:
 
 
 def describe_non_pair(item: object) -> str:
-    """Return the error message for an item that is not a pair."""
     shown = f"{item!r:.200} of type {type(item).__name__}"
     if is_row(item):
         fix = "only the last function of a job may yield rows, and then it must not yield pairs too"
@@ -112,7 +111,7 @@ def copy_pair_if_mutable(pair: Any) -> Any:
 
 
 def is_large(item: object) -> bool:
-    """Return True if an item, or a pair's key or value, exceeds `_LARGE_BYTES`, so few should be buffered."""
+    """Return True if an item, or a pair's key or value, is so large that a buffer should hold few such items."""
     return item_bytes(item) > _LARGE_BYTES
 
 

@@ -62,7 +62,7 @@ from jobrunner.support.spec.column_types import SCALE, ColumnType, describe_conf
 if TYPE_CHECKING:
     import numpy.typing as npt
 
-FIELDS_MAX = 4_000  # The limit for each struct, which is needed because the masters store the schema.
+FIELDS_MAX = 4_000  # The number of fields in a struct is limited, because the masters store the schema.
 
 _NONE = type(None)
 _NARROW_TYPES = ("int8", "int16", "int32", "uint8", "uint16", "uint32", "float16", "float32")

@@ -24,7 +24,7 @@ class NoCommonType(ValueError):
 
 
 class ColumnTypeError(ValueError):
-    """The values cannot be stored in a column. `batches.batch_of_rows` sets `row` to the index of the first bad row."""
+    """The values cannot be stored in a column. If a batch of rows fails, `row` is the index of the first bad row."""
 
     row = 0
 

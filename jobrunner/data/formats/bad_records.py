@@ -1,6 +1,6 @@
 """Tracking of skipped records: those that cannot be parsed, and those for which a function raised.
 
-readers, failed calls ──► BadRecords ──► counters and notes, the attempt's log, and rows if the job keeps them
+readers, failed calls ──► BadRecords ──► counts for the job's report, the attempt's log, and rows if the job keeps them
 """
 
 import sys

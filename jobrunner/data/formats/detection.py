@@ -201,7 +201,7 @@ def check_encoding(keyword: str, encoding: str) -> None:
         raise SpecError(f"{keyword} must name a Python text encoding such as latin-1 or cp1252, not {encoding!r}")
 
 
-_ZSTD_SAMPLE_BYTES = 16 << 20  # Decompressed bytes. Arrow reads ahead, which would distort a smaller sample.
+_ZSTD_SAMPLE_BYTES = 16 << 20  # How much text to decompress. Arrow's read-ahead would distort a smaller sample.
 _SAMPLE_TEXT_BYTES = 800_000  # Slightly less than a bzip2 block, which is decompressed only when it is complete.
 _SAMPLE_STEP_BYTES = 1 << 12
 _SAMPLE_STEP_TEXT_BYTES = 48 << 20  # Bounds the memory for very repetitive text, but holds any whole bzip2 block.

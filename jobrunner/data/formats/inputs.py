@@ -113,7 +113,7 @@ class ExpectedColumns(msgspec.Struct, frozen=True, kw_only=True):
     """What the destination table of a dataset implies about the columns of a source."""
 
     types: Mapping[str, pa.DataType] = {}  # For the columns that reach the table unchanged.
-    is_lenient: bool = False  # If true, `types` are parsed like declared types, which accept strings such as "007".
+    is_lenient: bool = False  # If true, text is parsed as if the user had declared `types`, so "007" is an integer.
     sequences: frozenset[str] = frozenset()  # The source columns that become a merge's `sequence_by` column.
     optional: frozenset[str] = frozenset()  # The columns that are None if no file has them.
     unparsed: frozenset[str] = frozenset()  # The CSV columns that stay text until they are written.
@@ -272,7 +272,7 @@ class InputFormat:
     preload: ClassVar[tuple[str, ...]] = ()
     _one_record_per_file: ClassVar[bool] = False  # Files are neither split nor opened, and empty files are records too.
     _required_extra: ClassVar[Extra | None] = None  # The optional dependencies that must be installed.
-    _has_unsized_work: ClassVar[bool] = False  # If true, size does not predict work, so each slot gets a task.
+    _has_unsized_work: ClassVar[bool] = False  # If true, size does not predict work, so plan a task per worker slot.
     _pins_versions: ClassVar[bool] = True  # If false, a later run may read different records from the same split.
 
     @property
@@ -485,7 +485,6 @@ def is_archive(url: str) -> bool:
 
 
 def refuse_files(problems: list[str], expected: str) -> None:
-    """Raise one SpecError for all problems, if there are any."""
     if not problems:
         return
     shown = first_few(problems, _PROBLEMS_SHOWN_MAX, "; ")

@@ -2,7 +2,7 @@
 
     kind of format   name                 how workers get it          how `open_output` gets it
     built-in         in BUILT_IN          by name and options         by name and options
-    installed        its entry point's    pickled in the code bundle  by name and options
+    installed        entry point name     pickled in the code bundle  by name and options
     any other        none                 pickled in the code bundle  from its `format` argument
 
 A format's module is imported only when the format is used.

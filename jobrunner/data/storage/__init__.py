@@ -9,12 +9,12 @@
     s3_filesystem         the file system of s3:// URLs, with the endpoint and credentials of `s3_access`
     http_files            reading from web servers
     blobs                 job data that is too large for the masters' log
-    compression           streaming codecs, and `zip_files`
+    compression           streaming codecs; `zip_files` reads ZIP archives
     record_files          files of numbered records, each of which can be read alone
     partition_columns     Hive-style columns from directory names
     locations             data locality, using `mounts` and WebHDFS
     native_hdfs           the file system of hdfs:// URLs
-    object_store, hdfs    the operations that output committers need; `s3` and `gcs` specialize the former
+    object_store, hdfs    the operations that output committers need; `s3` and `gcs` specialize `object_store`
     capabilities          opening an object store and probing its capabilities
     planning_cache        a cache of request results while a job is planned
     concurrency           sending independent requests together

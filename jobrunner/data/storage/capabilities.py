@@ -222,7 +222,7 @@ def _test_race(store: ObjectStore, path: str) -> bool:
 
     Some stores check a condition and write non-atomically, which no sequential test can detect. The requests mirror two
     clusters that lock the same output (`commit/object_store/publish.py`). Racing two releases would prove nothing: some
-    stores accept both, and publishers never do that.
+    stores accept both, and publishers never race their releases.
     """
     contents = map_concurrently(lambda data: create_or_read(store, path, data)[0], (b"first", b"second"), serial_max=0)
     stored, _ = store.read(path)

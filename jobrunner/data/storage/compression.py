@@ -7,7 +7,7 @@ Hadoop writes `.lz4` and `.snappy` files in its own block format, which has no m
 
     block   uncompressed size (4 bytes) ─► one or more chunks: size (4 bytes), compressed bytes
 
-The `lz4` command writes frames instead. Based on Hadoop's BlockCompressorStream and DefaultCodec.
+The `lz4` command writes LZ4 frames instead. The Hadoop formats follow BlockCompressorStream and DefaultCodec.
 """
 
 import bz2
@@ -126,7 +126,7 @@ def decompressed_blocks(blocks: Iterable[bytes], url: str) -> Iterator[bytes]:
 
 
 def _compress_snappy(data: bytes) -> bytes:
-    """Return Hadoop's blocks, each with one chunk."""
+    """Compress data in Hadoop's block format, with one chunk per block."""
     codec = pa.Codec("snappy")
     if not data:
         return _LENGTH.pack(0)
@@ -209,7 +209,7 @@ def _zlib_blocks(file: BinaryIO) -> Iterator[bytes]:
             stream = zlib.decompressobj()
         yield stream.decompress(data, MEMBER_BYTES)
         data = stream.unused_data or stream.unconsumed_tail
-    if not stream.eof:  # The checksum follows all text, so no text can be pending in a complete stream.
+    if not stream.eof:  # No flush is needed: zlib consumes the final checksum only after it has returned all data.
         raise EOFError("unexpected end of file in a stream")
 
 

@@ -36,7 +36,7 @@ _UNSUPPORTED_STATUSES = frozenset({400, 405, 501})  # Emulators return these for
 
 def read_range(filesystem: GCSFileSystem, path: str, *, start: int, end: int) -> tuple[bytes, Info]:
     """Like gcsfs's `cat_file`, but also return the generation that the response names."""
-    # Without this encoding, GCS would decompress the whole file.
+    # Unless the request accepts gzip, GCS ignores the range of a gzip-encoded object and sends all of it decompressed.
     request_headers = {"Range": f"bytes={start}-{end - 1}", "Accept-Encoding": "gzip"}
     headers, data = filesystem.call("GET", filesystem.url(path), headers=request_headers)
     check_decodable(headers.get("Content-Encoding"), path)

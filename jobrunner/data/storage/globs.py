@@ -1,6 +1,6 @@
 """Expansion of local globs. Python's `glob` treats a directory that it cannot list as empty.
 
-This module raises instead, and so must not list directories that cannot lead to a match. See `remote_tree` for URLs.
+This module raises OSError instead, so it lists only directories that can contain a match. See `remote_tree` for URLs.
 """
 
 import errno

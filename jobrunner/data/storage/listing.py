@@ -247,7 +247,6 @@ def list_first(text: str, count: int) -> tuple[list[InputFile], list[str]]:
 
 
 def refuse_inputs(problems: list[str]) -> None:
-    """Raise one SpecError for all problems, if there are any."""
     if not problems:
         return
     shown = first_few(problems, _PROBLEMS_SHOWN, "; ")
@@ -475,7 +474,7 @@ def _list_remote(
         if not (may_be_empty and _is_in_bucket(url)):
             notes.note_missing(url, f"{shown}: No such file or directory")
         return [], notes
-    except Exception as error:  # Each library has its own exception types, which all mean that it cannot be read.
+    except Exception as error:  # Each library has its own exception types, so catch them all.
         return [], _ListingNotes([shown_url(f"{shown}: {type(error).__name__}: {error}")])
     notes.directories += (InputDirectory(url_of(path), names, "*") for path, names in directories.items())
     if as_records:  # Hadoop marks a folder with an empty object.

@@ -56,7 +56,7 @@ def may_hang(path: str, mounts: Mapping[str, Mount]) -> bool:
 
 
 def is_on_overlay(url: str) -> bool:
-    """Return whether a URL is on an overlay file system, whose writes never reach the lower directory."""
+    """Return whether a URL is on an overlay file system, where writes never reach the underlying directory."""
     if not is_local(url):
         return False
     mount = lookup_by_mount(os.path.realpath(local_path(url)), read_mounts())

@@ -116,7 +116,7 @@ class NativeHdfs(BaseFileSystem):
 
 
 def _with_mtime(info: dict[str, Any]) -> dict[str, Any]:
-    return info | {"modificationTime": info["modification_time"]}  # The name in WebHDFS.
+    return info | {"modificationTime": info["modification_time"]}  # Add the key that WebHDFS uses, for `stat_info`.
 
 
 class _RetryingClient:

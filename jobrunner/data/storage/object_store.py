@@ -39,7 +39,7 @@ Info = dict[str, Any]  # An entry of a listing by fsspec. Its keys vary by store
 # On these stores, fsspec creates a file with one conditional request. Elsewhere it checks first and then writes.
 _ATOMIC_CREATE = frozenset({"abfs", "memory"})
 _WRITE_BYTES = 8 << 20
-_ROUNDS_MAX = 20
+_CREATE_TRIES_MAX = 20
 # Errors from servers that do not support a request or its precondition.
 NOT_SUPPORTED = frozenset({errno.ENOSYS, errno.EINVAL, errno.EOPNOTSUPP})
 
@@ -65,7 +65,7 @@ def create_or_read(store: ObjectStore, path: str, data: bytes) -> tuple[bytes, s
 
     If several callers race with different data, all of them get the winner's data.
     """
-    for _ in range(_ROUNDS_MAX):
+    for _ in range(_CREATE_TRIES_MAX):
         if store.create(path, data):
             return data, ""
         with contextlib.suppress(FileNotFoundError):  # Deleted in the meantime, or a concurrent create is incomplete.
@@ -196,7 +196,7 @@ def find_files(filesystem: AbstractFileSystem, path: str) -> dict[str, int]:
     if filesystem.async_impl or has_protocol(filesystem, "s3"):  # An object store lists all keys with a prefix at once.
         entries = filesystem.find(path, detail=True)
         sizes = {name: entries[name]["size"] for name in entries if name != path}  # For a file, adlfs returns a list.
-        return {name: size for name, size in sizes.items() if size or not name.endswith("/")}  # Not folder markers.
+        return {name: size for name, size in sizes.items() if size or not name.endswith("/")}  # Skip folder markers.
     files = {}
     directories = [path]
     for directory in directories:  # Also visits what this loop appends. fsspec's own walk would hide errors.
@@ -346,7 +346,7 @@ class GenericStore:
 class ManifestStore:
     """An adapter that presents another store as kind `manifest`: staged files stay where they were written.
 
-    Their target and source are equal. Releasing a reserved file (_SUCCESS) is delegated to the underlying store.
+    A staged file's target and source are equal. The underlying store still releases reserved files (_SUCCESS).
     """
 
     kind: Kind = "manifest"

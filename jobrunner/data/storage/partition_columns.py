@@ -96,7 +96,6 @@ def file_columns(file: InputFile) -> dict[str, str | None]:
 
 
 def file_column_types(file: InputFile) -> dict[str, str]:
-    """Return a file's partition columns with the names of their Arrow types."""
     known_types = dict(file.partition_types)
     return {name: known_types.get(name, "string") for name in file_columns(file)}
 

@@ -107,12 +107,12 @@ class RemoteFile(io.RawIOBase):
         self._discard(requested.values())
         self._assumes_sequential = False
         self._window = WINDOW_BYTES
-        self._prefetch_range()
+        self._fill_window()
 
     def expect_start(self) -> None:
         """Prefetch the start of the file, for a sequential read."""
         self._queue_sequential(0, first_bytes=PIECE_BYTES)
-        self._prefetch_range()
+        self._fill_window()
 
     def reopen(self) -> BinaryIO:
         """Return an independent stream, which does not fetch the current piece again."""
@@ -188,7 +188,7 @@ class RemoteFile(io.RawIOBase):
         if piece not in self._requested:
             self._queued.remove(piece)
             self._request(piece)
-        self._prefetch_range()
+        self._fill_window()
         return piece.start, self._requested[piece].result()
 
     def _queue_sequential(self, start: int, *, first_bytes: int) -> None:
@@ -203,7 +203,7 @@ class RemoteFile(io.RawIOBase):
             start += piece_bytes
             piece_bytes = min(2 * piece_bytes, PIECE_BYTES)
 
-    def _prefetch_range(self) -> None:
+    def _fill_window(self) -> None:
         room = min(self._window, self.window_max) - sum(piece.bytes for piece in self._requested)
         while self.uses_threads and self._queued and len(self._requested) < 2 * REQUESTS_MAX:
             if self._queued[0].bytes > min(room, BUDGET_BYTES - _budget.used):
@@ -352,13 +352,13 @@ def take_prefetched(file: InputFile) -> RemoteFile | None:
 
 
 class TailCache:
-    """A context that caches footers and small files, so that planning and an inline run fetch them only once."""
+    """A context that caches footers and small files, so that a job planned and run in one process fetches them once."""
 
     def __init__(self) -> None:
         self.reset()
 
     def reset(self) -> None:
-        self._contents: dict[tuple[str, str], bytes] = {}  # By URL and version.
+        self._contents: dict[tuple[str, str], bytes] = {}  # The cached tails, by URL and etag.
         self._free_bytes = 0
 
     def __enter__(self) -> None:

@@ -38,7 +38,7 @@ class RemoteTree:
         self.lists_by_prefix = is_object_store(url)
         self._url = url
         self._file_limit = file_limit
-        self._listed: dict[tuple[str, str], list[Info]] = {}  # By directory, and the prefix of the names.
+        self._listed: dict[tuple[str, str], list[Info]] = {}  # Cached listings, by (directory, name prefix).
 
     def names(self, directory: str) -> list[str] | None:
         """Return all names in a directory if it has been listed."""
@@ -218,7 +218,7 @@ class RemoteTree:
             return keys
         if is_flat or prefix:
             entries = retry_call(filesystem, directory, lambda: filesystem.find(directory, prefix=prefix, detail=True))
-            if isinstance(entries, dict):  # If a blob has this very name, adlfs returns a list with only that.
+            if isinstance(entries, dict):  # If `directory` is the name of a blob, adlfs returns a list instead.
                 return entries.values()
             if retry_call(filesystem, directory, lambda: _has_blobs_below(filesystem, directory)):
                 raise OSError(f"{directory} is both a blob and a directory, which adlfs cannot list: rename the blob")

@@ -42,7 +42,7 @@ def list_temporary_urls(root: str, cluster_id: str, *, before_ms: int) -> list[s
 
 
 def delete_temporary(url: str) -> None:
-    """Delete a temporary output, if it exists. Errors are only logged, because the workers' next sweep retries."""
+    """Delete a temporary output, if it exists. Errors are only logged, as the workers' periodic cleanup retries."""
     from jobrunner.data.storage.capabilities import open_store
 
     assert temporary_name(url), url

@@ -28,7 +28,7 @@ _CODECS_BY_EXTENSION = {
     ".snappy": "snappy",
     ".deflate": "deflate",
 }
-# The leader applies these patterns to arbitrary error messages, so they must match in linear time.
+# The leading master applies these patterns to arbitrary error messages, so they must match in linear time.
 _PASSWORD = re.compile(r"(?P<before>://[^/@:]*+):(?:[^/\s]*|[^/@]*)@")
 _PARAMETER_NAME = re.compile(r"(?<![\w.-])[\w.-]++=")
 _PARAMETER = re.compile(rf"{_PARAMETER_NAME.pattern}[^&#\s]*")

@@ -42,5 +42,4 @@ class _FullReadFile:
 
 
 def _is_ignored(member: zipfile.ZipInfo) -> bool:
-    """Return True for a directory, or for the metadata that macOS adds."""
     return member.is_dir() or member.filename.startswith("__MACOSX/") or member.filename.endswith(".DS_Store")

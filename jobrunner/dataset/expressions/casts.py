@@ -85,7 +85,7 @@ def cast(array: pa.Array, *, type: pa.DataType, strict: bool = True) -> pa.Array
 
 
 def _cast_or_null(array: pa.Array, data_type: pa.DataType) -> pa.Array:
-    """Cast, with null for failures. Exceptions are slow, so reject values in bulk, and skip repeated values."""
+    """Cast, with null for failures. Exceptions are slow, so reject values in bulk, and cast duplicates only once."""
     try:
         return cast(array, type=data_type)
     except NoResult as failure:
@@ -139,7 +139,7 @@ def _convert_numbers(array: pa.Array, data_type: pa.DataType) -> pa.Array:
 
 
 def _to_floats(array: pa.Array, data_type: pa.DataType) -> pa.Array:
-    """Convert numbers to floats. An integer or decimal fails unless its float, or that float's `repr`, equals it."""
+    """Convert numbers to floats. An integer or decimal must equal the resulting float, or that float's `repr`."""
     floats, valid = floats_of(array)
     with np.errstate(all="ignore"):
         narrow = floats.astype(f"f{data_type.byte_width}")

@@ -178,7 +178,7 @@ def _compare_with_floats(symbol: str, exact: pa.Array, floats: pa.Array) -> pa.A
 
 
 class ValueSet(msgspec.Struct, frozen=True, eq=False):
-    """The constants of `is_in`, converted to a column's type. Constants that it cannot represent are omitted."""
+    """The constants of `is_in`, converted to a column's type. Those that the type cannot hold are omitted."""
 
     values: pa.Array
     has_null: bool

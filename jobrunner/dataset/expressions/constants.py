@@ -15,7 +15,7 @@ from jobrunner.dataset.expressions.errors import Mismatch
 
 
 def adapt_constant(value: object, other_types: Collection[pa.DataType]) -> object:
-    """Adapt a constant to the types of the other operands: next to a decimal, the float 0.1 becomes Decimal("0.1")."""
+    """Adapt a constant to the types of the other operands: with a decimal, the float 0.1 becomes Decimal("0.1")."""
     if not isinstance(value, float) or not math.isfinite(value):
         return value
     families = set(map(family, other_types))

@@ -192,7 +192,7 @@ class Evaluator:
         self._expressions = tuple(expressions)
         self._node_numbers: dict[int, int] = {}  # Maps the id() of each node to a number that equal nodes share.
         self._signatures: dict[object, int] = {}  # Maps what a node computes to that number.
-        self._uses: Counter[int] = Counter()  # By node number, how often its values are needed.
+        self._uses: Counter[int] = Counter()  # How often each node's values are needed, by node number.
         self._constants: dict[str, pa.Array] = {}
         self._value_sets: dict[tuple[int, pa.DataType], comparisons.ValueSet] = {}
         self._functions: dict[int, UserFunction] = {}
@@ -219,7 +219,7 @@ class Evaluator:
         return self._signatures[signature]
 
     def evaluate(self, batch: pa.RecordBatch) -> list[pa.Array]:
-        """Return an array of len(batch) and of the `result_type` for each expression. Schemas may differ by batch.
+        """Return one array per expression, with a value of its `result_type` for each row. Schemas may differ by batch.
 
         Raises ExpressionError, or RowError for the first row that fails. If a user's function has raised, that
         exception is the `__cause__`, and the row is the first for which that function has raised.

@@ -75,7 +75,7 @@ def parse_timestamps(strings: pa.Array, data_type: pa.TimestampType, format: str
 
 
 def _parse(strings: pa.Array, format: str | None, *, allows_offsets: bool) -> tuple[ScaledIntegers, int, Mask]:
-    """Return the times since 1970, the nanoseconds in their unit, and the rows with a local time rather than UTC."""
+    """Return the times since 1970, the length of their unit in nanoseconds, and a mask of the local (non-UTC) times."""
     valid = validity(strings)
     is_present = np.ones(len(strings), np.bool_)
     if valid is not None:
@@ -97,7 +97,7 @@ def _parse(strings: pa.Array, format: str | None, *, allows_offsets: bool) -> tu
 
 
 def _flagged_nanoseconds(text: str, *, tokens: tuple[str, ...] | None, allows_offsets: bool) -> int:
-    """Return the nanoseconds since 1970, shifted left by one bit, which is set for a local time. Raises ValueError."""
+    """Return `nanoseconds since 1970 << 1 | is_local`, where a local time has no UTC offset. Raises ValueError."""
     extra_ns = 0
     if tokens is not None:
         moment = _strptime(text, tokens)

@@ -180,7 +180,7 @@ def truncate(array: pa.Array, *, every: str) -> pa.Array:
         zone = zone_named(data_type.tz)
         start_seconds = _seconds(starts, data_type)
         offsets = first_offsets(start_seconds, zone)  # A local time that occurs twice means its first occurrence.
-        # When clocks are set back, an hour occurs twice. With units below a day, a time stays in its own occurrence.
+        # When clocks are set back, an hour occurs twice. For units below a day, keep the input's offset if it applies.
         if unit not in ("d", "w", *_PERIOD_MONTHS):
             input_offsets = utc_offsets(_seconds(to_exact(array), data_type), zone)
             keeps_offset = utc_offsets(start_seconds - input_offsets, zone) == input_offsets

@@ -864,7 +864,7 @@ def apply(fn: Callable[..., object], *columns: Expression | str, type: pa.DataTy
         raise SpecError(f"apply: {short_name(fn)} has setup() or close(); use setup_slot(), or pass it to map()")
     if type is None:
         raise SpecError(f'apply: name the type of the results of {short_name(fn)}, as in type="string"')
-    note_variables(fn)  # To detect later that `fn` uses a loop variable that has changed since.
+    note_variables(fn)  # Record the loop variables that `fn` uses, to detect whether they change before the run.
     return FunctionCall("apply", tuple(map(_column_or_value, columns)), {"type": parse_type("apply", type)}, fn)
 
 

@@ -84,7 +84,7 @@ def _offsets_around(local_seconds: Numbers, zone: tzinfo) -> tuple[Numbers, Numb
 
 
 def unique_offsets(local_seconds: Numbers, valid: Mask | None, zone: tzinfo) -> Numbers:
-    """Return the UTC offset of each local time. Raises NoResult if a `valid` (non-null) one is skipped or repeated."""
+    """Return the UTC offset of each local time. Raises NoResult if clocks skip or repeat the time in a `valid` row."""
     before, after, fits_before, fits_after = _offsets_around(local_seconds, zone)
     is_skipped_or_repeated = (before != after) & (fits_before == fits_after)
     fail_where(is_skipped_or_repeated, valid, f"the clocks of {zone} skip or repeat this local time")

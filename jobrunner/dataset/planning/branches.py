@@ -56,13 +56,13 @@ class ShuffleOptions(msgspec.Struct, frozen=True, kw_only=True):
     sort_values: bool = False
     keeps_order: bool = False  # The parents have partitioned their batches by range, so they must not be regrouped.
     input_bytes: int = 0  # If known, the stage gets enough tasks to avoid spilling.
-    reads_headers: bool = False
-    may_coalesce: bool = True
+    reads_headers: bool = False  # The stage reads only the parents' headers: rows that summarize their other rows.
+    may_coalesce: bool = True  # One task may read several consecutive partitions if they are small.
     sides: tuple[tuple[int, ...], ...] = ()  # The join sides that may be divided among tasks, as indices of parents.
 
 
 class Branch(msgspec.Struct, frozen=True, eq=False):
-    """An open stage. It reads `source`, or the one stage in `parents`, or, if it has `shuffle`, reduces all of them."""
+    """An open stage. With `shuffle`, it reduces all `parents`. Otherwise it reads `source` or its only parent."""
 
     source: Input | None = None
     read: ReadNode | None = None  # The plan node that reads `source`.
@@ -169,7 +169,7 @@ class Stages:
         self._calls: dict[str, Sequence[CallSite]] = {}
 
     def operations(self, graph: JobGraph) -> dict[str, str]:
-        """Map each stage to a summary of its calls. A helper, such as a sort's sampling, takes that of its consumer."""
+        """Map each stage to a summary of its calls. A helper stage (a sort's sampling) gets its consumer's summary."""
         operations = dict[str, str]()
         for stage in reversed(graph.stages):
             calls = self._calls.get(stage.name, ())
@@ -234,12 +234,12 @@ class Stages:
     def shared(self, branches: Sequence[Branch], *, with_splits: bool = False) -> list[Branch]:
         """Store the records of a node with several consumers. `with_splits` keeps the `task().split` of a source."""
         if not with_splits:
-            # Merge branches first, because each union of the consumers would double their number.
+            # Merge branches first, because each later union of two consumers doubles the number of branches.
             return list(map(self.stored, self.limit_fan_in(branches)))
         return list(map(self._stored_with_splits, branches))
 
     def for_resources(self, branch: Branch, resources: StepResources) -> Branch:
-        """Return a branch for a function that needs `resources`. Start a new stage if `branch` requests others."""
+        """Return a branch for a function that needs `resources`. Start a new stage if `branch` has other needs."""
         if branch.resources in ((), (resources,)):
             return branch
         if branch.source is not None or branch.knows_splits:

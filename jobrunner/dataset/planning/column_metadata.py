@@ -1,4 +1,4 @@
-"""The metadata of a result's columns, such as class labels. A column keeps it unless its values are changed."""
+"""The metadata of a result's columns, such as class labels. Metadata is kept unless the values change."""
 
 import logging
 from collections.abc import Mapping

@@ -153,7 +153,7 @@ class Compiler:
         self._tables: dict[Node, TypedBranches] = {}  # The results of the nodes with a schema.
         self._branches: dict[Node, Branches] = {}  # The results of the nodes without a schema.
         joins = [node for node in nodes.topological(self.plan.root) if isinstance(node, nodes.JoinNode)]
-        self._joins = {join.key_set: join for join in joins if join.key_set}  # The join of each key set.
+        self._joins = {join.key_set: join for join in joins if join.key_set}  # By their KeySetNode.
 
     @cached_property
     def _table_planner(self) -> TablePlanner:
@@ -164,7 +164,7 @@ class Compiler:
     def final_branches(self, *, in_one_task: bool = False, needs_order: bool = True) -> Branches:
         """Compile all nodes, and return the output's open branches. With `in_one_task`, one task does a final sort."""
         all_nodes = nodes.topological(self.plan.root)
-        # A key set does not count, because it is a by-product of storing its input for the join.
+        # A KeySetNode is not a separate consumer: its keys are collected while its input is stored for the join.
         uses = Counter(source for node in all_nodes if node not in self._joins for source in node.inputs)
         before_limits = _nodes_before_limits(all_nodes)
         function_inputs = {source for node in all_nodes if node.functions for source in node.inputs}
@@ -219,7 +219,7 @@ class Compiler:
     def _compile_with_resources(self, node: Node, *, is_before_limit: bool) -> None:
         """Compile a node with user functions. Start a new stage if earlier functions request different resources.
 
-        Before a limit, the functions share a stage anyway, because a separate stage would process all records.
+        Functions before a limit always share a stage, because the limit could not stop an earlier stage early.
         """
         resources = node.resources if isinstance(node, nodes.MapNode | nodes.MapGroupsNode) else StepResources()
         input_resources = resources if isinstance(node, nodes.MapNode) else StepResources()

@@ -167,7 +167,7 @@ def _matching_files(
 
 
 def _with_copies_for_checks(root: Node, settings: Settings) -> Node:
-    """Copy the nodes through which `checks=` read extra files, so that those cannot change the output's types."""
+    """Give `checks=` their own copies of nodes, so that files read only by checks cannot affect the output's types."""
     check_files = {}  # For each source, the files that only checks read.
     for read in nodes.reads_of(root):
         if read.incremental is not None and len(read.incremental.read_files) > len(read.incremental.files):

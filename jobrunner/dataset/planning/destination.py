@@ -74,7 +74,7 @@ def resolve_for_destination(root: Node, url: str, table: OutputFormat, settings:
     plan = resolve(root, settings)
     if isinstance(table, Database) or not any(map(_infers_csv_types, reads_of(output_of(root)))):
         return plan
-    # Parsing in the writer is slower, so use it only where an inferred type cannot fit, to name the offending row.
+    # Parsing in the writer can report the offending row, but is slower. Use it only if an inferred type does not fit.
     incompatible = _incompatible_columns(plan, types_to_parse)
     return _plan_parsing_in_writer(root, incompatible, types, settings) or plan
 
@@ -169,7 +169,7 @@ def _plan_parsing_in_writer(
 
 
 def _has_same_new_columns(plan: ResolvedPlan, root: Node, existing: Targets, settings: Settings | None) -> bool:
-    """Return whether the columns that the table lacks keep their types in `plan`. A copy of unparsed text does not."""
+    """Return False if `plan` changes the type of a column that the table lacks, as by copying an unparsed column."""
     new_fields = [field for field in plan.schemas.get(plan.root, ()) if field.name not in existing]
     return not new_fields or set(new_fields).issubset(resolve(root, settings).schemas[root])
 
@@ -228,7 +228,7 @@ def _database_types(url: str, database: Database) -> dict[str, pa.DataType]:
 
 
 def _json_with_expected(node: nodes.ReadNode, format: JsonLines, expected: ExpectedColumns) -> JsonLines:
-    """Return a format that applies `expected` itself, since no scan does for schemaless JSON. Raises SpecError."""
+    """Return a format that applies `expected` itself, because schemaless JSON has no `Scan`. Raises SpecError."""
     if format._has_schema:
         return format
     new_files = node.incremental.files if node.incremental else ()
@@ -341,7 +341,7 @@ def _trace_targets(root: Node, types: Targets) -> dict[Node, Targets]:
         for position, source in enumerate(node.inputs):
             source_targets = targets.setdefault(source, {})
             for name, target in _input_targets(node, position, targets[node]):
-                if source_targets.setdefault(name, target) != target:  # It has two uses, which disagree.
+                if source_targets.setdefault(name, target) != target:  # Two uses of the column disagree.
                     source_targets[name] = None
             for name in _columns_read(node, position, is_output_distinct=is_output_distinct):
                 source_targets[name] = None

@@ -28,7 +28,7 @@ from jobrunner.support.spec.plan_values import InputFile
 TABLE_BYTES_MAX = 32 << 20  # The size in Arrow, including the hash index.
 RECORD_BYTES_MAX = 10 << 20  # For a join of Python records, which take several times this much memory.
 RECORDS_MAX = 200_000
-# A larger broadcast side stays on disk. Estimates can be too low, since footers do not bound the length of strings.
+# A broadcast side that turns out larger than this stays on disk. Footers can understate the size of strings.
 BROADCAST_MEMORY_BYTES_MAX = 2 * TABLE_BYTES_MAX
 
 LARGE_INPUT_BYTES = 4 << 30  # Above this input size, the overhead of an extra stage is negligible.

@@ -50,7 +50,6 @@ class FieldTracker:
         return branch
 
     def _note_operator(self, node: Node, branch: Branch) -> NoteFields:
-        """Return the operator that notes the fields in a branch of a node's first input."""
         is_expression_filter = isinstance(node, nodes.FilterNode) and not node.functions
         operator_class = NoteFields
         if branch.gives_batches:

@@ -90,7 +90,7 @@ class _FilterPlanner:
         broadcasts = sum(
             isinstance(node, JoinNode) and plan.strategy(node) != "shuffle" for node in self._row_estimates
         )
-        self._spare_edges = EDGES_MAX - 1 - broadcasts  # Each filter is one more input of a stage, up to a limit.
+        self._spare_edges = EDGES_MAX - 1 - broadcasts  # Each filter takes one of a stage's EDGES_MAX inputs.
 
     def _estimate_rows(self, node: Node) -> _RowEstimate:
         if isinstance(node, ReadNode):
@@ -167,7 +167,7 @@ class _FilterPlanner:
             return []
         sources, copyable = column_sources(self._plan, node)  # For each input, maps result columns to its columns.
         if isinstance(node, JoinNode) and node.spec.how in ("inner", "semi"):
-            sources = copyable  # These also map the left key columns to the right ones.
+            sources = copyable  # `copyable` also maps the left key columns to the right ones.
         if isinstance(node, nodes.KeyedNode) or (isinstance(node, JoinNode) and self._plan.strategy(node) == "shuffle"):
             place = place._replace(saves_shuffle=True)
         if isinstance(node, nodes.AggregateNode | nodes.DistinctNode):
@@ -219,7 +219,7 @@ class _FilterPlanner:
 
 
 def _filtered_columns(plan: ResolvedPlan, join: JoinNode, filtered_side: int) -> Iterator[_FilteredColumn]:
-    """Yield the parts of a key that are columns of the filtered side, unless converting one of them could fail."""
+    """Yield the key columns of the filtered side, except those whose conversion to the common type could fail."""
     from jobrunner.dataset.planning.type_rules import key_types  # Lazy, because it imports pyarrow.
 
     schemas = [plan.schemas[source] for source in join.inputs]

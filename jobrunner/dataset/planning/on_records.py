@@ -145,7 +145,7 @@ class RecordPlanner:
     def _call_name(self, method: str) -> str:
         """Return a name for one call of a method, such as "join #2".
 
-        A task that finds a field dismisses other tasks' "missing field" errors by their text, so names must differ.
+        Names must be unique, because a task that finds a field cancels all "missing field" errors with the same text.
         """
         self._call_counts[method] += 1
         if self._call_counts[method] == 1:

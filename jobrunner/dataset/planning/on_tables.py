@@ -1,9 +1,8 @@
 """The stages of operations on rows with a schema. A *branch* is a stage under construction.
 
 Sorting is postponed. A `TypedBranches` (a *table* here) lists its sort columns, and only an operation that
-can observe the order, such as a user's function or the output, triggers the sort. So a filter after a sort runs before
-it, and a `limit` after a sort is a top-N. An aggregate followed by a sort is sorted only once, with the aggregate's
-keys breaking ties.
+can observe the order, such as a user's function or the output, triggers the sort. So `sort().filter()` filters first,
+and `sort().limit()` is a top-N. An aggregate followed by a sort is sorted only once, with its keys breaking ties.
 """
 
 from collections.abc import Mapping, Sequence
@@ -51,7 +50,7 @@ class TypedBranches(msgspec.Struct, frozen=True, eq=False):
     branches: Sequence[Branch]
     types: Types
     order: tuple[SortKey, ...] = ()
-    order_call: nodes.CallSite | None = None  # The call that has defined the order.
+    order_call: nodes.CallSite | None = None  # The user's call that requested the sort.
 
     @property
     def schema(self) -> pa.Schema:

@@ -134,7 +134,7 @@ def filter_by_join_keys(plan: ResolvedPlan) -> ResolvedPlan:
 
 
 def _with_fixed_joins(plan: ResolvedPlan, *, is_ordered: bool) -> ResolvedPlan:
-    """Pin the strategy of joins that have `broadcast=` or an observable order, or that need `_matched_keys`.
+    """Pin the strategy of joins with `broadcast=`, an observable order, or a schema but a schemaless right side.
 
     The strategy affects the order of the rows, which must not depend on filters or projections after the join. The size
     of each side is therefore estimated without them.

@@ -160,7 +160,7 @@ def _is_null_or_struct(data_type: pa.DataType) -> bool:
 
 
 def _named_columns(root: Node, *, needs_result: bool) -> dict[Node, frozenset[str] | None]:
-    """Return the columns of each node that later nodes use, or None if it has several consumers or all are used."""
+    """Map each node to the columns that later nodes use, or to None if they use all or it has several consumers."""
     names_by_node = {root: None if needs_result else frozenset[str]()}
     for node in reversed(topological(root)):
         later_names = names_by_node[node]

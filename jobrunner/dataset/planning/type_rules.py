@@ -102,7 +102,7 @@ def _unary_schema(node: Node, schema: pa.Schema) -> pa.Schema | None:
         case nodes.AggregateNode():
             return _aggregate_schema(node, schema)
         case nodes.DistinctNode(key=key):
-            _types_of(key, schema)
+            _types_of(key, schema)  # Raises if the key reads an unknown column.
             return schema
         case nodes.SortNode(key=key):
             _check_comparable(key, schema)

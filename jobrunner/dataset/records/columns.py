@@ -27,7 +27,7 @@ class ProjectFields(Operator, frozen=True):
     projection: Projection
     method: str
 
-    takes = gives = "chunks"  # Lists of records, with columns of `computed` fields and a cache of `extracted` ones.
+    takes = gives = "chunks"  # The input and output items are `Chunk`s: lists of records, plus computed columns.
 
     def run(self, items: Iterator["Chunk"]) -> Iterator["Chunk"]:
         from jobrunner.dataset.records.evaluation import ChunkEvaluator

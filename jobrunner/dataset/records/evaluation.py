@@ -16,7 +16,7 @@ from jobrunner.engine.functions.context import task
 from jobrunner.support.encoding.missing_values import is_missing
 from jobrunner.support.errors import Fatal
 
-# The result type of these calls depends on every branch, so a None must not take the type of other rows' values.
+# The result type of these calls depends on every branch, so a None in their input must have Arrow's null type.
 _CONDITIONAL_CALLS = ("when", "coalesce", "fill_null")
 
 

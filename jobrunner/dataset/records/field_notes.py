@@ -53,7 +53,7 @@ class NoteFields(Operator, frozen=True):
 
 
 class NoteChunkFields(NoteFields, frozen=True):
-    takes = gives = "chunks"  # Its input and output items are batches of records without a schema.
+    takes = gives = "chunks"  # The input and output items are batches of records without a schema.
 
     def names_in(self, item: Any, seen: set[object]) -> Collection[object]:
         rows = item.records if item.are_dicts else [NoteFields.names_in(self, row, seen) for row in item.records]

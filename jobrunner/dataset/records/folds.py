@@ -61,7 +61,7 @@ class AggregateField(msgspec.Struct, frozen=True):
 
 
 def fold_of(reducer: reducers.Reducer) -> reducers.BuiltinReducer:
-    """Return the fold for a reducer, without the reducer's field, which may contain a user's function."""
+    """Return the fold for a reducer. It omits the reducer's `field`, because that may contain a user's function."""
     if isinstance(reducer, reducers.Collect):
         return _CollectFold()
     if isinstance(reducer, reducers.Distinct):

@@ -72,7 +72,7 @@ class ByOrder(Keyed, frozen=True):
 
     descending: bool | tuple[bool, ...] = False
     count: int = 0
-    branch: int = 0  # The index of this stage among the shuffle's inputs. A position starts with it.
+    branch: int = 0  # The index of this stage among the shuffle's inputs, and the first part of each position.
 
     def run(self, items: Iterator[object]) -> Iterator[operators.Pair]:
         families = set[KeyFamily]()  # The kinds of values in each key field, such as text or numbers.

@@ -231,7 +231,7 @@ class _Merger:
                 self._unknown_sides.add(name)
         self._has_assumed_right_fields = not all(right.known.values())
         self._renames = _suffixed_names(spec, left, right)
-        self._right_nulls = self.added_fields(right.fields)  # What an unmatched left row gets.
+        self._right_nulls = self.added_fields(right.fields)  # Added to unmatched left rows. All values are None.
         self.added_names = frozenset(self._right_nulls)
         self.added_known = cast(KnownFields, self.added_fields(dict(right.known)))
 
@@ -252,7 +252,6 @@ class _Merger:
         return right, self.added_fields(row)
 
     def join_matches(self, left: object, matches: Iterable[Match]) -> Iterator[object]:
-        """Yield the result of a left record with each of its matches."""
         row = as_row(left)
         copy = object_reuse.copy_if_mutable
         copies_right = self._copies_values

@@ -37,15 +37,15 @@ def prune_by_directories(
 ) -> Sequence[InputFile]:
     """Return the files that may have a row for which the condition is true. Raises OSError."""
     columns_of = format.partition_columns
-    if isinstance(format, JsonLines):  # Its reader adds the partition columns itself.
+    if isinstance(format, JsonLines):  # Without a schema it reports no partition columns, since its reader adds them.
         columns_of = partial(ColumnOptions.partition_columns, format)
     names = {name for file in files for name in columns_of(file)}.intersection(columns_in(condition))
     strings = {name: text_column([file_columns(file).get(name) for file in files]) for name in names}
     declared = _declared_types(format, files, context)
     inferred = {name: directory_type(column) for name, column in strings.items()} | declared
     as_text = dict.fromkeys(names, pa.string()) | declared
-    # An incremental job never marks pruned files as loaded, so they may be its only new files. The type inferred
-    # from their directory names alone may not suit the condition, so try strings too.
+    # An incremental job never marks pruned files as loaded, so a later run may list only those files. The type that
+    # is inferred from their directory names alone may not suit the condition, so try strings too.
     choices = [inferred, as_text]
     if not may_know_columns(format) or (isinstance(format, Csv) and format.infer_types is False):
         choices.reverse()

@@ -62,7 +62,7 @@ class _TableVersion:
         is_kept = may_match(filters, schema, self._file_ranges, blocks=len(self.scan.files))
         files = list(compress(self.scan.files, is_kept))
         names = {name for condition in filters for name in columns_in(condition)}
-        candidates = [file for file in files if not names <= file.constants.keys()]  # Constants: partition values.
+        candidates = [file for file in files if not names <= file.constants.keys()]  # Partition values are constants.
         candidates.sort(key=lambda file: file.bytes, reverse=True)
         pruned_files = self._select_row_groups(candidates[:_FOOTERS_MAX], filters, schema)
         files = [pruned_files.get(file.url, file) for file in files]
@@ -125,7 +125,6 @@ class _TableVersion:
             return []
 
     def estimate_work(self, files: Sequence[ScanFile], columns: Sequence[str]) -> ScanWork:
-        """Estimate the work of reading the columns, from the footer of the largest file."""
         largest = max(files, key=lambda file: file.bytes)
         (footer,) = self.footers([largest])
         if footer is None:

@@ -29,7 +29,7 @@ from jobrunner.dataset.expressions.tree import (
     functions_in,
 )
 
-RangesOf = Callable[[str, pa.DataType], Sequence[ValueRange]]  # From a column's name and type, each block's range.
+RangesOf = Callable[[str, pa.DataType], Sequence[ValueRange]]  # (column name, type) -> the range in each block.
 
 _LISTED_VALUES_MAX = 200  # A longer list in `is_in` is compared only by its smallest and largest value.
 _DEPTH_MAX = 50  # The deepest nesting of &, | and ~ that is analyzed. Deeper parts rule out nothing.

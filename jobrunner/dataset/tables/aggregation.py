@@ -73,7 +73,7 @@ class StateColumn(msgspec.Struct, frozen=True):
     fold: Fold
     source: str | None
     type: pa.DataType
-    argument: float = 0  # The fraction of a quantile, or the number of values of "top".
+    argument: float = 0  # The fraction of a quantile, or the number of values that "top" keeps.
 
     @property
     def name(self) -> str:
@@ -324,7 +324,7 @@ class FoldRows(OnBatches, frozen=True):
 def _merge_partials(
     partials: Iterable[pa.RecordBatch], grouping: GroupingSpec, source: StoredBatches, level: int = 0
 ) -> Iterator[pa.RecordBatch]:
-    """Fold partial results, and yield each group once. `source` is not read; its size is a bound on theirs."""
+    """Fold partial results, and yield each group once. `source` only provides an upper bound on their size."""
     bytes_max = task().buffer_bytes // 2
     if fits_in_memory(source):
         bytes_max = max(bytes_max, 2 * source.bytes)

@@ -228,7 +228,7 @@ def _concatenate_if_compatible(batches: list[pa.RecordBatch]) -> Iterator[pa.Rec
 
 
 class GrowingSlices:
-    """Slices of growing size, so that a `limit` wastes few calls of a function, and large results fit in memory."""
+    """Slices that start small, so that a `limit` wastes few function calls, and grow while results fit in memory."""
 
     def __init__(self) -> None:
         self._rows_max = BATCH_ROWS

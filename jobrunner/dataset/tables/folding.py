@@ -264,7 +264,7 @@ def min_or_max(column: pa.Array, groups: Groups, *, is_largest: bool) -> pa.Arra
 
 
 def only_nans(floats: pa.Array) -> pa.Array:
-    """Return float64 with null in the place of every value that is not NaN."""
+    """Keep the NaNs, and replace all other values with null."""
     values = float_values(floats)
     return array_of(values, pa.float64(), np.isnan(values))
 

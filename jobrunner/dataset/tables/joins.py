@@ -54,7 +54,7 @@ from jobrunner.support.system.imports import pc
 
 _MISSING = -1
 _PROBE_STEPS = 3  # After this many steps of linear probing, a lookup falls back to binary search.
-# Arrow's `index_in` rebuilds its hash table for each batch, so it is used only with this many lookups per value.
+# Arrow's `index_in` rebuilds its hash table for each batch, so it needs this many lookups per value to pay off.
 _PROBES_PER_VALUE = 8
 
 
@@ -173,7 +173,7 @@ class _KeyIndex:
 
     def __init__(self, batch: pa.RecordBatch, keys: Sequence[str]) -> None:
         self._columns = [_ValueIndex(comparable(batch.column(name))) for name in keys]
-        self._prefixes: list[_ValueIndex] = []  # For the first two columns, the first three, and so on.
+        self._prefixes: list[_ValueIndex] = []  # Indexes of the first two key columns, the first three, and so on.
         self.row_key_ids = self.find(batch, keys)
         self.size = [*self._columns, *self._prefixes][-1].size
 
@@ -352,7 +352,7 @@ def _join_in_passes(spec: HashJoin, left: pa.RecordBatch, right: StoredBatches) 
 class BroadcastHashJoin(OnBatches, frozen=True):
     """A join whose right side is sent to every task, over the broadcast edges `edges`.
 
-    Unless the right side exceeds `bytes_max`, a slot indexes it once for all its tasks of the stage.
+    Unless the right side exceeds `bytes_max`, each process indexes it only once for all its tasks of the stage.
     """
 
     spec: HashJoin

@@ -5,6 +5,7 @@
 Each key becomes a *fingerprint* of 64 bits, which for a single integer or time is its value. Fingerprints are stored in
 an exact bitmap if their range is narrow, and otherwise in a Bloom filter. A filter also has the range of each key
 column, with which readers skip files and row groups. If there are too many keys, it has only the ranges.
+*Headers* are batches that a task writes to an extra partition of its output, which only `BuildKeyFilter` reads.
 
 Source: Putze, Sanders and Singler, Cache-, Hash- and Space-Efficient Bloom Filters, 2007.
 """
@@ -150,7 +151,7 @@ class CollectKeys(Partitioner, frozen=True):
     def run(self, items: Iterator[pa.RecordBatch]) -> Iterator[object]:
         context = task()
         header_partition = context.output_partitions
-        # Not `context.stage_tasks`, because reading that prevents a run with another task count from reusing this task.
+        # Reading `context.stage_tasks` would keep a resumed run with another task count from reusing this output.
         tasks = context.plan.stage(context.stage).tasks
         keys_left = min(KEYS_MAX, _SKEW_FACTOR * KEYS_MAX // tasks)
         bounds: dict[str, pa.Array] = {}
@@ -181,7 +182,7 @@ class CollectKeys(Partitioner, frozen=True):
 class BuildKeyFilter(Operator, frozen=True):
     """Build one filter from the headers of all `CollectKeys` tasks. The result is independent of the input order."""
 
-    takes = "stored"
+    takes = "stored"  # One iterable of batches for each parent stage.
     gives = "batches"
 
     def run(self, items: Iterator[StoredBatches]) -> Iterator[pa.RecordBatch]:

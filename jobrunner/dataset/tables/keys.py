@@ -369,7 +369,7 @@ def groups_of(batch: pa.RecordBatch, names: Sequence[str]) -> Groups:
 
 
 def group_starts(batch: pa.RecordBatch, names: Sequence[str], previous: pa.RecordBatch | None) -> Integers:
-    """Return the numbers of the rows whose key differs from the row before, which may be the last of `previous`."""
+    """Return the indices of the rows at which the key changes. Row 0 is compared with the last row of `previous`."""
     keys = select_columns(batch, names)
     if previous is None:
         numbers = _equality_codes(keys, names).numbers

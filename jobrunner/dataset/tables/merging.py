@@ -76,7 +76,7 @@ from jobrunner.support.spec.file_counts import DELETED, INSERTED, MERGED, UPDATE
 from jobrunner.support.system.imports import pc
 
 _DELETES = f"{HIDDEN_PREFIX}deletes"  # Whether a new row deletes its key: its `delete_if`, with False for null.
-_SEQUENCE = f"{HIDDEN_PREFIX}sequence"  # A row's `sequence_by`, with null for NaN. The highest of a key wins.
+_SEQUENCE = f"{HIDDEN_PREFIX}sequence"  # A row's `sequence_by`, with null for NaN. Per key, the highest wins.
 _FILE = f"{HIDDEN_PREFIX}file"  # For an old row: file index * number of tasks + index of the task that read it.
 _ROW = f"{HIDDEN_PREFIX}row"  # An old row's position among the undeleted rows of its file, or _KEPT_ROW.
 _RANGES = f"{HIDDEN_PREFIX}ranges"  # The only column of a batch with encoded KeyRanges.
@@ -110,7 +110,7 @@ def _conformed(batch: pa.RecordBatch, row_type: pa.StructType) -> pa.RecordBatch
 
 
 def _comparable_rows(batch: pa.RecordBatch, rule: MergeRule) -> pa.RecordBatch:
-    """Give new or old rows the types that an output would infer, which all kernels support, and add _SEQUENCE."""
+    """Convert rows to the types that a writer would infer, since all kernels support those, and add _SEQUENCE."""
     types = row_values.row_type(pa.struct(list(batch.schema)))
     batch = _conformed(batch, row_values.arrow_type(types))
     if rule.sequence_by not in batch.schema.names:
@@ -178,7 +178,7 @@ class NewBatches(NewRecords, frozen=True):
 
 
 def _known_columns() -> KnownColumns | None:
-    """Return the table's columns, all nullable, since deletions need no values. The writer checks the stored rows."""
+    """Return the table's columns, made nullable since deletions need no values. The writer checks for nulls later."""
     table_columns = planned_output(task().plan.output)._known_columns()
     if table_columns is None:
         return None
@@ -191,7 +191,7 @@ def _sequence_reader(rule: MergeRule) -> FieldReader:
 
 
 def _note_delete_column(rule: MergeRule, *, is_found: bool) -> None:
-    """Warn unless some task finds the column. This is not an error, because a load may have no deletions."""
+    """Warn unless some task finds the `delete_if` column. It is not required, as a load may have no deletions."""
     warning = f"delete_if: no new row has the field {rule.delete_if!r:.100}, so none was deleted; check its name"
     if is_found:
         dismiss(warning)  # Cancels this warning from all other tasks.

@@ -130,19 +130,19 @@ class _RowCheck:
         self._columns = columns.all_optional()
         # One bad cell changes the inferred type of a whole column. To avoid rejecting every row because of that, the
         # job fails unless at least one value of each inferred column fits.
-        self._without_valid_value = set[str]() if fixed_names is None else fields.keys() - fixed_names
+        self._names_without_valid_value = set[str]() if fixed_names is None else fields.keys() - fixed_names
 
     def note_rejected(self, row: Any) -> None:
-        for name in sorted(self._without_valid_value.intersection(row)):
+        for name in sorted(self._names_without_valid_value.intersection(row)):
             try:
                 self._note_fitting(self._columns.convert_rows(row_values.capture_rows([{name: row[name]}])))
             except ColumnTypeError:
                 fail_provisionally(_NO_VALUE_FITS_MESSAGE.format(name))  # Fails the job unless a task calls `dismiss`.
 
     def _note_fitting(self, converted: pa.StructArray) -> None:
-        for name in list(self._without_valid_value):
+        for name in list(self._names_without_valid_value):
             if converted.field(name).null_count < len(converted):
-                self._without_valid_value.remove(name)
+                self._names_without_valid_value.remove(name)
                 dismiss(_NO_VALUE_FITS_MESSAGE.format(name))
 
     def records(self, records: list[object], rows: slice) -> list[object]:

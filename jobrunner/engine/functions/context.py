@@ -446,7 +446,7 @@ def running(current: Task) -> Iterator[Task]:
     """Make `current` this process's task for the duration of the block."""
     global _current
     assert _current is None, "only one attempt may run in a process"
-    current.parameters.refuse_read_outside_task()  # Fail if a module read the default of a set parameter on import.
+    current.parameters.refuse_read_outside_task()  # Fail if a parameter that the job sets was read at import time.
     _current = current
     os.environ[IN_TASK] = "1"
     try:

@@ -1,4 +1,4 @@
-"""A slot's event loop. It has its own thread, so that calls in flight continue while a task runs other functions."""
+"""The event loop for async functions. It has its own thread, so their calls continue while a task runs other code."""
 
 import asyncio
 import threading
@@ -14,7 +14,7 @@ _CLEANUP_TIMEOUT_S = 5.0  # The time that cancelled coroutines get to clean up.
 
 
 class LoopThread:
-    """An event loop, and the thread that runs it. Any thread may call the methods, even the loop's during GC."""
+    """An event loop and its thread. Any thread may call the methods, including the loop's own, from a finalizer."""
 
     def __init__(self) -> None:
         self._loop = asyncio.new_event_loop()
@@ -35,7 +35,6 @@ class LoopThread:
         self._loop.call_soon_threadsafe(callback)
 
     def run(self, coroutine: Coroutine[object, object, Result]) -> Result:
-        """Run a coroutine in the loop, and wait for its result."""
         return asyncio.run_coroutine_threadsafe(coroutine, self._loop).result()
 
     def cancel(self, find_tasks: Callable[[], Collection[asyncio.Task[Any]]]) -> None:

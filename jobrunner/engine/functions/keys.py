@@ -415,7 +415,7 @@ class Zones:
 
 
 def by_instant(key: object) -> object:
-    """Return the key with a fixed offset in place of each zone, which honors `fold`."""
+    """Replace each time zone in a key with its fixed UTC offset at that time, taking `fold` into account."""
     if isinstance(key, datetime) and (offset := key.utcoffset()) is not None:
         return key.replace(tzinfo=timezone(offset))
     if isinstance(key, tuple):
@@ -433,7 +433,6 @@ def are_decodable(keys: Sequence[Any], encoded: pa.Array) -> bool:
 
 
 def decode_key(data: bytes) -> Any:
-    """Decode one decodable key."""
     tag = data[:1]
     body = data[1:]
     if tag == _TUPLE:
@@ -526,7 +525,6 @@ _LIST_ENCODERS: dict[type, Callable[[Sequence[Any], bool], pa.Array | None]] = {
 
 
 def encode_ints(numbers: Integers) -> pa.Array:
-    """Encode int64 keys as a column."""
     cells = np.empty((len(numbers), len(_INT64) + 8), np.uint8)
     cells[:, : len(_INT64)] = np.frombuffer(_INT64, np.uint8)
     big_endian = (numbers.view(np.uint64) ^ np.uint64(_SIGN_BIT)).astype(">u8")
@@ -548,7 +546,7 @@ def without_tags(column: pa.Array) -> pa.Array:
 
 
 def decode_keys(column: pa.Array) -> list[Any]:
-    """Decode a column of decodable keys."""
+    """Decode a column of keys that satisfy `are_decodable`."""
     count = len(column)
     if count < _VECTORIZED_KEYS_MIN:
         return list(map(decode_key, column.to_pylist()))

@@ -26,7 +26,7 @@ _WORD_AFTER_SEEDING = 0x80000000  # The first state word of numpy's Mersenne Twi
 _task: TaskId | None = None  # The most recently seeded task.
 _seed = 0  # That task's seed for `random`.
 _used_in_children: set[str] = set()  # The global RNGs from which that task's child processes have drawn.
-_unused_generator = random.Random(0)  # Gets the task's seed, to detect whether the task has drawn a number.
+_reference_generator = random.Random(0)  # Gets the task's seed, to detect whether the task has drawn a number.
 _generators: dict[int, tuple[Any, bytes]] = {}  # The job's RNGs and their initial states, by id.
 
 
@@ -62,14 +62,14 @@ def used_generators() -> tuple[bool, bool, bool]:
 
     Call this once, after the task, because it draws a number itself.
     """
-    _unused_generator.seed(_seed)  # Cheaper than reading the state.
+    _reference_generator.seed(_seed)  # Cheaper than reading the state.
     numpy_random: Any = sys.modules.get(_NUMPY)
     used_numpy = False
     if numpy_random is not None:
         state = numpy_random.get_state(legacy=False)["state"]
         words = state.get("key", [0])  # Only a Mersenne Twister has this entry.
         used_numpy = bool(words[0] != _WORD_AFTER_SEEDING)
-    used_random = random.getrandbits(64) != _unused_generator.getrandbits(64)
+    used_random = random.getrandbits(64) != _reference_generator.getrandbits(64)
     return used_random or "random" in _used_in_children, used_numpy or "numpy" in _used_in_children, bool(_generators)
 
 

@@ -2,9 +2,9 @@
 
 These fold values incrementally, so a fold can be suspended and resumed at any point:
 
-    first(value)         partial result for one mapped value
-    merge(left, right)   combination of two partial results; `left` is from earlier rows
-    finish(partial)      final result
+    _first(value)        partial result for one mapped value
+    _merge(left, right)  combination of two partial results; `left` is from earlier rows
+    _finish(partial)     final result
 
 Collect and Each do not fold, and are called once per key instead. In `Dataset` aggregations, all but Each take a field
 name or an expression, and there is also Quantile.
@@ -40,7 +40,7 @@ _PLAIN_NUMBERS = frozenset({int, float})
 _INT64_MAX = (1 << 63) - 1
 # The type in which arrays are added and its size in bytes, by numpy's `dtype.kind`.
 _WIDE_TYPES = {"b": ("int64", 8), "i": ("int64", 8), "u": ("int64", 8), "f": ("float64", 8), "c": ("complex128", 16)}
-_DEPTH_MAX = 16  # Values may be cyclic.
+_DEPTH_MAX = 16  # `contains_nan` searches no deeper than this, because values may be cyclic.
 _MEAN_DIGITS_MIN = 28  # Minimum precision for a mean of Decimals, as in Python's default context.
 _EXACT = Context(prec=1_000_000, traps=[InvalidOperation, Inexact])  # Python's default rounds sums to 28 digits.
 
@@ -125,7 +125,7 @@ def _check_field(reducer: "FieldReducer | TopK | Collect | Quantile") -> None:
 
 
 def refuse_field(keyword: str, reducer: object) -> None:
-    """Raise SpecError if a reducer that receives the values of pairs names a field, or is only for datasets."""
+    """Raise SpecError if a job's reducer uses a feature that only datasets have: a `field`, or Quantile."""
     if isinstance(reducer, Quantile):
         fix = "in a job, use sort_values=True and a reduce function"
         raise SpecError(f"{keyword}= cannot be {reducer}, which works only in Dataset.aggregate(...); {fix}")

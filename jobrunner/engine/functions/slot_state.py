@@ -1,6 +1,7 @@
 """State that outlives a task: the attributes from `setup_slot()`, the event loop, and permits under a rate limit.
 
-The state belongs to one job and one process. A slot runs its tasks one at a time, and so do `run_inline` and `replay`.
+The state belongs to one job and one process. That process is a *slot*, which runs a worker's tasks one at a time.
+`run_inline` and `replay` also act as slots.
 """
 
 import hashlib
@@ -152,7 +153,6 @@ def _discard_state() -> None:
 
 @contextmanager
 def preserve_random_state() -> Iterator[None]:
-    """Save and restore the global random generators."""
     import numpy.random
 
     python_state = random.getstate()

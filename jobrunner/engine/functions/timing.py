@@ -6,8 +6,8 @@
 Reading the clock takes longer than many user functions do. A timer therefore has a budget of measurements, which grows
 with the elapsed time. Slow calls stay within the budget, so all of them are timed. Fast calls are sampled.
 
-Only the function's own code is inside a measurement: a call, or one step of a generator. The operators before and after
-it are not. Timing never affects results, and is reported in the attempt's notes.
+Only the function's own code is inside a measurement: a call, or one step of a generator. The surrounding operators
+are not measured. Timing never affects results, and is reported in the attempt's notes.
 """
 
 import time
@@ -91,7 +91,6 @@ class FunctionTimer:
         self._items_left = 0  # Items until the next entry of the schedule.
 
     def call(self, function: Callable[..., Result], *arguments: object) -> Result:
-        """Make one call, and measure it."""
         input_before = function_times.input_ns
         clock = self._clock
         before = clock()
@@ -173,7 +172,7 @@ class FunctionTimer:
             # If the budget is overdrawn, leave as many calls untimed as it takes for the budget to recover.
             debt_ns = (self._measurements - _INITIAL_MEASUREMENTS) * _NS_PER_MEASUREMENT - (now - self._began)
             calls_to_repay = max(0, debt_ns) * count // max(1, now - began)
-            skipped = min(calls_to_repay, count // 2)  # No sample follows the last run, so keep runs short.
+            skipped = min(calls_to_repay, count // 2)  # Keep untimed runs short: the last one gets no estimate.
             if skipped:
                 yield False, skipped
                 unattributed_ns += self._clock() - now

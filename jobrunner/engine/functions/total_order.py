@@ -31,7 +31,7 @@ class TotalOrder(msgspec.Struct, frozen=True):
 
 
 def task_sample_size(*, tasks: int, reducers: int, stage_keys: int, default_size: int) -> int:
-    """Return how many keys a task samples. All tasks sample at most `stage_keys`, unless that is too few per part."""
+    """Return how many keys a task samples. The total is at most `stage_keys`, unless that is too few per part."""
     size_for_stage = min(default_size, stage_keys // tasks)
     size_for_reducers = min(-(-SAMPLE_KEYS_PER_PARTITION * reducers // tasks), _TASK_KEYS_MAX)
     return max(size_for_stage, size_for_reducers, _TASK_KEYS_MIN)

@@ -60,7 +60,6 @@ def set_traits(function: Function, **changes: object) -> Function:
 
 
 def stage_function(*, takes: Takes, gives: Gives, runs_program: bool = False) -> Callable[[Function], Function]:
-    """Mark one of jobrunner's own functions as a stage function."""
     return partial(set_traits, takes=takes, gives=gives, is_stage_function=True, runs_program=runs_program)
 
 

@@ -2,7 +2,7 @@
 
     map, combine, reduce, setup(), close()   an iterable of (key, value) pairs; with Count(), also of keys
     the same for a @batch function           a table
-    the last function of a job               or rows, or a table with any columns
+    the last function of a job               the above, or rows, or a table with any columns
 
 A generator may also return pairs, which follow those that it yielded.
 
@@ -125,7 +125,6 @@ class TimedCalls:
         self._timer = FunctionTimer(label, is_setup=is_setup)
 
     def call(self, *arguments: object) -> Any:
-        """Make one call, and measure it."""
         if not self._is_reported:
             return self._call(*arguments)
         result = self._timer.call(self._call, *arguments)

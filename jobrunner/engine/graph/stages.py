@@ -107,7 +107,7 @@ class Stage(msgspec.Struct, frozen=True):
     samples_input: bool = False  # The submitter samples the input for the key ranges, instead of extra stages.
     keeps_order: bool = False  # Its parents partition by range, so moving a row to another task would break the sort.
     input_bytes: int = 0  # The input size, if known. The planner then adds enough tasks to avoid spilling.
-    reads_headers: bool = False  # Its single task reads only the header partition of each parent task.
+    reads_headers: bool = False  # Its one task reads only the parents' headers, which summarize their other rows.
     may_coalesce: bool = False  # One task may read several consecutive partitions if they turn out to be small.
     # The sides of a join whose rows for a hot key may be divided among tasks, each as positions in `parents`.
     sides: tuple[tuple[int, ...], ...] = ()

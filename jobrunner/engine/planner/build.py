@@ -54,7 +54,7 @@ if TYPE_CHECKING:
 _IN_MEMORY_FACTOR = 4  # With this much memory per input byte, map output stays in the page cache.
 _PEAK_MEMORY_FACTOR = 8  # Peak memory as a multiple of the buffer size, reached by Count() over unique keys.
 _PROCESS_BYTES = 64 << 20  # Baseline memory of an attempt, excluding buffers.
-_WORKING_BYTES = 256 << 20  # An attempt's usual memory use. Half of its memory above this is spare, to avoid spills.
+_WORKING_BYTES = 256 << 20  # An attempt's usual memory use. Half of any further memory may be used to avoid spills.
 _SPARE_BYTES_MAX = 2 << 30  # One Arrow column may take a third of the spare memory, and must fit 32-bit offsets.
 _BUFFER_BYTES_MIN = 65_536
 _SPECULATIVE_MIN = 10  # Even a job with few tasks may have this many speculative attempts.
@@ -228,9 +228,9 @@ def _output_plan(request: JobRequest, format: OutputFormat, target: OutputTarget
 class _StagePlanner:
     """Plans the stages of the graph, followed by their side stages. Raises SpecError.
 
-    A side stage writes rows that its parent has stored in additional partitions of its block files, so those rows are
-    lost and recomputed with the others. `NAME.write` writes regrouped rows, and `NAME.named` writes named outputs and
-    the bad records of `on_error="keep"`.
+    A side stage writes rows that its parent has stored in extra partitions of its block (shuffle) files. If a file is
+    lost, rerunning the parent task restores these rows too. `NAME.write` writes rows regrouped by partition directory,
+    and `NAME.named` writes named outputs and the bad records of `on_error="keep"`.
     """
 
     def __init__(
@@ -258,7 +258,7 @@ class _StagePlanner:
             self._spare_bytes = min(_SPARE_BYTES_MAX, max(0, least_bytes - _WORKING_BYTES) // 2)
         reducers = [stage for stage in self._graph.stages if stage.edge_kind is EdgeKind.SHUFFLE]
         self._reducer_of = {parent: stage for stage in reducers for parent in stage.parents}
-        self._slot_setup_tasks: dict[str, int] = {}  # Minimum task counts of stages that run or feed a slot setup.
+        self._slot_setup_tasks: dict[str, int] = {}  # Minimum task counts of stages that run or feed `setup_slot()`.
         if not self._has_given_reducers:
             slots = min(shuffling.slots, request.options["slots_max"] or shuffling.slots) or 1
             tasks = min(request.options["mappers"] or tasks_for_slot_setup(slots), settings.limits.tasks_max)
@@ -278,7 +278,7 @@ class _StagePlanner:
             buffer_bytes=self._buffer_bytes,
             slots=self._shuffling.slots,
         )
-        for name in rules.keys() & self._slot_setup_tasks.keys():  # Coalescing must not undo their higher task count.
+        for name in rules.keys() & self._slot_setup_tasks.keys():  # Do not coalesce below the minimum task count.
             rules[name] = replace(rules[name], slots=self._slot_setup_tasks[name])
         with_headers = stages_with_headers(specs, rules)
         return [
@@ -331,7 +331,7 @@ class _StagePlanner:
         return regrouped
 
     def _is_small_copy(self, stage: Stage) -> bool:
-        """Return whether a small job with remote output is deterministic: one stage, files, no user functions."""
+        """Return whether the job is a small copy of files to a remote store: one stage, and no user functions."""
         if not self._is_small_and_remote or len(self._graph.stages) > 1 or self._tasks[stage.name] < 2:
             return False
         has_only_files = all(isinstance(source.format._underlying, FileInputFormat) for source in stage.sources)

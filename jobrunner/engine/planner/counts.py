@@ -54,7 +54,7 @@ def small_split_bytes(input_bytes: int) -> int:
 
 
 def default_reducers(input_bytes: int, *, slots: int, tasks_max: int, earlier: int = 0) -> int:
-    """Return the default number of reducers: one for each slot, in as many waves as the input needs.
+    """Return the default number of reducers: the smallest multiple of `slots` that is enough for the input.
 
     `earlier` is the number of reducers of the run that is being resumed, or 0. It is kept unless the input needs more
     than twice as many, because any other number would discard all map output.

@@ -97,7 +97,7 @@ class CutChooser(msgspec.Struct, frozen=True):
         return max(1, bytes_to_split(self._files()) // tasks)
 
     def _mark_unsplittable(self, context: ReadContext) -> None:
-        """Examine the files. The probe may skip files of up to `context.split_bytes`, which must then stay whole."""
+        """Set `is_splittable`. Files of up to `context.split_bytes` may go unexamined, so they must not be cut."""
         unsplittable = self.probe.whole_files(self._files(), self.format, context)
         for position, entry in enumerate(self.entries):
             entry.is_splittable = position not in unsplittable
@@ -163,8 +163,8 @@ class CutChooser(msgspec.Struct, frozen=True):
     def _cut_compressed_text(self, range_bytes: int, *, slots: Callable[[], int], total_bytes: int) -> None:
         """Cut compressed files into ranges with about `range_bytes` of text.
 
-        Each task must also decompress the text before its range. This delays nothing if all tasks run at the same
-        time, so a file gets no more ranges than its share of the slots.
+        Each task must also decompress the text before its range. That extra work is harmless only if all tasks run at
+        the same time, so a file gets no more ranges than its share of the slots.
         """
         format = self.format
         is_plain_lines = isinstance(format, LineFormat) and is_built_in(format) and format._allows_splits

@@ -27,7 +27,7 @@ _TOLERANCE_DIVISOR = 8  # A balanced split may miss its target size by 1/8 to ke
 class FileToSplit(msgspec.Struct, gc=False):
     """An input file during planning."""
 
-    index: int  # In `JobPlan.inputs`.
+    index: int  # The file's position in `JobPlan.inputs`.
     file: InputFile
     is_splittable: bool = True  # If false, the file stays whole unless it is cut into shares of its text.
 

@@ -1,4 +1,4 @@
-"""The JobPlan, its encoding as a blob, and the grouping of input files into paths.
+"""The JobPlan, its encoding as a blob, and the grouping of input files by directory.
 
 The client builds the plan once, and workers fetch it by hash. Masters never decode it, because SubmitJob has everything
 they need. A long list of files is stored apart from the plan, so that each task can fetch only its own split.
@@ -161,7 +161,7 @@ class StagePlan(StageSpec, frozen=True, kw_only=True):
     first_partition: int = 0  # In a final stage, the number of tasks in all earlier final stages.
     first_part: int = 0  # In a final stage, the number of tasks in earlier stages that write the same output.
     header_partitions: int = 0  # 1 if block files have an extra partition of headers, which describe the other rows.
-    # In a job with named outputs, a block file has this many more partitions for their rows. A side stage reads those.
+    # The number of extra partitions for rows of named outputs. A later *side stage* writes these rows to output files.
     side_partitions: int = 0
     # `output.regroup_bytes` if the stage stores its rows by partition directory for a side stage to write, or else 0.
     regroup_bytes: int = 0
@@ -200,7 +200,7 @@ class Fingerprint(PlanValue, frozen=True):
     source: int
     parts: dict[str, str]  # The hash of each component, by the name that error messages give it.
     variables: tuple[str, ...] = ()  # The environment variables that the stage or its ancestors may read.
-    uses_position: bool = False  # Its output may depend on a task's number.
+    uses_position: bool = False  # The stage's output may depend on a task's number.
     invariants: str = ""  # A hash of what must be unchanged even with `ignore_code_changes`.
     files: tuple[str, ...] = ()  # The data files that the code names, which a native library may read.
 
@@ -208,7 +208,7 @@ class Fingerprint(PlanValue, frozen=True):
 class ResumePlan(PlanValue, frozen=True, omit_defaults=True):
     """Where a run keeps its finished work, and which work it reuses. See the package `resume`."""
 
-    lineage: str
+    lineage: str  # The id that is shared by a run and the runs that resume it.
     run: str
     bytes_max: int  # The size limit of the local store. 0 means that nothing is kept there.
     checkpoint: str = ""  # A canonical URL.
@@ -216,7 +216,7 @@ class ResumePlan(PlanValue, frozen=True, omit_defaults=True):
     reducers: int = 0  # The default number of reducers, or 0 if the run uses none.
     fingerprints: tuple[Fingerprint, ...] = ()
     classes: tuple[str, ...] = ()  # The names of the classes that rows refer to by number.
-    class_order: tuple[int, ...] = ()  # The index of each of those among this run's classes, or -1 if it is gone.
+    class_order: tuple[int, ...] = ()  # The index of each of `classes` in this run, or -1 if it was removed.
     memo_classes: int = 0  # How many of `classes` are preloaded into the pickle memo. See functions/pickling.py.
     journals: tuple[tuple[str, str], ...] = ()  # The files with records of finished tasks, as (store's URL, name).
     # By stage and partition: an index into `journals`, and the offset and length of the task's record.
@@ -261,7 +261,7 @@ class JobPlan(CommitPlan, frozen=True):
     split_limits: tuple[tuple[int, int], ...] = ()  # (split, how many of its records are read), for a trial run.
     given_reducers: int | None = None  # The run's `reducers` option, on which the stages of a dataset depend.
     seeds: tuple[int, ...] = ()  # Seeds for the global random number generators.
-    is_small_query: bool = False  # It runs in the submitter, and has no user code to seed or isolate.
+    is_small_query: bool = False  # The job runs in the submitter, and has no user code to seed or isolate.
     # The outputs by name, each a subdirectory of `output` with its own format. Empty if the job has only one.
     outputs: dict[str, OutputPlan] = msgspec.field(default_factory=dict)
     named_outputs: tuple[str, ...] = ()  # Those of `outputs` that functions write with `named_output`.
@@ -414,7 +414,7 @@ def blob_hash(data: bytes) -> Hash:
 
 
 def group_inputs(files: Sequence[PlannedInput], splits: Splits) -> tuple[InputPath, ...]:
-    """Group consecutive files into at most INPUT_PATHS_MAX paths, at the deepest directory level that fits.
+    """Form at most INPUT_PATHS_MAX groups of consecutive files, at the deepest directory level that fits.
 
     Only files that some task reads from storage are included. Files that are shipped with the job need no access.
     """
@@ -426,7 +426,7 @@ def group_inputs(files: Sequence[PlannedInput], splits: Splits) -> tuple[InputPa
         depth -= 1
         shorter = [(parts[:depth], first) for parts, first in runs]
         merged = [next(run) for _, run in groupby(shorter, key=lambda run: run[0])]
-        if len(merged) == 1:  # Many sibling directories, some of which may be mount points.
+        if len(merged) == 1:  # Keep sibling directories apart, because some of them may be mount points.
             break
         runs = merged
     stride = max(1, math.ceil(len(runs) / INPUT_PATHS_MAX))

@@ -37,7 +37,6 @@ class JobRequest(msgspec.Struct, frozen=True, kw_only=True):
     is_small: Callable[[Sequence[PlannedInput]], bool] | None = None
 
     def sources(self) -> Iterator[tuple[tuple[str, ...], InputFormat]]:
-        """Yield the URLs and the format of each source."""
         for urls, source in zip(self.input, self.graph.sources, strict=True):
             yield urls, source.format
 
@@ -55,7 +54,7 @@ class JobRequest(msgspec.Struct, frozen=True, kw_only=True):
 
     @property
     def limit(self) -> int:
-        """The number of records that a trial reads of each source, or 0 for a full run."""
+        """The number of records that a trial run reads from each source, or 0 for a full run."""
         return self.options["limit"] or 0
 
 

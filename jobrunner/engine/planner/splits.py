@@ -18,14 +18,12 @@ from jobrunner.support.spec.plan_values import FileRange, PlannedInput, file_byt
 
 
 class InputDivision(msgspec.Struct, frozen=True, kw_only=True):
-    """A job's input, divided into splits."""
-
     files: Sequence[PlannedInput]  # The listing, which now also says how each file may be divided.
-    splits: Sequence[Sequence[Split]]  # For each input. No split is empty, so an empty input has none.
+    splits: Sequence[Sequence[Split]]  # The splits of each input. No split is empty, so an empty input has none.
     section: InputSection  # The `input` settings, with the split limits that were applied.
     required_tasks: int = 0  # The number of map tasks that the user or the functions demand, over all inputs.
     has_whole_files: bool = False  # Some file cannot be cut.
-    last_records: Sequence[int] = ()  # In a trial, the number of records to read from the last split of each input.
+    last_records: Sequence[int] = ()  # With `limit`, the number of records to read from each input's last split.
 
     @property
     def bytes(self) -> int:

@@ -78,7 +78,7 @@ class SplitRequest(msgspec.Struct, frozen=True, kw_only=True):
         """Return the minimum number of tasks for an input, if it has a minimum."""
         if self.mappers:
             return divide_up(self.mappers, len(self.workloads))
-        if not workload.fills_slots:  # It is set if even a small input may take long enough to need all slots.
+        if not workload.fills_slots:  # Only a slow workload needs all slots even for a small input.
             return None
         if workload.prefers_small_splits:
             return tasks_for_slot_setup(self.usable_slots(), input_bytes)

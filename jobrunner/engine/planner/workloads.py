@@ -23,7 +23,7 @@ class Workload(msgspec.Struct, frozen=True, kw_only=True):
 
     format: InputFormat
     fills_slots: bool = False  # Use all slots, because even a small input may take long.
-    prefers_small_splits: bool = False  # Repeating a task costs much more than starting one.
+    prefers_small_splits: bool = False  # Redoing a lost task costs much more than starting an extra task.
     prefers_large_splits: bool = False  # Fewer tasks shuffle fewer rows or write fewer files.
     shuffles_every_pair: bool = False  # A per-record map function feeds a shuffle without a combiner.
     needs_whole_files: bool = False  # The function may rely on seeing a compressed or small file whole.
@@ -33,7 +33,6 @@ class Workload(msgspec.Struct, frozen=True, kw_only=True):
 
 
 def workloads_of(graph: JobGraph) -> list[Workload]:
-    """Return the workload of each of the job's sources."""
     before_expensive = _upstream_stages(graph, _is_expensive)
     before_slot_setup = _upstream_stages(graph, _benefits_from_small_tasks)
     before_python = _upstream_stages(graph, _calls_python)
@@ -102,6 +101,6 @@ def _is_expensive(function: object) -> bool:
 def _benefits_from_small_tasks(function: object) -> bool:
     """Return True for a class with `setup_slot()`, whose calls are slow but whose extra tasks are cheap.
 
-    Before a limit, extra tasks are not cheap, because each task computes as many records as the limit allows.
+    If `limit()` follows, extra tasks are not cheap, because each computes as many records as the limit allows.
     """
     return any(map(has_slot_setup, user_functions(function))) and not traits_of(function).stops_early

@@ -72,13 +72,13 @@ class StoredTask(msgspec.Struct, frozen=True):
 
 
 class History(msgspec.Struct):
-    """The records of one lineage, merged from all stores. If a task has several records, the last is preferred."""
+    """The records of a lineage (a run and the runs that resume it) from all stores. A task's last record wins."""
 
     lineage: str
     runs: dict[str, RunRecord] = {}
     environments: dict[str, dict[str, str]] = {}
     tasks: list[StoredTask] = []
-    damaged: int = 0  # Unreadable lines.
+    damaged: int = 0  # The number of unreadable journal lines.
 
     @property
     def latest(self) -> RunRecord:
@@ -154,7 +154,7 @@ def _fingerprint_lookup(run: RunRecord) -> Callable[[str, int | None], Fingerpri
 
 
 def _has_version(file: PlannedInput) -> bool:
-    """Return whether a change to the input can be detected. One that is not a file must be pinned to a version."""
+    """Return whether a change to the input can be detected. A non-file input must be pinned to a version."""
     if isinstance(file, OpaqueSplit):
         return file.is_pinned
     if file.etag:
@@ -246,11 +246,11 @@ class _Matcher:
             by_key = self._finished_tasks.setdefault(attempt.stage, {})
             by_key.setdefault(key, []).append(task)
         reports = (task.record.report for _, task in history.known_tasks())
-        self._stages_with_kept_records = {
+        self._stages_with_bad_records = {
             report.attempt.stage for report in reports if BAD_RECORDS_KEPT in report.counters
         }
         self._reads: dict[str, set[str]] = {}  # By stage, the keys of `RunRecord.values` that it or an ancestor read.
-        self._opened: dict[str, set[tuple[str, str]]] = {}  # Likewise for files.
+        self._opened: dict[str, set[tuple[str, str]]] = {}  # By stage, the files that it or an ancestor opened.
         self._unobserved: set[str] = set()  # Stages whose file reads are unknown, and their descendants.
         self._fingerprint = _fingerprint_lookup(run)
         self._latest_fingerprint = _fingerprint_lookup(history.latest)
@@ -302,7 +302,7 @@ class _Matcher:
         return result
 
     def _coalesced_keys(self, name: str) -> set[str]:
-        """Return the keys of planned tasks that coalescing removed, in runs that have a record for every other task.
+        """Return the keys of planned tasks that were merged into others, in runs that recorded all remaining tasks.
 
         Those records cover the stage's whole input, so they list every value that the stage reads.
         """
@@ -355,12 +355,12 @@ class _Matcher:
         return "their output was deleted to free space"
 
     def _may_have_other_bad_records(self, name: str) -> bool:
-        """Return whether this is a side stage whose parent has saved bad records in any run.
+        """Return whether this stage writes its parent's extra outputs, and these included bad records in any run.
 
         No digest covers bad records, and a call may fail in one run of the parent but not in the next.
         """
         stage = next(stage for stage in self._run.stages if stage.name == name)
-        return stage.is_side and stage.edges[0].source in self._stages_with_kept_records
+        return stage.is_side and stage.edges[0].source in self._stages_with_bad_records
 
     def _reason_for_new_key(self, stage: StagePlan, partition: int) -> str:
         """Return why no earlier run had this task."""
@@ -385,7 +385,7 @@ class _Matcher:
         return "their input has neither a modification time nor an ETag"
 
     def exclude_widened_parts(self, matches: dict[str, StageMatch]) -> None:
-        """Do not reuse parts whose column types may have been widened by a task that runs again."""
+        """Do not reuse output files whose column types may have been widened by a task that runs again."""
         reused = [task for match in matches.values() for task in match.reusable.values()]
         reused_ids = set(map(id, reused))
         widened: set[tuple[str, str]] = set()

@@ -17,7 +17,7 @@ from jobrunner.support.spec.plan_values import EarlierCode, OpaqueSplit, Planned
 
 JOURNAL = ".jsonl"
 
-# The values that only some tasks depend on. The names appear in messages.
+# The names of the values that only some tasks depend on. Users see these names in messages.
 ALL_PARAMETERS = "the parameters"
 BAD_RECORD_POLICY = "the policy for bad records"
 SEEDS = ("the seed of `random`", "the seed of `numpy.random`")  # In the order of `JobPlan.seeds`.
@@ -70,7 +70,7 @@ class FinishedTask(JournalRecord, frozen=True):
     schemas: dict[str, str] = {}  # The schemas that it was given, by output.
     opened: tuple[tuple[str, str], ...] = ()  # The path and version of each file that its functions have opened.
     reuse_blocker: str = ""  # If `opened` could not be observed, the reason. No other run may then reuse the task.
-    stage_tasks: int = 0  # The number of tasks of its stage, after coalescing.
+    stage_tasks: int = 0  # The number of tasks of its stage, after small partitions were merged.
 
     @property
     def files(self) -> tuple[str, ...]:

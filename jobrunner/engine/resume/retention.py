@@ -27,7 +27,7 @@ _RESERVE_BYTES_MAX = 1 << 30
 
 
 class _Usage(msgspec.Struct):
-    """The disk usage of one lineage."""
+    """The disk usage of one lineage: the directory that is shared by a run and the runs that resume it."""
 
     path: str
     written_at: float
@@ -41,7 +41,7 @@ class _Usage(msgspec.Struct):
 
 
 def cache_store() -> DirectoryStore:
-    """Return the store of this user's embedded runs, which may not exist."""
+    """Return the store of this user's runs on embedded clusters. Its directory may not exist."""
     return DirectoryStore(os.path.abspath(os.path.join(user_cache(), "jobrunner", FINISHED)))
 
 

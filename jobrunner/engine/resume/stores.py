@@ -1,8 +1,8 @@
 """The places that hold finished work: a directory, the directory of another worker, or any fsspec store.
 
-A store has one directory for each lineage, and files are named `LINEAGE/NAME`. All methods raise OSError, which is
-FileNotFoundError for a missing file. Listing a missing directory returns nothing. A *journal* is a file of records that
-describe runs and finished tasks (see records.py). The other files hold the output of those tasks.
+A store has one directory for each *lineage*: a run and the runs that resume it. Files are named `LINEAGE/NAME`. A
+*journal* is a file of records that describe runs and finished tasks (see records.py). The other files hold task output.
+All methods raise OSError, which is FileNotFoundError for a missing file. Listing a missing directory returns nothing.
 """
 
 import contextlib
@@ -41,7 +41,7 @@ _CHECKPOINT_ROOT = "_finished"  # Input listings skip names that start with an u
 
 _WORKER_TIMEOUT_S = 10.0
 _SIGNATURE_BYTES = 65  # A line break and 64 hexadecimal digits.
-_PAGE_BYTES = 1 << 16  # Content per signature. A reader of a range transfers whole pages.
+_PAGE_BYTES = 1 << 16  # Each page of this size has its own signature. A reader of a range transfers whole pages.
 _UNSIGNED_JOURNAL = b"unsigned"  # Read in place of a journal with a wrong signature. It counts as one damaged record.
 
 
@@ -74,7 +74,7 @@ def user_of(lineage: str) -> str:
 
 
 class WorkStore:
-    """Base class of stores. `url` is accepted by `open_store`."""
+    """Base class of stores. Passing `url` to `open_store` opens the same store again."""
 
     url: str
 

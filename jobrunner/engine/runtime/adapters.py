@@ -54,7 +54,7 @@ class InputReader:
             return read_once(timed_as_input(self.steps()))
         if traits.takes == "lists":
             return timed_as_input(self._counted_lists())
-        if traits.takes == "stored":  # The batches exactly as the previous stage wrote them (its StepOutput).
+        if traits.takes == "stored":  # The batches exactly as the previous stage wrote them.
             return cast(StepOutput, self.input).stored(self.task.progress)
         # An external program is fed ahead of its output, so its errors cannot be attributed to the current batch.
         return timed_as_input(self._batches(tracks_position=not traits.runs_program))

@@ -44,7 +44,7 @@ class _PendingCall(msgspec.Struct, eq=False):
     split: SplitInfo | UnknownSplit | None
     mark: CursorMark | None  # The input record from which the argument comes.
     items: deque[Any] = msgspec.field(default_factory=deque)
-    named_rows: deque[tuple[str, Any]] = msgspec.field(default_factory=deque)  # For named outputs, with their names.
+    named_rows: deque[tuple[str, Any]] = msgspec.field(default_factory=deque)  # (output name, row) pairs to write.
     error: BaseException | None = None
     is_done: bool = False
     consumed: "asyncio.Future[None] | None" = None  # A paused generator waits for this.

@@ -414,7 +414,7 @@ class _RecordedAttempt(OutputObserver):
         """Link a file into the local store, or copy it from another file system. Return False if it does not fit."""
         try:
             os.link(path, target)
-        except FileExistsError:  # Copying would overwrite the file that it is linked to.
+        except FileExistsError:  # `target` may be a hard link to another file, which copying would overwrite.
             return False
         except OSError:
             if os.path.getsize(path) > self._resume.bytes_max or retention.is_disk_nearly_full(os.path.dirname(target)):
@@ -484,8 +484,8 @@ def _values_read(result: AttemptResult, *, has_side_partitions: bool) -> tuple[s
     """Return the names of the parameters, seeds and other values that this process's last attempt depends on."""
     params_read = params.names_read
     used_flags = used_generators()
-    reads = [seed for seed, is_drawn in zip(records.SEEDS, used_flags, strict=False) if is_drawn]
-    # The task number selects the side partition, so an attempt with side partitions depends on it too.
+    reads = [seed for seed, is_used in zip(records.SEEDS, used_flags, strict=False) if is_used]
+    # Side partitions hold the rows of named outputs. The task number selects which of them an attempt writes to.
     if any(used_flags) or params.TASK_NUMBER in params_read or has_side_partitions:
         reads.append(records.POSITION)
     if params.TASK_COUNT in params_read:

@@ -67,7 +67,7 @@ class SplitInput:
         self.bad = bad
         self._counters: dict[str, int] = {}
         self._url = ""  # The file that was opened last.
-        self._undecodable: dict[str, int] = {}  # By file.
+        self._undecodable: dict[str, int] = {}  # The number of undecodable lines, by file.
         self._undecodable_total = 0  # The value of the counter when `_undecodable` was last updated.
         # setup() and close() have no current record, so they see the split as a whole.
         if len(split.files) == 1:
@@ -185,7 +185,7 @@ class FetchedInput(msgspec.Struct, frozen=True):
 
     runs: list[StoredRun]  # Sequences of pairs, each sorted by key.
     stored: list[StoredBatches]  # One for each edge that carries record batches. `runs` has the pairs.
-    input_digest: int  # Over all edges, including broadcasts.
+    input_digest: int  # A hash of the rows from all edges, including broadcasts.
 
 
 def fetch_input(
@@ -212,7 +212,7 @@ def fetch_input(
     for edge, outputs in zip(edges, run.outputs, strict=True):
         parent = plan.stage(edge.stage)
         first_partition = 0
-        if stage.reads_extra_partitions:  # A block file has its ordinary partitions, then headers, then side rows.
+        if stage.reads_extra_partitions:  # A block file has its ordinary partitions, headers, then named outputs.
             first_partition = parent.output_partitions + (parent.header_partitions if stage.is_side else 0)
         partitions, maps = _partitions_and_maps(edge, first_partition + run.start.attempt.partition)
         fetch = PartitionFetch(
@@ -250,7 +250,7 @@ def fetch_input(
 
 def _partitions_and_maps(edge: EdgeInput, default_partition: int) -> tuple[range, range | None]:
     """Return the partitions that an attempt reads over an edge, and the range of maps, or None for all."""
-    if share := edge.share:  # The task reads a slice. `share.reducer` is its first partition.
+    if share := edge.share:  # The task reads given ranges of both. `share.reducer` is its first partition.
         return range(share.reducer, share.reducer + share.partitions), range(share.first, share.last)
     return range(default_partition, default_partition + 1), None
 

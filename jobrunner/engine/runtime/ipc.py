@@ -42,9 +42,9 @@ class IpcMessage(msgspec.Struct, frozen=True, tag=True, forbid_unknown_fields=Tr
 
 
 class AgentHello(IpcMessage, frozen=True):
-    """First message to the base fork server, the parent of all others. It exits when the process `agent` dies."""
+    """First message to the base fork server, the parent of all others. It exits when the agent dies."""
 
-    agent: int
+    agent: int  # The agent's pid.
 
 
 class StartForkServer(IpcMessage, frozen=True):
@@ -129,7 +129,7 @@ class ChildExited(IpcMessage, frozen=True):
 
 
 class EncodedOutputs(msgspec.Struct, frozen=True, array_like=True):
-    """The encoded locations of map outputs, or the winners to publish: in the message or, if large, in a file."""
+    """The encoded locations of map outputs, or the attempts whose output to publish. Large data is in `file`."""
 
     file: str = ""
     data: bytes = b""

@@ -57,7 +57,7 @@ class _BeginTask(msgspec.Struct, frozen=True):
 
     attempt: AttemptId
     scratch: str
-    function: int  # Its position in `_functions_of`.
+    function: int  # The function's position in the result of `_functions_of`.
     prepare: Callable[[Any], UserFunction]
     class_order: tuple[Any, int]  # How the slot numbers the job's classes in pickles. The child must do the same.
     observer_arguments: dict[str, Any]  # The options for recording which files the function reads.

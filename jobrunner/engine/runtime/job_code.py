@@ -68,7 +68,7 @@ class StageCode(msgspec.Struct, frozen=True):
             return run_or_reuse(run, self.plan, progress, partial(self._compute, run, progress, tracker))
         finally:
             if not (self.stateful or self.reuse_processes):  # Later tasks cannot inherit what this one has read.
-                opened_files.observer.forget_tasks()  # Clears the record of the files that tasks have read.
+                opened_files.observer.forget_tasks()
 
     def _compute(
         self, run: ipc.ExecuteAttempt, progress: Callable[[], None], tracker: OutputTracker | None
@@ -206,7 +206,7 @@ def load_whole_plan(plan_file: str) -> JobPlan:
 
 
 def _functions_of(stage: StagePlan, functions: JobFunctions) -> StageFunctions:
-    if stage.is_side:  # The planner has added it, and it runs no function.
+    if stage.is_side:  # The planner has added this stage only to write rows to output files.
         return StageFunctions()
     return functions.stages[stage.name]
 

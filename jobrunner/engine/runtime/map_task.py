@@ -123,7 +123,7 @@ class MapRunner:
         return map_results(self.function, self._reader, msgspec.structs.replace(policy, name=self._name))
 
     def tally(self) -> tuple[dict[str, int], AttemptNotes]:
-        """Return the attempt's nonzero counters, and its notes."""
+        """Return the attempt's nonzero counters, and its notes, such as warnings and bad records."""
         bad = self.bad
         calls = bad.calls
         if self._name and not calls:  # Count calls anyway: a resumed run with `on_error` may reuse this task.

@@ -5,6 +5,7 @@
     regrouped stage  all rows ──► RowBuffer ──► batches in the block file ─► side stage ──► RowBuffer ──► staged parts
     other stages     named_output() ──► side partition of the block file ──► side stage ──► RowBuffer ──► staged parts
 
+*Parts* are output files, which are staged until the commit. A *side stage* writes the rows that its parent has stored.
 In each case, the rows of a named output are stored together with the attempt's other results, so both are committed or
 discarded together. Bad records that are kept go to a reserved named output, BAD_RECORDS. A *regrouped* stage passes all
 its rows to a side stage, so that each partition directory gets a few large files instead of one from every task.
@@ -204,7 +205,7 @@ class FinalOutputs:
         self._task = task
         self._files = files
         self._observer = _observers.get(plan.job, OutputObserver())
-        self._start = run.start  # The leader's assignment. Its `schema` is that of the parts that are already sealed.
+        self._start = run.start  # The leader's assignment. Its `schema` comes from the parts of finished tasks.
         self._run = run
         self._stage = plan.stage(run.start.attempt.stage)
         self._output = plan.output_of(run.start.attempt)
@@ -393,10 +394,10 @@ class FinalOutputs:
         schema = buffer.file_schema()
         with finishing_in_background() as finish:
             files = _files_of(buffer, output.format._file_bytes_max())
-            for number, (directory, suffix, division) in enumerate(files):
+            for number, (directory, suffix, splitter) in enumerate(files):
                 file = self._create(name, directory, suffix + output.extension)
                 with writing_rows(output, cast("BinaryIO", file), schema) as writer:
-                    for batch in division.batches(file.tell, writer.needs_new_file):
+                    for batch in splitter.batches(file.tell, writer.needs_new_file):
                         writer.write_batch(batch)
                 file.records = writer.records
                 # The first part has the types of all the attempt's parts. Reserved outputs need no common schema.
@@ -465,16 +466,15 @@ def open_outputs(plan: JobPlan, run: ipc.ExecuteAttempt, task: Task) -> Iterator
 
 
 def open_files(plan: JobPlan, start: Start) -> AttemptFiles:
-    """Open the staged files of an attempt."""
     return committer_for(plan).open_attempt(plan.output_partition(start.attempt), start.attempt.attempt, start.token)
 
 
 def _files_of(buffer: RowBuffer, bytes_max: int | None) -> Iterator[tuple[str, str, PartFileSplitter]]:
     """Yield the directory of each file, the suffix of its name, and the source of its batches."""
     for directory, batches in buffer.parts():
-        division = PartFileSplitter(batches, bytes_max)
-        for suffix in division.suffixes():
-            yield directory, suffix, division
+        splitter = PartFileSplitter(batches, bytes_max)
+        for suffix in splitter.suffixes():
+            yield directory, suffix, splitter
 
 
 def _side_row(*value: object) -> pa.RecordBatch:

@@ -44,7 +44,7 @@ from jobrunner.support.system.files import empty_directory
 def _write_side_partition(
     run: ipc.ExecuteAttempt, plan: JobPlan, task: Task, fetched: FetchedInput
 ) -> OutputResult | MapResult:
-    """Write the rows that the previous stage has stored for a side stage. Raises BadOutput, OSError."""
+    """Write the output rows that the previous stage has stored in its block files. Raises BadOutput, OSError."""
     limits = plan.stage(run.start.attempt.stage).shuffle
     with open_outputs(plan, run, task) as outputs:
         for rows in merge_all(_runs_to_merge(fetched.runs, limits, task), limits, Path(run.scratch)):
@@ -82,8 +82,6 @@ def run_reduce(
 
 
 class ReduceRunner:
-    """Applies a reducer to an attempt's input."""
-
     def __init__(self, fetched: FetchedInput, reducer: Any, stage: StagePlan, task: Task, scratch: Path) -> None:
         self.task = task
         self.bad = task.bad_records = BadRecords(task.plan.input)

@@ -131,7 +131,7 @@ class LocalAttempts:
         return len(self._slices_of(spec)) or spec.tasks
 
     def _slices_of(self, spec: StageSpec) -> list[Slice]:
-        """Return the slices that the masters would choose."""
+        """Return the partitions and maps that each task of the stage reads, as the masters would choose them."""
         if spec.balancing is None:  # Its partitions are never coalesced or split.
             return []
         if spec.name not in self._slices:

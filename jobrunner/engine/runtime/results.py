@@ -67,7 +67,7 @@ def write_results(
     """Write all results of an attempt, and return its report. Propagates errors from user code and I/O."""
     stage = plan.stage(run.start.attempt.stage)
     is_reduce = stage.kind is TaskKind.REDUCE
-    if stage.has_results:  # They are the records of an output, rather than the input of another function.
+    if stage.has_results:  # The results are the records of an output, rather than the input of another function.
         write = _OUTPUT_METHODS[runner.gives]
         if traits_of(code.reduce if is_reduce else code.map).runs_program:  # A Hadoop Streaming program.
             write = FinalOutputs.write_columns

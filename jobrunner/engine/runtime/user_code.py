@@ -111,7 +111,7 @@ class CursorMark(msgspec.Struct, frozen=True, gc=False):
     """A saved position of a RecordCursor. Each record that is read ahead needs a mark, so it must be cheap."""
 
     source: RecordReader | None = None
-    index: int = 0  # In the source's record list.
+    index: int = 0  # The record's position in the source's latest record list.
     record: object = msgspec.UNSET  # Unset for a batch.
 
     def position(self) -> RecordPosition | None:
@@ -151,7 +151,7 @@ class RecordCursor:
         self._step: Iterator[object] = iter(())
         self._records: list[object] = []  # Records of the current step.
         self._count = 0  # The length of the source's latest record list.
-        self._positions: RecordReader | None = None  # That list's file positions, saved for durable marks.
+        self._positions: RecordReader | None = None  # That list's file positions, for marks that outlive the list.
         self.pinned: CursorMark | None = None  # If set, errors name this record instead of the one read last.
         self.origins: dict[int, RecordReader] = {}  # The positions of the rows of batches in use, by the batch's id.
 
@@ -312,7 +312,6 @@ def blame_record(error: BaseException, record: object) -> None:
 
 
 def describe_failure(error: BaseException) -> FailureReport:
-    """Build the failure report for an error that terminated an attempt."""
     position = None
     record = ""
     if isinstance(error, UserCodeError):

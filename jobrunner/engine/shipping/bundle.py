@@ -26,7 +26,7 @@ _NO_FILE = "<dynamic-code>"  # cloudpickle writes this in place of a file name.
 class JobFunctions(msgspec.Struct, frozen=True):
     """The part of a stage graph that is pickled for the workers. The plan has the rest."""
 
-    stages: "dict[str, StageFunctions]"  # By name.
+    stages: "dict[str, StageFunctions]"  # By stage name.
     formats: dict[int | str, Any] = {}  # Custom formats, by source index or output name.
 
 

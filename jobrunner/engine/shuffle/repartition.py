@@ -28,7 +28,7 @@ from jobrunner.engine.functions.traits import stage_function
 if TYPE_CHECKING:
     import pyarrow as pa
 
-# The default sample sizes. A stage with many reducers takes larger samples.
+# The default sample sizes: per task, per stage, and after merging. A stage with many reducers takes larger samples.
 _TASK_KEYS = 512
 _STAGE_KEYS = 65_536
 _MERGED_KEYS = 8_192

@@ -113,7 +113,6 @@ def requirement(job: JobRecord, stage: StageRecord, partition: int) -> Requireme
 
 
 def allows(job: JobRecord, stage: StageRecord, partition: int, session: SessionId) -> bool:
-    """Return whether a worker is eligible for a task."""
     return not job.exclusions.has_any or job.exclusions.allows(session, requirement(job, stage, partition))
 
 
@@ -439,7 +438,7 @@ def describe_requirement(job: JobRecord, needed: Requirement) -> str:
 
 
 def excluded_workers(job: JobRecord) -> tuple[ExcludedWorker, ...]:
-    """Return up to LISTED_MAX exclusions. Omit denials that a finished cleanup may have caused itself."""
+    """Return up to LISTED_MAX exclusions. Omit a finished cleanup's denials, since it deletes the sentinel."""
     if not job.exclusions.has_any:
         return ()
     excluded = job.exclusions.denied.values()

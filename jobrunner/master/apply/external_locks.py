@@ -69,6 +69,6 @@ def _set_state(state: MasterState, id: JobId, lock: ExternalLock, lock_state: Ex
 
 
 def stop_publication(state: MasterState, job: JobRecord, reason: str) -> None:
-    """Stop a running publication. It can be retried, or a retraction can determine its outcome."""
+    """Stop a running publication. It is retried later, or a retract task finds out whether it had completed."""
     for running in job.commit_stages[StageName(TaskKind.PUBLISH.value)].attempts():
         state.drop_attempt(running, EndCause.PREEMPTED, reason)

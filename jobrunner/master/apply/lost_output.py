@@ -44,7 +44,7 @@ _WORKERS_NAMED_MAX = 10  # Maximum number of workers listed in a message.
 # itself cause a graceful shutdown (earlyoom sends SIGTERM when memory runs out), and in a cluster that constantly
 # loses workers, every loss looks like part of a mass loss.
 EXCUSED_ATTEMPTS_MAX = 100
-_QUEUED_ATTEMPTS_MAX = 512  # Limit on queued attempts that a lost worker may have started without reporting it.
+_QUEUED_ATTEMPTS_MAX = 512  # Only this many of a lost worker's queued attempts are treated as possibly started.
 MASS_LOSS_MS = 10_000
 _INDEPENDENT_LOSSES_MIN = 2
 
@@ -130,7 +130,7 @@ def _fall_back_to_checkpoint(job: JobRecord, session: SessionId) -> None:
 
 def _rerun_outputs_at(state: MasterState, job: JobRecord, session: SessionId) -> Iterator[tuple[StageRecord, int]]:
     """Reopen the tasks whose output is on this worker and still needed. Yield each stage with its count."""
-    # First cancel the handovers from this worker, which have lost their source. That marks their tasks as finished
+    # First cancel any copying of output from this worker (see `hand_over`). That marks the affected tasks as finished
     # again, so that the second loop, which sees only finished tasks, reruns them.
     for stage in job.stages.values():
         for partition in stage.recorded_at(session):
@@ -150,7 +150,7 @@ def _count_loss(state: MasterState, session: WorkerSession, attempts: list[Assig
     started = {
         attempt.token: attempt for attempt in attempts if attempt.token not in queued_tokens or attempt.is_borrowing
     }
-    borrowers = [attempt for attempt in started.values() if attempt.is_borrowing]  # They run in lent slots.
+    borrowers = [attempt for attempt in started.values() if attempt.is_borrowing]  # See scheduling/lending.py.
     if len(borrowers) == 1 and borrowers[0].size.slots == session.slots:  # It borrowed every slot, so it ran alone.
         started = {borrowers[0].token: borrowers[0]}
     is_independent = not _has_suspect_task(state, started.values())

@@ -1,7 +1,7 @@
 """Retries: the rules that decide whether a task runs again after a failed attempt.
 
 A failed attempt reopens its task, which the scheduler then places like any other open task. Only failures that the task
-itself caused are counted ("charged"), and the job fails when a task reaches `failures_max`. For the attempts of a lost
+itself caused are counted, and the job fails when a task reaches `failures_max`. For the attempts of a lost
 worker, see `lost_output.py`.
 """
 
@@ -73,7 +73,7 @@ def fail_attempt(
             record=failure.record,
         )
         state.give_up_task(job, stage, error)
-        if stage.spec.kind == TaskKind.RETRACT:  # It is never given up, so exclude this worker for a while.
+        if stage.spec.kind == TaskKind.RETRACT:  # A retraction has no retry limit, so exclude this worker for a while.
             denial = Denial(OUTPUT_PATH, DenialKind.TEMPORARY, failure.message)
             access.deny(state, job, stage, failure.attempt, session, [denial])
     return Verdict.ACCEPTED

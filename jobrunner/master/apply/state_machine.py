@@ -47,10 +47,10 @@ from jobrunner.support.ids import JobId, SessionId
 # The master still stops in these cases:
 #
 # - The exception is machine-dependent, such as MemoryError. Other masters may have applied the entry.
-# - It interrupted an update of the assignment index. A master that has rebuilt that index might not raise.
+# - It interrupted an update of the assignment index. A master that rebuilt its index from a snapshot might not raise.
 # - The job's output may have been published, so reporting the job as failed could be wrong.
 #
-# A fix for such an exception changes the result of applying the entry, so it needs a new log level.
+# A fix for such an exception changes the result of applying the entry, so it needs a new `commands.LEVEL`.
 
 logger = logging.getLogger(__name__)
 
@@ -143,7 +143,7 @@ def _register(state: MasterState, command: commands.RegisterSession) -> Result:
     number = state.sessions.choose_worker_id(command.directory, command.name, is_same_machine)
     slots = command.slots
     previous = state.sessions.latest(command.directory)
-    if previous is not None and command.capacity.reserved is not None:  # Elastic slots outlast the worker's process.
+    if previous is not None and command.capacity.reserved is not None:  # A restarted elastic worker keeps its slots.
         slots = previous.slots
     session = WorkerSession(
         id=SessionId(state.locks.next_token()),
@@ -334,7 +334,6 @@ def _forget_jobs(state: MasterState, command: commands.ForgetJobs) -> Result:
 
 
 def _assign(state: MasterState, command: commands.Assign) -> Result:
-    """Start the placed attempts and return how many were started."""
     started = 0
     open_stages: dict[JobId, list[StageRecord]] = {}  # Cached per job: assigning a task affects no other stage.
     # The leader has counted even stale placements as load, so make it recount the load of all these workers.
@@ -367,7 +366,6 @@ def _find_target(state: MasterState, placement: commands.Placement) -> tuple[Job
 
 
 def _speculate(state: MasterState, command: commands.Speculate) -> Result:
-    """Start speculative attempts and return how many were started."""
     started = 0
     for placement in command.placements:
         target = _find_target(state, placement)

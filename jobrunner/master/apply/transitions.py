@@ -46,7 +46,7 @@ from jobrunner.support.spec.column_types import describe_conflict, is_row_schema
 from jobrunner.support.spec.notes import add_traffic
 
 # --- schema unification -----------------------------------------------------------------------------------------------
-# All tables (here, parts with a schema) of an output end up with one schema, although tasks write them independently.
+# A table is an output file with a schema. Tasks write an output's tables independently, but all must share one schema.
 #
 #     seal a table ─► widen_schema ─► ... ─► all sealed ─► reopen_narrow_tables ─► rerun those tasks ─► commit
 #
@@ -64,7 +64,7 @@ def widen_schema(job: JobRecord, stage: StageRecord, item: OutputResult) -> str:
             merged = merge_schemas(schema, file.schema)
             if merged is None:
                 return _describe_mismatch(schema, file)
-            job.has_mixed_schemas |= bool(schema) or is_row_schema(merged)  # Sealed pairs may lack a schema.
+            job.has_mixed_schemas |= bool(schema) or is_row_schema(merged)  # Earlier files may lack a schema.
             job.schemas[output] = merged
     return ""
 
@@ -393,7 +393,7 @@ def _record_output(
         stage.sizes.add(item.weights, file_bytes=item.bytes, file_rows=item.rows)
     _check_tally(state, job, stage, item)
     if stage.was_complete and not job.ended:
-        job.balance_readers(stage)  # Every task has produced output, so the reducers' slices can be chosen.
+        job.balance_readers(stage)  # Every task has produced output, so it can be divided among the reducers.
     return True
 
 

@@ -111,7 +111,7 @@ class ZooKeeperSession:
                 )
             queue = self._queue(lock)
             own_node = self._own_node(queue, job)
-        if not queue:  # Not even this job's node exists, so the next call creates it again.
+        if not queue:  # This job's node was not created, or has been deleted. The next call tries again.
             return "nobody"
         if queue[0] == own_node:
             return None

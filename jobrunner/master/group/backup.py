@@ -82,8 +82,8 @@ def reset_for_new_group(state: MasterState, now_ms: int) -> None:
     """Prepare `state` for a new group of masters, which may lack the old group's last entries.
 
     Everything that the old group granted must be fenced off, so tokens resume above any that it could have issued. All
-    sessions end: workers re-register and offer their map output, and clients learn that their locks are lost. Lock
-    delays apply to those locks. Ephemeral keys are deleted. Jobs continue.
+    sessions end: workers re-register and offer their map output, and clients learn that their locks are lost. Those
+    locks stay unavailable until their lock delays expire. Ephemeral keys are deleted. Jobs continue.
 
     Raises Refused if the system clock is implausible.
     """

@@ -254,7 +254,6 @@ class CorruptionCheck:
         self._hashes.clear()
 
     def at(self, index: int) -> StateHash | None:
-        """Return this master's hash at a log index, or None if it is unknown."""
         return self._hashes.get(index)
 
     def mark_inconclusive(self) -> None:

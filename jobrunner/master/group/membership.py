@@ -192,8 +192,8 @@ class GroupMembership:
     async def _check_quorum(self, change: Callable[[set[MemberId]], set[MemberId]], member: MemberId) -> None:
         """Raise QuorumAtRisk unless enough of the voters after the change are responsive.
 
-        Earlier responses are ignored, because a master may have just died. Without a quorum, the group could never
-        commit again, not even to undo the change.
+        Responses from before this call are ignored, because a master may have just died. Without a quorum, the group
+        could never commit again, not even to undo the change.
         """
         section = self._config.settings.raft
         commit_quorum = self._config.settings.cluster.commit_quorum

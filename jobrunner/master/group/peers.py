@@ -62,7 +62,8 @@ class Roster:
         # Recently removed members. They stay in `peers` for a while so that they learn of their removal.
         self._leaving: set[MemberId] = set()
         self._was_member = False  # True if this master has been a member at any time since it started.
-        self._inbound_peers: dict[MemberId, tuple[str, int]] = {}  # Address and connection count, also of non-members.
+        # The address and connection count of each master that has connected to this one, including non-members.
+        self._inbound_peers: dict[MemberId, tuple[str, int]] = {}
         self._infos: dict[MemberId, MasterInfo] = {}  # Last known status of each master.
         self._probes: dict[MemberId, asyncio.Task[MasterInfo]] = {}  # Status requests in flight.
 

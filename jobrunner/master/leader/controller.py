@@ -48,7 +48,7 @@ ORPHAN_BLOB_S = 600.0  # An unreferenced blob is dropped if no client has querie
 _BLOB_SCAN_INTERVAL_S = 1.0  # Interval between scans for orphaned blobs.
 _HANDOVER_INTERVAL_S = 0.25  # Interval between scans for map output on draining workers.
 LOST_WORKERS_KEPT_MAX = 100  # Maximum number of lost workers in `cluster status`.
-FORGOTTEN_JOBS_MAX = 1_000  # Jobs per command. Lowering jobs_kept_max can leave tens of thousands to drop.
+FORGOTTEN_JOBS_MAX = 1_000  # Jobs per ForgetJobs. Lowering jobs_kept_max can leave tens of thousands to drop.
 GAP_S = 0.5  # A longer gap between ticks means this process was paused or starved. Leases are extended by the gap.
 
 
@@ -100,7 +100,7 @@ class Controller:
     def __init__(self, epoch: Epoch, now: float, limits: LeaderLimits) -> None:
         self.epoch = epoch
         self.has_backlog = False  # Some changed workers are not reconciled yet, so the next tick is due at once.
-        self.level = 1  # The highest log level that all masters support.
+        self.level = 1  # The highest log level (version of the log's commands) that all masters support.
         self.leases = Leases(limits.ttl_s)
         self.lock_timers = LockTimers(limits.locks)
         self.rate_limits = RateLimits(now)
@@ -115,8 +115,8 @@ class Controller:
         self._pending_work = PendingWork()
         self._usage = UsageHistory(limits.sharing, now)
         self._workers_with_queue: dict[SessionId, None] = {}
-        self._median_run_ms: dict[tuple[JobId, StageName], float] = {}  # Of each stage's attempts.
-        self._reported_run_s: dict[JobId, float] = {}  # Since the last tick.
+        self._median_run_ms: dict[tuple[JobId, StageName], float] = {}  # The median attempt run time of each stage.
+        self._reported_run_s: dict[JobId, float] = {}  # Each job's run time reported since the last tick.
         self._failures = FailureTracker()
         self._locator = InputLocator()
         self._stragglers = StragglerFinder(limits.slow_ms_min)

@@ -50,7 +50,7 @@ STUCK_HEARTBEATS = 2  # An attempt that stays queued for this many heartbeats ma
 
 
 class WorkerReconciler(msgspec.Struct):
-    has_sent_heartbeat: bool = False  # In this epoch. Until then, `held` is unknown.
+    has_sent_heartbeat: bool = False  # False until the first heartbeat to this leader, before which `held` is unknown.
     sequence: int = 0  # Sequence number of the last instruction sent.
     received: int = 0  # The sequence number that the worker last acknowledged.
     abandoned_up_to: int = 0  # Undelivered instructions up to this sequence number are replaced by new ones.
@@ -66,7 +66,7 @@ class WorkerReconciler(msgspec.Struct):
     unacked_heartbeats: int = 0
     # Number of heartbeats for which each attempt has been queued.
     heartbeats_waited: dict[Token, int] = msgspec.field(default_factory=dict)
-    # Jobs whose input and output paths the worker has tested its access to, as shown by a finished task.
+    # Jobs for which the worker has finished a task, and so has already checked its access to their paths.
     checked_jobs: dict[JobId, None] = msgspec.field(default_factory=dict)
     heartbeats: int = 0
     # For each attempt, the workers that it could not reach, with their heartbeat counts when it first reported that.

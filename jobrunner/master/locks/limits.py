@@ -1,6 +1,6 @@
 """Limits on client sessions, locks and keys.
 
-The result of `apply` must not depend on a master's local settings, so the leader replicates its limits through the log.
+Applying a log entry must not depend on a master's local settings, so the leader replicates its limits through the log.
 """
 
 import msgspec

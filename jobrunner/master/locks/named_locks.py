@@ -126,7 +126,6 @@ class NamedLocks:
             raise Refused(f"there are {len(self.locks)} locks, which is the limit")
 
     def outcome(self, client: ClientId, name: str, ticket: int) -> LockGrant | QueuePosition | None:
-        """Return the current state of a request, or None if there is none."""
         lock = self.locks.get(name)
         if lock is None:
             return None

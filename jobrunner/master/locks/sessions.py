@@ -132,10 +132,10 @@ class SessionTable:
 
 # Each request is applied at most once, however often it is retried.
 #
-#     (client, sequence, lowest) ──► cached? same response. Below `lowest`? refused. Else: apply, cache the response
+#     (client, sequence, lowest) ──► refuse if below `lowest`; else return the cached response, or apply and cache
 #
 # `lowest` is the sequence number of the oldest request that the client still waits for. Earlier responses are dropped.
-# An ended session's requests are refused, or a delayed one could acquire a lock that would never be released.
+# An ended session's requests are refused. Otherwise a delayed request could acquire a lock that is never released.
 #
 # Source: Ongaro, Consensus: Bridging Theory and Practice, 2014, section 6.3.
 
@@ -152,7 +152,7 @@ class ClientSession(msgspec.Struct):
 
 
 class ClientTable:
-    """Live sessions. The leader tracks their keepalives in memory. Only a log entry ends a session."""
+    """Live client sessions."""
 
     def __init__(self) -> None:
         self.live: dict[ClientId, ClientSession] = {}
@@ -182,7 +182,6 @@ class ClientTable:
         return session
 
     def session(self, id: ClientId) -> ClientSession:
-        """Return a live session. Raises SessionEnded."""
         if id not in self.live:
             raise SessionEnded(f"the session of client {id} has ended")
         return self.live[id]

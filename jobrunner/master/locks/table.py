@@ -1,7 +1,7 @@
 """The lock table: fencing tokens, output paths, and the winner of each output partition.
 
-A winner is the attempt whose output a partition keeps. All masters must compute the same result from the log, so
-nothing here depends on a clock, randomness or set order.
+A winner is the attempt whose output a partition keeps, and a partition with a winner is sealed. All masters must
+compute the same result from the log, so nothing here depends on a clock, randomness or set order.
 
 Winners are stored packed, because they dominate the state of large jobs and are rarely read:
 
@@ -171,6 +171,5 @@ class LockTable:
             del self.paths[url]
 
     def forget(self, job: JobId, stages: list[StageName]) -> None:
-        """Remove the winners of an evicted job."""
         for stage in stages:
             self.winners.pop((job, stage), None)

@@ -12,7 +12,7 @@ TRIES_MAX = 8
 
 
 class Notification(msgspec.Struct, frozen=True, array_like=True):
-    """A job event addressed to one sink."""
+    """A job event addressed to one sink: a configured webhook or OpenLineage endpoint."""
 
     sink: str
     job: JobId

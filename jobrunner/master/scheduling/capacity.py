@@ -198,7 +198,7 @@ def unfit_workers(
 ) -> set[SessionId]:
     """Return the workers excluded from a task, and those that were lost while running it unless no other fits.
 
-    Otherwise a host that keeps crashing could exhaust the task's loss limit.
+    Each such loss counts against the task, so retrying on a host that keeps crashing could fail the job.
     """
     barred = barred_workers(job, stage, partition)
     if not (job.losses and job.runs_alone(stage, partition)):

@@ -1,6 +1,6 @@
 """Hierarchical fair sharing, which decides the job that gets the next slot. The caller supplies the time.
 
-    queue ──► user ──► job        at each level, the lowest turn comes first: turn = (slots + 1) / weight
+    queue ──► user ──► job        at each level, the lowest turn comes first: turn = (slots held + 1) / weight
 
 Queues, users and jobs are all called claimants. They divide the slots in proportion to weight. A queue's weight is its
 configured share. Users within a queue have equal weights. Each priority level multiplies a job's weight by four.

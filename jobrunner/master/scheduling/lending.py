@@ -54,7 +54,7 @@ class SlotLending:
             waiting_attempt = waiting.get(running.token)
             if waiting_attempt is not None:
                 lender.by_stage[task.job, task.stage] += running.size.slots
-            # An attempt that is queued behind waiting attempts holds no slot, so it earns no credit.
+            # An attempt that is queued behind waiting attempts holds no slot, so it has none to lend.
             if waiting_attempt is not None and waiting_attempt.running:
                 lender.credit[task.job] += running.size.slots
             elif waiting_attempt is None and running.is_borrowing:

@@ -39,7 +39,6 @@ class InputLocator:
         self._hosts = HostDirectory()
 
     def hosts(self, state: MasterState) -> "HostDirectory":
-        """Return the workers and the open maps of each host."""
         self._hosts.refresh(state)
         return self._hosts
 
@@ -146,7 +145,7 @@ class HostDirectory:
     def maps_by_worker(
         self, job: JobRecord, stage: StageRecord, locations: SplitLocations
     ) -> dict[SessionId, list[list[int]]]:
-        """Return the lists of the job's MapWindow for each worker that has any."""
+        """Return the open maps whose input is local to each worker, as one list per matching host."""
         window = self._windows.get((job.submit.job, stage.spec.name))
         if window is None or not window.is_current(stage):
             window = self._windows[job.submit.job, stage.spec.name] = MapWindow(stage, locations)

@@ -6,7 +6,7 @@
 - The largest partitions are reduced first, so that they do not become stragglers.
 - A job is set up only when workers will soon have capacity for it, because they then import its modules. Until then it
   waits on the masters, at no cost.
-- Commit tasks need no slot, so a job can be published while another one fills the cluster.
+- Commit tasks (such as setup and publication) need no slot, so a job can be published while others fill the cluster.
 - A task prefers the worker that stores most of its input, but no slot is left idle for the sake of locality.
 - A failed task is retried on a different worker if there is one.
 - A task is never assigned to a worker that cannot access its paths or the workers it depends on (see apply/access.py).
@@ -191,7 +191,7 @@ class Placer:
         is_full = not (self._capacity.free or self._state.assigned.queued)
         if is_full and not any(self._prefetch_depth(entry.job, entry.stages[0]) for entry in jobs):
             return  # All slots are running long attempts.
-        # The job that has waited longest periodically goes first. One that fits no worker would always take that turn.
+        # Skip jobs that fit no worker. Aging promotes the job that has waited longest, and would always pick them.
         shapes = self._state.assigned.shapes  # The slot counts and capacities of the live workers.
         jobs = [entry for entry in jobs if has_fitting_task(entry.job, entry.stages, shapes)]
         order = FairOrder(jobs, self._state.assigned.slots, self._usage, slots=self._capacity.slots, now=self._now)
@@ -306,7 +306,6 @@ class Placer:
         self._place_many(job, tasks, depth, count)
 
     def _place_many(self, job: JobRecord, tasks: OpenTasks, depth: int, count_max: int) -> int:
-        """Place tasks while there is capacity, and return how many were placed."""
         count_max = min(count_max, self._placements_max - len(self.placements))
         placed = 0
         while placed < count_max and self._place(job, tasks, depth, count_max - placed):

@@ -8,7 +8,7 @@ A worker is judged only by comparison with other workers:
 - Its attempts typically take SLOWDOWN_MAX times as long as elsewhere.
 
 A buggy job or a large partition therefore never gets a worker avoided. At most a third of the workers are avoided at a
-time, and a worker that relapses soon is avoided for twice as long as before.
+time, and a worker that misbehaves again soon afterwards is avoided for twice as long as before.
 """
 
 import math
@@ -96,7 +96,6 @@ class WorkerHealth:
             self._avoid(session, record, "tasks run several times slower than on other workers", now)
 
     def record_overtaken(self, session: SessionId, task: str, now: float) -> None:
-        """Record that a speculative attempt beat this worker's attempt."""
         record = self._records.setdefault(session, WorkerRecord())
         record.slowdown = SLOWDOWN_MAX
         self._avoid(session, record, f"a speculative attempt on another worker beat it at {task}", now)

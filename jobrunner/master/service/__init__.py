@@ -1,4 +1,4 @@
-"""The master process. All of a master's I/O is here or in `group`.
+"""The master process: its RPC server and request handlers.
 
 `server` runs the process. `handlers` and `lock_handlers` serve requests, after `validation` has checked them.
 `permissions` lists the requests that personal tokens may send.

@@ -24,7 +24,7 @@ class CloneDetector:
 
     def __init__(self) -> None:
         self._waiting: dict[SessionId, set[asyncio.Future[Connection]]] = {}
-        self._last_number = 0  # Last worker id offered to a clone. Several clones may start concurrently.
+        self._last_worker_id = 0  # Last worker id offered to a clone. Several clones may start concurrently.
 
     def on_request(self, session: SessionId, connection: Connection) -> None:
         for future in self._waiting.get(session, ()):
@@ -43,11 +43,11 @@ class CloneDetector:
                 await asyncio.sleep(_CLOSE_GRACE_S)
                 if not connection.closed.is_set():
                     where = f"{session.host.hostname} ({session.address})"
-                    numbers = [worker.name for worker in sessions.live.values()]
-                    self._last_number = 1 + max([self._last_number, *numbers])
+                    live_ids = [worker.name for worker in sessions.live.values()]
+                    self._last_worker_id = 1 + max([self._last_worker_id, *live_ids])
                     raise DirectoryCopied(
                         f"worker {session.name} on {where} runs from a copy of the same directory",
-                        number=self._last_number,
+                        number=self._last_worker_id,
                     )
         finally:
             waiting.discard(future)

@@ -1,4 +1,4 @@
-"""A master's store of large blobs, which bypass the log: a job's items, standard input, large files or large plan.
+"""A master's store of large blobs, which bypass the log: a job's in-memory or piped input, large files or plan.
 
     master-N/blobs/JOB/HASH
 

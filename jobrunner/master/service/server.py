@@ -388,7 +388,7 @@ class MasterServer:
         self.wake()
 
     async def _agree_on_level(self, controller: Controller) -> None:
-        """Raise the log level to this version's LEVEL once every master supports it.
+        """Raise the log level (the version of the log's commands) to LEVEL once every master supports it.
 
         A new group need not wait, because all its masters have the same version.
         """
@@ -562,7 +562,7 @@ class MasterServer:
     # --- connections -------------------------------------------------------------------------------------------------
 
     async def token_generation(self, user: str) -> int:
-        """Return a user's token generation, which revocation increases, from the local state. Raises Unavailable."""
+        """Return a user's token generation, a number that grows with each revocation. Raises Unavailable."""
         is_personal = bool(user)  # A login cookie issued for the cluster token has no user and cannot be revoked.
         if is_personal and self.is_stale():
             raise Unavailable(

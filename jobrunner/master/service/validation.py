@@ -9,8 +9,8 @@ consistency of a job's stages.
     worker report                 The attempt fails its job. A rejection would make the worker retry indefinitely.
     display-only text             Truncated.
 
-These checks are not part of the replicated state machine, so they can change without a new log level. For the same
-reason, `apply_entry` cannot rely on them: a leader of another version may have written the log.
+These checks are not part of the replicated state machine, so they can change without a new `commands.LEVEL`. For the
+same reason, `apply_entry` cannot rely on them: a leader of another version may have written the log.
 """
 
 import math
@@ -94,7 +94,7 @@ def _check_job(job: SubmitJob) -> None:
     _check_amounts("resources", job.resources)
     if job.key is not None:
         _check_key(job.key)
-    if job.report is None:  # Only an idle run is submitted with its report.
+    if job.report is None:  # Only a run with nothing to do is submitted with its report.
         _check_range("the length of the output", len(job.output), 1, URL_CHARS_MAX)  # "" would overlap every path.
         _check_range("the number of stages", len(job.stages), 1, STAGES_MAX)
         check_stages(job.stages)

@@ -159,5 +159,5 @@ def next_phase(phase: JobPhase, event: JobEvent) -> JobPhase:
 
 
 def commit_task_due(phase: JobPhase) -> TaskKind | None:
-    """Return the commit task that is due in this phase, or None if there is none."""
+    """Return the commit task (setup, publish, retract or cleanup) that is due in this phase, if any."""
     return _COMMIT_TASKS_DUE.get(phase)

@@ -106,7 +106,6 @@ class Exclusions(msgspec.Struct, array_like=True):
         return len(reader.sources) <= SOURCES_MAX and all(source.id in self.unreachable for source in reader.sources)
 
     def barred(self, needed: Requirement) -> set[SessionId]:
-        """Return the workers that are currently excluded from a task."""
         return {id for id in (*self.denied, *self.cut_off, *self.unreachable) if not self.allows(id, needed)}
 
     def trimmed(self) -> "Exclusions":
@@ -399,7 +398,7 @@ class JobRecord(msgspec.Struct):
         return next(iter(sizes), None)
 
     def balance_readers(self, maps: StageRecord) -> None:
-        """Choose the slices of each reduce stage that reads `maps`, if all its input has been produced at least once.
+        """Divide the input of each reduce stage that reads `maps` into slices, one per task, once it is all produced.
 
         This happens once for each reduce stage, so a rerun of a map changes no task's slice.
         """

@@ -39,7 +39,7 @@ _CAUSE_CHARS_MAX = 500
 class EventLog(msgspec.Struct):
     events: list[ClusterEvent] = msgspec.field(default_factory=list)
     count: int = 0  # Total number of events added.
-    # When workers were lost with no task suspected. If several are lost together, no task is blamed for recent losses.
+    # The times of worker losses that no task is suspected of causing. See apply/lost_output.py.
     independent_losses_ms: list[int] = msgspec.field(default_factory=list)
 
     def add(self, at_ms: int, who: str, what: str, cause: str = "") -> None:
@@ -366,7 +366,7 @@ class MasterState:
     """The root of the replicated state, with the updates that span several of its parts."""
 
     def __init__(self) -> None:
-        self.level = 1  # The log level in effect.
+        self.level = 1  # The log level in effect. See `commands.LEVEL`.
         self.epoch = Epoch(0)  # The highest epoch of any entry applied.
         self.at_ms = 0  # Timestamp of the entry being applied. Not part of the state.
         self.jobs: dict[JobId, JobRecord] = {}
@@ -472,7 +472,6 @@ class MasterState:
         )
 
     def drop_attempts_of(self, job: JobRecord) -> None:
-        """Revoke all attempts of a job that has ended."""
         for stage in list(job.all_stages()):
             for running in stage.attempts():
                 self.drop_attempt(running, EndCause.OPERATOR, f"the job is {job.state}")

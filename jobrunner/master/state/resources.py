@@ -57,7 +57,6 @@ def _slots_needed(needed: int, available: int, slots: int) -> int:
 
 
 def fits_any(resources: ResourceRequest, shapes: Iterable[WorkerShape]) -> bool:
-    """Return whether a worker of one of these shapes is large enough for a task."""
     return any(slots_for(resources, shape) for shape in shapes)
 
 
@@ -159,7 +158,6 @@ def grow_memory(
 
 
 def describe_workers(shapes: Iterable[WorkerShape]) -> str:
-    """Describe the capacity of the largest workers."""
     sizes = {ResourceRequest(total.milli_cpus, total.memory_bytes, 1000 * total.gpus): None for _, total in shapes}
     by_size = attrgetter("memory_bytes", "milli_cpus", "milli_gpus")
     descriptions = [str(size) for size in sorted(sizes, key=by_size, reverse=True)[:_SIZES_NAMED_MAX]]

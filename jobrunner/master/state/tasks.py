@@ -131,7 +131,7 @@ class StageRecord(msgspec.Struct):
     speculative: dict[int, AssignedAttempt] = msgspec.field(default_factory=dict)
     reopened: list[int] = msgspec.field(default_factory=list)  # A heap of open tasks with a row. They run first.
     faults: dict[int, int] = msgspec.field(default_factory=dict)  # Failures that count toward `failures_max`.
-    corruptions: dict[int, int] = msgspec.field(default_factory=dict)  # Times its output was corrupt or missing.
+    corruptions: dict[int, int] = msgspec.field(default_factory=dict)  # Times each output was corrupt or missing.
     ends: dict[str, int] = msgspec.field(default_factory=dict)  # Number of attempts by EndCause.
     started: int = 0  # Number of attempts assigned.
     speculative_started: int = 0  # Speculative attempts, also included in `started`.
@@ -432,7 +432,7 @@ def _ascending(heap: list[int]) -> Iterator[int]:
 
 
 def check_stages(stages: Sequence[StageSpec]) -> None:
-    """Raise SpecError unless the masters can schedule these stages. Changing the rules needs a new log level."""
+    """Raise SpecError unless the masters can schedule these stages. A rule change needs a new `commands.LEVEL`."""
     for spec in stages:
         if not _STAGE_NAME.fullmatch(spec.name):
             raise SpecError(f"a stage's name must be up to 32 letters, digits, and _ . -, not {spec.name[:100]!r}")

@@ -177,7 +177,7 @@ def _with_outcome(status: JobStatus, job: JobRecord) -> JobStatus:
 def _with_report(status: JobStatus, job: JobRecord) -> JobStatus:
     submit = job.submit
     report = job.report
-    if report is None:  # An abort found that the job had been published, but its output was already replaced.
+    if report is None:  # A retract task found that the job had been published, but its output was already replaced.
         report = make_report(
             submit.job, submit.key, submit.output, job.tally.counters, rows_written=job.written.records
         )
@@ -249,7 +249,7 @@ def _shown_partition(stage: StageRecord, sizes: PartitionSizes, partition: int) 
 def job_list(state: MasterState, request: client_protocol.ListJobs, *, bytes_max: int = PAGE_BYTES) -> JobList:
     """Return a page of the jobs that match the request, newest first.
 
-    The page is empty if `request.after` was evicted, because all older jobs were then evicted too.
+    The page is empty if the job `request.after` has been evicted, since finished jobs are evicted oldest first.
     """
     ids = list(state.jobs)
     if request.after is not None:
@@ -378,9 +378,9 @@ def _task_activity(state: MasterState, job: JobRecord, task: TaskId) -> str:
 
 
 def winners(state: MasterState, job_id: JobId, offset: int = 0, *, bytes_max: int = PAGE_BYTES) -> Winners:
-    """Return a page of winners, starting at `offset`. The first page includes the job's counters.
+    """Return a page of the output partitions' winning attempts, from `offset`. The first page has the job's counters.
 
-    All masters return the same result. Raises Unavailable until every partition is sealed.
+    All masters return the same result. Raises Unavailable until every partition is sealed (has a winner).
     """
     job = state.job(job_id)
     if not job.all_sealed():

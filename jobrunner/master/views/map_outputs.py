@@ -131,6 +131,7 @@ def _stage_of(state: MasterState, job: JobRecord, request: GetMapOutputs) -> Sta
 def _encode(
     state: MasterState, job: JobRecord, stage: StageRecord, partitions: list[int] | None, version: int
 ) -> _EncodedLocationTable:
+    """Encode the rows of `partitions`, or the whole table if it is None."""
 
     def selected_rows(column: "array[int]") -> "array[int]":
         if partitions is None:

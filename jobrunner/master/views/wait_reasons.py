@@ -1,6 +1,6 @@
 """Wait reasons: what a job is waiting for, since when, and which jobs are ahead of it.
 
-    a slot of queue etl        since 18:00:40        words uses 12 of 12 slots
+    a slot of queue etl        since 18:00:40        wordcount uses 12 of 12 slots
 
 Every state in which a job can be blocked has a reason here. The cost is independent of cluster size, because the code
 reads counts maintained in the state and never scans all tasks or workers.
@@ -184,7 +184,7 @@ def _is_importing(state: MasterState, job: JobRecord, workers: Mapping[SessionId
 
 
 def _reported_delay(job: JobRecord, workers: Mapping[SessionId, WorkerReconciler]) -> str:
-    """Return a worker's explanation if a store or an installation delays one of the job's attempts, or else ""."""
+    """Return a worker's explanation if remote storage or a package installation delays an attempt, or else ""."""
     running = (attempt for stage in job.all_stages() for attempt in stage.running.values())
     for attempt in islice(running, _SCANNED_MAX):
         held = workers[attempt.session].held.get(attempt.token) if attempt.session in workers else None
@@ -218,7 +218,7 @@ def _describe_isolated_task(job: JobRecord) -> str:
 
 
 def _full_queue(state: MasterState, job: JobRecord) -> str:
-    """Return a waiting job's queue if the queue is at its limit, or "". Waiting despite free slots implies that."""
+    """Return a waiting job's queue if the cluster has free slots, which means the queue is at its limit, or else ""."""
     queues = state.assigned.slots.queues
     if job.submit.queue in queues and sum(queues.values()) < state.assigned.slots_total:
         return job.submit.queue

@@ -41,7 +41,7 @@ class OpeningFrame(msgspec.Struct, frozen=True):
 
     cluster_token: str
     address: str  # The server's address, as the caller knows it.
-    path: str = ""  # The value or stream to open (see RpcServer), or "" for a connection that carries calls.
+    path: str = ""  # The path of a value (bytes, such as a blob) to fetch or a stream to open, or "" to make calls.
 
 
 class OpeningResponse(msgspec.Struct, frozen=True):
@@ -165,7 +165,6 @@ class RequestTimeouts:
         return inf
 
     def pop_expired(self, now: float) -> list[int]:
-        """Remove and return the ids whose deadline is at or before `now`."""
         expired: list[int] = []
         while self.first() <= now:
             key = heapq.heappop(self._heap)[1]

@@ -42,7 +42,7 @@ _RETRY_TIME_MIN_S = 0.25  # No retry starts with less than this time left.
 _QUICK_ATTEMPTS = 3  # Attempts without backoff: enough to follow a hint, a newer hint and a wrong hint.
 _RETRY = Backoff(first_s=0.005, max_s=0.2)
 _REDIAL = Backoff(first_s=0.02, max_s=1.0)
-_HINTED_MAX = 16  # Limit on addresses learned only from leader hints.
+_HINTED_MAX = 16  # Limit on addresses learned only from hints, in which a master names the leader.
 
 
 class _AttemptAbandoned(Exception):
@@ -60,7 +60,7 @@ class _LeaderSearch:
     def __init__(self, deadline: float) -> None:
         self.deadline = deadline
         self.hint = ""  # The leader's address according to the last response.
-        self.last_address = ""  # Of the master that was called last.
+        self.last_address = ""  # The address of the master that was called last.
         self.attempts = 0
         self.sent = False  # An attempt was sent and not rejected, so it may have been executed.
         self.failure: Exception | None = None
@@ -114,7 +114,7 @@ class MasterClient:
         self._silent_ticks: dict[str, int] = {}  # Ticks since the last frame, by address.
         self._silent_ticks_max = _MISSED_BEACONS_MAX
         self._dialers: dict[str, Dialer] = {}
-        self._dropping: set[asyncio.Task[None]] = set()
+        self._dropping: set[asyncio.Task[None]] = set()  # Tasks that are closing connections to removed masters.
         self._masters_index = 0  # The log index of the latest known membership.
         for address in self.addresses:
             self._keep_connected(address)
@@ -323,7 +323,6 @@ class MasterClient:
 
     @property
     def connected(self) -> list[str]:
-        """Addresses of all masters with an open connection."""
         return [address for address, dialer in self._dialers.items() if dialer.connection]
 
     def connection(self, address: str) -> Connection | None:

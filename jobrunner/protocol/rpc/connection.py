@@ -41,7 +41,7 @@ from jobrunner.support.system.clock import Clock, SystemClock
 
 logger = logging.getLogger(__name__)
 
-_DIRECT_WRITE_BYTES = 16_384  # Limit for writes that bypass the writer task. Too small to fill a transport.
+_DIRECT_WRITE_BYTES = 16_384  # Limit for writes that bypass the writer task. They cannot fill the write buffer.
 _FLUSH_S = 0.2  # How long `close` waits for the queue to drain. A healthy peer needs a millisecond.
 # The kernel drops the connection after this many session.ttl_ms periods without a TCP acknowledgement.
 _UNACKNOWLEDGED_TTLS = 3
@@ -340,7 +340,7 @@ class Connection:
     def _flush(self) -> None:
         """Write the first frame of a loop iteration immediately, and coalesce later messages into one more frame.
 
-        A master sends log entries and responses just before it blocks on fsync, so they cannot wait for the writer.
+        A master sends log entries and responses just before it blocks on fsync, which would also delay the writer task.
         """
         if self._writer_wakeup is None or self._writer_wakeup.done():
             return  # The writer is busy and will pick up the rest.

@@ -268,7 +268,7 @@ class Dialer:
         self._on_down = on_down
         self._on_failure = on_failure
         self._backoff = backoff
-        self._redials = 0  # Reset when a connection outlasts the longest pause.
+        self._redials = 0  # Counts retries, for the backoff. Reset by a connection that lasts `backoff.max_s`.
         self._loop = asyncio.get_running_loop()
         self._task = self._loop.create_task(self._keep_connected())
 

@@ -97,7 +97,7 @@ class ProtocolSniffer(asyncio.Protocol):
 class Listener:
     """Accept loop for a bound socket.
 
-    `serve` runs in a task for each connection that has sent something. The owner must call `authenticated` for
+    `serve` runs in a task for each connection that has sent something. The server must call `authenticated` for
     connections that present the token.
     """
 

@@ -108,7 +108,6 @@ class PeerLinks:
             self._unreachable.add(to)
 
     def connected(self, member: MemberId) -> bool:
-        """Return whether the control connection to `member` is open."""
         link = self._links.get(member)
         return link is not None and link.control.connection is not None
 

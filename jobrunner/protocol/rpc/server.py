@@ -1,7 +1,7 @@
-"""The server for a process's single port: RPC, values that other processes fetch, streams, and HTTP.
+"""The server for a process's single port: RPC, values (bytes that peers fetch by path), streams, and HTTP.
 
 The first byte of a connection distinguishes frames (`wire.py`) from HTTP (`http.py`). Frames require a token, and a web
-page cannot send them. `listener.py` closes connections that do not authenticate in time.
+page cannot send frames. `listener.py` closes connections that do not authenticate in time.
 
 A personal token carries a *grant*: a user, a role and an expiry. It gives access only to `submit_streams` and to client
 connections. On these connections, the handler must check the token's role for each request.
@@ -59,7 +59,7 @@ RouteLoader = Callable[[], Iterable["web.RouteDef"]]
 
 _WORKER_FRAMES_PER_TURN = 32  # Keeps a burst from thousands of workers from delaying other masters' messages.
 _LOOPBACK = frozenset(("localhost", "127.0.0.1", "::1"))
-_REFUSED_MAX = 100
+_REFUSED_MAX = 100  # The number of rejections to remember, so that repeats are not logged.
 _RECHECK_S = 1.0  # Interval between checks that a connection's personal token is still valid.
 _HEX = frozenset("0123456789abcdef")
 
@@ -173,7 +173,6 @@ class RpcServer:
             self._listener.authenticated(request.protocol)
 
     async def read_value(self, path: str) -> tuple[HTTPStatus, bytes]:
-        """Return the status and the body of the response to a request for a value."""
         name = ""
         if path not in self.values:
             directory, _, name = path.rpartition("/")
@@ -277,7 +276,7 @@ class RpcServer:
                     peer = await self._handshake(wire, address, grant)
         except (BadFrame, OSError) as error:  # The caller disconnected or is too slow, which is harmless.
             logger.debug("%s: %s", address, error)
-            wire.close()  # Lingering would wait for a caller that does not read.
+            wire.close()  # Do not flush first, since the caller may never read the data.
             return
         if peer is None:
             wire.close(linger=True)

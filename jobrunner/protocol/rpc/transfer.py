@@ -47,7 +47,7 @@ class BlobId(msgspec.Struct, frozen=True):
 class BlobRequest(msgspec.Struct, frozen=True):
     """The first frame of a stream. An OpeningResponse follows, and then the blob or the reason for an error."""
 
-    # "replicate" has the master spread its blob to a commit quorum, and "copy" has it fetch the blob from a peer.
+    # "replicate" asks the master to store the blob on a commit quorum. "copy" asks it to fetch the blob from a peer.
     action: Literal["get", "get compressed", "put", "replicate", "copy"]
     blob: BlobId
     size: Annotated[int, msgspec.Meta(ge=0)] = 0  # For "put" and "copy".

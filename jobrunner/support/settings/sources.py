@@ -64,7 +64,6 @@ def from_toml(text: str, name: str) -> SettingsSource:
 
 
 def merge(sources: Sequence[SettingsSource]) -> dict[str, object]:
-    """Merge the tables of all sources. Earlier sources take precedence."""
     merged: dict[str, object] = {}
     for source in reversed(sources):
         merged = _overridden(merged, source.tables)

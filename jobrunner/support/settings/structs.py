@@ -206,7 +206,7 @@ class Settings(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=
     def probe_timeout_s(self) -> float:
         """The time in which a daemon must accept a new connection and answer a small request, or count as down.
 
-        TCP, TLS, the token, the greeting and the request take five round trips, and a round trip is shorter
-        than the election timeout of any group that works.
+        TCP, TLS, the token check, the RPC handshake and the request take five round trips. Each is shorter than the
+        election timeout, or else the masters could not elect a leader.
         """
         return max(6 * self.raft.election_ms, self.limits.call_timeout_ms / 4) / 1000

@@ -2,7 +2,7 @@
 
     "null" "bool" "float" "str" "bytes"  a scalar; so are "date", "datetime", "time" and "timedelta"
     "int" "uint" "bigint"                signed 64 bits, unsigned 64 bits, or up to 38 digits
-    "decimal 2" ...                      a decimal, or a datetime with its zone
+    "decimal 2" "datetime UTC"           a decimal with its scale, or a datetime with its time zone
     ["list", item]                       a homogeneous list
     ["tuple", first, second, ...]        a fixed-length tuple
     {"name": type, ...}                  a dict with these keys, all optional
@@ -15,8 +15,7 @@ Arrow type.
 
 Each task records the types of its own part of the output. `merge_types` computes the common type of all parts.
 
-This module is part of the masters' replicated state machine. Changing its behaviour requires a new log format
-version (log level).
+This module is part of the masters' replicated state machine. Changing its behaviour requires a new log format version.
 """
 
 import json

@@ -31,7 +31,8 @@ _BOOLS = dict.fromkeys(("1", "true", "yes", "on"), True) | dict.fromkeys(("0", "
 # The parameters that tasks in this process have asked for, whether they were set or not. The saved output of a task
 # depends on all of them, because a process that is reused can remember a value from an earlier task.
 names_read: set[str] = set()
-ALL = "*"  # A special entry of `names_read`, like the next two: a task may have read any parameter.
+# Special entries of `names_read`.
+ALL = "*"  # A task may have read any parameter.
 TASK_NUMBER = "#"  # A task has read its own number.
 TASK_COUNT = "##"  # A task has read the number of tasks.
 _NAMES_READ_MAX = 2_000

@@ -84,7 +84,7 @@ class OpaqueSplit(PlanValue, frozen=True, omit_defaults=True, gc=False, tag=1):
     source: int = 0
     data_bytes: int = 0  # The size of the split's records, or 0 if unknown.
     is_stored: bool = False  # `data` only refers to a range of a blob. See `data.storage.blobs.read_stored`.
-    is_pinned: bool = True  # `data` determines the records, so a later run may reuse the split's task.
+    is_pinned: bool = True  # The same `data` always gives the same records, so a later run may reuse the task.
 
 
 PlannedInput = InputFile | OpaqueSplit
@@ -100,7 +100,6 @@ def is_external(planned: PlannedInput) -> TypeGuard[InputFile]:
 
 
 def file_bytes(planned: PlannedInput) -> int:
-    """Return the size of a file, or UNSIZED."""
     if isinstance(planned, InputFile):
         return planned.bytes
     return UNSIZED
@@ -192,8 +191,8 @@ class NewFiles(PlanValue, frozen=True):
 
     blocks: tuple[bytes, ...]  # Compressed chunks of the mapping from each file to its version.
     count: int
-    base: int | None  # Identifies the state of the output table's record of loaded files when these were selected.
-    # By table id: position before and after the job.
+    base: int | None  # The version of the output table's list of loaded files against which these files are new.
+    # For each source table, by id: how far it had been read before this job, and how far after it.
     tables: dict[str, tuple[TablePosition | None, TablePosition]] = {}
 
 

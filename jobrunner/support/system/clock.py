@@ -9,7 +9,7 @@ from datetime import datetime
 from typing import Protocol
 
 _LAST_MS = 253_402_300_799_999  # The end of the year 9999.
-_MEDIAN_STEP = 1.2
+_MEDIAN_CHANGE_FACTOR_MAX = 1.2
 
 
 class Clock(Protocol):
@@ -74,4 +74,4 @@ def update_median(median: float, latest: float) -> float:
 
     A single sample changes the median by at most 20%, so that outliers have little effect.
     """
-    return min(max(latest, median / _MEDIAN_STEP), median * _MEDIAN_STEP)
+    return min(max(latest, median / _MEDIAN_CHANGE_FACTOR_MAX), median * _MEDIAN_CHANGE_FACTOR_MAX)

@@ -83,9 +83,9 @@ class FileHandle(Protocol):
     def write(self, offset: int, data: bytes | bytearray) -> None:
         """Write `data` at `offset`, which must not exceed the file size.
 
-        After a crash before `sync`, each sector has either its old or its new content. Rewriting the same bytes makes
-        them durable at the next `sync`, even if the kernel dropped them after a failed one. A crash never changes
-        durable bytes.
+        After a crash before `sync`, each sector has either its old or its new content. After a failed `sync`, the
+        kernel may drop unwritten bytes. Writing the same bytes again makes them durable at the next `sync`. Bytes that
+        were already durable survive a crash during such a rewrite.
         """
 
     def read(self, offset: int, length: int) -> bytes:

@@ -26,10 +26,9 @@ def gc_paused(*, freezes: bool = True) -> Iterator[None]:
 
 
 def freeze_objects() -> None:
-    """Exempt all existing objects from garbage collection."""
-    # Files that a script leaves open must still be flushed at exit, although the final collection skips frozen objects.
-    # Python also flushes them when it clears the modules that are still alive, so keep `__main__` alive with a frozen
-    # cycle.
+    # Files that a script leaves open must be flushed at exit, but the final garbage collection skips frozen objects.
+    # Python also clears the globals of each module that is still alive at exit, which closes such files. This frozen
+    # reference cycle keeps `__main__` alive until then.
     cycle: list[object] = [sys.modules.get("__main__")]
     cycle.append(cycle)
     gc.freeze()

@@ -57,7 +57,7 @@ _PR_SET_PDEATHSIG = 1
 _PR_SET_CHILD_SUBREAPER = 36
 _M_TRIM_THRESHOLD = -1
 _M_MMAP_THRESHOLD = -3
-_HEAP_LARGEST_BYTES = 32 << 20  # The largest value that glibc allows.
+_HEAP_LARGEST_BYTES = 32 << 20  # Larger allocations use mmap. This is the highest threshold that glibc allows.
 _PAGE_BYTES = os.sysconf("SC_PAGE_SIZE")
 _PIPE_BYTES = 1 << 20  # The most that Linux allows by default.
 _CHILD_POLL_S = 0.01
@@ -80,8 +80,8 @@ def start_process(main: Callable[[], None], *, close: Iterable[socket.socket] = 
     """Run `main` in a child and return its pid. `main` must not return, and must be picklable except for sockets.
 
     The caller must close its copies of those sockets. The sockets in `close` are closed in the child. The child is a
-    fork if `may_fork` and `can_fork` allow it, and otherwise a fresh interpreter. The latter uses the hash seed 0,
-    unless `may_fork` is set and this process has a fixed seed, which it then inherits as a fork would.
+    fork if `may_fork` and `can_fork` allow it, and otherwise a fresh interpreter. If `may_fork` is set and this
+    process has a fixed hash seed, a fresh interpreter inherits that seed, as a fork would. Otherwise its seed is 0.
     """
     sys.stdout.flush()
     sys.stderr.flush()
@@ -224,7 +224,6 @@ def kill_group(pid: int) -> None:
 
 
 def send_signal(pids: Iterable[int], number: signal.Signals) -> None:
-    """Send a signal to each of these processes that still exists."""
     for pid in pids:
         with contextlib.suppress(ProcessLookupError):
             os.kill(pid, number)

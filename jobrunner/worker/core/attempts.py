@@ -67,7 +67,7 @@ class AttemptTable:
         self._last_sequence = 0  # The last accepted Instruct. Exceeds `sequence` if there is a gap.
         self.highest_token = Token(0)
         self._attempts: dict[Token, LocalAttempt] = {}
-        # Heaps of (position, token), keyed by whether the attempts run user code. The position is normally the token.
+        # Heaps of (sort key, token), by whether the attempts run user code. The key is the token, except in `wake`.
         self._ready: dict[bool, list[tuple[Token, Token]]] = {True: [], False: []}
         self._ended: set[Token] = set()  # Attempts awaiting a verdict.
         self._slots: dict[int, Slot] = {}
@@ -351,7 +351,6 @@ class AttemptTable:
         }
 
     def jobs(self) -> set[JobId]:
-        """Return the jobs that have an attempt on this worker."""
         return {attempt.start.attempt.job for attempt in self._attempts.values()}
 
     def requests(self) -> set[worker_protocol.GetMapOutputs | worker_protocol.GetWinners]:
@@ -451,8 +450,8 @@ class AttemptTable:
     def _fill_slots(self) -> list[Action]:
         """Dispatch ready and woken attempts in order, stopping at the first that cannot be placed.
 
-        An attempt is skipped if it would need a slot lent by an attempt of its own stage that waits for lost input. It
-        would probably wait too, and must not block the tasks that recompute that input.
+        An attempt that waits for lost input lends its slot, but not to attempts of its own stage, which would probably
+        wait too. Such attempts are skipped, so that they do not block the tasks that recompute the input.
         """
         actions: list[Action] = []
         for runs_user_code, ready in self._ready.items():

@@ -1,4 +1,4 @@
-"""Attempt and slot states, and the choice of a slot for an attempt."""
+"""The states of attempts and of slots (the child processes that run them), and the choice of a slot for an attempt."""
 
 from collections.abc import Container, Mapping
 from enum import StrEnum
@@ -57,7 +57,7 @@ class LocalAttempt(msgspec.Struct):
 
 
 class Slot(msgspec.Struct):
-    """The core's view of a slot. `owner` is the job whose code it runs, or None if it runs commit tasks."""
+    """The state of a slot's process. `owner` is the job whose code it runs, or None if it runs commit tasks."""
 
     owner: JobId | None
     job: JobId | None = None  # Job of the current or most recent attempt.
@@ -65,7 +65,7 @@ class Slot(msgspec.Struct):
     is_dying: bool = False  # It is being killed, and accepts no attempts.
     attempt_count: int = 0  # Total attempts dispatched to this slot.
     end: tuple[EndCause, str] | None = None  # Why the attempt is being killed. Reported instead of the signal.
-    job_to_forget: JobId | None = None  # An ended job. This slot may still write its files, so delete them on exit.
+    job_to_forget: JobId | None = None  # An ended job whose files must be deleted again once this slot has exited.
     width: int = 1  # How many of the worker's `slots_max` slots this process counts as.
     gpus: tuple[str, ...] = ()
     milli_gpus: int = 0  # The slot's total share of `gpus`, in thousandths of a GPU.

@@ -1,8 +1,8 @@
 """The agent: a worker's long-lived process, which mediates between the masters and the child processes.
 
 It performs the actions returned by `core/attempts.py`. It never blocks, and never runs or unpickles user code. A single
-port serves block files and logs. If the agent is killed, its children die too. If it resumes after a long suspension,
-it first learns that its session has expired. The masters reject late results, and the agent deletes them.
+port serves block files and logs. If the agent is killed, its children die too. If the agent is suspended for too
+long, its session expires. The masters then reject outdated results, and the agent deletes their files.
 """
 
 import asyncio

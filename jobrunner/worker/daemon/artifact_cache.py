@@ -1,7 +1,7 @@
 """A cache of the artifacts that attempts need. Each artifact is fetched once for all attempts.
 
-plan, code           ── GET /blobs/<hash> from a master ──► a file, verified against its hash
-large blobs          ── GET /blobs/<job>/<hash>, streamed ──► the same
+plan, code           ── /blobs/<hash>, fetched from a master ──► a file, verified against its hash
+large blobs          ── streamed from a master ──► a file, verified against its hash
 one task's split     ── a call to any master ──► a file that its slot reads
 MapOutputs, Winners  ── a call to the leader ──► a file that slots read, or inline in their message
 

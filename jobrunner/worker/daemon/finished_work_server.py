@@ -1,4 +1,4 @@
-"""The HTTP handlers that serve a worker's finished work to `resume.stores.WorkerStore`.
+"""The HTTP handlers that serve finished work (task output kept for resuming a job) to `resume.stores.WorkerStore`.
 
     GET /finished?directory=LINEAGE              the names in a lineage's directory, or of all lineages
     GET /finished/LINEAGE?run=RUN&attempt=TOKEN  the record of one attempt; empty if there is none
@@ -27,7 +27,6 @@ _NUMBER = re.compile(r"[0-9]{1,18}")
 
 
 def finished_work_routes(root: str, limits: ResumeSection) -> list[web.RouteDef]:
-    """Return the routes for the store in the directory `root`."""
     store = DirectoryStore(root)
 
     def names(request: web.Request) -> web.StreamResponse:

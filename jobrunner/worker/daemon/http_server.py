@@ -4,7 +4,7 @@ POST /blocks                          partitions of map outputs (shuffle/files/b
 GET /logs/JOB/STAGE/17/2?stream=stdout|stderr|traceback&offset=0      up to 1 MiB of a log; empty at EOF;
                                       a negative offset is relative to the end
 GET /jobs/JOB/plan, code or HASH      for `jobrunner replay`, if an attempt of the job failed on this host
-/finished                             finished work (finished_work_server.py)
+/finished                             task output kept for resuming a job (finished_work_server.py)
 """
 
 import asyncio

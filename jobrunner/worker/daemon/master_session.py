@@ -48,7 +48,7 @@ from jobrunner.worker.resources import process_tree_bytes
 logger = logging.getLogger(__name__)
 
 _RETRY_S = 0.2
-_UNAVAILABLE_S_MAX = 600.0
+_UNAVAILABLE_S_MAX = 600.0  # How long a request that raises Unavailable is retried while there is a leader.
 _CLEAN_UP_POLL_S = 1.0
 _DRAIN_POLL_S = 0.05  # Doubles up to the heartbeat interval.
 _REPORT_COUNT_MAX = 2_000

@@ -75,8 +75,8 @@ def make_server(
     store: LogArchive,
     *,
     identity: str,
-    blocks: Path,  # The directory of the block files.
-    finished: str,  # The directory of the finished work.
+    blocks: Path,  # The directory of the block files (map output).
+    finished: str,  # The directory of the task output that is kept for resuming jobs.
     masters: Callable[[], MasterClient],
 ) -> RpcServer:
     """Create the agent's server without starting it."""

@@ -31,7 +31,7 @@ from jobrunner.support.spec.plan_values import InputFile, is_external
 _PROGRESS_S = 5.0
 _ACCESS_VALID_S = 5.0
 _HOST_SPECIFIC_ERRORS = (errno.EACCES, errno.EPERM, errno.EROFS)  # Another worker may run as another user.
-_access_valid_until: dict[str, float] = {}  # Until when the job last set up here may skip `prove_access`.
+_access_valid_until: dict[str, float] = {}  # By job, until when the access check of its setup task is valid.
 
 
 def run_commit_task(run: ipc.ExecuteAttempt, plan: JobPlan) -> CommitTaskResult:
@@ -54,7 +54,7 @@ def run_commit_task(run: ipc.ExecuteAttempt, plan: JobPlan) -> CommitTaskResult:
             outcome, report = retract_job(committer, plan)
         else:
             assert start.kind is TaskKind.CLEANUP, start.kind
-            if not committer.clean_up():  # No sentinel was found, so this host may not see the job's storage.
+            if not committer.clean_up():  # The job's marker file is missing, so this host may not see its storage.
                 committer.prove_access()
     except CommitRefused as error:
         if start.kind is TaskKind.PUBLISH and getattr(error.__cause__, "errno", None) in _HOST_SPECIFIC_ERRORS:

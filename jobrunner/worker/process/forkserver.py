@@ -414,7 +414,7 @@ def _limit_time(seconds: float) -> None:
 
 
 def _slot_main(request: ipc.ForkSlot, fds: list[int], code: "JobCode | None" = None, *, fresh: bool = False) -> None:
-    """Run a slot. If `fresh`, open new stream objects. A job's fork server has already done so for its slots."""
+    """Run a slot. `fresh` reopens the standard streams, which a job's fork server has already done for its slots."""
     from jobrunner.worker.process.slot import SlotProcess
 
     agent_fd, out, err, attempts_fd = fds

@@ -30,7 +30,7 @@ from jobrunner.worker.process.forkserver import ForkServerHandle
 
 logger = logging.getLogger(__name__)
 
-_SPARE_DELAY_S = 0.05  # The spare fork server is replaced late, to leave the CPU to the job that just started.
+_SPARE_DELAY_S = 0.05  # Delay before forking a new spare server, to leave the CPU to the job that just started.
 
 
 class PoolEvents(Protocol):
@@ -67,7 +67,7 @@ class _SlotChild(msgspec.Struct, eq=False):
     output: ChildOutput
     attempts: AttemptSocket
     number: int  # The agent's slot number.
-    pid: int | None = None  # None until reported.
+    pid: int | None = None  # None until the fork server reports it.
     exited: bool = False
 
     def close(self) -> None:
@@ -154,7 +154,6 @@ class Pool:
         return code.install_us if code else 0
 
     def can_fork(self, owner: JobId) -> bool:
-        """Return whether slots can be forked from the job's fork server."""
         code = self._job_code.get(owner)
         if code is None or code.fork_server is None:
             return False

@@ -87,7 +87,7 @@ class SlotProcess:
         self._returned_memory_at = -GRACE_S
         self._ticker: ProgressTicker | None = None
         self._plan: JobPlan | None = None  # The current attempt's plan, once loaded.
-        self._last_passed_check: tuple[str, int] | None = None  # The job and `Start.check` of the last access check.
+        self._last_passed_check: tuple[str, int] | None = None  # The job and path mask of the last access check.
         self._last_check_at = 0.0
 
     def serve(self) -> None:

@@ -1,6 +1,6 @@
 """The sign-in link that `jobrunner run` prints.
 
-Its ticket, a one-time password, is derived from the cluster token, so no master must load the web UI to issue it.
+Its ticket, a one-time password, is derived from the cluster token, so a master need not load the web UI to issue it.
 """
 
 import hmac

@@ -76,7 +76,7 @@ INDEX = "jobrunner-index"  # The last log entry reflected in a response or seen 
 class App:
     def __init__(self, source: ApiBackend) -> None:
         self._source = source
-        self.times: dict[tuple[str, str], DurationCounts] = {}  # Latency by route and status, without streams.
+        self.times: dict[tuple[str, str], DurationCounts] = {}  # Latency by route and status, excluding streams.
         self._permits = asyncio.Semaphore(CONCURRENT_REQUESTS_MAX)
         self._cache = ResponseCache(source.index)
 

@@ -33,7 +33,6 @@ class ProblemView(msgspec.Struct, frozen=True):
 
 
 def document(table: RouteTable) -> bytes:
-    """Return the document as JSON."""
     responses = [route.response for route in table.routes if not isinstance(route.response, str)]
     parameter_types = [route.parameters for route in table.routes]
     _, schemas = msgspec.json.schema_components(parameter_types, ref_template=_REF)

@@ -40,11 +40,11 @@ class ApiBackend(Protocol):
         ...
 
     def index(self) -> int:
-        """Return the index of the last log entry reflected in responses, or 0 if unknown."""
+        """Return the index of the last consensus log entry reflected in responses, or 0 if unknown."""
         ...
 
 
-_FALLBACKS_MAX = 2  # Number of other workers to try for the log of an unreachable one.
+_FALLBACKS_MAX = 2  # If an attempt's worker is unreachable, ask this many other workers for its log.
 
 
 async def read_log(

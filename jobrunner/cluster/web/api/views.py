@@ -1,6 +1,6 @@
-"""The JSON form of attempts and output files, which only REST shows. All other responses are in protocol/status.py.
+"""The JSON form of attempts and output files, for the REST API only. Its other responses are in protocol/status.py.
 
-Python clients and workers get attempts and files in the masters' own form instead, with their ids and tokens.
+Python clients and workers get attempts and files as the protocol messages `AttemptInfo` and `Winner` instead.
 """
 
 from collections.abc import Iterable

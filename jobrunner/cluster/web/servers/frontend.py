@@ -4,7 +4,7 @@ request ──► host check ──► web UI files, probes (no role required)
                        └─► origin check ──► login
                                         └─► role check ──► the process's handler: REST, metrics
 
-GET livez      200 while the event loop and disk are responsive. Otherwise, restart the process.
+GET livez      200 while the event loop and disk are responsive. If this probe fails, restart the process.
 GET readyz     200 while the process can serve requests. For both, `?verbose` lists the checks.
 """
 

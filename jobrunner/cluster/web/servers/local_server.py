@@ -34,7 +34,7 @@ class ClientBackend:
             addresses = [worker.address for worker in cluster.workers if worker.state != WorkerState.LOST]
         return await read_log(self, info, stream, offset, addresses)
 
-    def index(self) -> int:  # The last log index that responses reflect. 0 means unknown.
+    def index(self) -> int:  # The index of the last consensus log entry that responses reflect. 0 means unknown.
         return 0
 
 
@@ -44,7 +44,7 @@ async def serve_ui(source: ClientBackend, caller: Caller, *, port: int, ticket_s
     Cookies are signed with a per-process secret, so they are useless to any other process. Raises SpecError.
     """
 
-    async def generation(user: str) -> int:  # It would increase if the user's tokens were revoked.
+    async def generation(user: str) -> int:  # Counts revocations of the user's tokens. This server has none.
         return 0
 
     authorizer = Authorizer(

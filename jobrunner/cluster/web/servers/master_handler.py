@@ -19,7 +19,7 @@ from jobrunner.protocol.rpc.tokens import AccessRole
 from jobrunner.protocol.values import LogChunk, Message
 from jobrunner.support.errors import NotLeader, Unavailable
 
-_BEHIND_MAX = 10_000  # Maximum number of unapplied entries for a master to be ready.
+_BEHIND_MAX = 10_000  # A master with more unapplied log entries than this fails the readiness probe.
 
 
 class MasterBackend:
@@ -91,7 +91,7 @@ class MasterWebHandler:
             cluster_id=parts.config.cluster_id,
             cluster_token=parts.config.cluster_token,
             host_names=[*settings.web.hosts.split(","), roster.own_address, *roster.other_addresses()],
-            generation=parts.master.token_generation,  # A counter for each user, which a revocation increases.
+            generation=parts.master.token_generation,  # Counts the revocations of a user's tokens.
         )
         self._app = App(self._source)
         self._frontend = HttpFrontEnd(authorizer, self._handle, health=self._health)
@@ -117,7 +117,7 @@ class MasterWebHandler:
             HealthCheck("disk", ok=not status.disk_hangs, critical=True),
             HealthCheck("leader", ok=status.leader is not None and not self._parts.master.is_stale()),
             HealthCheck("log", ok=status.behind <= _BEHIND_MAX),
-            HealthCheck("shipped data", ok=not self._parts.master.has_backlog()),  # It has caught up on large blobs.
+            HealthCheck("shipped data", ok=not self._parts.master.has_backlog()),  # It has copied jobs' large blobs.
             HealthCheck("voter", ok=is_voter),
         ]
 

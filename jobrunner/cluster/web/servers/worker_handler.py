@@ -54,7 +54,7 @@ class WorkerWebHandler:
 
     def __init__(self, parts: WorkerParts) -> None:
         self._parts = parts
-        self._generations: dict[str, tuple[float, int]] = {}  # User -> (fetch time, generation).
+        self._generations: dict[str, tuple[float, int]] = {}  # User -> (fetch time, token generation).
         config = parts.config
         authorizer = Authorizer(
             cluster_id=config.cluster_id,

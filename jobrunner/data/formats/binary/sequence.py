@@ -103,7 +103,7 @@ class SequenceFile(msgspec.Struct, SeekingFormat, OutputFormat, frozen=True, kw_
 class SequenceHeader(msgspec.Struct, frozen=True):
     """A SequenceFile header. Class and codec names omit the package."""
 
-    key: str
+    key: str  # The Writable class of the keys, such as "Text".
     value: str
     has_blocks: bool  # Block compression rather than per-record compression.
     codec: str  # "" if uncompressed.

@@ -74,7 +74,7 @@ class Warc(msgspec.Struct, FileInputFormat, frozen=True, kw_only=True):
     decode: bool = True
 
     decompress = False  # The reader decompresses the file itself, because it needs the gzip members' offsets.
-    has_large_blocks = True  # Makes `TotalOrder()` sample whole files, as a small byte range rarely has a record.
+    has_large_blocks = True  # A small byte range rarely has a record, so range partitioning must sample whole files.
     description = "WARC files"
     preload = ("warcio.statusandheaders",)
     _required_extra = Extra("warc", ("warcio",))
@@ -111,7 +111,7 @@ class WarcReader(RecordReader):
         self._context = byte_range.context
         self._parser = StatusAndHeadersParser([], verify=False)
         self._offset = 0  # Where the current record starts.
-        self._offsets: list[int] = []  # Where the records of the last list start.
+        self._offsets: list[int] = []  # The offset of each record in the list that was last yielded.
 
     def position(self, record: int) -> RecordPosition:
         return RecordPosition(self._url, self._offsets[record])

@@ -174,7 +174,7 @@ class Files(msgspec.Struct, FileInputFormat, frozen=True):
     """One record per file, as a `File`. The content may be anything: empty, binary, or compressed."""
 
     _one_record_per_file = True
-    has_large_blocks = True  # Makes `TotalOrder()` sample whole files instead of small byte ranges.
+    has_large_blocks = True  # Makes range partitioning sample whole files instead of small byte ranges.
 
     def check_files(self, files: Sequence[InputFile], context: ReadContext) -> set[int]:
         return set(range(len(files)))  # The indices of the files that cannot be split.

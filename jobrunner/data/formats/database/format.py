@@ -68,7 +68,7 @@ class Database(msgspec.Struct, InputFormat, OutputFormat, frozen=True):
     delete_if: str | None = None
 
     extension = DatabaseOutput.extension
-    _has_unsized_work = True  # The size of the input does not predict the work, so each slot gets a task.
+    _has_unsized_work = True  # The input's size does not predict the work, so each worker slot gets a task.
     _pins_versions = False  # A later run may read different rows from the same split.
 
     def __post_init__(self) -> None:

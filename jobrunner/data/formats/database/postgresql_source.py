@@ -113,7 +113,7 @@ class _PostgresqlSource(DatabaseSource):
             return f"{schema}.{name}"
         if name == "numeric" and modifier >= 0:
             precision, low_bits = divmod(modifier - 4, 1 << 16)  # The modifier is (precision << 16 | scale) + 4.
-            scale = (low_bits ^ 1024) - 1024  # A signed number of 11 bits.
+            scale = (low_bits ^ 1024) - 1024  # Sign-extends the scale, which has 11 bits.
             return f"numeric({precision},{scale})"
         return str(name)
 

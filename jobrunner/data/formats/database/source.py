@@ -98,7 +98,7 @@ class DatabaseSource:
         raise NotImplementedError
 
     def comparison(self, column: SourceColumn, operator: str, values: Sequence[object]) -> str | None:
-        """Return an SQL condition that keeps at least the rows that the dataset's comparison keeps, or None.
+        """Translate a comparison in a dataset's filter to SQL, or return None. The SQL may keep extra rows.
 
         `operator` is a comparison operator of SQL with one value, or IN with any number. No value is None.
         """
@@ -219,9 +219,9 @@ def _boundaries(bounds: ColumnRange, count: int) -> list[Decimal]:
     """Return from 1 to `count - 1` increasing numbers below `bounds.high`, evenly spaced."""
     with localcontext(_ROUNDING) as context:
         step = (bounds.high - bounds.low) / count
-        exact = [bounds.low + step * number for number in range(1, count)]
+        unrounded = [bounds.low + step * number for number in range(1, count)]
         if bounds.is_integral or step >= 1:
-            return sorted({boundary.to_integral_value() for boundary in exact})
-        rounded = [(boundary / _FRACTION_UNIT).to_integral_value() * _FRACTION_UNIT for boundary in exact]
+            return sorted({boundary.to_integral_value() for boundary in unrounded})
+        rounded = [(boundary / _FRACTION_UNIT).to_integral_value() * _FRACTION_UNIT for boundary in unrounded]
         context.prec = _FRACTION_DIGITS
         return sorted(set(map(context.plus, rounded)))

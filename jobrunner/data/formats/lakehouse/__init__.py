@@ -1,6 +1,6 @@
 """Delta Lake and Iceberg tables. deltalake and pyiceberg handle the metadata; jobrunner handles the Parquet files.
 
-    submitter    LakehouseTable.load() ─► TableSnapshot ─► scan(): splits, or layout(): what tasks must write
+    submitter    LakehouseTable.load() ─► TableSnapshot ─► scan() for the files to read, layout() for the schema
     tasks        scan.py reads the splits, and writer.py writes files that fit the layout. Neither needs the libraries
     publisher    commit/lakehouse/ ─► TableSnapshot.commit()
 

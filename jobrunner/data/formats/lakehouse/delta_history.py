@@ -47,7 +47,7 @@ def entry_digest(log: str, version: int) -> str:
 
 
 def read_history(log: str, start: TablePosition, end: int, url_of: Callable[[str], str]) -> list[HistoryEntry]:
-    """Return the commits after `start` up to `end` that no RESTORE has undone. `url_of` makes logged paths URLs."""
+    """Return the commits after `start` up to `end` that no RESTORE has undone. `url_of` maps a file path to a URL."""
     digests = {start.digest, entry_digest(log, start.version)} - {""}
     if end < start.version or len(digests) > 1:
         raise BrokenHistoryError("was rolled back, or replaced by a copy with another history")

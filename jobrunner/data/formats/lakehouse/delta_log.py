@@ -79,7 +79,7 @@ _EPOCH = date(1970, 1, 1)
 _OUTCOME_VERSIONS: dict[JobOutcome, int] = {JobOutcome.ABORTED: 0, JobOutcome.COMMITTED: 1}
 _JOB_KEY = "jobrunner.job"  # This key and the next are stored in `commitInfo`, so the table's history shows them.
 _OUTCOME_KEY = "jobrunner.outcome"
-_PREPARED_PREFIX = "jobrunner.prepared."  # Plus a job id: records the version of the job's separate schema commit.
+_PREPARED_PREFIX = "jobrunner.prepared."  # With a job id, names the application transaction of `_prepare_schema`.
 _ABSOLUTE_URI = re.compile(r"[a-z][a-z0-9+.-]*:/")
 _ESCAPED_BYTES = re.compile(rb"(\\u00[0-9A-Fa-f]{2})+")  # See findings/delta_binary_partitions_escaped.sh.
 _READER_FEATURES = {
@@ -365,11 +365,11 @@ class _DeltaSnapshot(TableSnapshot):
                 )
 
     def outcome(self, job: JobId) -> JobOutcome | None:
-        mark = self._transaction_version(job)
-        if mark is None:
+        outcome_version = self._transaction_version(job)
+        if outcome_version is None:
             return None
         _sync_log(self.location, self.version)  # The writer of the commit may have died before syncing it.
-        return JobOutcome.COMMITTED if mark else JobOutcome.ABORTED
+        return JobOutcome.COMMITTED if outcome_version else JobOutcome.ABORTED
 
     def version_of(self, name: str) -> int | None:
         version = self._transaction_version(VERSION_PREFIX + name)
@@ -391,7 +391,7 @@ class _DeltaSnapshot(TableSnapshot):
             if entry.get(_JOB_KEY) == job:
                 return int(entry["version"]) > version
             if entry.get("operation") == "RESTORE" and entry["version"] <= version:
-                version = int(entry["operationParameters"].get("version") or -1)  # -1: restored by timestamp.
+                version = int(entry["operationParameters"].get("version") or -1)  # -1 if restored to a timestamp.
         return False
 
     def is_placeholder(self) -> bool:  # Whether the table was created only to record that a job aborted.
@@ -448,7 +448,7 @@ class _DeltaSnapshot(TableSnapshot):
             return self
         _sync_log(self.location, self.version + 1)
         failpoint("table.schema.prepared")
-        # Do not load the latest version: another attempt may already have committed the job's mark there.
+        # Do not load the latest version: another attempt may already have committed the job's outcome there.
         return _load(self._address, self.version + 1)
 
     def is_unchanged_since(self, version: int | None, job: JobId) -> bool:

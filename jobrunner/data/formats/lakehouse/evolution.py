@@ -3,8 +3,8 @@
     the table as the submitter found it + the types of the rows ──► evolved_schema ──► the layout of the job's files
     the table at the commit + that layout ──► next_layout ──► `TableChange.new_layout`
 
-Tasks and the publisher derive the layout independently. They agree because the masters unify the row types of all
-parts. A layout is a table's schema and partitioning. Its `kept_columns`, such as partition keys, cannot be dropped.
+A layout is a table's schema and partitioning. Its `kept_columns`, such as partition keys, cannot be dropped. Tasks and
+the committing worker derive the layout independently. They agree because the masters unify the row types of all files.
 """
 
 from itertools import count

@@ -115,7 +115,6 @@ def _widen_if_before_1900(bound: int | None, *, units_per_day: int, sign: int) -
 def iceberg_range(
     data_type: pa.DataType, *, lower: bytes | None, upper: bytes | None, nulls: int | None, rows: int
 ) -> ValueRange:
-    """Return the range for the metrics of a manifest entry."""
     low = _decode_bound(lower, data_type, sign=-1)
     high = _decode_bound(upper, data_type, sign=1)
     return value_range(low=low, high=high, nulls=nulls, rows=rows)

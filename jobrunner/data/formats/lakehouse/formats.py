@@ -120,7 +120,6 @@ class LakehouseFormat(TableFormat, InputFormat, frozen=True, kw_only=True):
         raise NotImplementedError
 
     def _partition_fields(self) -> tuple[PartitionField, ...]:
-        """Return `partition_by`, parsed into columns and their transforms."""
         return tuple(map(PartitionField, self.partition_by))
 
     # --- input ---
@@ -386,7 +385,7 @@ def open_table(address: TableAddress) -> LakehouseTable:
 
 
 def planned_snapshot(address: TableAddress, version: int | None = None) -> TableSnapshot | None:
-    """Load a version of a table, or return None without a table. It is loaded only once while a job is planned."""
+    """Load a version of a table, or return None if there is no table. The result is cached while a job is planned."""
     key = msgspec.json.encode((address, version), order="sorted")
     return cached_for_planning(key, lambda: open_table(address).load(version))
 

@@ -1,4 +1,4 @@
-"""Iceberg tables, through pyiceberg. A job's outcome (`JobMark`) is a table property, which outlives the snapshot.
+"""Iceberg tables, through pyiceberg. A job's outcome, its *mark*, is a table property, which outlives the snapshot.
 
 Every commit adds a snapshot, even without files, because Iceberg detects no conflicts for property-only commits.
 """
@@ -484,7 +484,7 @@ class _IcebergSnapshot(TableSnapshot):
     def layout(self, mode: Mode) -> TableLayout:
         table = self._table
         check_no_plugin(self._address, table.properties)  # Refuses a table that names Python code to import.
-        if table.format_version != 2:  # Without sequence numbers, a delayed commit could succeed after a rollback.
+        if table.format_version != 2:  # Version 1 has no sequence numbers to reject a late commit after a rollback.
             raise SpecError(f"{self._address} has format version {table.format_version}; jobrunner writes only 2")
         _check_data_path(self._address, table.metadata)
         columns = {field.field_id: field.name for field in table.schema().fields}
@@ -591,7 +591,7 @@ class _IcebergSnapshot(TableSnapshot):
         return self._catalog.commit(self._table, mark, change, removed=removed)
 
     def delete_unapplied(self, job: JobId, transactions: Collection[UUID]) -> None:
-        """Delete the metadata files of the job's tries at a commit, other than the try that took effect."""
+        """Delete the metadata files of the job's commit attempts, except for the attempt that took effect."""
         summaries = [snapshot.summary for snapshot in self._table.snapshots() if snapshot.summary is not None]
         applied = {summary[_TRANSACTION_KEY] for summary in summaries if summary[_JOB_KEY] == job}
         if not applied:  # The job has no mark yet, or its snapshot expired and later snapshots use its manifests.

@@ -26,7 +26,7 @@ from jobrunner.data.storage.filesystem import map_urls
 ListedFiles = Mapping[ManifestFile, set[manifest.DataFile]]  # Files, by the manifest that lists them.
 
 _MERGED_COUNT_MIN = 100  # Small manifests are merged once there are this many, as in Iceberg's Java library.
-_MERGED_BYTES = 1 << 20  # Smaller than in Java: pyiceberg encodes slowly, and a slow commit risks a conflict.
+_MERGED_BYTES = 1 << 20  # The target size. It is below Java's, as pyiceberg is slow and slow commits risk conflicts.
 
 
 def is_rewritable(metadata: TableMetadata, spec_id: int) -> bool:

@@ -24,7 +24,7 @@ _LOCATION_PROPERTIES = ("name", "type", "uri", "warehouse")  # They only locate 
 _LOCATION_PROVIDER = "write.py-location-provider.impl"
 _TRUSTED_CATALOGS_MAX = 64
 
-_trusted_catalogs: deque[dict[str, str]] = deque(maxlen=_TRUSTED_CATALOGS_MAX)  # Those that the user has specified.
+_trusted_catalogs: deque[dict[str, str]] = deque(maxlen=_TRUSTED_CATALOGS_MAX)  # The catalogs that the user named.
 
 
 def trust(properties: dict[str, str]) -> dict[str, str]:

@@ -1,6 +1,6 @@
 """The key ranges that let a merge skip files. See `dataset/tables/merging.py`.
 
-    submitter ──TableFiles──► tasks ──Footprint──► publisher
+    submitter ──TableFiles──► tasks ──Footprint──► publisher (the worker that commits)
 
 `TableFiles` lists the table's files, and `Footprint` is the merge's read set. Both describe keys by a list of intervals
 for each key column. A file can hold a new key only if its interval overlaps an interval of the new keys in every

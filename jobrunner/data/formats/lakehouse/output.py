@@ -17,7 +17,7 @@ _MERGED_FILE_BYTES = 64 << 20  # A later merge rewrites each file that holds one
 
 class LakehouseOutput(msgspec.Struct, OutputFormat, frozen=True):
     target: LakehouseTarget
-    checked_columns: tuple[str, ...] | None  # The columns that data checks read, or None for all.
+    checked_columns: tuple[str, ...] | None  # The columns that the user's `checks=` read, or None for all.
 
     extension = ".parquet"
     preload = ("pyarrow.parquet",)

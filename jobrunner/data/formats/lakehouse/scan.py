@@ -53,14 +53,14 @@ class ScanFile(msgspec.Struct, frozen=True, omit_defaults=True):
 
     url: str
     bytes: int
-    records: int  # Including deleted rows. It is 0 if the table does not record it.
+    records: int  # The number of rows, including deleted rows, or 0 if the table does not record it.
     constants: dict[str, Any] = {}  # Delta's partition values by column, with dates and times as integers.
     deletion_vector: builtins.bytes = b""  # A compressed bitmap of deleted rows. It supersedes `position_deletes`.
     defaults: dict[str, Any] = {}  # Iceberg's partition values, which apply only if the file lacks the column.
     position_deletes: tuple[str, ...] = ()  # Iceberg: the URLs of files that list deleted rows.
     listed_as: str = ""  # This file's path as it appears in the `position_deletes` files.
     groups: tuple[int, ...] | None = None  # The row groups that remain after a filter. `bytes` is then their size.
-    whole_bytes: int = 0  # With `groups`, the size of the file.
+    whole_bytes: int = 0  # The size of the whole file, if `groups` is set.
 
     @property
     def stored(self) -> InputFile:
@@ -121,7 +121,7 @@ class SnapshotScan(msgspec.Struct, frozen=True):
 
 class _ScanSplit(msgspec.Struct, frozen=True):
     scan: SnapshotScan
-    shard: int = 0  # Several splits share a large file. Each reads a range of its row groups.
+    shard: int = 0  # A large file is divided into `shards` ranges of row groups. This is the index of the range.
     shards: int = 1
     cuts_groups: bool = False  # If true, a file with fewer row groups than shards is divided by rows.
 

@@ -30,7 +30,7 @@ Kind = Literal["delta", "iceberg"]
 Mode = Literal["error", "append", "overwrite", "overwrite_partitions", "merge"]
 SchemaMode = Literal["merge", "overwrite"]
 EXTRAS: dict[Kind, Extra] = {"delta": Extra("delta", ("deltalake",)), "iceberg": Extra("iceberg", ("pyiceberg",))}
-VERSION_PREFIX = "jobrunner."  # Separates the names in `TableChange.versions` from those of other applications.
+VERSION_PREFIX = "jobrunner."  # Added to the names in `TableChange.versions`, to avoid clashes with other writers.
 Interval = tuple[bytes, bytes]  # An inclusive range of a merge key's values, encoded as bytes that keep their order.
 # The disjoint, ascending intervals of each key column. A column that is left out may have any value.
 KeyRanges = dict[str, list[Interval]]

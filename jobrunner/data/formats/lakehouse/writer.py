@@ -252,7 +252,7 @@ def _result_type(source: pa.DataType, transform: str) -> pa.DataType:
     return pa.int32()
 
 
-# --- in the publisher ------------------------------------------------------------------------------------------------
+# --- at the commit ---------------------------------------------------------------------------------------------------
 
 
 def written_layout(target: LakehouseTarget, schemas: Iterable[str]) -> TableLayout:

@@ -1,4 +1,4 @@
-"""Arrow IPC: dicts or record batches on input, and the columns `key` and `value` on output.
+"""Arrow IPC: dicts or record batches on input, and rows or the columns `key` and `value` on output.
 
 The file format, which is also Feather version 2, has an index of its record batches. pyarrow does not report their
 offsets, so batch i of n belongs to the byte range that contains the fraction i / n of the file. A stream has no index,

@@ -108,7 +108,7 @@ class Avro(TableFormat, ColumnFormat, frozen=True, kw_only=True):
         return AvroRowWriter(stream, schema)
 
     def stored_schema(self, schema: pa.Schema) -> pa.Schema:
-        avro_schema([field for field in schema if field.name not in self.partition_by])
+        avro_schema([field for field in schema if field.name not in self.partition_by])  # Raises for unsupported types.
         return schema
 
     def _read_rows(self, part: StoredPart) -> Iterator[Any]:

@@ -81,7 +81,7 @@ class _ArrowTypeMapper:
             self._collect([field["type"] for field in avro_type.get("fields", ())])
 
     def arrow_type(self, avro_type: Any, enclosing: tuple[int, ...]) -> pa.DataType:
-        """Return the Arrow type of an Avro type. `enclosing` has the ids of the records that contain it."""
+        """Return the Arrow type of an Avro type. `enclosing` has the `id()` of each record type that contains it."""
         if isinstance(avro_type, list):
             branches = {self.arrow_type(branch, enclosing) for branch in avro_type} - {pa.null()}
             return _single_type(branches or {pa.null()}, "Arrow has no type for a union of several types")

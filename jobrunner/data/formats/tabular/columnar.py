@@ -210,8 +210,8 @@ class _ColumnSubset(msgspec.Struct, SeekingFormat, frozen=True):
 class ColumnarReader(RecordReader):
     """Base class for readers of record batches, which become dicts for functions that are not marked `@batch`.
 
-    A subclass implements `_read`, and keeps `_offset` at its current row group, stripe or batch. At the start of each
-    one, it sets `_rows_before` to the number of rows that precede it, if that is known. Avro decodes to dicts,
+    A subclass implements `_read`. At the start of each row group, stripe or batch, it sets `_offset` to the position in
+    the file, and `_rows_before` to the number of preceding rows, if known. Avro decodes to dicts,
     so its reader replaces `__iter__` and `batches` instead.
     """
 

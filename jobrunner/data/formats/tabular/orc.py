@@ -54,7 +54,8 @@ class Orc(msgspec.Struct, ColumnFormat, frozen=True, kw_only=True):
     uncertain_times: Literal["fail", "read"] = "fail"
 
     _magic = b"ORC"
-    _concatenation_marker = b"\x82\xf4\x03\x03ORC"  # Ends a file but for one byte. Elsewhere, another file follows.
+    # These bytes precede a file's last byte. If they also occur earlier, several files were concatenated.
+    _concatenation_marker = b"\x82\xf4\x03\x03ORC"
     description = "ORC files"
     preload = ("pyarrow.orc", "pyorc")
     _required_extra = Extra("orc", ("pyorc",))
@@ -218,7 +219,6 @@ class _StripeDecoder:
         return any(not kind.bounds or max(map(abs, kind.bounds)) > _ARROW_MS_MAX for kind in timestamps)
 
     def reader_zone(self, column: int) -> ZoneInfo:
-        """Return the zone in which to read the column with this index."""
         zoned = [kind for kind in self._footer.columns[column].walk() if kind.kind == OrcTypeKind.TIMESTAMP]
         instants = [kind for kind in zoned if self._is_instant(kind)]
         if not (instants and self._has_local_zone):

@@ -314,7 +314,7 @@ class ParquetReader(ColumnarReader):
 
     @cached_property
     def _row_ranges(self) -> dict[int, range] | None:
-        """The rows to read from each row group, by its offset. None unless tasks share the file by row counts."""
+        """The rows to read from each row group, by its offset. None unless the file is split by row numbers."""
         if not isinstance(self.file.cut, RecordShares) or self._range.end - self._range.start >= self.file.bytes:
             return None
         metadata = open_parquet(self._stream).metadata
@@ -345,7 +345,7 @@ class ParquetReader(ColumnarReader):
         for name in names:
             nanos = pq.ParquetFile(file).read_row_group(number, [name], use_threads=False)
             micros = source.read_row_group(number, [name], use_threads=False)
-            if (_leaf_integers(nanos) != _leaf_integers(micros) * 1_000).any():  # Both overflow in the same way.
+            if (_leaf_integers(nanos) != _leaf_integers(micros) * 1_000).any():  # Overflow affects both sides alike.
                 advice = self._options._time_advice()
                 raise self._error(f"column {name}: INT96 timestamps with sub-microsecond precision; {advice}")
 

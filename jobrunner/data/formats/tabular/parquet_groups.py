@@ -84,7 +84,7 @@ class RowGroupReader:
         if remote is None:
             return
         steps = [[(0, min(head_bytes, remote.size))]]  # Each step is a list of spans that are read together.
-        step_bytes = PIECE_BYTES  # The size of the last step. It starts at the limit, so the head stays separate.
+        step_bytes = PIECE_BYTES  # The size of the last step. Starting at the limit keeps the first step separate.
         for group in map(self._source.metadata.row_group, numbers):
             spans = [_span_of(group.column(leaf), remote.size) for leaf in self.leaves]
             group_bytes = sum(end - start for start, end in spans)
@@ -164,7 +164,7 @@ def memory_bytes(group: pq.RowGroupMetaData, leaves: Sequence[int]) -> int:
             continue
         total += chunk.total_uncompressed_size + chunk.num_values * _OFFSET_BYTES
         if chunk.has_dictionary_page or chunk.physical_type == "FIXED_LEN_BYTE_ARRAY":  # Decoding expands these.
-            total += chunk.num_values * _repeated_bytes(chunk)
+            total += chunk.num_values * _guess_value_bytes(chunk)
     return total
 
 
@@ -205,10 +205,10 @@ def _has_few_values(chunk: pq.ColumnChunkMetaData) -> bool:
 
 
 def _may_repeat_long_values(chunk: pq.ColumnChunkMetaData) -> bool:
-    return _is_text_dictionary(chunk) and _repeated_bytes(chunk) == _LONG_VALUE_BYTES
+    return _is_text_dictionary(chunk) and _guess_value_bytes(chunk) == _LONG_VALUE_BYTES
 
 
-def _repeated_bytes(chunk: pq.ColumnChunkMetaData) -> int:
+def _guess_value_bytes(chunk: pq.ColumnChunkMetaData) -> int:
     """Guess the length of the values in a dictionary. Writers omit the statistics of long values, or truncate them."""
     statistics = chunk.statistics
     if statistics is not None and statistics.has_min_max:

@@ -67,7 +67,7 @@ _last_types_cache: list[tuple[object, ParquetTypes]] = []
 
 def types_of(source: pq.ParquetFile) -> ParquetTypes:
     """Return a file's types. The previous result is reused if the columns are the same, which is much faster."""
-    # Compare reprs, because ParquetSchema.equals ignores struct and list names. Their first line is a memory address.
+    # ParquetSchema.equals ignores struct and list names, so compare reprs, without the memory address in line one.
     columns = (repr(source.schema).partition("\n")[2], source.metadata.metadata)
     for last_columns, types in _last_types_cache:
         if last_columns == columns:
@@ -78,7 +78,6 @@ def types_of(source: pq.ParquetFile) -> ParquetTypes:
 
 
 def pandas_columns(source: pq.ParquetFile, family: str) -> set[str]:
-    """Return the columns whose type in pandas starts with `family`."""
     try:
         columns = json.loads(source.metadata.metadata[b"pandas"])["columns"]
         return {column["name"] for column in columns if str(column["pandas_type"]).startswith(family)}

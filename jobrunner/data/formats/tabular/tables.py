@@ -24,7 +24,7 @@ _READ_ROWS = 4_096
 class TableFormat(PartitionedFormat, frozen=True, kw_only=True):
     """Base class of the built-in formats with the keyword-only options `schema` and `partition_by`."""
 
-    schema: Any = None  # A pyarrow.Schema. In a decoded plan or manifest, it is serialized.
+    schema: Any = None  # A pyarrow.Schema, or its serialized form if the format was loaded from a plan or manifest.
 
     def __post_init__(self) -> None:
         super().__post_init__()
@@ -34,7 +34,7 @@ class TableFormat(PartitionedFormat, frozen=True, kw_only=True):
         names = self.schema.names
         if not set(names) > set(self.partition_by):
             raise SpecError(f"schema= must have the partition_by fields and at least one more: {names}")
-        if reason := describe_hidden_field(self.partition_by, names):  # Names that differ only in case.
+        if reason := describe_hidden_field(self.partition_by, names):  # Finds names that differ only in case.
             raise SpecError(reason)
         for field in map(self.schema.field, self.partition_by):
             if str(row_values.row_type(field.type)) not in PARTITION_TYPES:

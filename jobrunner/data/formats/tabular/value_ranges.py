@@ -96,7 +96,6 @@ def checked_bound(value: int, data_type: pa.DataType) -> int | None:
 
 
 def array_of_bounds(bounds: Sequence[Any], data_type: pa.DataType) -> pa.Array:
-    """Convert bounds, which are in Arrow's physical representation, to an array."""
     is_known = np.array([bound is not None for bound in bounds], bool)
     validity = pa.py_buffer(np.packbits(is_known, bitorder="little"))
     if data_type in _BINARY_TYPES:

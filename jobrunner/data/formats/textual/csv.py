@@ -48,7 +48,7 @@ _CRLF = "\r\n"  # Makes csv quote fields that contain \r or \n, both of which re
 
 _ROWS_PER_WRITE = 1 << 14
 _CASTABLE_SCALE_MAX = 6  # A decimal with more places may be written with an exponent.
-_READ_BACK_TYPES = {"int": "int64", "float": "float64", "bool": "bool", "date": "date32"}  # Others stay text.
+_READ_BACK_TYPES = {"int": "int64", "float": "float64", "bool": "bool", "date": "date32"}  # Other types stay text.
 
 
 class Csv(CsvOptions, frozen=True):
@@ -243,7 +243,7 @@ def _text_column(name: str, values: list[Any]) -> Any:
 
 
 class CsvRowWriter(RowWriter):
-    """A writer of text columns. As for pairs, an empty string is quoted to distinguish it from None."""
+    """A writer of text columns. As in `CsvWriter`, an empty string is quoted to distinguish it from None."""
 
     def __init__(self, stream: BinaryIO, header: Sequence[str], delimiter: str) -> None:
         self._stream = stream

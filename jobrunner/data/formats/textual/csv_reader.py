@@ -49,7 +49,7 @@ SAMPLE_BLOCK_BYTES = 1 << 18  # The size of a read when rows are sampled.
 
 _LINE = re.compile(rb"[^\r\n]*(?:\r\n|\r|\n)|[^\r\n]+")
 _MULTILINE_ADVICE = "if quoted fields contain newlines, pass multiline=True to read the file without splitting it"
-_HEADER_BYTES = 1 << 14  # The first read for a header.
+_HEADER_BYTES = 1 << 14  # The size of the first read when looking for the header.
 _STRING = "string"
 
 
@@ -78,7 +78,7 @@ class _CsvReaderBase(LineReader):
         return super().position(self._state.header_rows + record)
 
     def _record_starts(self) -> list[int]:
-        """Reparse the block for its row offsets, followed by the offset of a malformed row or of the block's end."""
+        """Return the offset of each row in the block, then that of the first malformed row or of the block's end."""
         line_starts = [0, *accumulate(map(len, _LINE.findall(self._data)))]
         rows = self._parse_block(self._data)
         keeps_blank = len(self.names()) == 1
@@ -177,7 +177,7 @@ class _CsvReaderBase(LineReader):
         return self._names
 
     def _refuse_misspelt_types(self, names: Sequence[str]) -> None:
-        """Reject near matches of typed columns, which would silently remain strings. Missing columns are allowed."""
+        """Raise BadInput if the file spells a name in `types` differently, as that column would silently stay text."""
         untyped = {_normalized_name(name): name for name in names if name not in self.options.types}
         for name in self.options.types:
             if name not in names and (spelling := untyped.get(_normalized_name(name))):
@@ -246,7 +246,7 @@ class _CsvReaderBase(LineReader):
         if state.expects_header and any(rows):
             header = next(number for number, row in enumerate(rows) if row)
             state.header_rows = 1
-            if width == 1:  # Blank lines are rows too.
+            if width == 1:  # With a single column, the blank lines before the header count as rows.
                 state.header_rows += header
             state.expects_header = False
             del rows[: header + 1]
@@ -383,7 +383,7 @@ class _CsvReaderBase(LineReader):
 
     @cached_property
     def _column_types(self) -> dict[str, str]:
-        """The columns to convert, with the names of their types. The file may lack those of `options.columns`."""
+        """The type name of each column to read. A column named in `options.columns` may be missing from the file."""
         options = self.options
         names = self.names()
         if options._hints.typed_columns is None:  # No dataset has chosen the columns and their types.

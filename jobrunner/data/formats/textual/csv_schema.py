@@ -139,7 +139,7 @@ def _describe_unknown(options: CsvOptions, known_columns: Mapping[str, object]) 
 
 
 class _SampleReader(CsvBatchReader):
-    text_bytes = 0  # Read so far.
+    text_bytes = 0  # The decompressed bytes read so far.
     is_at_end = False
     has_multiline_rows = False  # A quoted field spans lines, so a line need not start a row.
 
@@ -180,7 +180,7 @@ def _sampled_files(files: Sequence[InputFile], *, required: set[InputFile]) -> S
 def _sample(
     options: CsvOptions, files: Sequence[InputFile], names: Sequence[str], context: ReadContext
 ) -> tuple[dict[str, pa.Array], bool]:
-    """Return a sample of the named columns, and whether it has all rows. Later files get any unused sample bytes."""
+    """Return a sample of the named columns, and whether it has all rows. A file's unused budget goes to later files."""
     untyped_options = replace(options, types={}).with_columns(pa.schema([(name, pa.string()) for name in names]))
     chunks = {name: [arrow.text_column([])] for name in names}
     has_all_rows = True

@@ -60,7 +60,6 @@ class DocumentLines:
         return self.convert(data)
 
     def convert(self, data: bytes) -> bytes:
-        """Convert the next bytes of the file."""
         if not data:
             return data
         indices, symbols = self._punctuation(data)

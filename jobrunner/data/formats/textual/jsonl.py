@@ -130,7 +130,7 @@ class JsonLines(_JsonKeywords, ColumnOptions, LineFormat, frozen=True):
         return with_hints(self, used_fields=tuple(schema.names))
 
     def partition_columns(self, file: InputFile) -> dict[str, str]:
-        if not self._has_schema:  # JsonReader adds them.
+        if not self._has_schema:  # Without a schema, JsonReader adds the partition columns itself.
             return {}
         return super().partition_columns(file)
 
@@ -463,7 +463,7 @@ class JsonWriter(TypeRecordingWriter):
 
 
 def _encode_line(value: object, shown: object) -> bytes:
-    """Encode a value as a line. Raises BadOutput, whose message has `shown`."""
+    """Encode a value as a line. Raises BadOutput, with a message that quotes `shown`."""
     try:
         return _encode(value).encode() + b"\n"
     except UnicodeEncodeError as error:

@@ -56,7 +56,8 @@ from jobrunner.support.spec.plan_values import UNSIZED, InputFile, TextRanges
 BLOCK_BYTES = 1 << 20
 LIST_BYTES = 1 << 16  # Sized so that the parsed records are still in the CPU cache when they are mapped.
 
-SKIPPED_CHARS_MAX = 65_536  # `BadRecords` cuts records to this length. Readers pass it more, so it can flag the cut.
+# `BadRecords` truncates skipped records to this length. Readers pass it longer text, so it can detect the truncation.
+SKIPPED_CHARS_MAX = 65_536
 
 _BEFORE, _INSIDE, _AFTER = range(3)  # Where a line starts, relative to the reader's part of a compressed file.
 
@@ -258,7 +259,7 @@ class LineReader(RecordReader):
             self._text = TextFile(file)
             return file, size, start, end
         head_bytes = HEAD_BYTES
-        if start == 0 and size != UNSIZED:  # One read then serves the detection and the first block.
+        if start == 0 and size != UNSIZED:  # Use one read for both format detection and the first block.
             head_bytes = min(size, max(HEAD_BYTES, self._block_bytes()))
         self._text = open_text(file, self.url, encoding=self._encoding, head_bytes=head_bytes)
         if self._text.other_format:

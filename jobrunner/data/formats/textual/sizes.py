@@ -20,7 +20,7 @@ _UTF8_GROWTH_MAX = 3  # The maximum number of UTF-8 bytes that one non-ASCII inp
 def text_table_size(
     files: Sequence[InputFile], schema: pa.Schema, *, encoding: str, rows_max: Callable[[bytes], int]
 ) -> TableSize | None:
-    """Return upper bounds for the rows and for the bytes of these columns, or None if the files are large.
+    """Return upper bounds on the row count and on the memory for the columns of `schema`, or None for large files.
 
     `rows_max` bounds the number of rows that end in a block of text. Raises BadCompression or OSError.
     """

@@ -277,10 +277,10 @@ class _TextColumn:
 
     def __init__(self) -> None:
         self.values: list[Any] = []
-        self._texts: dict[int, str] = {}  # By index in `values`.
+        self._texts: dict[int, str] = {}  # The text of the values that `capture` has formatted, by index in `values`.
 
     def capture(self, value: object) -> object:
-        """Format the next value now, since user code may modify it, and return what to append. Raises BadOutput."""
+        """Format a value before user code can modify it, and return a copy to append to `values`. Raises BadOutput."""
         self._texts[len(self.values)] = _FORMATTERS.get(type(value), format_text)(value)
         return object_reuse.copy_container(value)
 

@@ -5,7 +5,7 @@
     pairs ──────────► pairs ────┘
 
 row_buffer      holds rows until the schema of their part is known, with `spool` for what does not fit in memory
-known_columns   the conversion of rows for a table, which may get new columns
+known_columns   the conversion of rows to the column types of an output table, whose schema may evolve
 file_sizes      the division of a part into several files
 batches, pairs  the choice of Arrow types for input records, and for pairs in formats such as Parquet
 types           the restoration of Python values when output is read back

@@ -19,7 +19,7 @@ _BATCH_ROWS = 1 << 16
 class ArrowData(InputFormat):
     """An input whose records are the rows of a table. It ignores its URL."""
 
-    _has_unsized_work = True  # The size of the input does not predict the work, so each slot gets a task.
+    _has_unsized_work = True  # The size of the input does not predict the work, so each worker slot gets a task.
 
     def __init__(self, table: pa.Table | None = None) -> None:
         self._table = table

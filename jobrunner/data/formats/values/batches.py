@@ -1,6 +1,6 @@
 """Record batches of input records, with types that represent every value exactly.
 
-Arrow's own conversion coerces values to a common type: next to 1.5, a 1 becomes 1.0. Results would then depend on the
+Arrow's own conversion coerces values to a common type: [1, 1.5] becomes [1.0, 1.5]. Results would then depend on the
 split size. Here, a new batch starts whenever the current type cannot represent the next value exactly. To get full
 batches of mixed numbers, users declare a type (`JsonLines(types=...)`).
 """

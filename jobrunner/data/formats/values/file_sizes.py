@@ -1,4 +1,4 @@
-"""The division of a part's rows into files of a limited size."""
+"""The division of a part (the rows that one task writes to one directory) into files of a limited size."""
 
 from collections.abc import Callable, Iterable, Iterator
 

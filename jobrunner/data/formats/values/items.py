@@ -46,7 +46,7 @@ def check_items(items: object) -> Sequence[object]:
 class Items(InputFormat):
     """An input whose records are the given values. It ignores its URL. Raises SpecError."""
 
-    _has_unsized_work = True  # The size of the input does not predict the work, so each slot gets a task.
+    _has_unsized_work = True  # The size of the input does not predict the work, so each worker slot gets a task.
 
     def __init__(self, items: Iterable[object], shared: Iterable[object] = ()) -> None:
         self.items = check_items(items)

@@ -43,7 +43,6 @@ def _parse_strings(column: pa.Array, field: pa.Field) -> pa.Array:
 
 
 def _type_in_json(data_type: pa.DataType) -> pa.DataType:
-    """Return the type with text in place of dates and times."""
     if pa.types.is_date(data_type) or pa.types.is_timestamp(data_type) or pa.types.is_time(data_type):
         return pa.string()
     return map_children(data_type, _type_in_json)

@@ -25,7 +25,7 @@ from jobrunner.data.formats.values.row_buffer import RowBuffer
 from jobrunner.data.formats.values.spool import WriterContext
 from jobrunner.support.spec.column_types import NO_PAIRS, ColumnType, encode_schema, merge_types
 
-_BATCH_PAIRS = 1 << 16  # Per conversion, and per row group or record batch of the file.
+_BATCH_PAIRS = 1 << 16  # The number of pairs converted at once, and the limit for a row group or record batch.
 _BUFFER_BYTES_MAX = 1 << 25  # The memory limit for unconverted pairs, and separately for converted pairs.
 _FIELDS = ("key", "value")
 
@@ -45,7 +45,7 @@ class PairWriter(ChunkedWriter):
         self._buffer = _PairRowBuffer(schema, self._workspace)
         self._keys: list[object] = []
         self._values: list[object] = []
-        self._pending_bytes = 0  # An estimate for `_values`.
+        self._pending_bytes = 0  # The estimated memory size of `_values`.
 
     def _convert_pair(self, key: object, value: object) -> tuple[object, object]:
         return copy_if_mutable(key), copy_if_mutable(value)

@@ -53,7 +53,7 @@ _CHUNK_ROWS_MAX = 4_096
 _CHUNK_BYTES = 1 << 21
 _ARRAY_OVERHEAD_BYTES = 1 << 9  # Memory overhead of each column of a buffered array.
 _ARRAYS_MAX = 1 << 12  # Small batches are joined once they have this many columns in total.
-_SERIALIZED_BYTES = 1 << 20
+_SERIALIZED_BYTES = 1 << 20  # The target size of each batch that `regrouped` serializes.
 _HASH_MULTIPLIER = 2_654_435_761  # Knuth's multiplier. It spreads the correlated CRCs of similar names.
 
 T = TypeVar("T")
@@ -182,7 +182,7 @@ class RowBuffer:
         self._buffered_bytes = 0
         self._spool = TableSpool(workspace)
         self._progress = workspace.progress
-        self._spool_positions: dict[str, array[int]] = {}  # By partition directory.
+        self._spool_positions: dict[str, array[int]] = {}  # The positions in `_spool` of each directory's batches.
         self._row_counts = Counter[str]()  # By partition directory.
         self._bytes = 0  # The total size of all rows.
 
@@ -351,7 +351,7 @@ class RowBuffer:
             self._buffered = []
 
     def regrouped(self, task: int, tasks: int, file_bytes: int) -> Iterator[Iterator[SerializedRows]]:
-        """Yield the serialized rows for each of `tasks` writers, instead of `parts`. `task` is this task's index.
+        """Yield the serialized rows for each of `tasks` writers. Use instead of `parts`. `task` is this task's index.
 
         A partition has one writer for every `file_bytes` of its rows in all buffers, assuming buffers of equal size.
         The writers are chosen by a hash of the directory's name, so all buffers agree on them.
@@ -423,7 +423,7 @@ class RowBuffer:
             if size < bytes_min and len(pending) * len(schema) < _ARRAYS_MAX:
                 continue
             pending = join_batches(pending)
-            size = sum(map(size_of, pending))  # Without the padding and the repeated dictionaries.
+            size = sum(map(size_of, pending))  # Joining removes padding and repeated dictionaries, so measure again.
             if 2 * size >= bytes_min or len(pending) > 1:
                 yield from pending
                 pending = []

@@ -3,7 +3,7 @@
     infer_type(sample) ──► type ──► parse_texts(texts, type, is_inferred=True)
 
 A type is inferred only if the conversion is lossless, so `007`, `+4712345678` and a 20-digit id remain strings. A
-declared type accepts the first two. Whether a string fits a type never depends on the other strings in the column.
+declared type accepts a leading zero or plus sign. Whether a string fits a type never depends on the rest of its column.
 """
 
 import json
@@ -39,9 +39,9 @@ _INFERRED_TYPES = (  # The first that fits wins.
     pa.time64("us"),
 )
 _PROBE_ROWS = 64  # Arrow is slow to reject a long column, so a type is first tried on a few strings.
-_DECIMAL_DIGITS = {32: 9, 64: 18, 128: 38, 256: 76}  # By the width in bits.
+_DECIMAL_DIGITS = {32: 9, 64: 18, 128: 38, 256: 76}  # The maximum precision of a decimal, by its width in bits.
 _DECIMAL_ALIAS = re.compile(r"decimal(?:128)?\((\d+), ?(\d+)\)")
-_ZONED_ALIAS = re.compile(r"timestamp\[(s|ms|us|ns), ?tz=([^\]]+)\]")  # As a schema prints it.
+_ZONED_ALIAS = re.compile(r"timestamp\[(s|ms|us|ns), ?tz=([^\]]+)\]")  # The form that pyarrow prints.
 _ENCODED_PREFIX = "arrow "  # Prefix of the name of a type that has no alias.
 
 # A float64 preserves any 15 significant digits. Programs print floats with up to 17, so these are accepted too, but

@@ -20,7 +20,7 @@ from jobrunner.data.columns.inference import type_of
 from jobrunner.data.columns.types import ColumnTypeError
 from jobrunner.support.spec.column_types import ColumnType, merge_types
 
-_TYPE_BYTES_MAX = 4_096  # The masters store the types of every part.
+_TYPE_BYTES_MAX = 4_096  # A longer type is recorded as MIXED, because the masters store the types of every part.
 MIXED = "mixed"
 JSON = "json"  # The type of a column whose values are restored exactly by parsing them as JSON.
 _JSON_TYPES = {type(None), bool, int, float, str}  # JSON preserves these types, and lists and dicts of them.
@@ -48,7 +48,6 @@ class PairTypes:
         self.columns[1].add_type(value)
 
     def encoded(self) -> str:
-        """Return the key and value types as JSON."""
         encoded = []
         for column in self.columns:
             kind = column.type()
@@ -244,7 +243,7 @@ def _parse_number(text: str) -> float | int:
     return value
 
 
-FROM_ARROW: dict[str, Callable[[Any], Any]] = {"bigint": int}  # The `converters` for `restorer`, as is FROM_JSON.
+FROM_ARROW: dict[str, Callable[[Any], Any]] = {"bigint": int}  # This and FROM_JSON are `converters` for `restorer`.
 FROM_JSON: dict[str, Callable[[Any], Any]] = {
     "decimal": Decimal, "date": date.fromisoformat, "datetime": datetime.fromisoformat, "time": time.fromisoformat,
     "bytes": unescaped_bytes,

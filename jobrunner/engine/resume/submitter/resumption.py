@@ -2,6 +2,7 @@
 
     stores ─► the last lineage of this user and output ─► its task counts, key ranges and splits ─► plan ─► match
 
+A *lineage* is a run and the runs that resume it. Its name starts with its *scope*, a hash of the user and the output.
 A fingerprint consists of *parts*: named hashes of the code and settings that determine a stage's output. A run always
 records its fingerprints, so that it can be resumed without an option having been set in advance.
 """
@@ -85,7 +86,7 @@ class ClusterStores(msgspec.Struct, frozen=True):
     """The stores of finished work on the cluster that will run a job."""
 
     stores: Sequence[WorkStore] = ()
-    committed_ms: int = 0  # When the last job that committed the same output there was submitted, in Unix time.
+    committed_ms: int = 0  # The submission time (Unix) of the cluster's last job that committed the same output.
 
 
 def scope_for(user: str, output: str, job_name: str) -> str:
@@ -318,7 +319,7 @@ class JobCodeFingerprints:
                 roles["input format"] = None
                 if stage.sources:
                     roles["input format"] = formats.get(source)
-                if stage.output:  # Other stages leave their named outputs to a side stage.
+                if stage.output:  # For any other stage, a separate "side stage" writes the named outputs.
                     roles |= named_formats
                     roles[f"format of output {stage.output}"] = formats.get(stage.output)
                 self.stages[stage.name, source] = self.fingerprinter.of(dict(sorted(roles.items())), functions)
@@ -529,7 +530,7 @@ def _describe(
         reasons = sum((outcome.reasons for outcome in outcomes), Counter())
         if any(stage.name in coalesced for stage in stages):
             tasks = f"at most {tasks}"
-            del reasons[UNFINISHED]  # Coalescing may have made the unfinished tasks unnecessary.
+            del reasons[UNFINISHED]  # Merging small partitions may have made the unfinished tasks unnecessary.
         earlier = Counter(job for outcome in outcomes for job, numbers in outcome.earlier_code.items() for _ in numbers)
         clauses = [f"{name}: {sum(len(outcome.reusable) for outcome in outcomes)} of {tasks} tasks can be reused"]
         clauses += [f"{count} of them ran with the code of job {job}" for job, count in earlier.items()]

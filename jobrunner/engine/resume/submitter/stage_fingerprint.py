@@ -51,7 +51,7 @@ _STRINGS_MAX = 500
 _TEXT_CHARS_MAX = 20_000
 _HARMLESS_PACKAGES = frozenset({"builtins", "jobrunner", "logging", "warnings"})  # Calls to these never affect output.
 _HOOKS = frozenset({"setup", "setup_slot", "close"})
-_SETTER = re.compile(r"_?(set|init|configure|register|patch|install)(up|ialize|attr)?(_|$)")  # Called for its effect.
+_SETTER = re.compile(r"_?(set|init|configure|register|patch|install)(up|ialize|attr)?(_|$)")  # Matches setter names.
 _WRITE_MODE = re.compile(r"[awx][bt+]{0,2}")
 _UNPICKLERS = frozenset({"pickle", "_pickle", "cloudpickle", "dill", "joblib", "torch"})
 # pydantic derives these attributes from a model's fields and methods. They contain addresses, which vary by process.
@@ -105,7 +105,7 @@ class JobFingerprinter:
             if counts[names[number]] > 1:
                 names[number] += f" {digest(self.of({'class': cls}).parts)}"
             seen[names[number]] += 1
-            names[number] += "'" * (seen[names[number]] - 1)  # Like f, f' and f'' in mathematics.
+            names[number] += "'" * (seen[names[number]] - 1)  # Tell duplicates apart: C, C', C''.
         return names
 
     def named_files(self, code: CodeFingerprint, params: Params) -> tuple[str, ...]:
@@ -275,7 +275,7 @@ class _StageSnapshot(JobSnapshot):
         self._packages: set[str] = set()  # Top-level names of the modules reached that do not ship with the job.
         self._imported: set[str] = set()
         self._labels: dict[int, str] = {}  # Class names, by id.
-        self._included: dict[_Statement, str] = {}  # The module of each included statement.
+        self._included: dict[_Statement, str] = {}  # The top-level statements to hash, each with its module.
         self._reuse_blockers: list[str] = []
         self._texts: set[str] = set()  # The strings reached, which may be the paths of data files.
         # A class often has both the map and the reduce function as methods.
@@ -429,7 +429,7 @@ class _StageSnapshot(JobSnapshot):
     def _read_value(self, reached: ReachedValue) -> None:
         """Fingerprint a value. For a large one, reuse the fingerprint from the whole job's snapshot if possible."""
         job_value = self._job.snapshot._values.get(id(reached.value))
-        classes = self._job.snapshot.class_numbers  # These change with other stages' code, so they must not be hashed.
+        classes = self._job.snapshot.class_numbers  # Class numbers depend on other stages, so must not be hashed.
         if job_value is None or job_value.size < _LARGE_BYTES or any(id(part) in classes for part in job_value.code):
             super()._read_value(reached)
             return

@@ -66,7 +66,7 @@ _MODULE_LISTING = re.compile(r"importlib|pkg_resources|pkgutil")  # A job may li
 # multiprocessing and its derivatives start an interpreter without an event, and then open a pipe to it in these files.
 _STARTS_INTERPRETER = re.compile(r"/popen_(spawn|forkserver|loky)\w*\.py$")
 _INTERPRETER = re.compile(r"""(^|[\s/"'])python[\d.]*($|[\s"'])""")
-_PYTHON_SCRIPT = re.compile(rb"#!(/bin/sh\n'''exec' )?[^\n]*python")  # pip writes the longer form for long paths.
+_PYTHON_SCRIPT = re.compile(rb"#!(/bin/sh\n'''exec' )?[^\n]*python")  # pip uses /bin/sh if Python's path is long.
 _COMMAND_WORD = re.compile(r"[\w./+-]+")
 _COMMAND_WORDS_MAX = 64
 
@@ -129,13 +129,13 @@ class ReadObserver:
     def reset(self) -> None:
         """Forget everything, and observe nothing until the next `observing`."""
         self._import_reads = ReadSet()
-        self._task_reads: set[tuple[str, str]] = set()  # From the tasks since the last `forget_tasks`.
+        self._task_reads: set[tuple[str, str]] = set()  # (path, version) of the files read since `forget_tasks`.
         self._last_input: set[tuple[str, str]] = set()  # The input files that the last task opened.
         self._reuse_blocker = ""
         # The import or task that is being observed. Files are keyed by their absolute paths.
         self._current_reads: dict[str, _OpenedFile | None] = {}  # None marks an ignored file.
         self._writable: set[str] = set()  # The files in `_current_reads` that were also opened for writing.
-        self._created: set[str] = set()  # Written before they were read.
+        self._created: set[str] = set()  # The files that were created or truncated before any read.
         self._directory = ""
         self._working_directory = ""
         self._input_paths: Callable[[], Collection[str]] = tuple

@@ -99,7 +99,7 @@ def _create(directory: Path, requirements: Requirements, *, locks: Sequence[int]
     options = ["--preview-features=pylock"]
     if requirements.file_name == "requirements.txt":
         (directory / "supported.txt").write_text("\n".join(DEPENDENCIES))
-        (directory / "excluded.txt").write_text("jobrunner")  # On PyPI, that is an unrelated project.
+        (directory / "excluded.txt").write_text("jobrunner")  # On PyPI, this name is an unrelated project.
         options = ["--constraints=supported.txt", "--excludes=excluded.txt"]
     run_uv([*install, *options, "--requirements", requirements.file_name], directory, locks)
     if any(_site_packages(directory).glob("numpy-1.*")):

@@ -251,7 +251,7 @@ def _reduce_like_pickler(value: object) -> Any:
         return reduce_environment(value)
     if reducer := REDUCERS.get(type(value)):  # The pickler's reduce functions for particular types.
         return reducer(value)
-    return reduce_validated_call(value) or value.__reduce_ex__(5)  # The former is for pydantic.validate_call.
+    return reduce_validated_call(value) or value.__reduce_ex__(5)  # 5 is the pickle protocol.
 
 
 def reduce_environment(environment: object) -> tuple[object, ...]:
@@ -329,7 +329,6 @@ def operations(code: CodeType) -> tuple[tuple[str, str], ...]:
 
 
 def global_names(code: CodeType) -> list[str]:
-    """Return the names of the globals that the code may use."""
     return [name for operation, name in operations(code) if "GLOBAL" in operation or operation == "LOAD_NAME"]
 
 

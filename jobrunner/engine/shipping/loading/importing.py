@@ -143,7 +143,6 @@ package_copy = PackageCopy()
 
 
 def install_bundle_importer(bundle: Bundle) -> None:
-    """Install an import hook that loads modules from the bundle."""
     for module in bundle.modules:
         if module.file:
             _register_source(module.file, module.source)
@@ -227,7 +226,7 @@ def _advise_main_guard(error: BaseException, code: CodeType) -> None:
 
 
 def warn(message: str) -> None:
-    """Log a warning about the import. The submitter gets `message` through the notes of each task."""
+    """Log a warning about the import. Each task's report also carries `message` to the submitter."""
     print(f"jobrunner: {message}", file=sys.stderr)
     if len(import_warnings) < _WARNINGS_MAX:
         import_warnings.add(message[:TEXT_CHARS_MAX])

@@ -140,7 +140,7 @@ def variables_read_by(function: FunctionType) -> Iterator[str | None]:
 
 
 def _variable_name(function: FunctionType, lookup: dis.Instruction, argument: dis.Instruction | None) -> str | None:
-    """Return the name that `lookup` is given, if the next load is a constant or a global that holds it."""
+    """Return the variable name that is passed to `lookup`, if `argument` loads it from a constant or a global."""
     if argument is None or lookup.argval == "expandvars":  # Its argument is a string with any number of names.
         return None
     name = None

@@ -128,7 +128,7 @@ class _Restorer(Fingerprinter):
         self._snapshot = snapshot
         self._modules: dict[str, ModuleType] = {}
         self._classes: dict[int, type] = {}
-        self._pending_internals: list[tuple[type, str, bytes]] = []  # Internals of rebuilt classes.
+        self._pending_internals: list[tuple[type, str, bytes]] = []  # Attributes to set: (class, name, pickle).
         self._values: list[object] = []
         self._matched_objects: dict[int, object] = {}  # Imported objects that matched a SavedValue, by id.
 
@@ -144,7 +144,7 @@ class _Restorer(Fingerprinter):
             if module.is_importable:
                 self._modules[module.name] = _import(module.name)
         for module in snapshot.modules:
-            if not module.is_importable:  # One of those imports may have replaced it, by loading its file.
+            if not module.is_importable:  # An import above may have replaced the empty module by loading its file.
                 self._modules[module.name] = sys.modules.get(module.name, self._modules[module.name])
         for name in snapshot.submodules:
             with contextlib.suppress(ImportError):  # The name may refer to an attribute instead of a submodule.

@@ -35,7 +35,7 @@ from jobrunner.engine.shipping.packing.table_writes import refuse_table_writes
 from jobrunner.support.errors import SpecError
 
 _FILES_DIVISOR = 16  # Shipped data files take at most 1/16 of the bundle's limit. The rest become a large blob.
-_VALUES_BYTES_MIN = 1 << 16  # Values always get this much space, so that a size error names the large files instead.
+_VALUES_BYTES_MIN = 1 << 16  # Minimum space for globals, so that they are not blamed if files fill the bundle.
 
 
 def pack_job(
@@ -140,7 +140,6 @@ def shipped_functions(job: JobGraph) -> JobFunctions:
 
 
 def _custom_formats(job: JobGraph) -> dict[int | str, Any]:
-    """Return the formats that ship with the job, by source index or output name."""
     formats: dict[int | str, Any] = {index: source.format for index, source in enumerate(job.sources)}
     formats.update(job.outputs.items())
     formats.update(job.named_outputs.items())

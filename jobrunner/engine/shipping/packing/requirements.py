@@ -122,7 +122,7 @@ class RequirementsReader:
                 yield line
 
     def _attach(self, file: Path) -> str:
-        """Ship a built package, and return its path on workers."""
+        """Ship a wheel or source archive, and return its path on workers."""
         if not file.is_file():
             raise SpecError(f"the requirements name {file}, but there is no such file")
         self._packages[file.name] = SideFile(file.name, file.read_bytes())

@@ -21,7 +21,7 @@ _SUFFIXES = (".zip", ".jar", ".tar", ".tgz", ".tar.gz", ".tar.bz2", ".tar.xz")  
 
 
 class FoundFile(msgspec.Struct, frozen=True):
-    key: str  # Where the file comes from, such as "files" or "archives". Errors start with it.
+    key: str  # The file's origin, such as the option "files" or "archives". Error messages start with it.
     path: str
     size: int
 

@@ -396,7 +396,7 @@ class JobSnapshot(Fingerprinter):
 
     def functions(self) -> list[FunctionType]:
         """Return the reachable functions that are defined in the job's own modules."""
-        codes = set(self.codes)  # Excludes the wrappers of libraries.
+        codes = set(self.codes)  # Excludes the wrapper functions that library decorators create.
         return [function for function in self._functions.values() if function.__code__ in codes]
 
     def _submodules(self) -> list[str]:
@@ -475,7 +475,7 @@ class JobSnapshot(Fingerprinter):
         with contextlib.suppress(Exception):  # Workers report the error if they need these pickles.
             constructor, arguments = _reduce_class(cls)[:2]
             is_plain = type(cls) in (type, ABCMeta) and not issubclass(cls, tuple)
-            if is_plain and "__slots__" in vars(cls):  # cloudpickle sets them too late.
+            if is_plain and "__slots__" in vars(cls):  # cloudpickle would set `__slots__` only after class creation.
                 _, _, _, namespace, *_ = arguments
                 namespace["__slots__"] = vars(cls)["__slots__"]
             internals = {name: pickled(value) for name, value in self._internals(cls).items()}

@@ -135,7 +135,6 @@ def _called_name(call: ast.Call) -> str:
 
 
 def _imports(nodes: Iterable[ast.AST], module: ModuleSource) -> Iterator[str]:
-    """Yield the names of the modules that the import statements among `nodes` may import."""
     statements: list[ast.stmt] = [node for node in nodes if isinstance(node, ast.Import | ast.ImportFrom)]
     code = compile(ast.Module(statements, []), module.file, "exec", dont_inherit=True)
     is_package = module.search is not None

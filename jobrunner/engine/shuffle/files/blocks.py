@@ -81,7 +81,6 @@ _decoder = msgspec.msgpack.Decoder(BlockDescription)
 
 
 def block_file(root: str, attempt: AttemptId, token: Token) -> str:
-    """Return the path of an attempt's block file under the blocks directory `root`."""
     return f"{root}/{attempt.job}/{attempt.stage}/{attempt.partition}-{attempt.attempt}-{token}{SUFFIX}"
 
 
@@ -166,8 +165,8 @@ class PartitionFile:
         size = self.position + self._file.write(_encode_tail(index, description))
         self._file.close()
         failpoint("map.block.temp")
-        # A restarted worker reuses the files that have their final names, so a killed map must not leave one. There is
-        # no sync: if a power failure tears the file, a checksum fails and the map is rerun.
+        # A restarted worker reuses the files that have their final names, so only a complete file is renamed. There is
+        # no fsync: if a power failure tears the file, a checksum fails and the map is rerun.
         os.replace(self.path, path)
         self._finished = True
         failpoint("map.block.after")

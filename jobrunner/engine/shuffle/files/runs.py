@@ -78,11 +78,12 @@ class SortedRun(Protocol):
 
 @dataclass(frozen=True, slots=True)
 class RowsRun:
-    """In-memory rows and the indices that sort them. For speed, `key_order` points all equal keys to one row."""
+    """In-memory rows and the indices that sort them."""
 
     rows: pa.RecordBatch = field(repr=False)
     order: Integers = field(repr=False)
     limits: ShufflePlan
+    # Replaces `order` for the key column. It reads equal keys from the same row, which avoids cache misses.
     key_order: Integers | None = field(default=None, repr=False)
     peak_bytes: int = 0  # The rows are already in memory.
 

@@ -174,12 +174,12 @@ class CapturedValues:
     """
 
     def __init__(self) -> None:
-        self.snapshots: list[Any] = []  # With None in place of the values that are pickled already.
+        self.snapshots: list[Any] = []  # A copy of each value, or None if it is pickled already.
         self.bytes = 0  # Size of the pickles so far.
         self._kinds: list[type | None] = []  # The type of each value, or None if it is pickled already.
         self._pickles: dict[int, bytes] = {}
         self._pickler = RowPickler()
-        self._copiers = {kind: layout.snapshot for kind, layout in layouts().items()}  # Shallow copy, by type.
+        self._copiers = {kind: layout.snapshot for kind, layout in layouts().items()}  # Copy functions, by type.
 
     def extend(self, values: Iterable[Any], bytes_max: int = sys.maxsize) -> None:
         """Capture each value before taking the next one. Stop early if `bytes` exceeds `bytes_max`. Raises BadValue."""

@@ -152,9 +152,9 @@ class GroupIterator:
     ) -> Iterator[Any]:
         """Call the function with each key and its values, and yield the pairs that it emits.
 
-        The key is the group's first key, as it was emitted. Values that the function does not read are skipped. With
-        `sorter`, which handles streamed groups, the values are sorted. Raises BadResult, BadValue,
-        ExhaustedIteratorError.
+        The key is the group's first key, as it was emitted. Values that the function does not read are skipped. If
+        `sorter` is given, values are sorted: by `sorter` for streamed groups, and in memory for the others.
+        Raises BadResult, BadValue, ExhaustedIteratorError.
         """
         return chain.from_iterable(self._results(function, self._groups(iter(batches), sorter)))
 
@@ -168,7 +168,7 @@ class GroupIterator:
     def _results(self, function: UserFunction, all_groups: Iterator[Any]) -> Iterator[Iterable[object]]:
         calls = TimedCalls(function.call, function.label, returns_iterable=True)
         skips_validation = function.is_plain_generator
-        values_left = self._step  # Until the current step ends.
+        values_left = self._step  # The number of values until the current step ends.
         for call, groups in calls.runs(chain.from_iterable(all_groups)):  # `call` is timed for a sample of groups.
             for key, source, size in groups:
                 values_left -= size
@@ -282,7 +282,7 @@ def with_first_keys(batches: Iterable[pa.RecordBatch]) -> Iterator[pa.RecordBatc
     last = None  # The last row of the previous batch.
     for rows in batches:
         parts = [keys_of(batch) for batch in (last, rows) if batch is not None]
-        if any(part.originals is not None for part in parts):  # Keys as emitted, where their encoding loses that form.
+        if any(part.originals is not None for part in parts):  # Some keys differ from their decoded form.
             keys = concat_keys(parts)
             starts = group_starts(keys.encoded)
             sizes = np.diff(starts, append=len(keys))

@@ -135,7 +135,7 @@ class TextCounter:
 
     def __init__(self, short_keys_max: int) -> None:
         self._short_keys_max = short_keys_max
-        self._pending_short: Words | None = None  # As integers; 0 marks other strings.
+        self._pending_short: Words | None = None  # Uncounted strings as words; 0 for empty or long ones.
         self._filled = 0  # Number of entries used in `_pending_short`.
         self._pending_long: list[pa.Array] = []
         self._pending_long_bytes = 0

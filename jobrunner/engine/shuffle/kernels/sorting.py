@@ -197,7 +197,7 @@ def sorted_chunks(
 ) -> Iterator[pa.RecordBatch]:
     """Yield `rows` in the given order, in batches of about `bytes_max` bytes. Yields nothing for an empty order.
 
-    If given, `key_order` is used for the key column. It points all equal keys to one row, which avoids cache misses.
+    If given, `key_order` is used for the key column. It reads equal keys from the same row, to avoid cache misses.
     """
     if not len(order):
         return

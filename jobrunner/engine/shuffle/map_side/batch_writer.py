@@ -46,7 +46,7 @@ class BatchWriter:
     """The writer of one attempt's block file. In a `with` block, call `add` any number of times, then `finish` once.
 
     It buffers at most `plan.buffer_bytes` plus one batch. A batch must not change after it has been added.
-    Headers go to an extra partition at index `partitions`, which the digest and the reported row count exclude.
+    Headers (metadata about the rows) go to the extra partition `partitions`, which the digest and row count exclude.
     """
 
     def __init__(
@@ -117,7 +117,7 @@ class BatchWriter:
         is_written_now = self._partition_count == 1 and self._reaches_size(len(batch), size, 1)
         if is_slice and 2 * memory > self._plan.buffer_bytes and not is_written_now:
             with suppress(pa.ArrowInvalid, pa.ArrowNotImplementedError):
-                batch = copy_if_table(batch)  # A slice keeps its large parent alive, so each would cause a spill.
+                batch = copy_if_table(batch)  # Otherwise, the large buffers behind each slice would force a spill.
             memory = batch.get_total_buffer_size()
         elif is_slice:
             memory -= self._already_counted_bytes(batch)

@@ -70,8 +70,8 @@ _CHUNK_BYTES_MIN = 1 << 20  # The objects of a chunk may take this much memory, 
 _LONG_STEP_PAIRS = 500  # Pairs between size checks if only keys can be large.
 _GROUP_BYTES = 128  # Estimated size of a dict entry and a short list.
 _OBJECT_BYTES = 40  # Estimated size of a number, a date or an empty string.
-_FLAT_BYTES: dict[type, int] = {tuple: 48, list: 64}  # Estimated sizes without the items.
-_TABLE_BYTES = 216  # Estimated size of a set, a dict or an instance, without the items.
+_SEQUENCE_BYTES: dict[type, int] = {tuple: 48, list: 64}  # Estimated sizes without the items.
+_HASH_TABLE_BYTES = 216  # Estimated size of a set, a dict or an instance, without the items.
 
 _PAIR_TYPES = {tuple, list}
 _SMALL_TYPES = IMMUTABLE - {str, bytes}
@@ -231,7 +231,7 @@ class _PairChunk:
         self._estimated_bytes = 0
 
     def read(self, pairs: Iterator[Any]) -> None:
-        """Add pairs, or fewer if the chunk becomes large. Raises BadPair, BadValue."""
+        """Add the pairs, stopping early if their pickles exceed the size limit. Raises BadPair, BadValue."""
         rest: Iterator[Any] | None = pairs
         if self.are_counts:
             rest = _read_counts(pairs, self._first_value, self.keys)
@@ -442,7 +442,7 @@ class GroupBuffer:
         self._pickler = RowPickler()
         # The functions that make a shallow copy of each type. The defaults would convert a set to a tuple and back.
         self._layouts = {**layouts(), set: ObjectLayout(set.copy), frozenset: ObjectLayout(frozenset)}
-        self._pickles: list[bytes] = []  # Values of the current chunk that are copied by loading them again.
+        self._pickles: list[bytes] = []  # Values of the current chunk that are deep-copied by pickling and unpickling.
         self._pickle_targets: list[tuple[list[object], int]] = []  # The list and index for each of those values.
 
     @property
@@ -581,7 +581,7 @@ class GroupBuffer:
             return _OBJECT_BYTES + len(value)
         snapshot, restore = self._layouts.get(value_type, NO_LAYOUT)
         copy = snapshot(value)
-        size = _FLAT_BYTES.get(value_type, _TABLE_BYTES)
+        size = _SEQUENCE_BYTES.get(value_type, _HASH_TABLE_BYTES)
         items = copy
         if value_type is dict:
             items = (*copy, *copy.values())
@@ -656,7 +656,7 @@ class KeyBuffer:
         self.bytes = 0  # Size of the encoded keys, and of the pickles of those that decoding would not restore.
         self._joined: list[bytes] = []
         self._joined_count = 0
-        self._parts: list[KeyColumns | Integers] = []  # An array holds indices into the cache.
+        self._parts: list[KeyColumns | Integers] = []  # Encoded keys, or indices of keys in the cache.
         self._cache_bytes = cache_bytes
         self._cache = _KeyCache()
 

@@ -120,10 +120,10 @@ class DistinctCombiner(FoldCombiner):
     def combine(self, keys: KeyColumns, values: pa.Array) -> Iterable[pa.RecordBatch]:
         zeros = number_column(np.zeros(len(keys), np.int64))
         unique = keys_of(fold_rows(keys.with_values(zeros), self.reducer))
-        headers = make_rows(compose(unique.encoded, binary_scalar(b"")), zeros[: len(unique)], unique.originals)
+        key_rows = make_rows(compose(unique.encoded, binary_scalar(b"")), zeros[: len(unique)], unique.originals)
         distinct = compose(keys.encoded, values).unique()
         ones = number_column(np.ones(len(distinct), np.int64))
-        return [concat_rows([headers, make_rows(distinct, ones)])]
+        return [concat_rows([key_rows, make_rows(distinct, ones)])]
 
     def combine_table(self, keys: pa.Array, values: pa.Array) -> Iterable[pa.RecordBatch]:
         return self.combine(column_keys(keys), distinct_values(keys, values))

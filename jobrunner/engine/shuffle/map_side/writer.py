@@ -96,7 +96,7 @@ class _PartitionedRows(msgspec.Struct, frozen=True):
 
     rows: pa.RecordBatch
     order: Integers
-    key_order: Integers | None  # Like `order`, but repeats the first row of each key, so keys are read faster.
+    key_order: Integers | None  # `order` with each row replaced by the first row of its key. Speeds up key reads.
     bounds: Integers  # The position in `order` at which each reducer starts, and the end.
 
     def run(self, reducers: range, plan: ShufflePlan) -> RowsRun:
@@ -115,8 +115,8 @@ class _Spill(msgspec.Struct, frozen=True):
 
     path: Path
     bounds: Integers  # The offset of each run, and the end.
-    counts: Integers
-    sizes: Integers  # Uncompressed.
+    counts: Integers  # The number of rows in each run.
+    sizes: Integers  # The uncompressed size of each run.
 
     def run(self, reducers: range) -> FileRun:
         start = int(self.bounds[reducers.start])
@@ -150,8 +150,8 @@ class MapOutputWriter:
 
         Pass the job's reducer as `combine` if it is built in. `combine` and `partition_fn` are the user's objects; the
         writer calls their setup() and close(). Keys are partitioned by `cuts` (the encoded first key of each reducer
-        after the first) if given, otherwise by `partition_fn`, otherwise by hash. If `is_reduced` is false, readers see
-        single pairs, so each pair keeps its own key even if an earlier key is equal. `groups` feeds each key's values
+        after the first) if given, otherwise by `partition_fn`, otherwise by hash. If `is_reduced` is false, readers do
+        not group the pairs, so equal keys such as 1 and 1.0 keep their own forms. `groups` feeds each key's values
         to a combine function. With `has_headers`, rows with the key None (headers) go to every reducer.
         """
         assert cuts is None or len(cuts) == reducers - 1
@@ -240,7 +240,7 @@ class MapOutputWriter:
         """Add combined rows to the pending ones, and fold or spill these when they exceed their memory budget."""
         for rows in batches:
             self._add_pending(rows)
-            # Only the rows decide when to fold or spill, never the clock or the free memory. A rerun would otherwise
+            # When to fold or spill depends only on the rows, never on the clock or free memory. A rerun would otherwise
             # group its float additions differently, get a different digest, and appear nondeterministic.
             if self._pending_bytes < self._pending_bytes_max:
                 continue
@@ -297,7 +297,7 @@ class MapOutputWriter:
 
     def _spill(self) -> None:
         """Spill the pending rows to the scratch directory, as one sorted run per reducer."""
-        make_directories(self._scratch, levels=3)  # <job>/<slot>, or a directory in it.
+        make_directories(self._scratch, levels=3)  # The path ends in <job>/<slot>, or in a subdirectory of that.
         path = self._scratch / f"spill-{len(self._spills)}.run"
         with phase("write"), PartitionFile(path) as file:
             pending = concat_rows(self._pending)
@@ -382,7 +382,7 @@ class MapOutputWriter:
         """Merge all rows into the block file and rename it into place. The file is not synced.
 
         The file also stores `input_digest` and the counters and notes from `tally`, called after all user code has run.
-        `side_partitions`, each given as sorted batches, follow the reducers' partitions and are not in the digest.
+        `side_partitions` (headers and rows of named outputs) follow the reducers' partitions and are not in the digest.
         """
         self.end()
         reducer = self._combiner.reducer
@@ -422,7 +422,7 @@ class MapOutputWriter:
         return msgspec.structs.replace(summary, rows=rows, spills=len(self._spills))
 
     def _final_partitions(self, pending: _PartitionedRows) -> Iterator[PartitionSpan | Iterable[pa.RecordBatch]]:
-        """Yield the sorted batches of each reducer, or of several at once."""
+        """Yield the sorted batches of each reducer, or a PartitionSpan for several consecutive reducers."""
         if not (self._spills or self.headers):
             yield pending.span(range(self._reducers), self._plan)
             return

@@ -1,4 +1,4 @@
-"""Connections to other workers' block servers, which a slot keeps open between attempts. A TLS handshake takes 9 ms."""
+"""Connections to other workers' block servers. A slot reuses them across attempts to avoid a 9 ms TLS handshake."""
 
 import atexit
 import threading

@@ -326,14 +326,14 @@ T = TypeVar("T")
 _STREAMS_MAX = 4  # Workers fetched from concurrently.
 _BACKOFF = Backoff(first_s=0.05, max_s=1.0)
 _UNRESPONSIVE_S = 0.5  # After this long without data from a worker, a reducer asks whether the outputs have moved.
-_CONNECT_FRACTION = 0.4  # The part of shuffle.fetch_timeout_ms after which connecting times out.
+_CONNECT_FRACTION = 0.4  # The connect timeout, as a fraction of shuffle.fetch_timeout_ms.
 _MISMATCHES_MAX = 2  # Checksum mismatches per map. One may be a network error; two indicate a corrupt file.
 
 
 def fetch_remote(fetch: PartitionFetch, numbers: dict[int, list[int]]) -> None:
     """Fetch from other workers into `fetch.runs` and `fetch.lost`. Raises Denied.
 
-    `numbers` lists the maps to fetch from each worker. If a worker is abandoned, its remaining maps are in neither.
+    `numbers` lists the maps to fetch from each worker. Maps that have moved elsewhere may be left unfetched.
     """
     fetchers = [_WorkerFetcher(fetch, owner, numbers[owner]) for owner in _visiting_order(fetch, list(numbers))]
     with ThreadPoolExecutor(min(_STREAMS_MAX, len(fetchers)), "fetch") as pool:
@@ -364,9 +364,9 @@ def _abandon_lost(fetch: PartitionFetch, fetchers: list["_WorkerFetcher"]) -> No
 
 
 def _visiting_order(fetch: PartitionFetch, owners: list[int]) -> list[int]:
-    """Return the owners in an order that differs between reducers, so that a few workers do not serve all at once.
+    """Return the owners in an order that differs between reducers, so that they do not all contact the same worker.
 
-    Owners with an idle connection come first, so that it is used before new connections evict it.
+    Owners with an idle connection come first, so that those connections are used before new ones evict them.
     """
     shuffled = random.Random(fetch.partitions.start).sample(owners, len(owners))
     return sorted(shuffled, key=lambda owner: not idle_connections.has(_peer_of(fetch, owner)))
@@ -492,7 +492,7 @@ class _WorkerFetcher:
                 return connection, self._post(connection, body, cleanup)
             except TimeoutError:
                 raise
-            except OSError:  # The worker may have closed the connection while it was idle, which is no failure.
+            except OSError:  # The worker may have closed the connection while it was idle, so open a new one.
                 if self._is_abandoned:
                     raise
                 connection.close()

@@ -37,7 +37,7 @@ def reduce_partition(
     runs must contain its partial results, so the maps must have used it as their combiner.
 
     Any other reducer is user code. Its setup() and close() run, and `groups` calls it for each key, unless it is a
-    stage function.
+    stage function, which is called once with all of the task's input.
 
     Raises CorruptData, BadValue, BadResult, and propagates exceptions from user code.
     """

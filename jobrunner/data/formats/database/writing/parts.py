@@ -1,4 +1,4 @@
-"""The table that a job writes, and the layout of its parts: a sequence of blocks, each preceded by its length."""
+"""The table that a job writes, and the layout of its part files: a sequence of blocks, each preceded by its length."""
 
 import struct
 from collections.abc import Callable, Iterable, Iterator

@@ -36,7 +36,7 @@ _ARROW_TYPES = {  # The column types for which a lossless conversion to an Arrow
 _SERVER_PARSED_TYPES = frozenset(
     {"text", "citext", "bpchar", "uuid", "enum", "xml", "inet", "cidr", "macaddr", "macaddr8", "bit", "bit varying"}
 )
-_TYPES_FOR_PARSING = {
+_TYPES_FOR_PARSING = {  # The Arrow type into which input text is parsed, by column type.
     **_ARROW_TYPES, "real": pa.float64(), "uuid": pa.uuid(), "date": pa.date32(),
     "time without time zone": pa.time64("us"), "timestamp without time zone": pa.timestamp("us"),
     "timestamp with time zone": pa.timestamp("us", "UTC"),

@@ -1,4 +1,4 @@
-"""The text forms of values for PostgreSQL and SQLite. Functions raise ColumnTypeError, with the column's `name`."""
+"""The text forms of values for PostgreSQL and SQLite. Functions raise ColumnTypeError for the column `name`."""
 
 import math
 from collections.abc import Callable

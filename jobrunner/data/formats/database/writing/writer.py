@@ -52,7 +52,6 @@ class BlockWriter(RowWriter):
 
 
 def check_schema(schema: pa.Schema, target: DatabaseTarget) -> None:
-    """Check that rows with this schema can be written to the table."""
     columns_for(schema, target)
     if target.merge is not None:  # In a merge, only inserted rows need the required columns.
         return
@@ -120,7 +119,7 @@ def _convert_column(target: DatabaseTarget, rows: pa.RecordBatch, column: Target
 
 
 def adapt_rows(rows: list[dict[str, object]], target: DatabaseTarget) -> None:
-    """Convert values to text if Arrow has no type for them, or if a common column type would change them."""
+    """Convert values to text in place if Arrow has no type for them, or if unifying their types would change them."""
     for column in target.columns or ():
         name = column.name
         to_text = _formatter_for(target.address.kind, column.type)
