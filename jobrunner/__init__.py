@@ -170,18 +170,18 @@ _NAMES_BY_MODULE = {
     "jobrunner.engine.functions.context": ("counter", "named_output", "param"),
     "jobrunner.engine.functions.task_context": ("task",),
 }  # fmt: skip
-_HOME = {name: module for module, names in _NAMES_BY_MODULE.items() for name in names}  # Public name -> its module.
+_MODULE_BY_NAME = {name: module for module, names in _NAMES_BY_MODULE.items() for name in names}
 
 
 if not TYPE_CHECKING:  # A type checker would otherwise accept any attribute.
 
     def __getattr__(name: str) -> object:
-        if name not in _HOME:
+        if name not in _MODULE_BY_NAME:
             raise AttributeError(f"module 'jobrunner' has no attribute {name!r}")
         from jobrunner.support.system.imports import fast_imports
 
         with fast_imports():
-            value = getattr(importlib.import_module(_HOME[name]), name)
+            value = getattr(importlib.import_module(_MODULE_BY_NAME[name]), name)
         globals()[name] = value  # Cache it, so that later lookups bypass __getattr__.
         return value
 

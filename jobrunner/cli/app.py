@@ -80,7 +80,7 @@ class _ScriptCommand(JobCommand):
             if not hasattr(error, "possibilities"):  # Typer does not export the class of an unknown option's error.
                 raise
             option = vars(error)["option_name"]
-            raise SpecError(f"{option} is not an option of jobrunner; put the script's own after --") from None
+            raise SpecError(f"{option} is not an option of jobrunner; put the script's options after --") from None
 
 
 def report(error: JobrunnerError) -> None:

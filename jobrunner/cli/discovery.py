@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING
 
 import msgspec
 
-from jobrunner.client.remote.cluster_connection import HOME, TOKEN_FILE, read_token, with_ca_beside
+from jobrunner.client.remote.cluster_connection import DEFAULT_DIR, TOKEN_FILE_ENV, read_token, with_ca_beside
 from jobrunner.support.errors import SpecError
 from jobrunner.support.ids import AttemptId, JobId, TaskId, parse_id_path
 from jobrunner.support.settings.loader import load_settings
@@ -47,7 +47,7 @@ class ClusterAddress(msgspec.Struct, frozen=True):
         return file
 
 
-def locate(where: ClusterOptions, environ: Mapping[str, str] = os.environ, home: Path = HOME) -> ClusterAddress:
+def locate(where: ClusterOptions, environ: Mapping[str, str] = os.environ, home: Path = DEFAULT_DIR) -> ClusterAddress:
     """Locate the cluster. Raises SpecError if the cluster or its token is not found."""
     from jobrunner.client.remote.client import parse_addresses
 
@@ -59,8 +59,8 @@ def locate(where: ClusterOptions, environ: Mapping[str, str] = os.environ, home:
     if address_text:
         addresses = parse_addresses(address_text)
     token_file = where.token_file
-    if token_file is None and environ.get(TOKEN_FILE):
-        token_file = Path(environ[TOKEN_FILE])
+    if token_file is None and environ.get(TOKEN_FILE_ENV):
+        token_file = Path(environ[TOKEN_FILE_ENV])
     needs_directory = not addresses or token_file is None
     if directory is None and needs_directory and home.is_dir():
         directory = home
@@ -76,7 +76,7 @@ def locate(where: ClusterOptions, environ: Mapping[str, str] = os.environ, home:
             f"or start one here with `jobrunner cluster up` (there is no {home})"
         )
     if token_file is None:
-        raise SpecError(f"no token: pass --token-file FILE or --dir DIR, or set {TOKEN_FILE}")
+        raise SpecError(f"no token: pass --token-file FILE or --dir DIR, or set {TOKEN_FILE_ENV}")
     token = read_token(token_file)
     return ClusterAddress(addresses, cluster_id=_cluster_id_beside(token_file), token=token, directory=None)
 
@@ -87,7 +87,7 @@ def open_client(where: ClusterOptions, *, config: Path | None = None, sets: Sequ
 
     located = locate(where)
     settings = settings_of(where, config=config or located.settings_file, sets=sets)
-    settings = with_ca_beside(where.token_file or os.environ.get(TOKEN_FILE), located.token, settings)
+    settings = with_ca_beside(where.token_file or os.environ.get(TOKEN_FILE_ENV), located.token, settings)
     client = Client._with_valid_settings(located.addresses, located.token, located.cluster_id, settings)
     client._connection.options = where.arguments().strip()  # Added to the commands that error messages suggest.
     return client
@@ -118,7 +118,7 @@ def settings_of(where: ClusterOptions, *, config: Path | None, sets: Sequence[st
 
 def existing_directory(directory: Path | None) -> Path:
     """Return the value of --dir, or its default. Raises SpecError if that directory does not exist."""
-    directory = directory or HOME
+    directory = directory or DEFAULT_DIR
     if not directory.is_dir():
         raise SpecError(f"--dir: no cluster directory {str(directory)!r}")
     return directory

@@ -264,7 +264,7 @@ class EmbeddedLauncher:
         Raises JobrunnerError, leaving no process running.
         """
         path = Path(tempfile.mkdtemp(prefix=run_directory.PREFIX))
-        directory_lock = run_directory.hold(path)
+        directory_lock = run_directory.lock_directory(path)
         try:
             section = msgspec.structs.replace(settings.cluster, masters=masters or settings.cluster.masters)
             settings = msgspec.structs.replace(settings, cluster=section)
@@ -411,7 +411,7 @@ class _Supervisor:
         from jobrunner.cluster.daemons import import_http
 
         self._path = path
-        run_directory.hold(path)  # Children inherit the lock, so the directory is in use while any of them is alive.
+        run_directory.lock_directory(path)  # Children inherit the lock, so it is held while any of them is alive.
         directory = ClusterDir.read(path)
         settings = directory.settings()  # The children inherit the parsed file.
         if len(directory.file.workers) > 1 or settings.notify or settings.web.listen:

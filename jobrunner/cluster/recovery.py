@@ -222,7 +222,7 @@ def restored_settings(backup: Backup, *, masters: int | None, config: Path | Non
     try:
         return load_settings_text(backup.about.settings, "the backup's settings", sets)
     except SpecError as error:
-        raise SpecError(f"{error}; use others with --config FILE") from error
+        raise SpecError(f"{error}; give other settings with --config FILE") from error
 
 
 def _snapshot(cluster: ClusterDir, state: MasterState, *, index: int, epoch: int) -> Snapshot:

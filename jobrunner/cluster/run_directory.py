@@ -52,7 +52,7 @@ class RunJob(msgspec.Struct, frozen=True):
     pid: int  # The command's pid.
 
 
-def hold(path: Path) -> int:
+def lock_directory(path: Path) -> int:
     """Lock the directory for this process and its children. Return the descriptor, which the caller must close."""
     descriptor = os.open(path, os.O_RDONLY | os.O_DIRECTORY)
     with contextlib.suppress(OSError):  # On a file system without locks, no directory is ever deleted.
@@ -247,7 +247,7 @@ def locked_temporary_directory() -> Iterator[Path]:
     """Yield a temporary directory, which a later run deletes if this process is killed."""
     _delete_killed_results()
     directory = Path(tempfile.mkdtemp(prefix=_RESULT_PREFIX))
-    lock = hold(directory)
+    lock = lock_directory(directory)
     try:
         mark_temporary(directory)
         yield directory

@@ -78,7 +78,7 @@ class FieldReader:
             names = ", ".join(map(repr, list(row)[:_SHOWN_FIELDS]))
             fail_provisionally(
                 _missing_field_message(self._method, name),
-                f"; one has the fields {names:.500}" if row else "; one has no fields at all",
+                f"; one record has the fields {names:.500}" if row else "; one record has no fields at all",
             )
         return None
 

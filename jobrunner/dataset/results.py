@@ -36,7 +36,7 @@ from jobrunner.dataset.planning.estimates import local_files
 from jobrunner.dataset.planning.schemas import ResolvedPlan, resolve
 from jobrunner.dataset.scans.factory import may_know_columns
 from jobrunner.dataset.scans.interface import UnreadableSourceError
-from jobrunner.dataset.small_queries import SMALL_BYTES_MAX, looks_large, needs_cluster, scanned_bytes, unscanned_bytes
+from jobrunner.dataset.small_queries import SMALL_BYTES_MAX, looks_large, needs_cluster, scanned_bytes, schemaless_bytes
 from jobrunner.engine.functions.pickling import load_rows, order_classes, register_classes
 from jobrunner.engine.runtime.user_code import describe_failure
 from jobrunner.engine.shipping.bundle import MAIN_ALIAS
@@ -264,7 +264,7 @@ def _run_by_size(job: Job, plan: ResolvedPlan, options: dict[str, Any]) -> JobRe
         return _run(job, options)
     if not schemaless_reads:  # The query will run in this process, where more tasks would only run in sequence.
         options = {"mappers": 1, **options, "slots": 1}
-    return run_query(job, _run_options(job, options), lambda inputs: unscanned_bytes(job, inputs) <= spare_bytes)
+    return run_query(job, _run_options(job, options), lambda inputs: schemaless_bytes(job, inputs) <= spare_bytes)
 
 
 def _run(job: Job, options: dict[str, Any]) -> JobResult:

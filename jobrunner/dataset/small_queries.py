@@ -89,7 +89,7 @@ def _source_bytes(source: PrunedSource) -> int:
     return _TOO_LARGE_BYTES
 
 
-def unscanned_bytes(job: Job, inputs: Iterable[PlannedInput]) -> int:
+def schemaless_bytes(job: Job, inputs: Iterable[PlannedInput]) -> int:
     """Return the cost, in bytes, of reading those sources of a planned job that have no schema."""
     # A dataset wraps the format of each source that has a schema. `_underlying` is the unwrapped format.
     is_scanned = [source.format._underlying is not source.format for source in job._graph.sources]

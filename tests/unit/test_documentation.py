@@ -57,7 +57,7 @@ def test_reference_index_lists_every_page() -> None:
 def test_api_page_links_every_public_name_to_its_source() -> None:
     links = dict(re.findall(r"\[`(\w+)`\]\(\.\./\.\./(\S+)\.py\)", (ROOT / "docs/reference/api.md").read_text()))
     modules = {name: path.replace("/", ".") for name, path in links.items() if "/testing/" not in path}
-    assert modules == jobrunner._HOME
+    assert modules == jobrunner._MODULE_BY_NAME
 
 
 def test_reference_stays_short() -> None:

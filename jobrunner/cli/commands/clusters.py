@@ -8,7 +8,7 @@ import typer
 
 from jobrunner.cli.discovery import ClusterOptions, existing_directory, locate, open_client, settings_of
 from jobrunner.cli.options import ConfigOpt, DirOpt, JsonOpt, SetOpt, SlotsOpt, StaleOpt, takes_cluster
-from jobrunner.client.remote.cluster_connection import HOME
+from jobrunner.client.remote.cluster_connection import DEFAULT_DIR
 from jobrunner.cluster.certificates import make_certificates
 from jobrunner.cluster.directory import ClusterDir, create_cluster_dir
 from jobrunner.master.config import consensus_info
@@ -60,7 +60,7 @@ def up(
         raise SpecError(f"unexpected argument {ray_address!r}; use --dir for a directory, or --ray for Ray's address")
     from jobrunner.cluster.local import cluster_up, ignored_options
 
-    home = directory or HOME
+    home = directory or DEFAULT_DIR
     existing_config = home / "cluster.toml"
     if config is None and existing_config.is_file():
         config = existing_config

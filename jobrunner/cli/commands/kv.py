@@ -94,7 +94,7 @@ def delete(where: ClusterOptions, key: KeyArg, if_modified: IfModifiedOpt = None
         return
     if if_modified is None:
         raise Refused(f"no key {key}")
-    raise Refused(f"no key {key} of revision {if_modified}")
+    raise Refused(f"key {key} does not exist, or was not last modified at revision {if_modified}")
 
 
 @kv.command("list")

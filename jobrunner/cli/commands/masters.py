@@ -10,7 +10,7 @@ import typer
 from jobrunner.cli.discovery import ClusterOptions, existing_directory, open_client, settings_of
 from jobrunner.cli.options import ConfigOpt, ConnectTimeoutOpt, DirOpt, JsonOpt, SetOpt, StaleOpt, takes_cluster
 from jobrunner.cli.output.formatting import masters_text, to_json
-from jobrunner.client.remote.cluster_connection import HOME  # The default cluster directory.
+from jobrunner.client.remote.cluster_connection import DEFAULT_DIR
 from jobrunner.cluster.directory import locked, write_private
 from jobrunner.support.errors import SpecError
 from jobrunner.support.system.clock import rfc3339, wall_ms
@@ -344,13 +344,13 @@ def add(
 
     if master_id is not None and replace is not None:
         raise SpecError("--id and --replace cannot be used together")
-    home = directory or HOME
+    home = directory or DEFAULT_DIR
     timeout_s = _connect_timeout_s(directory, connect_timeout)
     if replace is not None:
         replace_master(home, replace, timeout_s=timeout_s, log=_log)
     else:
         add_master(home, master_id, timeout_s=timeout_s, log=_log)
-    _print_masters(ClusterOptions(directory=directory or HOME, connect_timeout_s=connect_timeout), as_json=as_json)
+    _print_masters(ClusterOptions(directory=home, connect_timeout_s=connect_timeout), as_json=as_json)
 
 
 @masters.command("remove")
@@ -374,8 +374,9 @@ def remove(
     """
     from jobrunner.cluster.members import remove_master
 
-    remove_master(directory or HOME, id_or_member, timeout_s=_connect_timeout_s(directory, connect_timeout), log=_log)
-    _print_masters(ClusterOptions(directory=directory or HOME, connect_timeout_s=connect_timeout), as_json=as_json)
+    home = directory or DEFAULT_DIR
+    remove_master(home, id_or_member, timeout_s=_connect_timeout_s(directory, connect_timeout), log=_log)
+    _print_masters(ClusterOptions(directory=home, connect_timeout_s=connect_timeout), as_json=as_json)
 
 
 def _log(line: str) -> None:
@@ -384,7 +385,7 @@ def _log(line: str) -> None:
 
 def _connect_timeout_s(directory: DirOpt, connect_timeout: ConnectTimeoutOpt) -> float:
     """Return the timeout for reaching the masters. Raises SpecError if there is no cluster directory."""
-    home = directory or HOME
+    home = directory or DEFAULT_DIR
     if not (home / "cluster.json").is_file():
         raise SpecError(f"--dir: no cluster directory {str(home)!r}")
     where = ClusterOptions(directory=home, connect_timeout_s=connect_timeout)

@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Self, Unpack
 
 import msgspec
 
-from jobrunner.client.remote.cluster_connection import TOKEN_FILE, ClusterConnection, default_token, with_ca_beside
+from jobrunner.client.remote.cluster_connection import TOKEN_FILE_ENV, ClusterConnection, default_token, with_ca_beside
 from jobrunner.client.remote.handle import JobHandle
 from jobrunner.client.remote.kv import Kv
 from jobrunner.client.remote.locks import Lock, OnInDoubt, make_lock_handle
@@ -120,7 +120,7 @@ class Client:
     def _set_up(self, addresses: tuple[str, ...], token: str | None, cluster_id: str, settings: Settings) -> None:
         if token is None:
             token = default_token()
-            settings = with_ca_beside(os.environ.get(TOKEN_FILE), token, settings)  # Use a ca.pem next to the token.
+            settings = with_ca_beside(os.environ.get(TOKEN_FILE_ENV), token, settings)  # Use a ca.pem beside the token.
         self.addresses = addresses
         self.settings = settings
         self.grant = claims_of(token)

@@ -249,8 +249,8 @@ def _run(loop: asyncio.AbstractEventLoop) -> None:
         loop.close()
 
 
-TOKEN_FILE = "JOBRUNNER_TOKEN_FILE"  # The environment variable that holds the path of the token file.
-HOME = Path(".jobrunner")  # The cluster directory that commands and clients use by default.
+TOKEN_FILE_ENV = "JOBRUNNER_TOKEN_FILE"  # The environment variable that holds the path of the token file.
+DEFAULT_DIR = Path(".jobrunner")  # The cluster directory that commands and clients use by default.
 
 
 def read_token(path: Path) -> str:
@@ -279,9 +279,9 @@ def default_token() -> str:
 
     Raises SpecError if there is no readable token.
     """
-    token_file = os.environ.get(TOKEN_FILE)
+    token_file = os.environ.get(TOKEN_FILE_ENV)
     if token_file:
         return read_token(Path(token_file))
-    if not (HOME / "token").is_file():
-        raise SpecError(f"no token: give token=..., or set {TOKEN_FILE} (there is no {HOME / 'token'})")
-    return read_token(HOME / "token")
+    if not (DEFAULT_DIR / "token").is_file():
+        raise SpecError(f"no token: give token=..., or set {TOKEN_FILE_ENV} (there is no {DEFAULT_DIR / 'token'})")
+    return read_token(DEFAULT_DIR / "token")

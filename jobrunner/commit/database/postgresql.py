@@ -187,7 +187,7 @@ class PostgresSession(DatabaseSession):
         if not is_table:
             raise SpecError(f"{self.table} is a view or another kind of relation; name a table")
         if has_policies:
-            raise SpecError(f"{self.table} has row-level security, which COPY lacks; use a role that bypasses it")
+            raise SpecError(f"{self.table} has row-level security, so COPY cannot write; use a role that bypasses it")
         if not may_insert:
             raise SpecError(f"the role lacks the privilege INSERT on {self.table}")
         if target.merge and not may_merge:

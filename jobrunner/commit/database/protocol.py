@@ -259,7 +259,7 @@ class DatabaseJob:
             if target.mode == "overwrite":
                 session.execute("DELETE FROM {table}")  # After TRUNCATE, older snapshots would see an empty table.
                 if session.has_rows():
-                    raise self._refusal("a trigger or a rule has kept rows from DELETE; append, or disable it")
+                    raise self._refusal("a trigger or a rule prevented deleting all rows; append, or disable it")
         if not nonempty_parts:
             return commit
         blocks = (block for winner in nonempty_parts for block in self._blocks(staging, winner, columns))

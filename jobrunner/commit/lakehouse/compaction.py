@@ -57,7 +57,7 @@ _SMALL_FILE_BYTES = 32 << 20
 _TARGET_FILE_BYTES = 64 << 20  # Larger files would make each merge rewrite more rows.
 _ROW_GROUP_BYTES = 32 << 20  # Measured in memory, before compression.
 _UNSUPPORTED_FEATURES = {
-    "delta": "deletion vectors, or paths in a spelling that deltalake cannot remove",
+    "delta": "deletion vectors, or paths with URL escapes that deltalake cannot handle",
     "iceberg": "a partitioning by a float, a dropped column or an unknown transform",
 }
 

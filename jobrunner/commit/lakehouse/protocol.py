@@ -468,7 +468,7 @@ class TableJob:
             table_id = snapshot.table_id if snapshot else ""
             if stored.layout.table_id not in ("", table_id):  # A renamed table may still use the job's files.
                 raise SpecError(
-                    f"{self.address} was renamed, dropped or replaced during the commit: give it its name back, or "
+                    f"{self.address} was renamed, dropped or replaced during the commit: restore its name, or "
                     f"if it is gone, delete {shown_url(self.directory.url)}/{self.record_path}"
                 )
             self._record_state(mark.transaction, TransactionState.ENDED)  # A late fence is harmless.

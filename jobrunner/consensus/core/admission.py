@@ -66,7 +66,7 @@ def check_not_outdated(
     for status in peer_statuses:
         if (status.term, status.index) > (term, last_index):
             raise CorruptData(
-                f"{directory} is an older copy: its log ends at entry {last_index} of term {term}, and master "
+                f"{directory} is an older copy: its log ends at entry {last_index}, in term {term}, and master "
                 f"{master_id} had acknowledged entry {status.index} in term {status.term}. It must not vote again; to "
                 f"replace it: jobrunner masters add --replace {master_id}"
             )

@@ -114,7 +114,7 @@ def detect_uncompressed(head: bytes, *, encoding: str = "") -> DetectedContent:
             return DetectedContent(bom_bytes=len(mark), encoding=name)
     if not encoding and _WARC.match(head):
         return DetectedContent(
-            other_format='a WARC file: input_format = "warc" reads it, or input.encoding = utf-8 its lines'
+            other_format='a WARC file: use input_format = "warc", or set input.encoding = utf-8 to read it as lines'
         )
     if not encoding and b"\x00" in head:
         for magic, description, advice in _AMBIGUOUS_MAGIC:

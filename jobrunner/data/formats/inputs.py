@@ -26,7 +26,7 @@ from jobrunner.data.formats.lazy_imports import arrow, compression, object_reuse
 from jobrunner.data.formats.options import PublicStructMeta
 from jobrunner.data.storage.blobs import read_stored
 from jobrunner.data.storage.filesystem import (
-    changed,
+    changed_error,
     check_unchanged_if_needed,
     has_checked_reads,
     map_urls,
@@ -976,7 +976,7 @@ def _open_planned(planned: InputFile) -> Iterator[BinaryIO]:
     try:
         opened = open_input(planned)
     except FileNotFoundError as error:
-        raise changed(planned.url, "is gone", is_missing=True) from error
+        raise changed_error(planned.url, "is gone", is_missing=True) from error
     with opened as file:
         try:
             yield file

@@ -271,7 +271,7 @@ def _convert_times(array: pa.Array, data_type: pa.DataType) -> pa.Array:
             fail_where(is_outside, ticks.valid, "the value is not a time of day")
         return as_array(exact_array(ticks, data_type))
     if target in NUMBERS:
-        raise Mismatch("name the unit by dividing a duration, as in (end - start) / timedelta(seconds=1)")
+        raise Mismatch("to get a number, divide a duration by a unit, as in (end - start) / timedelta(seconds=1)")
     raise Mismatch(f"{source.value} cannot be cast to {data_type}; use jr.apply()")
 
 

@@ -32,7 +32,7 @@ def result_metadata(root: nodes.Node, schemas: _Schemas, scans: Mapping[nodes.No
             lost_names := [name for side in inputs for name in side if has_semantic_metadata(side[name])]
         ):
             message = (
-                "%s: the columns %s lose their classes, shapes or coordinate systems in this function; "
+                "%s: the columns %s lose their metadata (class labels, shapes or coordinate systems) in this function; "
                 "to keep them, pass schema=, such as schema=dataset.schema"
             )
             logging.getLogger(__name__).warning(message, node.call, lost_names)

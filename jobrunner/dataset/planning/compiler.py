@@ -22,7 +22,7 @@ from jobrunner.dataset.checks import BatchFindings, CheckVerdict, RecordCounter,
 from jobrunner.dataset.operators import BatchesToCount, BatchesToOutput, Operator, ToCount, ToLines, ToOutput, ToPickles
 from jobrunner.dataset.plan import Node
 from jobrunner.dataset.planning.branches import Branch, Stages
-from jobrunner.dataset.planning.destination import fixed_columns
+from jobrunner.dataset.planning.destination import non_inferred_columns
 from jobrunner.dataset.planning.estimates import Estimates
 from jobrunner.dataset.planning.on_records import Branches, RecordPlanner
 from jobrunner.dataset.planning.optimizer import optimize
@@ -108,7 +108,7 @@ def _with_row_policy(branches: Branches, plan: ResolvedPlan, format: OutputForma
         return branches
     from jobrunner.dataset.tables.screening import BatchScreen, RecordScreen  # Lazy, because it imports pyarrow.
 
-    fixed_names = fixed_columns(plan)
+    fixed_names = non_inferred_columns(plan)
     on_records = RecordScreen(policy, format._merge_rule(), fixed_names)
     on_batches = BatchScreen(policy, format._merge_rule(), fixed_names, tuple(plan.unparsed))
     return [branch.then(on_batches if branch.gives_batches else on_records) for branch in branches]

@@ -125,7 +125,7 @@ def checked_columns(root: nodes.CheckedNode) -> tuple[str, ...] | None:
     return tuple(sorted(names))
 
 
-def fixed_columns(plan: ResolvedPlan) -> tuple[str, ...] | None:
+def non_inferred_columns(plan: ResolvedPlan) -> tuple[str, ...] | None:
     """Return the output's columns whose types were not inferred from CSV, or None if no type was inferred."""
     fixed_names = set(plan.unparsed)  # The columns that stay text until the writer parses them.
     has_inferred_type = False

@@ -71,8 +71,8 @@ def refuse_joins(root: Node) -> None:
             misses_rows = any(side not in new_row_nodes and opposite_urls for side, opposite_urls in with_opposite_urls)
             if misses_rows and node in output_nodes:
                 raise SpecError(
-                    f"join at {node.call.place}: how={node.spec.how!r} would take the rows that earlier runs have read "
-                    'from its incremental side for missing; read that side in full, or use how="inner"'
+                    f"join at {node.call.place}: how={node.spec.how!r} would treat the rows that earlier runs read "
+                    'from its incremental side as missing; read that side in full, or use how="inner"'
                 )
         if urls[node] and new_row_nodes.issuperset(preserved_inputs):
             new_row_nodes.add(node)

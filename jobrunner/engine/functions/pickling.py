@@ -67,10 +67,10 @@ def register_classes(classes: Sequence[type]) -> None:
     global _order
     _registered_classes[:] = classes
     _order = (), -1  # An impossible value, so that `order_classes` does not return early.
-    order_classes(tuple(range(len(classes))), memo_classes(len(classes)))
+    order_classes(tuple(range(len(classes))), memo_class_count(len(classes)))
 
 
-def memo_classes(count: int) -> int:
+def memo_class_count(count: int) -> int:
     """Return how many of a job's `count` classes are in the memo."""
     return min(count, _MEMO_CLASSES_MAX)
 

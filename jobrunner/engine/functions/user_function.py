@@ -228,7 +228,7 @@ def _suggest_fix(result: object, *, allows_bare_keys: bool) -> str | None:
         return f"for a single result, write {single}"
     if isinstance(result, Mapping):
         if allows_bare_keys:
-            return "return list(it) for its keys"
+            return "to emit its keys, return list(result)"
         return f"return its .items(); {_ONE_ROW_HINT}"
     if isinstance(result, tuple) and (len(result) == 2 or (allows_bare_keys and result)):  # One pair, or two items?
         return f"for a single result, write {single}; for several, return a list of them"

@@ -168,7 +168,7 @@ class GraphBuilder:
         """
         self._check_known(f"output {output}", [stage])
         if self._stages[stage].stores_batches:
-            raise SpecError(f"stage {stage} cannot write the output {output!r}, because it gives partitions")
+            raise SpecError(f"stage {stage} cannot write the output {output!r}, because its batches are shuffled")
         resolved = output_format(format)
         earlier = self._formats.setdefault(output, resolved)
         if not output or (earlier is not resolved and earlier != resolved):
@@ -199,7 +199,7 @@ class GraphBuilder:
         stages: _Stages = {}
         for stage in self._stages.values():
             if traits_of(stage.function).gives == "batches" and uses[stage.name] > 1:
-                raise SpecError(f"stage {stage.name} gives batches for one output, so it cannot have several uses")
+                raise SpecError(f"stage {stage.name} gives batches for one output, so it can have only one consumer")
             if stage.is_reduce and traits_of(stage.function).takes != "stored":
                 parents = tuple(_connect(stages, parent, stage, is_shared=uses[parent] > 1) for parent in stage.parents)
                 stage = replace(stage, parents=parents)
@@ -216,7 +216,7 @@ class GraphBuilder:
         if takes == "stored":
             functions = stage.functions
             if stage.sources or stage.is_sorted or stage.sort_values or functions.combine or functions.partition:
-                raise SpecError(f"stage {stage.name} takes stored batches, so it cannot have sources or pair options")
+                raise SpecError(f"stage {stage.name} takes stored batches, so it cannot read, sort or combine pairs")
         for name in (*stage.parents, *stage.broadcasts):
             parent = self._stages[name]
             gives = traits_of(parent.function).gives

@@ -217,7 +217,7 @@ class ResumePlan(PlanValue, frozen=True, omit_defaults=True):
     fingerprints: tuple[Fingerprint, ...] = ()
     classes: tuple[str, ...] = ()  # The names of the classes that rows refer to by number.
     class_order: tuple[int, ...] = ()  # The index of each of `classes` in this run, or -1 if it was removed.
-    memo_classes: int = 0  # How many of `classes` are preloaded into the pickle memo. See functions/pickling.py.
+    memo_class_count: int = 0  # How many of `classes` are preloaded into the pickle memo. See functions/pickling.py.
     journals: tuple[tuple[str, str], ...] = ()  # The files with records of finished tasks, as (store's URL, name).
     # By stage and partition: an index into `journals`, and the offset and length of the task's record.
     reusable: dict[str, list[tuple[int, int, int] | None]] = msgspec.field(default_factory=dict)

@@ -339,7 +339,7 @@ class _Matcher:
             return _describe_changes(names)
         earlier = self._history.runs[record.run]
         keeps_classes = earlier.classes == self._run.classes[: len(earlier.classes)]  # Pickles refer to them by number.
-        if not keeps_classes or earlier.memo_classes != self._run.memo_classes:
+        if not keeps_classes or earlier.memo_class_count != self._run.memo_class_count:
             return "the job's classes changed"
         if POSITION in record.reads and record.report.attempt.partition != partition:
             return "they depend on their task number, which changed"
@@ -349,7 +349,7 @@ class _Matcher:
         if any(counts._must_fail_job(self._run.max_error_rate) for counts in record.report.notes.calls.values()):
             return "too many of their calls failed"  # Reusing the failures would fail the job again.
         if self._may_have_other_bad_records(name):
-            return "they write the kept records"
+            return "they store bad records, which may differ between runs"
         if task.is_complete:
             return ""
         return "their output was deleted to free space"

@@ -42,7 +42,7 @@ class RunRecord(JournalRecord, frozen=True):
     values: dict[str, str]  # Hashes of the values that only some tasks depend on, such as parameters.
     seeds: tuple[int, ...]
     classes: tuple[str, ...]  # The names of the classes that shuffle rows refer to by number.
-    memo_classes: int  # How many of these are preloaded into pickle's memo. See functions/pickling.py.
+    memo_class_count: int  # How many of these are preloaded into pickle's memo. See functions/pickling.py.
     slots: int  # The slot count that the plan is sized for, or 0 if it does not depend on that.
     reducers: int  # The default number of reducers, or 0 if the run uses none.
     earlier_code: tuple[EarlierCode, ...] = ()  # The reused tasks that ran with an earlier version of the code.
@@ -115,7 +115,7 @@ def run_of(plan: JobPlan) -> RunRecord:
         values=values,
         seeds=plan.seeds,
         classes=resume.classes,
-        memo_classes=resume.memo_classes,
+        memo_class_count=resume.memo_class_count,
         slots=resume.slots,
         reducers=resume.reducers,
         earlier_code=plan.output.earlier_code,

@@ -69,7 +69,7 @@ def run_or_reuse(
     """
     assert plan.resume is not None
     attempt = _RecordedAttempt(run, plan, progress)
-    order_classes(plan.resume.class_order, plan.resume.memo_classes)  # Pickle classes as the resumed run did.
+    order_classes(plan.resume.class_order, plan.resume.memo_class_count)  # Pickle classes as the resumed run did.
     try:
         return attempt.finish(compute)
     except (OSError, StorageFailed) as error:

@@ -112,7 +112,7 @@ class ZooKeeperSession:
             queue = self._queue(lock)
             own_node = self._own_node(queue, job)
         if not queue:  # This job's node was not created, or has been deleted. The next call tries again.
-            return "nobody"
+            return "an unknown client"
         if queue[0] == own_node:
             return None
         return self._describe_holder(lock, queue[0])

@@ -100,7 +100,7 @@ class Controller:
     def __init__(self, epoch: Epoch, now: float, limits: LeaderLimits) -> None:
         self.epoch = epoch
         self.has_backlog = False  # Some changed workers are not reconciled yet, so the next tick is due at once.
-        self.level = 1  # The highest log level (version of the log's commands) that all masters support.
+        self.level = 1  # The highest feature level (version of the log's commands) that all masters support.
         self.leases = Leases(limits.ttl_s)
         self.lock_timers = LockTimers(limits.locks)
         self.rate_limits = RateLimits(now)

@@ -115,7 +115,7 @@ logger = logging.getLogger(__name__)
 TICK_S = 0.05
 # Delays between checks of a worker's process, which may remain visible briefly after its sockets close.
 _PROBE_DELAYS_S = (0.0, 0.02, 0.1, 0.5)
-_LEVEL_POLL_S = 1.0  # Time between checks of the other masters' log levels.
+_LEVEL_POLL_S = 1.0  # Time between checks of the other masters' feature levels.
 _OVERDUE_MS = 1_000  # The minimum delay at which a heartbeat is overdue. Shorter delays are normal on a busy host.
 _FAILURE_REPORT_S = 10.0  # Failing ticks are logged this often. If they keep failing, leadership is transferred.
 _STALE_S_MAX = 10.0  # A master whose state may be this far out of date accepts no personal tokens.
@@ -388,7 +388,7 @@ class MasterServer:
         self.wake()
 
     async def _agree_on_level(self, controller: Controller) -> None:
-        """Raise the log level (the version of the log's commands) to LEVEL once every master supports it.
+        """Raise the feature level (the version of the log's commands) to LEVEL once every master supports it.
 
         A new group need not wait, because all its masters have the same version.
         """

@@ -17,7 +17,7 @@ from jobrunner.support.errors import LogTooNew
 from jobrunner.support.ids import AttemptId, ClientId, Epoch, Hash, JobId, MemberId, SessionId, StageName, Token
 from jobrunner.support.settings.structs import NotificationEvent
 
-# The highest log level (version of the commands) that this release supports. A change needs a new level if older
+# The highest feature level (version of the commands) that this release supports. A change needs a new level if older
 # releases would not recognize a command or would apply it differently. The leader raises it once all masters are ready.
 LEVEL = 1
 

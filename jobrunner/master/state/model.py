@@ -366,7 +366,7 @@ class MasterState:
     """The root of the replicated state, with the updates that span several of its parts."""
 
     def __init__(self) -> None:
-        self.level = 1  # The log level in effect. See `commands.LEVEL`.
+        self.level = 1  # The feature level in effect. See `commands.LEVEL`.
         self.epoch = Epoch(0)  # The highest epoch of any entry applied.
         self.at_ms = 0  # Timestamp of the entry being applied. Not part of the state.
         self.jobs: dict[JobId, JobRecord] = {}

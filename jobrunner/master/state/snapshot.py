@@ -1,6 +1,6 @@
 """Snapshot encoding and decoding of the replicated state. A snapshot replaces the log up to an index.
 
-    bytes   magic 8 "JRSTATE\\0", version u16, log level u16 (little-endian), then msgpack of `_StateImage`
+    bytes   magic 8 "JRSTATE\\0", version u16, feature level u16 (little-endian), then msgpack of `_StateImage`
 
 Equal states encode to identical bytes on every master. `apply_entry` depends on the order of some dicts, so order is
 preserved. Per-task arrays (columns) are little-endian. Integers over 64 bits are stored as text (see big_integers.py).

@@ -316,4 +316,4 @@ class Dialer:
         try:
             callback(*arguments)
         except Exception:
-            logger.exception("a callback of a link failed")
+            logger.exception("a connection callback failed")

@@ -486,7 +486,7 @@ class AttemptTable:
         choice = room_to_resume(self._slots, slot.width, slots_max=self.slots_max)
         if not choice.has_capacity:
             return []
-        actions = [self._kill(idle, "its slot was only lent") for idle in choice.to_evict]
+        actions = [self._kill(idle, "a waiting attempt needs its slot back") for idle in choice.to_evict]
         now = self._now or 0.0
         assert attempt.waiting_since is not None
         attempt.started_at += now - attempt.waiting_since

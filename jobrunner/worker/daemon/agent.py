@@ -289,7 +289,7 @@ class Agent:
             self._watch_memory()
             for token, job in self._importing.items():
                 if self._pool.is_installing(job):
-                    self._core.delayed(token, "its workers: they install its requirements", seconds=2 * _TICK_S)
+                    self._core.delayed(token, "workers to install the job's requirements", seconds=2 * _TICK_S)
             await asyncio.sleep(_TICK_S)
 
     def _watch_memory(self) -> None:

@@ -1,4 +1,4 @@
-"""A rolling upgrade of real masters, to a made-up version that supports the next log level."""
+"""A rolling upgrade of real masters, to a made-up version that supports the next feature level."""
 
 import os
 import subprocess

@@ -81,5 +81,5 @@ def test_errors_name_the_fix_in_the_terms_of_a_dataset(tmp_path: Path) -> None:
         jr.from_items(SALES).write_parquet(tmp_path / "sales", if_exists="replace")
     with pytest.raises(jr.JobrunnerError, match="with schema="):
         jr.from_items([{"day": None}]).write_delta(tmp_path / "days", inline=True)
-    with pytest.raises(jr.JobrunnerError, match="one has no fields at all"):
+    with pytest.raises(jr.JobrunnerError, match="one record has no fields at all"):
         jr.from_items([{}]).select("app").collect(inline=True)

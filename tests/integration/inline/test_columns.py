@@ -246,7 +246,7 @@ def test_each_named_field_is_converted_once(tmp_path: Path, monkeypatch: pytest.
 )
 def test_misspelt_name_lists_the_fields_that_nothing_uses(tmp_path: Path, step: Operation) -> None:
     rows = json_lines(tmp_path / "in", NUMBERS).filter(c("n") > 90)
-    assert "one has the fields 'n', 'third'" in failure(step(rows).select("thrid"))
+    assert "one record has the fields 'n', 'third'" in failure(step(rows).select("thrid"))
 
 
 @pytest.mark.parametrize("step", [methodcaller("sort", "n"), methodcaller("join", jr.from_items(NUMBERS), "n")])

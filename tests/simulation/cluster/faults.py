@@ -49,7 +49,7 @@ class ControlFaults(Faults):
     fickle: float = 0.0  # Fraction of jobs with nondeterministic maps.
     half_open: float = 0.0  # Fraction of partitions in which only the outside sees its connections close.
     cut_us: tuple[int, int] = (1, 1_000 * MS)  # Duration of a partition.
-    # Multi-host faults, which require log level 3. See hosts.py.
+    # Multi-host faults, which require feature level 3. See hosts.py.
     missing_mounts: float = 0.0  # Fraction of workers that never have the output mount.
     unmounts: float = 0.0  # A worker temporarily loses the output mount.
     missing_inputs: float = 0.0  # Fraction of (worker, split) pairs.
@@ -109,7 +109,7 @@ class Load:
     sharing: float = 0.3
     holds: int = 6  # Maximum steps of work under a lock.
     guarded: float = 0.0  # Fraction of jobs with an external lock.
-    graphs: float = 0.0  # Fraction of jobs whose stages are not linear, if the log level allows them.
+    graphs: float = 0.0  # Fraction of jobs whose stages are not linear, if the feature level allows them.
     balanced: bool = False  # The jobs are those of `balanced.py`.
 
     @classmethod

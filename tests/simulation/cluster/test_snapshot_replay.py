@@ -24,7 +24,7 @@ from tests.simulation.cluster.history import state_bytes
 from tests.simulation.cluster.snapshot_entries import entries_of_jobs, entries_of_locks, replay
 from tests.support.masters.invariants import check_state
 
-FIXTURES = sorted((Path(__file__).parents[2] / "data").glob("log-*"))  # One per log level.
+FIXTURES = sorted((Path(__file__).parents[2] / "data").glob("log-*"))  # One per feature level.
 SEEDS = int(os.environ.get("JOBRUNNER_SEEDS", "4"))
 
 
@@ -82,7 +82,7 @@ def test_newer_snapshot_is_distinguished_from_corrupt_one() -> None:
 
 
 def write_fixture(fixture: Path) -> None:
-    """Write the fixture for a new log level. Run: python -m tests.simulation.cluster.test_snapshot_replay."""
+    """Write the fixture for a new feature level. Run: python -m tests.simulation.cluster.test_snapshot_replay."""
     shutil.rmtree(fixture, ignore_errors=True)
     member = MemberId("m1")
     members = (Member(member, 0, "127.0.0.1:1"),)

@@ -19,7 +19,7 @@ import pytest
 import jobrunner as jr
 from jobrunner.client.launch import run
 from jobrunner.dataset import results
-from jobrunner.dataset.small_queries import SMALL_BYTES_MAX, unscanned_bytes
+from jobrunner.dataset.small_queries import SMALL_BYTES_MAX, schemaless_bytes
 from jobrunner.engine.functions.context import IN_TASK
 from jobrunner.engine.functions.pickling import register_classes
 from jobrunner.engine.runtime import job_code
@@ -209,6 +209,6 @@ def test_last_collection_is_skipped_unless_an_output_is_open(statement: str, is_
 
 def test_thousands_of_tiny_files_are_small_only_if_they_are_local() -> None:
     job = jr.Job(map=str.split)
-    local = unscanned_bytes(job, [InputFile("/lake/a.json", 100, -1)] * 2_000)
-    remote = unscanned_bytes(job, [InputFile("s3://lake/a.json", 100, -1)] * 2_000)
+    local = schemaless_bytes(job, [InputFile("/lake/a.json", 100, -1)] * 2_000)
+    remote = schemaless_bytes(job, [InputFile("s3://lake/a.json", 100, -1)] * 2_000)
     assert local < SMALL_BYTES_MAX < remote

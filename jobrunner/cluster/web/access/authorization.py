@@ -62,7 +62,7 @@ class Authorizer:
         self.cookie = f"jobrunner-{cluster_id[:8]}"
         self._cluster_token = cluster_token.encode()
 
-    def check_name(self, headers: Mapping[str, str]) -> None:
+    def check_host(self, headers: Mapping[str, str]) -> None:
         """Raise Denied if the Host header is an unknown name. Browsers always send this header."""
         host, _ = split_address(headers.get("Host", ""))
         if host and host != "localhost" and ip_of(host) is None and host not in self.host_names:

@@ -62,7 +62,7 @@ def durations(name: str, help: str, values: Mapping[Any, DurationCounts], labels
 
 def build_info() -> Metric:
     values = {(jobrunner.__version__, str(LEVEL)): 1.0}
-    return gauge("build_info", "Software version and highest supported log level.", values, ("version", "level"))
+    return gauge("build_info", "Software version and highest supported feature level.", values, ("version", "level"))
 
 
 class _StaticCollector(Collector):

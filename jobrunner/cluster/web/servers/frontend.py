@@ -91,7 +91,7 @@ class HttpFrontEnd:
     async def _dispatch(self, request: web.Request) -> web.StreamResponse:
         authorizer = self._authorizer
         path = request.path
-        authorizer.check_name(request.headers)  # Rejects an unknown name in the Host header.
+        authorizer.check_host(request.headers)  # Rejects an unknown name in the Host header.
         if request.method in READS:
             if path in ("/livez", "/readyz"):
                 return self._probe(request)

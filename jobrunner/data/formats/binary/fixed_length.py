@@ -14,7 +14,7 @@ from jobrunner.data.formats.inputs import ByteRange, RecordReader, SeekingFormat
 from jobrunner.data.formats.lazy_imports import arrow, np, pa
 from jobrunner.data.formats.outputs import BadOutput, ChunkedWriter, OutputFormat, RecordWriter, StoredPart
 from jobrunner.data.formats.textual.text import as_binary, as_bytes
-from jobrunner.data.storage.filesystem import changed
+from jobrunner.data.storage.filesystem import changed_error
 from jobrunner.support.errors import BadInput, SpecError
 from jobrunner.support.ids import RecordPosition
 from jobrunner.support.spec.plan_values import InputFile
@@ -110,7 +110,7 @@ class RecordsReader(RecordReader):
             block_bytes = min(size, end - offset)
             data = self._stream.read(block_bytes)
             if len(data) < block_bytes:
-                raise changed(input_file.url, f"ends at {offset + len(data)} of {input_file.bytes} bytes")
+                raise changed_error(input_file.url, f"ends at {offset + len(data)} of {input_file.bytes} bytes")
             yield data
 
 

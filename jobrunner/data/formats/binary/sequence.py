@@ -255,7 +255,7 @@ def _split_by_lengths(data: bytes, lengths: bytes, count: int) -> list[bytes]:
         parts.append(data[offset : offset + size])
         offset += size
     if offset != len(data):
-        raise ValueError(f"{offset} bytes of records in {len(data)}")
+        raise ValueError(f"the record lengths add up to {offset} bytes, but the block has {len(data)}")
     return parts
 
 

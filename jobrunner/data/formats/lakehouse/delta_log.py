@@ -360,7 +360,7 @@ class _DeltaSnapshot(TableSnapshot):
             path = action["path"]
             if not _is_removable(path):
                 raise SpecError(
-                    f"{self._address} lists the file {path} in a spelling that deltalake cannot remove: overwrite it "
+                    f"{self._address} lists the file {path} with escapes that deltalake cannot handle: overwrite it "
                     "with the engine that wrote it first"
                 )
 

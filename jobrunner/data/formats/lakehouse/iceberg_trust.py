@@ -39,7 +39,7 @@ def trusted_config() -> Config:
     homes = filter(None, (os.environ.get(PYICEBERG_HOME), os.path.expanduser("~")))
     has_home_config = any(os.path.isfile(os.path.join(home, PYICEBERG_YML)) for home in homes)
     if not has_home_config and (reason := other_writers(os.path.abspath(PYICEBERG_YML))):
-        raise SpecError(f"catalog: {reason}, and pyiceberg would obey it: work in another directory")
+        raise SpecError(f"catalog: {reason}, and pyiceberg would load settings from it: work in another directory")
     return Config()
 
 

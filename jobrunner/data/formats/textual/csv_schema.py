@@ -243,7 +243,7 @@ def _suggest_null_values(options: CsvOptions, file: InputFile, text_columns: Map
         null_values = [*options.null_values, *seen]
         format_argument = shlex.quote(f"csv:null_values={','.join(null_values)}")
         _warn_once(
-            f"{shown_url(file.url)}: {', '.join(map(repr, seen))} keeps these columns text: {', '.join(names):.500}; "
+            f"{shown_url(file.url)}: {', '.join(map(repr, seen))} makes these columns text: {', '.join(names):.500}; "
             f"if it means a missing value, pass null_values={null_values}, or to `jobrunner head` "
             f"--format {format_argument}"
         )

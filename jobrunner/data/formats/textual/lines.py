@@ -46,7 +46,7 @@ from jobrunner.data.formats.inputs import (
     unsplittable_error,
 )
 from jobrunner.data.formats.lazy_imports import arrow, np, pa
-from jobrunner.data.storage.filesystem import changed, open_input, read_exactly
+from jobrunner.data.storage.filesystem import changed_error, open_input, read_exactly
 from jobrunner.data.storage.urls import shown_url
 from jobrunner.support.errors import BadInput
 from jobrunner.support.ids import RecordPosition
@@ -282,7 +282,7 @@ class LineReader(RecordReader):
             block += self._read_block(file, size - position - len(block), buffered=len(block))
             position += len(block)
             if not block and position < size < UNBOUNDED_SIZE:
-                raise changed(self.url, f"ends at {position} of {size} bytes")
+                raise changed_error(self.url, f"ends at {position} of {size} bytes")
             lines_end = _end_of_lines(block, excess=position - end)
             first_line_bytes = block.find(b"\n") if lines_end else len(block)
             if pending_bytes + first_line_bytes > self._line_bytes_max:

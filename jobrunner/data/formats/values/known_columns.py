@@ -95,7 +95,7 @@ class KnownColumns:
             if self._shows_rows and len(rows):
                 _raise_for_first_bad_row(convert, rows)
             elif self._shows_rows and all(field.type == pa.string() for field in rows.type):
-                fix = "on_error= does not cover a CSV column that an operation reads; types= finds its wrong values"
+                fix = "on_error= does not apply to a CSV column that an earlier step uses; declare it in types="
                 raise ColumnTypeError(f"{error}; {fix}") from None
             raise
 

@@ -139,7 +139,7 @@ def _parse(texts: pa.Array, data_type: pa.DataType, *, is_inferred: bool) -> pa.
         return pa.nulls(len(texts), data_type)
     column = _parse_values(texts, data_type)
     if is_inferred and _is_lossy(texts, column):
-        raise ValueError("the text has more than its value")
+        raise ValueError("parsing would lose information")
     return column
 
 

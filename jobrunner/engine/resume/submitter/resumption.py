@@ -31,7 +31,7 @@ from jobrunner.data.storage.urls import (
     refuse_ray_working_directory,
     shown_url,
 )
-from jobrunner.engine.functions.pickling import memo_classes
+from jobrunner.engine.functions.pickling import memo_class_count
 from jobrunner.engine.functions.traits import traits_of
 from jobrunner.engine.functions.user_function import combiner_of
 from jobrunner.engine.graph.stages import JobGraph, Stage
@@ -274,7 +274,7 @@ class Resumption:
         assert plan.resume is not None
         if self._ignores_code and -1 in plan.resume.class_order:  # -1 marks a removed class.
             missing = plan.resume.classes[plan.resume.class_order.index(-1)]
-            raise SpecError(f"ignore_code_changes: kept rows may hold a class that the job no longer has: {missing}")
+            raise SpecError(f"ignore_code_changes: saved rows may use a class that the job no longer has: {missing}")
         if not code.fingerprinter.may_be_seeded():  # The user's program sets no random seed of its own.
             plan = replace(plan, seeds=history.latest.seeds)
         plan = _with_earlier_splits(plan, history, ignores_code=self._ignores_code)
@@ -340,17 +340,17 @@ class JobCodeFingerprints:
         """Return the plan with `resume`, its fingerprints, and the class numbers of the rows in `history`."""
         if history is None:
             classes = tuple(dict.fromkeys(self._classes))
-            memo_size = memo_classes(len(classes))
+            memo_size = memo_class_count(len(classes))
         else:  # Rows refer to classes by number, so the numbers of earlier runs must stay valid.
             classes = tuple(dict.fromkeys([*history.latest.classes, *self._classes]))
-            memo_size = history.latest.memo_classes
+            memo_size = history.latest.memo_class_count
         numbers = {name: number for number, name in enumerate(self._classes)}
         resume = replace(
             resume,
             fingerprints=self._fingerprints(plan, resume.run),
             classes=classes,
             class_order=tuple(numbers.get(name, -1) for name in classes),
-            memo_classes=memo_size,
+            memo_class_count=memo_size,
         )
         return replace(plan, resume=resume)
 

@@ -27,7 +27,7 @@ def refuse_package_paths(records: list[object] | pa.RecordBatch) -> None:
         if re.search(re.escape(os.fsencode(root + os.sep)) + _NO_SOURCE_FILE, data):
             raise Fatal(
                 f"the input has paths into the package {root}, which would not match the job's own path "
-                f"{package_copy.redirected_path}, because that leads to a worker's copy; make the input's paths "
+                f"{package_copy.redirected_path}, which is redirected to a worker's copy; make the input's paths "
                 f"relative, or create {root}/.jobrunner-skip, so that workers use the original files"
             )
 

@@ -11,7 +11,7 @@ import pytest
 
 from jobrunner.client.submission.leftovers import clean_up_leftovers
 from jobrunner.cluster import run_directory
-from jobrunner.cluster.run_directory import delete_killed_run, hold, killed_runs, mark_kept, record_job
+from jobrunner.cluster.run_directory import delete_killed_run, killed_runs, lock_directory, mark_kept, record_job
 from jobrunner.commit.directory.disk import PosixDisk
 from jobrunner.commit.directory.maintenance import DirectoryLocation, recover
 from jobrunner.commit.directory.staging import move_to_trash
@@ -68,7 +68,7 @@ def test_possibly_running_job_is_only_reported(
 ) -> None:
     prepare(commit := make_commit(output, 2))
     if doubt == "alive":
-        held = hold(run)
+        held = lock_directory(run)
         request.addfinalizer(lambda: os.close(held))
     elif doubt == "kept":
         mark_kept(run)
@@ -89,7 +89,7 @@ def test_run_waits_for_remaining_processes_of_killed_run(
     run: Path, output: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     prepare(make_commit(output, 2))
-    held = hold(run)
+    held = lock_directory(run)
     monkeypatch.setattr(run_directory, "process_alive", lambda _: False)
     monkeypatch.setattr(run_directory.time, "sleep", lambda _: os.close(held))
     clean_up_leftovers(str(output), NEXT, Settings())

@@ -22,14 +22,14 @@ def caller_of(
     ["", "127.0.0.1:7180", "localhost", "LOCALHOST:1", "[::1]:7180", "10.0.0.7:7180", "jobs.example.com", "node7"],
 )
 def test_known_host_is_accepted(host: str) -> None:
-    make_authorizer().check_name({"Host": host})
+    make_authorizer().check_host({"Host": host})
 
 
 @pytest.mark.parametrize("host", ["evil.example", "evil.example:7180", "127.0.0.1.evil.example", "localhost.evil"])
 def test_unknown_host_is_rejected(host: str) -> None:
     """With DNS rebinding, a page reaches the server under its own name and the browser treats it as same-origin."""
     with pytest.raises(Denied, match="add the name to"):
-        make_authorizer().check_name({"Host": host})
+        make_authorizer().check_host({"Host": host})
 
 
 @pytest.mark.parametrize("method", ["GET", "HEAD", "POST", "PUT", "PATCH", "DELETE", "OPTIONS", "TRACE", "FROB"])

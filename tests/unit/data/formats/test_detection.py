@@ -147,7 +147,7 @@ def test_compression_is_detected_without_extension(tmp_path: Path, compress: Any
         (b"Obj\x01\x04", 'an Avro file: input_format = "avro" reads it'),
         (b"ARROW1\x00\x00", 'an Arrow file: input_format = "arrow" reads it'),
         (b"\xff\xff\xff\xff\x70\x00", 'an Arrow stream: input_format = "arrow" reads it'),
-        (b"WARC/1.0\r\nWARC-Type: warcinfo\r\n", 'a WARC file: input_format = "warc" reads it'),
+        (b"WARC/1.0\r\nWARC-Type: warcinfo\r\n", 'a WARC file: use input_format = "warc"'),
         (gzip.compress(b"WARC/1.1\r\nWARC-Type: warcinfo\r\n", mtime=0), "a WARC file"),
         ("plain text".encode("utf-16-le"), "UTF-16-LE without a byte order mark: input.encoding = utf-16-le reads it"),
         (b"name".ljust(257, b"\x00") + b"ustar\x00", "a tar archive"),

@@ -292,5 +292,5 @@ def test_stage_must_take_what_its_parents_give() -> None:
         graph.reduce("total", Sum(), batches)
     with pytest.raises(SpecError, match="takes 'stored', so it cannot read pairs, which gives 'records'"):
         graph.map("scaled", scale, pairs)
-    with pytest.raises(SpecError, match="it gives partitions"):
+    with pytest.raises(SpecError, match="its batches are shuffled"):
         graph.write(batches)

@@ -1,4 +1,4 @@
-"""Stage graphs on the masters: validation, log levels, readiness, and recomputation of lost output."""
+"""Stage graphs on the masters: validation, feature levels, readiness, and recomputation of lost output."""
 
 import pytest
 from msgspec.structs import replace

@@ -15,7 +15,7 @@ from jobrunner import Job, Sum
 from jobrunner.client.submission.preparation import make_request, prepare
 from jobrunner.commit.registry import committer_for
 from jobrunner.data.storage import mounts
-from jobrunner.data.storage.filesystem import changed
+from jobrunner.data.storage.filesystem import changed_error
 from jobrunner.engine.planner.plan import JobPlan, Splits, group_inputs, path_of_file
 from jobrunner.protocol.values import INPUT_PATHS_MAX, DenialKind, TaskKind
 from jobrunner.protocol.worker import Denial, Start
@@ -90,7 +90,7 @@ def test_failure_counts_as_denial_only_if_task_path_is_inaccessible(plan: JobPla
     assert (
         commit_task.explain_failure(start_of(plan), plan, full) == commit_task.explain_failure(reduce, plan, full) == ()
     )
-    gone = changed(f"{tmp_path}/a/2.txt", "is gone", is_missing=True)
+    gone = changed_error(f"{tmp_path}/a/2.txt", "is gone", is_missing=True)
     (denial,) = commit_task.explain_failure(start_of(plan, partition=1), plan, gone)
     assert (denial.path, denial.kind) == (1, DenialKind.MISSING)
     shutil.rmtree(tmp_path / "shared")

@@ -73,7 +73,7 @@ def _json_compatible(value: object) -> object:
     if isinstance(value, NUMPY):
         return _json_compatible(from_numpy(value))
     if isinstance(value, float) and not math.isfinite(value):
-        raise ValueError(f"it has no {value}")
+        raise ValueError(f"JSON cannot represent {value}")
     return value
 
 
