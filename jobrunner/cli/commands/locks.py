@@ -145,6 +145,8 @@ locks = typer.Typer(
 def show(where: ClusterOptions, ctx: typer.Context, as_json: JsonOpt = False) -> None:
     """List locks with their holders, ages and number of waiters."""
     if ctx.invoked_subcommand is not None:
+        if where != ClusterOptions():
+            raise SpecError(f"put the cluster's options after `{ctx.invoked_subcommand}`, not before it")
         return
     with open_client(where) as client:
         listed = client.locks()

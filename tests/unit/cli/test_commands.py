@@ -364,3 +364,9 @@ def test_verify_and_recover_report_as_json(tmp_path: Path) -> None:
     assert "COMMIT.json" in job.pop("detail")
     assert job == {"job": JOB, "output": output, "outcome": "undecided"}
     assert "No such file" in invoke("recover", f"{tmp_path}/absent/out", status=2)[1]
+
+
+def test_cluster_before_a_subcommand_is_refused(masters: FakeMasters) -> None:
+    """Ignoring the option would release the lock on the default cluster."""
+    _, error = invoke("locks", "--dir", "other", "release", "orders", "--reason", "it hangs", status=2)
+    assert "after `release`" in error and not masters.received
