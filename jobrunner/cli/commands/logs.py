@@ -3,6 +3,7 @@
 The masters list the attempts and their workers. If an attempt's log is gone, the masters still have its final lines.
 """
 
+import codecs
 import sys
 import time
 from collections.abc import Sequence
@@ -67,6 +68,7 @@ def logs(
             if ended:
                 break
             time.sleep(_FOLLOW_POLL_S)
+    printer.end_line()
     if printer.has_attempts:
         return
     if failed:
@@ -81,14 +83,24 @@ class LogPrinter(msgspec.Struct):
     has_attempts: bool = False
     offsets: dict[tuple[AttemptId, str], int] = msgspec.field(default_factory=dict)  # Bytes printed, by stream.
     heading: str = ""
+    is_mid_line: bool = False
+    partial_characters: dict[tuple[AttemptId, str], bytes] = msgspec.field(default_factory=dict)  # By stream.
     tracebacks: dict[str, AttemptId] = msgspec.field(default_factory=dict)  # The first attempt with each traceback.
 
     def write(self, info: AttemptInfo, stream: str, data: bytes) -> None:
         key = info.attempt, stream
         self._print_heading(f"{info.attempt} {stream} ({info.state})")
         self.offsets[key] = self.offsets.get(key, 0) + len(data)
-        text = data.decode(errors="replace")
-        print(text.removesuffix("\n"), flush=True)
+        data = self.partial_characters.get(key, b"") + data
+        text, decoded_bytes = codecs.utf_8_decode(data, "replace")
+        self.partial_characters[key] = data[decoded_bytes:]
+        print(text, end="", flush=True)
+        self.is_mid_line = not text.endswith("\n")
+
+    def end_line(self) -> None:
+        if self.is_mid_line:
+            print()
+        self.is_mid_line = False
 
     def write_traceback(self, info: AttemptInfo, same_traceback: Sequence[AttemptInfo]) -> None:
         """Print a traceback once, under a heading that lists the attempts known to share it."""
@@ -108,6 +120,7 @@ class LogPrinter(msgspec.Struct):
         heading = f"==> {text} <=="
         if heading == self.heading:
             return
+        self.end_line()
         if self.heading:
             print()
         print(heading, flush=True)

@@ -11,6 +11,7 @@ import pytest
 from typer.main import get_command
 
 from jobrunner.cli.app import make_app
+from jobrunner.cli.commands.logs import LogPrinter
 from jobrunner.engine.planner.plan import decode_plan
 from jobrunner.protocol.client import JobState, KillJob, ListJobs, SubmitJob
 from jobrunner.protocol.cluster import DrainStatus
@@ -370,3 +371,11 @@ def test_cluster_before_a_subcommand_is_refused(masters: FakeMasters) -> None:
     """Ignoring the option would release the lock on the default cluster."""
     _, error = invoke("locks", "--dir", "other", "release", "orders", "--reason", "it hangs", status=2)
     assert "after `release`" in error and not masters.received
+
+
+def test_log_is_printed_unchanged_wherever_its_chunks_end(capsys: pytest.CaptureFixture[str]) -> None:
+    printer = LogPrinter()
+    for byte in "5 €\nunfinished".encode():
+        printer.write(failed_attempt(), "stdout", bytes([byte]))
+    printer.write(failed_attempt(), "stderr", b"other\n")
+    assert "<==\n5 €\nunfinished\n\n==>" in capsys.readouterr().out
