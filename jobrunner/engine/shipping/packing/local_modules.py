@@ -202,7 +202,7 @@ class _ModuleSearch:
 
     def _find(self, name: str) -> ModuleSpec | None:
         """Find a module's spec without importing its parent packages."""
-        parent = name.rpartition(".")[0]
+        parent, _, child = name.rpartition(".")
         if not parent:
             if name in sys.stdlib_module_names:
                 return None
@@ -210,7 +210,13 @@ class _ModuleSearch:
         package = self._spec(parent)
         if package is None or package.submodule_search_locations is None:
             return None
-        return PathFinder.find_spec(name, package.submodule_search_locations)
+        try:
+            return PathFinder.find_spec(name, package.submodule_search_locations)
+        except KeyError:  # For a directory without __init__.py, PathFinder expects the parent in sys.modules.
+            paths = [os.path.join(directory, child) for directory in package.submodule_search_locations]
+            spec = ModuleSpec(name, loader=None)
+            spec.submodule_search_locations = list(filter(os.path.isdir, paths))
+            return spec
 
 
 def _is_installed_here(name: str) -> bool:

@@ -36,7 +36,7 @@ def bundle_of(job: str, **files: str) -> Bundle:
     """Return the bundle of a job whose map has the body `job`. `files` are sibling modules; `a__b` means a/b.py."""
     for name, text in {**files, "the_job": job + "\nfrom jobrunner import Job\njob = Job(map=work)\n"}.items():
         path = Path(*name.split("__")).with_suffix(".py")
-        path.parent.mkdir(exist_ok=True)
+        path.parent.mkdir(parents=True, exist_ok=True)
         path.write_text(text)
     return open_code(pack_job(load_target("the_job.py").job._graph))
 
@@ -265,3 +265,8 @@ def test_package_named_by_a_constant_counts_as_imported(call: str) -> None:
     assert bundle.versions["taxes"] == "3"
     assert bundle.packages is not None
     assert str(Path("rates/a").absolute()) in [file.name for file in bundle.packages.files]
+
+
+def test_nested_namespace_package_ships_without_being_imported() -> None:
+    bundle = bundle_of("def work(line):\n    import outer.inner.rates", outer__inner__rates="")
+    assert names(bundle) >= {"outer", "outer.inner", "outer.inner.rates"}
