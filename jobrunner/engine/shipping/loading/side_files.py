@@ -10,10 +10,11 @@ libraries. The symlinks keep other relative paths working.
 
 import contextlib
 import os
-import shutil
+import stat
 import sys
 import tarfile
 import tempfile
+import zipfile
 from collections.abc import Callable, Iterator, Sequence
 from functools import partial
 from itertools import islice
@@ -131,7 +132,11 @@ def _unpack(archive: SideFile, path: str) -> None:
     _write(archive, packed)
     os.mkdir(path)
     if read_head(packed, 2) == b"PK":  # The magic number of zip files.
-        shutil.unpack_archive(packed, path, "zip")
+        with zipfile.ZipFile(packed) as zipped:
+            for member in zipped.infolist():
+                extracted = zipped.extract(member, path)
+                if (member.external_attr >> 16) & stat.S_IXUSR:  # The Unix mode, which zipfile does not restore.
+                    os.chmod(extracted, 0o755)
     else:
         with tarfile.open(packed) as tar:
             # Archived virtual environments contain links to outside files. Filters require Python 3.11.4.

@@ -84,3 +84,14 @@ def test_side_files_are_available_inline(tmp_path: Path) -> None:
     assert Path.cwd() == tmp_path
     with pytest.raises(SpecError, match=r"'a\.txt' was not shipped"):
         run_inline(Job(map=lambda line: [(task().file("a.txt"), 1)]), ["x"])
+
+
+def test_program_in_a_zip_archive_stays_executable() -> None:
+    Path("convert").touch(mode=0o755)
+    with zipfile.ZipFile("tools.zip", "w") as archive:
+        archive.write("convert")
+        archive.write("data/a.txt")
+    bundle = pack_job(Job(map=str.split, archives=["tools.zip"])._graph)
+    with temporary_side_files(open_code(bundle).files):
+        assert os.access("tools.zip/convert", os.X_OK)
+        assert not os.access("tools.zip/data/a.txt", os.X_OK)
