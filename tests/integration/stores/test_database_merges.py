@@ -307,3 +307,10 @@ def test_advice_of_each_error_leads_to_the_right_table(db: Db) -> None:
         merge(db, new, sequence_by="seq")
     merge(db, new, sequence_by="n")
     assert db.run("SELECT * FROM t") == [(1, 5, 2)]
+
+
+@pytest.mark.parametrize("db", ["sqlite"], indirect=True)
+def test_negative_zero_is_stored_as_the_decimal_zero(db: Db) -> None:
+    db.run("CREATE TABLE t (id int UNIQUE, amount DECIMAL TEXT(5,1))")
+    merge(db, {"id": [1], "amount": [-0.0]})
+    assert db.run("SELECT id FROM t WHERE amount = '0.0'") == [(1,)]

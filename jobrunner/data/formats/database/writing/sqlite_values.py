@@ -149,6 +149,6 @@ def _format_decimals(values: pa.Array, name: str, *, precision: int, scale: int)
         number = Decimal(str(value))
         if not number.is_finite() or (number and number.adjusted() >= precision - scale):
             raise field_error(name, f"{value} does not fit")
-        return f"{number:.{scale}f}"
+        return f"{number:z.{scale}f}"  # z drops the sign of a negative zero.
 
     return texts.format_each(values, text_of)
