@@ -247,16 +247,13 @@ def _shown_partition(stage: StageRecord, sizes: PartitionSizes, partition: int) 
 
 
 def job_list(state: MasterState, request: client_protocol.ListJobs, *, bytes_max: int = PAGE_BYTES) -> JobList:
-    """Return a page of the jobs that match the request, newest first.
-
-    The page is empty if the job `request.after` has been evicted, since finished jobs are evicted oldest first.
-    """
+    """Return a page of the jobs that match the request, newest first."""
     ids = list(state.jobs)
     if request.after is not None:
         if request.after in state.jobs:
             ids = ids[: ids.index(request.after)]
-        else:
-            ids = []
+        else:  # That job has been evicted since the previous page. Ids sort by the time of submission.
+            ids = [id for id in ids if id < request.after]
     scanned = ids[-_SCANNED_MAX:]
     matches = _job_filter(request)
     newest_first = (state.jobs[id] for id in reversed(scanned))

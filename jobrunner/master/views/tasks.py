@@ -103,7 +103,7 @@ class _AttemptIterator:
         is_past_cursor = not stage
         for record in self._job.all_stages():
             if record.spec.name == stage:
-                yield from self._attempts_of_stage(record, int(number))
+                yield from self._attempts_of_stage(record, int(number or 0))
             elif is_past_cursor:
                 yield from self._attempts_of_stage(record, 0)
             is_past_cursor |= record.spec.name == stage

@@ -189,6 +189,8 @@ def test_responses_larger_than_frame_are_paginated(cluster: FakeCluster) -> None
     jobs = job_list(cluster.state, ListJobs(), bytes_max=1)
     assert jobs.next and [job.id for job in jobs.jobs] == [job_id_from_number(8)]
     assert [job.id for job in job_list(cluster.state, ListJobs(after=jobs.next)).jobs] == [JOB]
+    del cluster.state.jobs[jobs.next]  # As if it was evicted between the pages.
+    assert [job.id for job in job_list(cluster.state, ListJobs(after=jobs.next)).jobs] == [JOB]
 
 
 def test_job_list_is_filtered_on_masters(cluster: FakeCluster, monkeypatch: pytest.MonkeyPatch) -> None:
