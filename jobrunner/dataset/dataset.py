@@ -530,7 +530,7 @@ class Dataset(NoPublicConstructor, Generic[T]):
         """
         if not reducers:
             raise SpecError('aggregate() needs at least one reducer, such as total=Sum("cents")')
-        return GroupedDataset[T](self._node, nodes.Key("aggregate")).aggregate(**reducers)
+        return GroupedDataset._create(self._node, nodes.Key("aggregate")).aggregate(**reducers)
 
     def join(
         self,

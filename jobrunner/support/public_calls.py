@@ -4,7 +4,7 @@ import functools
 import inspect
 import traceback
 from collections.abc import Callable
-from typing import ClassVar, Concatenate, Never, ParamSpec, TypeVar, cast
+from typing import ClassVar, Concatenate, Never, ParamSpec, TypeVar
 
 from jobrunner.support.error_text import nearest
 from jobrunner.support.errors import JobrunnerError, SpecError
@@ -48,7 +48,9 @@ class NoPublicConstructor:
         raise TypeError(f"{type(self).__name__} has no public constructor; use {self._created_by}")
 
 
-def private_constructor(initialize: Callable[Concatenate[Result, Parameters], None]) -> Callable[Parameters, Result]:
+def private_constructor(
+    initialize: Callable[Concatenate[Result, Parameters], None],
+) -> "classmethod[Result, Parameters, Result]":
     """Turn a method that is written like `__init__` into a class method that returns a new object."""
 
     @functools.wraps(initialize)
@@ -57,7 +59,7 @@ def private_constructor(initialize: Callable[Concatenate[Result, Parameters], No
         initialize(instance, *arguments, **keywords)
         return instance
 
-    return cast(Callable[Parameters, Result], classmethod(create))
+    return classmethod(create)
 
 
 def public_call(function: Callable[Parameters, Result]) -> Callable[Parameters, Result]:

@@ -200,7 +200,7 @@ def test_objects_are_records_but_folder_markers_are_not(
     store.put("test/records/empty", b"")
     for marker in ("a/", "none/", "a_$folder$"):
         store.put(f"test/records/{marker}", b"")
-    large, empty = map(File, list_inputs(["s3://test/records"], as_records=True).files)
+    large, empty = map(File._create, list_inputs(["s3://test/records"], as_records=True).files)
     assert (large.read(), empty.read(), empty.path) == (data, b"", "s3://test/records/empty")
     with large.open() as file:
         assert file.seek(-3, 2) and file.read() == data[-3:]
