@@ -222,7 +222,7 @@ class _StepTranslator:
         combine_function = None
         if len(combiner) == 1 and isinstance(combiner[0], StepFunction):
             combine_function = combiner[0]
-        mapper = StepPhase(self._filters(number, "mapper", is_shuffled=has_plain_keys, combiner=combine_function))
+        mapper = StepPhase(self._filters(number, "mapper", may_regroup=has_plain_keys, combiner=combine_function))
         reducer = None
         reducers = 0
         if has_reducer:
@@ -242,7 +242,7 @@ class _StepTranslator:
         )
 
     def _filters(
-        self, number: int, role: str, *, is_shuffled: bool = False, combiner: StepFunction | None = None
+        self, number: int, role: str, *, may_regroup: bool = False, combiner: StepFunction | None = None
     ) -> tuple[Filter, ...]:
         description = self._runner._get_step(number)
         if role not in description:
@@ -257,7 +257,7 @@ class _StepTranslator:
             imports=self._imports,
             is_raw=role == "mapper" and "input_manifest" in description,
             decompresses=self._runner.alias != "inline",
-            is_shuffled=is_shuffled,
+            may_regroup=may_regroup,
             combiner=combiner,
         )
         if command := description[role].get("pre_filter"):  # grep exits with status 1 if nothing matches.

@@ -128,7 +128,7 @@ class StepFunction(msgspec.Struct, frozen=True):
     imports:      Shipped archives to put on sys.path.
     is_raw:       True for `mapper_raw`, which gets the path of the task's file.
     decompresses: True if `mapper_raw` gets a decompressed copy of a .gz or .bz2 file.
-    is_shuffled:  True for a mapper whose output is sorted, so that only the order within each key matters.
+    may_regroup:  True for a mapper whose output is sorted, so that only the order within each key matters.
     combiner:     The combiner that follows a mapper, if it can be called directly with groups of values.
     """
 
@@ -139,13 +139,13 @@ class StepFunction(msgspec.Struct, frozen=True):
     imports: tuple[str, ...] = ()
     is_raw: bool = False
     decompresses: bool = False
-    is_shuffled: bool = False
+    may_regroup: bool = False
     combiner: "StepFunction | None" = None
 
     def __call__(self, blocks: Iterator[bytes], workspace: Workspace) -> Iterator[bytes]:
         run = _FunctionRun(self, workspace)
         pairs = run.results(blocks)
-        if self.is_shuffled and run.can_group_before_encoding:
+        if self.may_regroup and run.can_group_before_encoding:
             pairs = yield from self._grouped(run, pairs, workspace)
         yield from run.encoded(pairs)
         for _ in blocks:  # Reading the input to its end also checks that it has not changed.

@@ -87,7 +87,7 @@ class StageSpec(Value, frozen=True, omit_defaults=True):
     locations: Hash = Hash("")  # The blob with the hosts of the stage's input splits.
     first_split: Natural = 0  # Task N reads split `first_split + N` of the job, if the stage reads splits.
     output: str = MAIN_OUTPUT  # The output that a final stage writes.
-    is_side: bool = False  # A side stage runs no function. It writes the rows that its parent emitted to named outputs.
+    is_side: bool = False  # A side stage runs no function. It writes the output rows that its parent has stored.
     balancing: BalancingRule | None = None  # How to coalesce or split partitions. None: reduce N reads partition N.
     resources: ResourceRequest = ResourceRequest()  # What each task requests.
 

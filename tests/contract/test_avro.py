@@ -83,7 +83,7 @@ def test_logical_types_that_fastavro_lacks_or_alters(tmp_path: Path) -> None:
     }
     wait, name = struct.pack("<3I", 1, 2, 3), str(UUID(int=7))
     path = write(tmp_path / "x", types, [{"at": 2_000, "local": 2_001, "wait": wait, "again": wait, "id": name}])
-    with pytest.raises(BadRecord, match=r"Avro\(nanoseconds='drop'\)"):
+    with pytest.raises(BadRecord, match="nanoseconds='drop'"):
         read_file("avro", path)
     at, parts = datetime(1970, 1, 1, microsecond=2), {"months": 1, "days": 2, "milliseconds": 3}
     expected = {"at": at.replace(tzinfo=UTC), "local": at, "wait": parts, "again": parts, "id": name}

@@ -30,7 +30,7 @@ def write_as_spark(path: Path, table: pa.Table, types: dict[str, object]) -> Non
 
 def assert_refused(format: type[Parquet | Orc | Avro | Arrow], path: Path, columns: list[str], type_name: str) -> None:
     """Check that each of `columns` is refused, and that the column `id` can still be read."""
-    with pytest.raises(BadInput, match=rf"column {columns[0]} has the type {type_name}.*{format.__name__}\(columns="):
+    with pytest.raises(BadInput, match=rf"column {columns[0]} has the type {type_name}.*omit it with columns="):
         read_file(format(), path)
     for column in columns:
         with pytest.raises((BadInput, SpecError), match=f"column {column} has the type {type_name}"):

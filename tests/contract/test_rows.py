@@ -328,7 +328,7 @@ def test_field_that_a_partition_column_would_hide_is_refused(format: Any) -> Non
 
 def test_invalid_partitioning_is_refused() -> None:
     for names in (["_k"], ["a b"], ["k", "k"], ["k", "K"], [""], [1]):
-        with pytest.raises(jr.SpecError, match="partition_by"):
+        with pytest.raises(jr.SpecError, match="partition column"):
             jr.Csv(partition_by=names)  # type: ignore[arg-type]
     with pytest.raises(jr.SpecError, match="partition by 'score' of type float"):
         jr.Parquet(schema=SCHEMA, partition_by="score")

@@ -255,7 +255,7 @@ def column_rule(key: str, value: Any) -> Any:
         ),
         (
             lambda lake: edit_log(lake, lambda log: log["add"].update(path=log["add"]["path"].replace("-", "%2D"))),
-            "spelling that deltalake cannot remove",
+            "escapes that deltalake cannot handle",
         ),
     ],
 )

@@ -1,6 +1,7 @@
 """Expansion of local globs. Python's `glob` treats a directory that it cannot list as empty.
 
-This module raises OSError instead, so it lists only directories that can contain a match. See `remote_tree` for URLs.
+This module raises OSError instead. It lists only directories that can contain a match, so that an unrelated unreadable
+directory causes no error. See `remote_tree` for URLs.
 """
 
 import errno

@@ -65,7 +65,7 @@ class ScaledIntegers(msgspec.Struct, frozen=True, eq=False):
         if scale >= self.scale:
             scaled = self.times(10 ** (scale - self.scale))
         else:
-            reason = f"the value has more than {scale} decimal places; round() it first, or the factors of a product"
+            reason = f"the value has more than {scale} decimal places; round() it first (for a product, its factors)"
             scaled = self.divided(10 ** (self.scale - scale), reason)
         return msgspec.structs.replace(scaled, scale=scale)
 

@@ -50,7 +50,7 @@ class TypedBranches(msgspec.Struct, frozen=True, eq=False):
     branches: Sequence[Branch]
     types: Types
     order: tuple[SortKey, ...] = ()
-    order_call: nodes.CallSite | None = None  # The user's call that requested the sort.
+    order_call: nodes.CallSite | None = None  # The call that defines `order`, such as a sort, aggregate or join.
 
     @property
     def schema(self) -> pa.Schema:

@@ -72,7 +72,7 @@ class StoredTask(msgspec.Struct, frozen=True):
 
 
 class History(msgspec.Struct):
-    """The records of a lineage (a run and the runs that resume it) from all stores. A task's last record wins."""
+    """The records of a lineage (a run and the runs that resume it) from all stores. Later records are preferred."""
 
     lineage: str
     runs: dict[str, RunRecord] = {}

@@ -64,6 +64,7 @@ def from_toml(text: str, name: str) -> SettingsSource:
 
 
 def merge(sources: Sequence[SettingsSource]) -> dict[str, object]:
+    """Combine the values of all sources. Earlier sources take precedence."""
     merged: dict[str, object] = {}
     for source in reversed(sources):
         merged = _overridden(merged, source.tables)

@@ -15,7 +15,7 @@ Arrow type.
 
 Each task records the types of its own part of the output. `merge_types` computes the common type of all parts.
 
-This module is part of the masters' replicated state machine. Changing its behaviour requires a new log format version.
+This module is part of the masters' replicated state machine. Changing its behaviour requires a new feature level.
 """
 
 import json

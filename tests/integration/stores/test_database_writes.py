@@ -303,7 +303,7 @@ def test_overwrite_fails_if_old_rows_stay(db: Db) -> None:
     if db.is_sqlite:
         keep = "CREATE TRIGGER keep BEFORE DELETE ON t BEGIN SELECT RAISE(IGNORE); END"
     db.run("CREATE TABLE t (n integer)", "INSERT INTO t VALUES (1)", keep)
-    with pytest.raises(TaskError, match="has kept rows"):
+    with pytest.raises(TaskError, match="prevented deleting all rows"):
         write(db, [{"n": 2}], "overwrite")
     assert db.run("SELECT * FROM t") == [(1,)] and db.leftovers() == []
     db.run("DROP TRIGGER keep" if db.is_sqlite else "ALTER TABLE t DISABLE RULE keep")

@@ -73,7 +73,7 @@ def test_job_name_defaults_to_file_name(masters: FakeMasters, words: tuple[str, 
     assert [message.name for message in masters.received if isinstance(message, SubmitJob)] == [name]
 
 
-def test_unknown_or_missing_option_is_type_error() -> None:
+def test_unknown_or_missing_option_is_refused() -> None:
     with pytest.raises(TypeError, match=r"unknown option 'reducer'; did you mean reducers\?"):
         JOB.run(output="out", reducer=2)  # type: ignore[call-arg]
     with pytest.raises(SpecError, match="needs output="):
@@ -97,7 +97,10 @@ def test_mistakes_in_a_call_name_their_fix() -> None:
 
 
 def test_merge_without_keys_is_explained_with_flags() -> None:
-    with spelled_as_flags({"mode": "--mode"}), pytest.raises(SpecError, match=r"--mode merge .* delta:on=id"):
+    with (
+        spelled_as_flags({"mode": "--mode"}),
+        pytest.raises(SpecError, match=r"--mode merge .* --output-format NAME:on=id"),
+    ):
         jr.Delta(mode="merge")
 
 

@@ -44,7 +44,7 @@ async def serve_ui(source: ClientBackend, caller: Caller, *, port: int, ticket_s
     Cookies are signed with a per-process secret, so they are useless to any other process. Raises SpecError.
     """
 
-    async def generation(user: str) -> int:  # Counts revocations of the user's tokens. This server has none.
+    async def generation(user: str) -> int:  # Grows with each revocation of tokens. This server revokes none.
         return 0
 
     authorizer = Authorizer(

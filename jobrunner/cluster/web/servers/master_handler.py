@@ -91,7 +91,7 @@ class MasterWebHandler:
             cluster_id=parts.config.cluster_id,
             cluster_token=parts.config.cluster_token,
             host_names=[*settings.web.hosts.split(","), roster.own_address, *roster.other_addresses()],
-            generation=parts.master.token_generation,  # Counts the revocations of a user's tokens.
+            generation=parts.master.token_generation,  # Grows whenever a user's tokens are revoked.
         )
         self._app = App(self._source)
         self._frontend = HttpFrontEnd(authorizer, self._handle, health=self._health)

@@ -555,7 +555,7 @@ def _sync_log(location: str, version: int) -> None:
     """Make a local commit durable, which deltalake does not do."""
     if is_local(location):
         log = os.path.join(location, LOG)
-        files = RealFileSystem(waits=False)
+        files = RealFileSystem(waits=False)  # If no file descriptor is free, raise instead of waiting for one.
         with suppress(FileNotFoundError), open(os.path.join(log, f"{version:020d}.json"), "rb") as file:
             os.fsync(file.fileno())
         files.sync_dir(log)

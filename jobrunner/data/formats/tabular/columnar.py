@@ -283,11 +283,8 @@ class ColumnarReader(RecordReader):
         try:
             return rows_of(batch)
         except RowConversionError as error:
-            name = type(self._options).__name__
             if error.fields["is_duplicate"]:
-                advice = (
-                    f"rename one, omit both with {name}(columns=...), or read them by position in a @batch function"
-                )
+                advice = "rename one, omit both with columns=, or read them by position in a @batch function"
             else:
                 advice = self._options._time_advice()
             raise self._error(f"{error}; {advice}") from error

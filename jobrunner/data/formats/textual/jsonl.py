@@ -107,7 +107,7 @@ class JsonLines(_JsonKeywords, ColumnOptions, LineFormat, frozen=True):
             return
         force_setattr(self, "schema", declared_schema(self.schema))
         if self.types:
-            raise SpecError("JsonLines takes either schema= or types=, not both")
+            raise SpecError("pass either schema= or types=, not both")
 
     @property
     def _has_schema(self) -> bool:

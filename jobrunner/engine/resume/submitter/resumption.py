@@ -340,7 +340,7 @@ class JobCodeFingerprints:
         """Return the plan with `resume`, its fingerprints, and the class numbers of the rows in `history`."""
         if history is None:
             classes = tuple(dict.fromkeys(self._classes))
-            memo_size = memo_class_count(len(classes))
+            memo_size = memo_class_count(len(classes))  # How many classes are preloaded into pickle's memo table.
         else:  # Rows refer to classes by number, so the numbers of earlier runs must stay valid.
             classes = tuple(dict.fromkeys([*history.latest.classes, *self._classes]))
             memo_size = history.latest.memo_class_count
@@ -489,6 +489,7 @@ def with_reusable(
             reusable[stage.name] = [locate(tasks.get(partition)) for partition in range(stage.tasks)]
     environment_ids = {task.record.environment for outcome in matches.values() for task in outcome.reusable.values()}
     environments = {id: history.environments[id] for id in environment_ids}
+    # For each stage, the path and version of every file that user code opened in the stages upstream of it.
     opened = {name: sorted(outcome.opened) for name, outcome in matches.items() if outcome.reusable and outcome.opened}
     resume = replace(plan.resume, journals=tuple(journals), reusable=reusable, environments=environments, opened=opened)
     earlier_code = list[EarlierCode]()

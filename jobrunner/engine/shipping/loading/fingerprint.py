@@ -251,7 +251,7 @@ def _reduce_like_pickler(value: object) -> Any:
         return reduce_environment(value)
     if reducer := REDUCERS.get(type(value)):  # The pickler's reduce functions for particular types.
         return reducer(value)
-    return reduce_validated_call(value) or value.__reduce_ex__(5)  # 5 is the pickle protocol.
+    return reduce_validated_call(value) or value.__reduce_ex__(5)  # pydantic.validate_call needs its own reducer.
 
 
 def reduce_environment(environment: object) -> tuple[object, ...]:

@@ -45,7 +45,8 @@ def combiner_for(
 ) -> "NullCombiner":
     """Return the combiner for a job's `combine`, with a buffer of `bytes_max`.
 
-    `groups` calls a combine function. With `merges_keys`, an earlier key may replace an equal one, such as 1 for 1.0.
+    `groups` is the iterator that calls the user's combine function for each key. Built-in reducers do not use it.
+    With `merges_keys`, an earlier key may replace an equal one, such as 1 for 1.0.
     """
     match combine:
         case None:

@@ -333,7 +333,7 @@ _MISMATCHES_MAX = 2  # Checksum mismatches per map. One may be a network error; 
 def fetch_remote(fetch: PartitionFetch, numbers: dict[int, list[int]]) -> None:
     """Fetch from other workers into `fetch.runs` and `fetch.lost`. Raises Denied.
 
-    `numbers` lists the maps to fetch from each worker. Maps that have moved elsewhere may be left unfetched.
+    `numbers` lists each worker's maps. An abandoned worker's remaining maps are in neither `runs` nor `lost`.
     """
     fetchers = [_WorkerFetcher(fetch, owner, numbers[owner]) for owner in _visiting_order(fetch, list(numbers))]
     with ThreadPoolExecutor(min(_STREAMS_MAX, len(fetchers)), "fetch") as pool:

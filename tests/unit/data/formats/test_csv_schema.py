@@ -151,7 +151,7 @@ def test_columns_select_and_names_name(tmp_path: Path) -> None:
     assert both_ways(Csv(columns=["shop"]), path) == [{"shop": "1"}]
     assert both_ways(Csv(names=["u", "c", "a"], columns=["a"], header=True), path) == [{"a": "5"}]
     for check in (schema_of, read_file):
-        with pytest.raises(SpecError, match=r"columns= names 'u', which the input lacks.*names= gives names"):
+        with pytest.raises(SpecError, match=r"columns= names 'u', which the CSV input lacks.*names= gives names"):
             check(Csv(columns=["u"]), path)
         with pytest.raises(SpecError, match="for files without a header"):
             check(Csv(names=["country", "user", "age"]), path)

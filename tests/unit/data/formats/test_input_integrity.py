@@ -106,7 +106,7 @@ def test_link_without_new_columns_adds_no_rows() -> None:
 def test_csv_type_for_unknown_column_is_rejected(shape: Csv) -> None:
     write("in/a", b"Amount\n9\n")
     write("in/empty", b"\n")
-    with pytest.raises(SpecError, match=r"types= names 'amount', which the input lacks; its columns are 'Amount'"):
+    with pytest.raises(SpecError, match=r"types= names 'amount', which the CSV input lacks; its columns are 'Amount'"):
         plan_of("in", shape)
 
 

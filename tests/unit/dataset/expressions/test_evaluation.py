@@ -364,7 +364,7 @@ def test_failure_names_row(expression: Expression, column: Any, message: str) ->
         (A.str.to_datetime("%F %Z"), ["a"], "unknown directive %Z"),
         (A.str.to_datetime(time_zone="Mars"), ["a"], "unknown"),
         (A.dt.truncate("month"), [DAY], "15m"),
-        (A.cast("int64"), [NOON], "name the unit"),
+        (A.cast("int64"), [NOON], "divide a duration by a unit"),
         (A.cast("int64"), [[1]], "list"),
         (A.struct.field("nmae"), [{"name": 1}], "did you mean 'name'"),
         (jr.col("A") + 1, [1], "no column 'A'; did you mean 'a'"),
