@@ -53,8 +53,9 @@ class CsvOptions(_CsvKeywords, ColumnOptions, LineFormat, frozen=True):
         if len(set(special)) < len(special):
             raise SpecError(f"delimiter=, quote= and escape= must be different characters, not {special}")
         self._check_column_options("names", "null_values")
-        if not isinstance(self.infer_types, bool | None):
-            raise SpecError(f"infer_types= must be True or False, not {self.infer_types!r:.200}")
+        for option in ("header", "multiline", "infer_types"):  # In pandas, header=0 means that there is a header.
+            if not isinstance(getattr(self, option), bool | None):
+                raise SpecError(f"{option}= must be True or False, not {getattr(self, option)!r:.200}")
         check_choice("ragged", self.ragged, ("fail", "fill"))
 
     @property

@@ -222,3 +222,9 @@ def test_header_in_another_encoding_names_the_option(tmp_path: Path) -> None:
     with pytest.raises(SpecError, match="encoding="):
         jr.read_csv(path).count()
     assert jr.read_csv(path, encoding="cp1252").collect() == [{"café": 1}]
+
+
+def test_row_number_as_header_is_refused() -> None:
+    """Taking pandas' header=0 for False would read the header as a row."""
+    with pytest.raises(SpecError, match="header= must be True or False, not 0"):
+        Csv(header=0)  # type: ignore[arg-type]
