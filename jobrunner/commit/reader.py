@@ -28,7 +28,7 @@ from jobrunner.data.storage.compression import decompressed_blocks
 from jobrunner.data.storage.filesystem import open_filesystem, open_input, storage_errors
 from jobrunner.data.storage.partition_columns import partition_types, path_columns, typed_values
 from jobrunner.data.storage.urls import canonical_url, compression_of, is_local, local_path, refuse_password, shown_url
-from jobrunner.protocol.values import BAD_RECORDS, MAIN_OUTPUT
+from jobrunner.protocol.values import BAD_RECORDS, BAD_RECORDS_NAME, MAIN_OUTPUT
 from jobrunner.support.encoding.checksum import crc32
 from jobrunner.support.errors import CorruptData, SpecError
 from jobrunner.support.ids import JobId
@@ -127,10 +127,13 @@ class Output(NoPublicConstructor):
             raise CorruptData(f"{shown_url(self.path(part))} is missing", url=self.path(part)) from error
 
     def lines(self) -> Iterator[str]:
-        """Yield the lines of all parts, without line terminators. The parts must be in a text format.
+        """Yield the lines of all parts, without line terminators.
 
-        Raises CorruptData if a part is missing or does not match the manifest.
+        Raises SpecError for a binary format, and CorruptData if a part is missing or does not match the manifest.
         """
+        entry = self._manifest.format_of(self.name)
+        if entry is not None and entry.type in BUILT_IN and not self._format().is_text:
+            raise SpecError(f"{entry.type} files have no lines; iterate over open_output({shown_url(self.url)!r})")
         for part in self.parts:
             for line in split_lines(self.blocks(part)):
                 # Preserve input bytes that were not valid UTF-8.
@@ -346,8 +349,8 @@ def open_output(
     _check_files_exist(output, manifest)
     if is_local(output):
         _check_links(output, manifest)
-    names = manifest.outputs
-    if name not in names:
+    if name not in manifest.outputs:
+        names = [*manifest.outputs, BAD_RECORDS_NAME]
         raise SpecError(f"{shown_url(output)} has no output named {name!r}; its outputs are {', '.join(names)}")
     if format is None:
         return Output._create(output, manifest, name)

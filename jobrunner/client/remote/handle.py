@@ -60,7 +60,7 @@ _RECORD_BYTES_MAX = 200  # Longer records are truncated in error messages.
 
 @dataclass(frozen=True, slots=True)
 class JobResult:
-    """The result of a committed job, returned by `Job.run` and `JobHandle.wait`.
+    """The result of a committed job, returned by `Job.run`, `JobHandle.wait` and a dataset's `write` methods.
 
         result = job.run(input="books/", output="counts")
         for line in result.results():
@@ -105,7 +105,7 @@ class JobResult:
     def results(self) -> Iterator[str]:
         """Yield the output lines in part order, without line terminators.
 
-        Raises CorruptData if parts are missing or another job has replaced the output.
+        Raises SpecError for a binary format, and CorruptData if parts are missing or the output has been replaced.
         """
         return output_lines(self.status)
 

@@ -264,3 +264,9 @@ def test_unnest_puts_the_fields_in_the_place_of_their_struct(step: Operation) ->
         collect(rows.rename({"id": "a"}).unnest("s"))
     with pytest.raises(jr.JobrunnerError, match=r"must be a (struct|dict)"):
         collect(rows.unnest("id"))
+
+
+def test_binary_output_is_not_read_as_lines(tmp_path: Path) -> None:
+    result = jr.from_items([{"n": 1}]).write_parquet(tmp_path / "out", inline=True)
+    with pytest.raises(jr.SpecError, match="parquet files have no lines"):
+        list(result.results())
