@@ -1,29 +1,28 @@
 """jobrunner: fault-tolerant batch jobs in Python, with complete, exactly-once output even if processes die.
 
-    from jobrunner import Job, Sum
+A `Dataset` starts at a source, such as `read_csv`, `read_parquet`, `read_delta`, `from_items` or `from_arrow`:
+
+    import jobrunner as jr
+
+    jr.read_csv("orders/").groupby("day").aggregate(total=jr.Sum("cents")).write_parquet("totals")
+
+A `Job` takes map and reduce functions directly:
 
     def words(line: str):
         for word in line.split():
             yield word, 1
 
-    job = Job(map=words, reduce=Sum())
+    jr.Job(map=words, reduce=jr.Sum()).run(input="books/", output="counts")
 
-`jobrunner run wordcount.py books/ --output out` runs this job locally, with its own masters and worker.
-`job.run(input="books/", output="out")` does the same from Python. `Client` submits jobs to a running cluster.
-
-Each subpackage imports only from the subpackages that follow it in this list:
-
-    cli ► testing, compat ► dataset ► client ► cluster ► master, worker ► engine ► commit ► protocol
-        ► data, consensus ► support
-
-Public names are imported lazily, so `import jobrunner` is fast.
+Both run on this machine, unless `configure` or `RunOptions` name Ray or a cluster. `open_output` reads their results.
+Workers import your script, so put its side effects under `if __name__ == "__main__":`.
 """
 
 import importlib
 
 TYPE_CHECKING = False  # Avoids the slow import of `typing`, which the CLI would pay twice when it re-executes itself.
 
-if TYPE_CHECKING:
+if TYPE_CHECKING:  # At run time, `__getattr__` imports each name on first use, so that `import jobrunner` is fast.
     from jobrunner.client.configuration import configure
     from jobrunner.client.job import Input, Job, Step
     from jobrunner.client.remote.async_client import AsyncClient

@@ -1118,7 +1118,7 @@ class Dataset(NoPublicConstructor, Generic[T]):
             url: The directory to create, as a path or URL. It is complete once it contains `_SUCCESS`.
             mode: "error" refuses an existing output, and "overwrite" replaces that of an earlier job. Only
                 "overwrite_all" may drop partitions for which this job has no rows.
-            compression: "gzip", "zstd" or "none". By default, the setting `output.compression`.
+            compression: A codec such as "gzip" or "zstd", or "none". By default, the setting `output.compression`.
             partition_by: The columns whose values name subdirectories, as in `day=2026-12-20/`.
             delimiter: The character between fields.
             header: Whether each file starts with the column names.
@@ -1152,7 +1152,7 @@ class Dataset(NoPublicConstructor, Generic[T]):
             url: The directory to create, as a path or URL. It is complete once it contains `_SUCCESS`.
             mode: "error" refuses an existing output, and "overwrite" replaces that of an earlier job. Only
                 "overwrite_all" may drop partitions for which this job has no rows.
-            compression: "gzip", "zstd" or "none". By default, the setting `output.compression`.
+            compression: A codec such as "gzip" or "zstd", or "none". By default, the setting `output.compression`.
             partition_by: The columns whose values name subdirectories, as in `day=2026-12-20/`.
             **options: Where and how the job runs, and `checks`. See `RunOptions`.
 

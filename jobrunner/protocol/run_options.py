@@ -390,7 +390,8 @@ class RunOptions(SubmitOptions, LaunchOptions):
         - `mappers`: The approximate number of map tasks. By default it follows the size of the input.
         - `reducers`: The number of output files. By default there is one for each slot, or more for large input.
         - `limit`: Read only this many records of each source, as a trial.
-        - `max_error_rate`: The share of records, from 0 to 1, that `on_error` may skip. By default 1,000 records.
+        - `max_error_rate`: The share of records, from 0 to 1, that `on_error` may skip or keep. Without this option,
+          the limit is a count: 1,000 records.
         - `job_id`: Any text that makes the run safe to repeat. If a job with this id has already committed to the
           output, the run succeeds and changes nothing.
         - `resume`: Reuse the finished tasks of the last failed or interrupted run with this output, as far as their

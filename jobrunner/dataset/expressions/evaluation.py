@@ -458,7 +458,7 @@ def _index_of(name: str, schema: pa.Schema) -> int:
     if len(indices) > 1:
         raise ExpressionError(f"there are {len(indices)} columns named {name!r}; give them different names")
     if not indices:
-        as_text = f"text in an expression needs jr.lit({shown_value(name)})"
+        as_text = f"if you meant a constant string, write jr.lit({shown_value(name)})"
         raise ExpressionError(f"there is no column {name!r}; {_suggest_names(name, schema.names)}; {as_text}")
     return int(indices[0])
 
