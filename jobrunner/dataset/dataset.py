@@ -104,7 +104,7 @@ class Dataset(NoPublicConstructor, Generic[T]):
     _created_by = "from_items(), read_csv() or another source"
 
     @private_constructor
-    def _create(self, node: Node) -> None:
+    def _create(self: "Dataset[Any]", node: Node) -> None:
         self._node = node
         self._runs = results.Runs(node)  # Runs the plan, and keeps the last run's statistics for `explain`.
 
@@ -1205,7 +1205,7 @@ class GroupedDataset(NoPublicConstructor, Generic[T]):
     _created_by = "Dataset.groupby()"
 
     @private_constructor
-    def _create(self, node: Node, key: nodes.Key) -> None:
+    def _create(self: "GroupedDataset[Any]", node: Node, key: nodes.Key) -> None:
         self._node = node
         self._key = key
 

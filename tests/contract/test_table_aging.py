@@ -179,7 +179,7 @@ def test_delta_file_that_cannot_be_removed_is_not_copied(lake: Lake, caplog: pyt
     fill(lake)
     entry = Path(lake.name, "_delta_log", f"{0:020}.json")
     entry.write_text(entry.read_text().replace("day=a", "day%3Da"))
-    assert compact(lake) == (2, 1, 2) and lake.rows() == in_order(ROWS) and "spelling" in caplog.text
+    assert compact(lake) == (2, 1, 2) and lake.rows() == in_order(ROWS) and "escapes" in caplog.text
 
 
 def test_refusals_name_their_reason(tmp_path: Path) -> None:
