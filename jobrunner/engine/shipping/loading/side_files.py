@@ -10,11 +10,9 @@ libraries. The symlinks keep other relative paths working.
 
 import contextlib
 import os
-import stat
 import sys
 import tarfile
 import tempfile
-import zipfile
 from collections.abc import Callable, Iterator, Sequence
 from functools import partial
 from itertools import islice
@@ -132,10 +130,12 @@ def _unpack(archive: SideFile, path: str) -> None:
     _write(archive, packed)
     os.mkdir(path)
     if read_head(packed, 2) == b"PK":  # The magic number of zip files.
+        import zipfile  # Lazy, because every task process loads this module at its start.
+
         with zipfile.ZipFile(packed) as zipped:
             for member in zipped.infolist():
                 extracted = zipped.extract(member, path)
-                if (member.external_attr >> 16) & stat.S_IXUSR:  # The Unix mode, which zipfile does not restore.
+                if (member.external_attr >> 16) & 0o100:  # The owner's execute bit, which zipfile does not restore.
                     os.chmod(extracted, 0o755)
     else:
         with tarfile.open(packed) as tar:
