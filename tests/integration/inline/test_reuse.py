@@ -499,13 +499,31 @@ def test_file_that_appears_or_only_reorders_rows_reruns_its_readers_and_the_redu
     assert project.resume().reused == {"map": 3, "reduce": 0}
 
 
+@pytest.mark.parametrize("mode", ["w", "a", "r+"])
+def test_file_that_a_task_reads_and_then_changes_counts(project: Project, mode: str) -> None:
+    project.write("rate", "2")
+    work = f"""
+    try:
+        open("rate", "x")
+    except FileExistsError:
+        rate = read("rate")
+    with open("rate", {mode!r}) as file:
+        file.write(" " if file.mode == "a" else " " + str(rate))
+    yield key, rate * int"""
+    fail_in_reduce(project, "def parse(line):", OPENING, "    yield key, int", work)
+    project.write("rate", "100")
+    assert project.resume().reused["map"] == 0
+
+
 def test_working_files_of_a_task_do_not_count(project: Project) -> None:
     work = """
-    calls = read("calls")
-    with open("calls", "w") as file:
-        file.write(str(calls + 1))
+    read("download" + number)
+    for name in ("download" + number, "scratch.txt"):
+        with open(name, "w") as file:
+            file.write(number)
+        read(name)
     for name in ("deleted", jr.task().scratch_directory + "/left"):
-        os.link("calls", name + number)
+        os.link("scratch.txt", name + number)
         read(name + number)
     os.unlink("deleted" + number)
     yield key, int"""

@@ -110,14 +110,19 @@ def _wal_version(path: str) -> str:
     return ""
 
 
-class _OpenedFile(msgspec.Struct, frozen=True):
+class _OpenedFile(msgspec.Struct):
     path: str  # The path under which a later run finds the file.
     real: str  # Without symbolic links.
     version: str  # The file's version just before it was first read.
-    is_input: bool  # Input is compared separately, but a later task that uses a cached copy must record the file.
+    is_input: bool  # The task's own input. Only later tasks record it, since user code may have kept it in memory.
+    is_read: bool = False  # Python has read this version. Otherwise the file was missing, or native code may read it.
+    is_written: bool = False
 
-    def is_deleted(self) -> bool:
-        return bool(self.version) and not os.path.exists(self.real)
+    def is_scratch(self) -> bool:
+        """Return True if the task deleted the file, or changed it without having read its earlier content."""
+        if self.version and not os.path.exists(self.real):
+            return True
+        return self.is_written and not self.is_read and file_version(self.real) != self.version
 
 
 class ReadObserver:
@@ -134,8 +139,7 @@ class ReadObserver:
         self._reuse_blocker = ""
         # The import or task that is being observed. Files are keyed by their absolute paths.
         self._current_reads: dict[str, _OpenedFile | None] = {}  # None marks an ignored file.
-        self._writable: set[str] = set()  # The files in `_current_reads` that were also opened for writing.
-        self._created: set[str] = set()  # The files that were created or truncated before any read.
+        self._created: set[str] = set()  # The files that were created or truncated. Later reads do not count.
         self._directory = ""
         self._working_directory = ""
         self._input_paths: Callable[[], Collection[str]] = tuple
@@ -215,17 +219,12 @@ class ReadObserver:
         self._reuse_blocker = ""
 
     def _finish(self) -> None:
-        """Remember the files that were read, except for scratch files that the task also changed or deleted."""
+        """Remember the files that were read, except for scratch files."""
         current_reads = self._current_reads
-        writable = self._writable
         self._current_reads = {}
-        self._writable = set()
         self._created = set()
         for absolute, file in list(current_reads.items()):  # Another thread may still add one.
-            if file is None or len(self._task_reads) > FILES_MAX:
-                continue
-            is_changed = absolute in writable and file_version(file.real) != file.version
-            if is_changed or file.is_deleted():
+            if file is None or len(self._task_reads) > FILES_MAX or file.is_scratch():
                 continue
             was_temporary_link = file.version and not os.path.exists(absolute)
             path = file.path
@@ -262,14 +261,17 @@ class ReadObserver:
                 path = importlib.util.source_from_cache(path)
         access = flags & os.O_ACCMODE
         absolute = _absolute(path)
-        starts_empty = flags & (os.O_TRUNC | os.O_EXCL)
-        if access != os.O_WRONLY and not starts_empty:
-            self._note_read(path)
-        if access == os.O_RDONLY:
+        if flags & os.O_EXCL and os.path.lexists(absolute):  # The call will fail, and create nothing.
             return
-        if absolute in self._current_reads:
-            self._writable.add(absolute)
-        elif (starts_empty or not os.path.exists(absolute)) and len(self._created) < FILES_MAX:
+        starts_empty = flags & (os.O_TRUNC | os.O_EXCL)
+        reads = access != os.O_WRONLY and not starts_empty and absolute not in self._created
+        writes = access != os.O_RDONLY
+        if reads:
+            self._note_read(path)
+        if opened := self._current_reads.get(absolute):
+            opened.is_read |= reads and bool(opened.version)
+            opened.is_written |= writes
+        if writes and (starts_empty or not os.path.exists(absolute)) and len(self._created) < FILES_MAX:
             self._created.add(absolute)
 
     def _opens_data_directory(self, path: str) -> bool:
@@ -293,8 +295,8 @@ class ReadObserver:
         path = os.fsdecode(database)
         if path.startswith("file:"):
             path = unquote(urlsplit(path).path)
-        if path not in ("", ":memory:") and _is_caused_by_job():
-            self._note_read(path)
+        if path not in ("", ":memory:"):
+            self._on_open(path, "rb", os.O_RDONLY)
 
     def _on_library(self, name: str | bytes | None) -> None:
         path = os.fsdecode(name or "")
@@ -334,9 +336,9 @@ class ReadObserver:
             self._current_reads[absolute] = file
 
     def _make_room(self) -> None:
-        """Drop the entries of ignored and deleted files. Block reuse if too many entries remain."""
+        """Drop the entries of ignored files and scratch files. Block reuse if too many entries remain."""
         for absolute, file in list(self._current_reads.items()):
-            if file is None or file.is_deleted():
+            if file is None or file.is_scratch():
                 self._current_reads.pop(absolute, None)
         if len(self._current_reads) >= FILES_MAX:
             self._add_reuse_blocker(_TOO_MANY_FILES)
