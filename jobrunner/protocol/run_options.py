@@ -47,7 +47,7 @@ EXCLUDED_OPTIONS = {
 }
 _NAME_MAX = 200  # Maximum length of a user or queue name.
 _PARAMS_MAX = 1_000
-_MODES = "'error', 'overwrite', 'overwrite_all' (for files), or 'append', 'overwrite_partitions', 'merge' (for tables)"
+_MODES = "'error', 'overwrite', 'overwrite_all', 'append', 'overwrite_partitions' or 'merge'"
 
 
 class OptionType(msgspec.Struct, frozen=True):

@@ -414,13 +414,13 @@ class LogStore:
             term = log.term_at(index) or 0
         for entry in frame.save.entries:
             if entry.index != index + 1 or entry.index <= previous.commit or not term <= entry.term <= state.term:
-                problem = f"entry {entry} cannot follow {term}/{index}"
+                problem = f"entry {entry} cannot follow entry {index} of term {term}"
             index = entry.index
             term = entry.term
         if state.term < previous.term or (state.term == previous.term and previous.vote not in (None, state.vote)):
             problem = f"term {state.term} vote {state.vote} cannot follow term {previous.term} vote {previous.vote}"
         if not previous.commit <= state.commit <= index:
-            problem = f"commit {state.commit} cannot follow {previous.commit} in a log of {index}"
+            problem = f"commit index {state.commit} cannot follow {previous.commit} in a log that ends at entry {index}"
         if problem:
             raise CorruptData(f"{path}: record at offset {frame.offset}: {problem}", path=path, offset=frame.offset)
 
@@ -528,7 +528,7 @@ class LogSummary(msgspec.Struct, frozen=True):
     last_index: int
     commit: int
     voters: frozenset[MemberId]  # According to its log. Empty if the member never received a configuration.
-    took_part: bool  # False if the directory was never used. The member may then be running from a copy elsewhere.
+    took_part: bool  # False if no master ran here. In a restored cluster, every machine has all masters' directories.
     election_quorum: int  # How many of `voters` are needed to elect a leader.
 
     @property

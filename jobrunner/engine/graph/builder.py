@@ -66,7 +66,7 @@ class GraphBuilder:
             raise SpecError(f"stage {stage.name} needs a source or at least one parent")
         self._check_known(f"stage {stage.name}", [*stage.parents, *stage.broadcasts])
         self._check_kinds(stage)
-        assert not (stage.functions.maps and self._stages), "`maps` is indexed like the sources of the whole job"
+        assert not (stage.functions.maps and self._stages), "only the first stage may have one map function per source"
         self._stages[stage.name] = stage
         return stage.name
 
@@ -199,7 +199,7 @@ class GraphBuilder:
         stages: _Stages = {}
         for stage in self._stages.values():
             if traits_of(stage.function).gives == "batches" and uses[stage.name] > 1:
-                raise SpecError(f"stage {stage.name} gives batches for one output, so it can have only one consumer")
+                raise SpecError(f"stage {stage.name} yields output batches, so it can be passed to write() only once")
             if stage.is_reduce and traits_of(stage.function).takes != "stored":
                 parents = tuple(_connect(stages, parent, stage, is_shared=uses[parent] > 1) for parent in stage.parents)
                 stage = replace(stage, parents=parents)
@@ -252,7 +252,7 @@ def _connect(stages: _Stages, parent: str, reduce: Stage, *, is_shared: bool) ->
     if stages[parent].is_reduce and reduce.is_sorted and not combines and not is_shared:
         return parent  # The stages that `_add_sampling` inserts do the partitioning.
     if stages[parent].is_reduce or is_shared:
-        # A combiner needs pairs. Without one, the rows need not be decoded.
+        # A combiner needs Python pairs. Without one, RowForwarder copies the pairs in their encoded form.
         parent = _add_copy(stages, parent, forward if combines else RowForwarder())
     mapper = stages[parent]
     functions = replace(mapper.functions, reduce=shuffle.reduce, combine=shuffle.combine, partition=shuffle.partition)
@@ -295,7 +295,7 @@ def _add_sampling(stages: list[Stage], reduce: Stage) -> None:
     merging = StageFunctions(reduce=merge_samples)
     stages.append(Stage(cuts, merging, parents=samples, tasks=1, label="the choice of key ranges"))
 
-    # The parents have already run a combine function. Only a built-in reducer can combine rows without decoding them.
+    # The parents have already combined their pairs. Repeat that only for a built-in reducer, which needs no decoding.
     combine = None
     if isinstance(reduce.functions.combine, BuiltinReducer):
         combine = reduce.functions.combine

@@ -174,7 +174,7 @@ class JobGraph(msgspec.Struct, frozen=True, kw_only=True):
     outputs: Mapping[str, OutputFormat]  # The outputs that stages write, including MAIN_OUTPUT.
     named_outputs: Mapping[str, OutputFormat] = {}  # The outputs that functions write with `named_output`.
     schemas: Mapping[str, str] = {}  # The serialized Arrow schemas of the outputs whose schema is known in advance.
-    expects_pairs: bool = False  # Outputs without any records are written as outputs of pairs.
+    expects_pairs: bool = False  # An output without records or a schema still gets the columns `key` and `value`.
     name: str = ""
     on_error: BadRecordPolicy = "fail"
     retries: int = 0

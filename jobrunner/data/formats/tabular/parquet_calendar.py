@@ -67,7 +67,7 @@ class ParquetCalendar:
         if self._zone not in UTC_NAMES and numbers.min() < ZONE_RULES_START_US // DAY_US * per_day:
             raise UncertainTime(
                 f"column {path[0]}: has a timestamp before 1900, when Java's rules for {self._zone} differ from "
-                "everyone else's; omit it with columns=..., or write the file again in Spark's rebase mode CORRECTED"
+                "the tz database; omit it with columns=..., or write the file again in Spark's rebase mode CORRECTED"
             )
         return arrow.array_of(from_julian(numbers, per_day=per_day), data_type, arrow.validity(array))
 
