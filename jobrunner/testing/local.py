@@ -5,7 +5,7 @@ import signal
 import tempfile
 import time
 from collections.abc import Callable, Iterator, Mapping
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import Self
 
@@ -13,7 +13,7 @@ from jobrunner.client.remote.client import Client
 from jobrunner.cluster.directory import ClusterDir, Daemon
 from jobrunner.cluster.local import cluster_down, cluster_up, start_missing, wait_until_ready
 from jobrunner.protocol.status import ClusterInfo
-from jobrunner.support.errors import Unavailable
+from jobrunner.support.errors import SpecError, Unavailable
 from jobrunner.support.settings.cluster_file import dump_toml
 from jobrunner.support.settings.loader import checked_settings, load_settings_text
 from jobrunner.support.settings.structs import Settings
@@ -66,7 +66,12 @@ class LocalCluster:
         self._client: Client | None = None
 
     def __enter__(self) -> Self:
-        self.up()
+        try:
+            self.up()
+        except BaseException:
+            with suppress(SpecError):  # The cluster's directory may not be initialized yet.
+                self.close()
+            raise
         return self
 
     def __exit__(self, *exc: object) -> None:
@@ -163,7 +168,7 @@ class LocalCluster:
 
         Args:
             wait: Block until the cluster accepts jobs.
-            workers: Grow the cluster to this many workers.
+            workers: Grow the cluster to this many workers. This always waits.
             env: Replaces the extra environment variables, also for daemons that are started later.
         """
         if env is not None:
