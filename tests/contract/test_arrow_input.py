@@ -71,3 +71,11 @@ def test_other_file_is_refused(tmp_path: Path) -> None:
     (tmp_path / "x").write_text("a,b\n")
     with pytest.raises(SpecError, match="is not an Arrow file"):
         read_file("arrow", tmp_path / "x")
+
+
+def test_footer_size_beyond_the_file_is_refused(tmp_path: Path) -> None:
+    path = write(tmp_path / "x", pa.ipc.new_file)
+    data = path.read_bytes()
+    path.write_bytes(data[:-10] + len(data).to_bytes(4, "little") + data[-6:])
+    with pytest.raises(BadInput, match="the footer is larger than the file"):
+        read_file("arrow", path)

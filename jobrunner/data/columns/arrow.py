@@ -61,6 +61,17 @@ def validity_bitmap(valid: Mask | None) -> pa.Buffer | None:
     return pa.py_buffer(np.packbits(valid, bitorder="little"))
 
 
+def native_reader(data: bytes) -> pa.BufferReader:
+    """Return a reader of a copy of `data` in Arrow's own memory, for the parsers that use Arrow's I/O threads.
+
+    Those threads may release their input after the call has returned. Releasing a Python object needs the GIL, and
+    aborts the process if the interpreter is exiting.
+    """
+    copy = pa.allocate_buffer(len(data))
+    pa.FixedSizeBufferWriter(copy).write(data)
+    return pa.BufferReader(copy)
+
+
 def stored(array: pa.Array, dtype: npt.DTypeLike) -> np.ndarray:
     """Return a view of the value buffer of a fixed-width array. The values at null positions are undefined."""
     item = np.dtype(dtype)

@@ -248,11 +248,16 @@ def _merge_close_spans(spans: Sequence[Span]) -> list[Span]:
     return joined
 
 
-def remote_file_of(stream: object) -> RemoteFile | None:
-    """Return the RemoteFile that a possibly buffered stream wraps, or None."""
+def innermost_file(stream: object) -> object:
     while hasattr(stream, "raw"):
         stream = stream.raw
-    return stream if isinstance(stream, RemoteFile) else None
+    return stream
+
+
+def remote_file_of(stream: object) -> RemoteFile | None:
+    """Return the RemoteFile that a possibly buffered stream wraps, or None."""
+    file = innermost_file(stream)
+    return file if isinstance(file, RemoteFile) else None
 
 
 @contextmanager

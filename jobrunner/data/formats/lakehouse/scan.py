@@ -359,7 +359,7 @@ def _deleted_rows(file: ScanFile) -> npt.NDArray[np.int64]:
     positions = [np.empty(0, np.int64)]
     for url in file.position_deletes:
         with _open(url) as stream:
-            for batch in pq.ParquetFile(stream).iter_batches(columns=["file_path", "pos"], use_threads=False):
+            for batch in open_parquet(stream).iter_batches(columns=["file_path", "pos"], use_threads=False):
                 is_this_file = pc.equal(batch["file_path"], text_scalar(file.listed_as))
                 positions.append(numbers_of(batch["pos"].filter(is_this_file)))
     return np.sort(np.concatenate(positions))

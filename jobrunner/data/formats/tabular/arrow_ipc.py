@@ -3,24 +3,32 @@
 The file format, which is also Feather version 2, has an index of its record batches. pyarrow does not report their
 offsets, so batch i of n belongs to the byte range that contains the fraction i / n of the file. A stream has no index,
 and is read whole.
+
+pyarrow opens the file format on its I/O threads, which should not own Python objects (see `arrow.native_reader`). So it
+gets a Python file only for the batches of a remote input, which a task reads long before its process exits.
 """
 
 from __future__ import annotations
 
+import io
+import os
 import struct
 from collections.abc import Iterator
 from typing import Any, BinaryIO, Literal
 
 from jobrunner.data.formats.detection import require_magic
 from jobrunner.data.formats.inputs import ByteRange
-from jobrunner.data.formats.lazy_imports import arrow_types, pa
+from jobrunner.data.formats.lazy_imports import arrow, arrow_types, pa
 from jobrunner.data.formats.outputs import ReadBatches, RecordWriter, RowWriter, refuse_input_options
 from jobrunner.data.formats.tabular.columnar import VARIANT, ColumnarReader, ColumnFormat, has_variant
 from jobrunner.data.formats.tabular.tables import TableFormat, open_pairs
+from jobrunner.data.storage.read_ahead import innermost_file
 from jobrunner.support.errors import SpecError
 from jobrunner.support.spec.plan_values import InputFile
 
 _FILE_MAGIC = b"ARROW1"
+_FILE_HEADER = _FILE_MAGIC + bytes(2)
+_TRAILER = struct.Struct("<I6x")  # A file ends with the size of its footer, and the magic.
 _STREAM_MAGIC = b"\xff\xff\xff\xff"
 _END_OF_STREAM = _STREAM_MAGIC + bytes(4)
 _BATCHES_SLOT = 10  # The offset of `recordBatches` in the vtable of the footer. See File.fbs in the specification.
@@ -64,7 +72,7 @@ class Arrow(TableFormat, ColumnFormat, frozen=True, kw_only=True, omit_defaults=
         return ArrowRowWriter(pa.ipc.new_file(stream, schema))
 
     def _batch_reader(self) -> ReadBatches:
-        return _read_batches
+        return _read_part
 
     def stored_schema(self, schema: pa.Schema) -> pa.Schema:
         """Return `schema` without dictionaries, because an Arrow file cannot replace a dictionary between batches."""
@@ -97,7 +105,7 @@ class ArrowStream(Arrow, frozen=True):
         return ArrowRowWriter(pa.ipc.new_stream(stream, schema))
 
     def _batch_reader(self) -> ReadBatches:
-        return lambda file: iter(pa.ipc.open_stream(file))
+        return _read_stream
 
 
 class ArrowRowWriter(RowWriter):
@@ -117,7 +125,10 @@ class ArrowReader(ColumnarReader):
     """A reader of lists of dicts or record batches. `position` is an estimate of the current batch's offset."""
 
     def _stored_columns(self) -> tuple[pa.Schema, dict[str, str]]:
-        schema = self._open(self._is_file_format(), None).schema
+        if self._is_file_format():
+            schema = pa.ipc.open_file(arrow.native_reader(_FILE_HEADER + self._read_footer())).schema
+        else:
+            schema = self._open(is_file=False, fields=[]).schema
         return schema, {field.name: VARIANT for field in schema if has_variant(field)}  # Undecodable columns.
 
     def _is_file_format(self) -> bool:
@@ -152,21 +163,34 @@ class ArrowReader(ColumnarReader):
         if not is_file and self._stream.read(1):
             raise self._invalid_data_error("more data follows the end of the stream")
 
-    def _open(self, is_file: bool, fields: list[int] | None) -> pa.RecordBatchFileReader | pa.RecordBatchStreamReader:
+    def _open(self, is_file: bool, fields: list[int]) -> pa.RecordBatchFileReader | pa.RecordBatchStreamReader:
         """Return pyarrow's reader for the columns with these indices, or for all columns if `fields` is empty."""
         self._stream.seek(0)
         options = pa.ipc.IpcReadOptions(use_threads=False, included_fields=fields or None)
-        if is_file:
-            return pa.ipc.open_file(self._stream, options=options)
-        return pa.ipc.open_stream(self._stream, options=options)
+        if not is_file:
+            return pa.ipc.open_stream(self._stream, options=options)
+        raw = innermost_file(self._stream)
+        if isinstance(raw, io.FileIO) and isinstance(raw.name, str):
+            return pa.ipc.open_file(pa.OSFile(os.fsencode(raw.name)), options=options)
+        return pa.ipc.open_file(self._stream, options=options)
+
+    def _read_footer(self) -> bytes:
+        """Return the footer with the trailer that follows it. Raises BadInput if the file is truncated."""
+        self._stream.seek(max(0, self.file.bytes - _TRAILER.size))
+        trailer = self._stream.read()
+        if len(trailer) != _TRAILER.size or not trailer.endswith(_FILE_MAGIC):
+            raise self._invalid_data_error("the file is truncated, or its writer was not closed")
+        (size,) = _TRAILER.unpack(trailer)
+        start = self.file.bytes - _TRAILER.size - size
+        if start < len(_FILE_HEADER):
+            raise self._invalid_data_error("the footer is larger than the file")
+        self._stream.seek(start)
+        return self._stream.read()
 
     def _described_bytes(self) -> int:
         """Return the end of the last batch plus the footer's size. pyarrow has already verified the footer."""
-        end = self.file.bytes - len(_FILE_MAGIC) - 4  # The file ends with the footer, its int32 size and the magic.
-        self._stream.seek(end)
-        size = int.from_bytes(self._stream.read(4), "little")
-        self._stream.seek(end - size)
-        footer = self._stream.read(size)
+        footer = self._read_footer()
+        size = len(footer) - _TRAILER.size
 
         def read_integer(code: str, offset: int) -> int:
             return int(struct.unpack_from("<" + code, footer, offset)[0])
@@ -190,6 +214,10 @@ class ArrowReader(ColumnarReader):
                 yield source.get_batch(number)
 
 
-def _read_batches(file: BinaryIO) -> Iterator[pa.RecordBatch]:
-    reader = pa.ipc.open_file(file)
-    return map(reader.get_batch, range(reader.num_record_batches))
+def _read_part(file: BinaryIO) -> Iterator[pa.RecordBatch]:
+    file.seek(len(_FILE_HEADER))  # A file that pyarrow wrote holds a complete stream after its header.
+    return _read_stream(file)
+
+
+def _read_stream(file: BinaryIO) -> Iterator[pa.RecordBatch]:
+    return iter(pa.ipc.open_stream(file, options=pa.ipc.IpcReadOptions(use_threads=False)))

@@ -214,9 +214,9 @@ def _is_mostly_distinct(column: pa.Array) -> bool:
 
 def _read_batches(file: BinaryIO) -> Iterator[pa.RecordBatch]:
     """Read each row group separately, because their dictionaries may not fit into one batch."""
-    source = pq.ParquetFile(file)
+    source = open_parquet(file)
     for number in range(source.num_row_groups):
-        yield from source.iter_batches(row_groups=[number])
+        yield from source.iter_batches(row_groups=[number], use_threads=False)
 
 
 def _null_empty_structs(column: pa.Array) -> pa.Array:
@@ -343,7 +343,7 @@ class ParquetReader(ColumnarReader):
             return
         names = [leaf.path for leaf in map(source.schema.column, leaves) if leaf.physical_type == "INT96"]
         for name in names:
-            nanos = pq.ParquetFile(file).read_row_group(number, [name], use_threads=False)
+            nanos = pq.ParquetFile(file, pre_buffer=False).read_row_group(number, [name], use_threads=False)
             micros = source.read_row_group(number, [name], use_threads=False)
             if (_leaf_integers(nanos) != _leaf_integers(micros) * 1_000).any():  # Overflow affects both sides alike.
                 advice = self._options._time_advice()

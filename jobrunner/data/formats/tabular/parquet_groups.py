@@ -47,7 +47,7 @@ def open_parquet(
         metadata=metadata,
         buffer_size=buffer_bytes,
         read_dictionary=encoded or None,
-        pre_buffer=False,
+        pre_buffer=False,  # It would pass the stream to Arrow's I/O threads. See `arrow.native_reader`.
         coerce_int96_timestamp_unit="us",
         page_checksum_verification=True,
     )

@@ -528,7 +528,7 @@ class CsvBatchReader(_CsvReaderBase, BatchReader):
             ignore_empty_lines=len(names) > 1,
         )
         try:
-            table = pa_csv.read_csv(pa.BufferReader(data), read, parse, convert)
+            table = pa_csv.read_csv(arrow.native_reader(data), read, parse, convert)
         except pa.ArrowInvalid:  # A row has the wrong number of fields; `_parse_rows` handles that.
             return None
         state.header_rows = int(state.expects_header)
