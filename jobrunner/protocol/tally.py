@@ -265,14 +265,12 @@ class JobTally(msgspec.Struct, array_like=True):
     def sorted_notes(self) -> JobNotes:
         """Return a copy of the notes, with each dict in the order of its keys."""
         failed_calls = {name: replace(counts) for name, counts in self.calls.items() if counts.failed}
-        warnings = {text: tasks for text, tasks in self.notes.warnings.items() if not self._is_dismissed(text)}
+        dismissed = {text for stage in self.stages.values() for text in stage.dismissed}
+        warnings = {text: tasks for text, tasks in self.notes.warnings.items() if text not in dismissed}
         fields = msgspec.structs.astuple(replace(self.notes, warnings=warnings, failed_calls=failed_calls))
         if not any(fields):
             return JobNotes()
         return JobNotes(*(dict(sorted(by_name.items())) for by_name in fields))
-
-    def _is_dismissed(self, warning: str) -> bool:
-        return any(warning in stage.dismissed for stage in self.stages.values())
 
     def phases(self, kinds: Mapping[str, TaskKind]) -> dict[str, dict[str, PhaseTotals]]:
         """Return the totals by task kind and phase of the stages in `kinds`."""

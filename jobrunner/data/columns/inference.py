@@ -222,12 +222,9 @@ def _vector_item_type(values: Sequence[Any]) -> str | None:
     return None
 
 
-def _plain_datetime(value: datetime) -> datetime:
-    return datetime.combine(value.date(), value.timetz(), value.tzinfo)
-
-
 _CONVERTERS_BY_BASE_CLASS: tuple[tuple[type, Callable[[Any], Any]], ...] = (
     (str, str.__str__), (int, int), (float, float), (bytes, bytes), (bytearray, bytes), (Decimal, Decimal),
-    (datetime, _plain_datetime), (tuple, tuple), (list, list), (dict, dict),
+    (tuple, tuple), (list, list), (dict, dict),
+    (datetime, lambda value: datetime.combine(value.date(), value.timetz(), value.tzinfo)),
     (timedelta, lambda value: timedelta(value.days, value.seconds, value.microseconds)),
 )  # fmt: skip

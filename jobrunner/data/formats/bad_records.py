@@ -148,7 +148,7 @@ def _describe_position(position: RecordPosition | None) -> str:
 def _encode_record(record: object) -> tuple[bytes, bool]:
     """Return a record as JSON, and whether it was truncated. A record that JSON cannot hold becomes text."""
     with suppress(Exception):  # Lone surrogates raise ValueError, and the conversion of an object may be user code.
-        encoded = msgspec.json.encode(record, enc_hook=_to_serializable)
+        encoded = msgspec.json.encode(record, enc_hook=lambda value: as_row(value) or repr(value))
         if len(encoded) <= SKIPPED_CHARS_MAX or len(encoded.decode()) <= SKIPPED_CHARS_MAX:
             return encoded, False
     shown = f"an object of type {type(record).__name__}"
@@ -158,10 +158,6 @@ def _encode_record(record: object) -> tuple[bytes, bool]:
         with suppress(Exception):
             shown = repr(record)
     return msgspec.json.encode(escape_surrogates(shown[:SKIPPED_CHARS_MAX])), len(shown) > SKIPPED_CHARS_MAX
-
-
-def _to_serializable(value: object) -> object:
-    return as_row(value) or repr(value)
 
 
 def _as_json(entry: _KeptRecord, line: int | None) -> str:

@@ -58,7 +58,8 @@ def map_concurrently(action: Callable[[T], R], items: Sequence[T], *, serial_max
         is_abandoned.set()
     if errors:
         in_order = [errors[number] for number in sorted(errors)]
-        raise next(filter(_is_io_error, in_order), in_order[0])
+        io_errors = (error for error in in_order if isinstance(error, OSError) and error.errno == errno.EIO)
+        raise next(io_errors, in_order[0])
     return [results[number] for number in range(len(items))]
 
 
@@ -76,7 +77,3 @@ def concurrently(url: str, /, *steps: Callable[[], object]) -> tuple[Any, ...]:
     if scheme_of(url) in ("file", "memory"):
         return tuple(step() for step in steps)
     return tuple(map_concurrently(operator.call, steps, serial_max=1))
-
-
-def _is_io_error(error: BaseException) -> bool:
-    return isinstance(error, OSError) and error.errno == errno.EIO

@@ -127,10 +127,6 @@ class Branch(msgspec.Struct, frozen=True, eq=False):
         return self.shuffle is not None and self.shuffle.tasks == 1
 
     @property
-    def has_task_per_reducer(self) -> bool:
-        return self.shuffle is not None and not self.shuffle.tasks
-
-    @property
     def gives_batches(self) -> bool:
         if self.operators:
             return self.operators[-1].gives == "batches"
@@ -295,21 +291,18 @@ class Stages:
             ]
         return branches
 
-    def gather(self, branches: Sequence[Branch], *, tasks: int = 0, call: CallSite | None = None) -> Branch:
+    def gather(self, branches: Sequence[Branch], *, tasks: int = 0) -> Branch:
         """Concatenate branches into one, in order. Unless `tasks` is given, it has one task per reducer."""
         if not all(branch.gives_batches for branch in branches):
-            if tasks == 1:
-                parents = self.close_all(branches, Store(), call)
-            else:
-                parents = self.close_all(branches, ByPosition(), call)
+            parents = self.close_all(branches, Store() if tasks == 1 else ByPosition())
             shuffle = ShuffleOptions(partition=None if tasks else TotalOrder(), tasks=tasks)
             return Branch(parents=parents, shuffle=shuffle).then(Ungroup()).receiving_fields(branches)
         from jobrunner.dataset.tables.exchange import EvenRanges, LoadBatches, StoreBatches
 
         if tasks == 1:
-            parents = self.close_all(branches, StoreBatches(), call)
+            parents = self.close_all(branches, StoreBatches())
         else:
-            numbered = self.numbered(branches, lambda _, edges, position: EvenRanges(edges, position), call)
+            numbered = self.numbered(branches, lambda _, edges, position: EvenRanges(edges, position))
             parents = tuple(map(self.close, numbered))
         return Branch(parents=parents, shuffle=ShuffleOptions(tasks=tasks, keeps_order=True)).then(LoadBatches())
 

@@ -122,7 +122,8 @@ def _output_branches(compiler: Compiler, parts: int | None, *, is_collected: boo
         return branches
     if len(branches) == 1:
         (branch,) = branches
-        if branch.has_task_per_reducer or (branch.has_one_task and parts == 1):
+        has_task_per_reducer = branch.shuffle is not None and not branch.shuffle.tasks
+        if has_task_per_reducer or (branch.has_one_task and parts == 1):
             return branches
     # With `tasks=0`, the gathering stage has one task per reducer.
     return [compiler.stages.gather(compiler.stages.limit_fan_in(branches), tasks=int(parts == 1))]

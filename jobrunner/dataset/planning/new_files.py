@@ -93,9 +93,7 @@ def _origin(settings: Settings, node: Node, position: int, name: str) -> Express
             source = name
         case JoinNode():
             source = _joined_column(node, position, settings, name)
-    if source is None:
-        return UNKNOWN_COLUMN
-    return Column(source)
+    return UNKNOWN_COLUMN if source is None else Column(source)
 
 
 def _joined_column(node: JoinNode, position: int, settings: Settings, name: str) -> str | None:

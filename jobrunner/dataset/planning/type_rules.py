@@ -69,11 +69,8 @@ def retained_types(node: Node, inputs: Sequence[pa.Schema]) -> pa.Schema:
             fields = [field for field in fields if field.name in types and field.name in node.key.names]
     elif nodes.drops_or_reorders(node):
         fields = inputs[0]
-    return pa.schema({field.name: field.type for field in fields if _is_retained(field)})
-
-
-def _is_retained(field: pa.Field) -> bool:
-    return field.type == pa.float32() or arrow_types.is_ordered_categorical(field.type)
+    kept = (field for field in fields if field.type == pa.float32() or arrow_types.is_ordered_categorical(field.type))
+    return pa.schema({field.name: field.type for field in kept})
 
 
 def _survives_union(field: pa.Field, inputs: Sequence[pa.Schema]) -> bool:

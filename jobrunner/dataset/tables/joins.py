@@ -70,10 +70,6 @@ class HashJoin(msgspec.Struct, frozen=True):
     left: pa.Schema
     right: pa.Schema
 
-    @property
-    def keeps_unmatched_left(self) -> bool:
-        return self.how in ("left", "outer")
-
 
 class _ArrayIndex:
     """Maps distinct integers to ids in [0, size), using a lookup array that covers their range."""
@@ -232,7 +228,7 @@ class _HashTable:
             is_kept = (key_ids != _MISSING) == (how == "semi")
             yield from kept_rows(left, is_kept, self._spec.left.names)
         else:
-            yield from self.pairs(left, key_ids, keeps_unmatched=self._spec.keeps_unmatched_left)
+            yield from self.pairs(left, key_ids, keeps_unmatched=self._spec.how in ("left", "outer"))
 
     def pairs(self, left: pa.RecordBatch, key_ids: Integers, *, keeps_unmatched: bool) -> Iterator[pa.RecordBatch]:
         left_part = select_columns(left, self._spec.left.names)

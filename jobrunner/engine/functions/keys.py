@@ -264,10 +264,6 @@ def _encode_time(key: time, nested: bool) -> bytes:
     return _TIME + _UINT64.pack((datetime.combine(_EPOCH, key) - _EPOCH) // _MICROSECOND)
 
 
-def _encode_duration(key: timedelta, nested: bool) -> bytes:
-    return _DURATION + _encode_int(key // _MICROSECOND)[1:]
-
-
 def _encode_tuple(key: tuple[object, ...], nested: bool) -> bytes:
     return _TUPLE + b"".join([encode_key(element, True) for element in key]) + b"\x00"
 
@@ -284,7 +280,7 @@ _ENCODERS: dict[type, Callable[[Any, bool], bytes]] = {
     date: lambda key, nested: _DATE + _UINT64.pack(key.toordinal() + _SIGN_BIT),
     datetime: _encode_datetime,
     time: _encode_time,
-    timedelta: _encode_duration,
+    timedelta: lambda key, nested: _DURATION + _encode_int(key // _MICROSECOND)[1:],
     UUID: lambda key, nested: _UUID + key.bytes,
     tuple: _encode_tuple,
     LastKey: lambda key, nested: _LAST,

@@ -366,9 +366,8 @@ class SignedStore(WorkStore):
         first, skipped = divmod(start, _PAGE_BYTES)
         count = divide_up(skipped + length, _PAGE_BYTES)
         data = self._store.read(name, first * stored_bytes, count * stored_bytes)
-        contents = []
-        for number, page in enumerate(islice(_pages([data], stored_bytes), count), first):
-            contents.append(self._verify_page(name, number, page))
+        pages = islice(_pages([data], stored_bytes), count)
+        contents = [self._verify_page(name, number, page) for number, page in enumerate(pages, first)]
         return b"".join(contents)[skipped : skipped + length]
 
 

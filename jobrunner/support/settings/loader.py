@@ -93,10 +93,8 @@ def override_worker(settings: Settings, options: Mapping[str, int | None], envir
 
     Raises SpecError.
     """
-    overrides = []
-    for name, value in options.items():
-        if value is not None:
-            overrides.append(single_value(f"--{name}", ["worker", name], value))
+    given = {name: value for name, value in options.items() if value is not None}
+    overrides = [single_value(f"--{name}", ["worker", name], value) for name, value in given.items()]
     overrides += [source for source in from_environment(environ) if "worker" in source.tables]
     if not overrides:
         return settings

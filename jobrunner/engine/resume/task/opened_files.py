@@ -227,9 +227,7 @@ class ReadObserver:
             if file is None or len(self._task_reads) > FILES_MAX or file.is_scratch():
                 continue
             was_temporary_link = file.version and not os.path.exists(absolute)
-            path = file.path
-            if was_temporary_link:
-                path = file.real
+            path = file.real if was_temporary_link else file.path
             entry = (escape_surrogates(path), file.version)
             if file.is_input:
                 self._last_input.add(entry)
@@ -304,10 +302,7 @@ class ReadObserver:
             self._note_read(path)
 
     def _on_program(self, program: str | bytes | None, arguments: Any = (), *others: object) -> None:
-        if isinstance(arguments, str | bytes | os.PathLike):
-            words = [arguments]
-        else:
-            words = list(arguments)
+        words = [arguments] if isinstance(arguments, str | bytes | os.PathLike) else arguments
         command = " ".join(map(os.fsdecode, [program or "", *words]))
         if _is_caused_by_job() and _starts_python(command):
             self._add_reuse_blocker(_CHILD_STARTED)

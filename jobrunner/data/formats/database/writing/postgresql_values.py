@@ -147,11 +147,7 @@ def _convert_strings(values: pa.Array, name: str, characters_max: int | None = N
 
 
 def _format_bytes(values: pa.Array, name: str) -> pa.Array:
-    return texts.format_each(conform(values, pa.binary(), name), _hexadecimal)
-
-
-def _hexadecimal(data: bytes) -> str:
-    return f"\\x{data.hex()}"
+    return texts.format_each(conform(values, pa.binary(), name), lambda data: f"\\x{data.hex()}")
 
 
 def _convert_zoned_times(values: pa.Array, name: str, digits: int = 6) -> pa.Array:
