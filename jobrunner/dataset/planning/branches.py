@@ -302,7 +302,7 @@ class Stages:
         if tasks == 1:
             parents = self.close_all(branches, StoreBatches())
         else:
-            numbered = self.numbered(branches, lambda _, edges, position: EvenRanges(edges, position))
+            numbered = self.numbered(branches, lambda _, edges, position: EvenRanges(edges, position), call=None)
             parents = tuple(map(self.close, numbered))
         return Branch(parents=parents, shuffle=ShuffleOptions(tasks=tasks, keeps_order=True)).then(LoadBatches())
 

@@ -220,4 +220,4 @@ def _read_part(file: BinaryIO) -> Iterator[pa.RecordBatch]:
 
 
 def _read_stream(file: BinaryIO) -> Iterator[pa.RecordBatch]:
-    return iter(pa.ipc.open_stream(file, options=pa.ipc.IpcReadOptions(use_threads=False)))
+    yield from pa.ipc.open_stream(file, options=pa.ipc.IpcReadOptions(use_threads=False))
