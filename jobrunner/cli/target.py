@@ -107,16 +107,14 @@ def _from_module(name: str) -> ModuleType:
     try:
         with redirect_stdout(sys.stderr), unescaped_output():
             return importlib.import_module(name)
-    except ModuleNotFoundError as error:
-        if error.name and (name == error.name or name.startswith(error.name + ".")):
+    except KeyboardInterrupt:
+        raise
+    except BaseException as error:
+        if isinstance(error, ModuleNotFoundError) and error.name and f"{name}.".startswith(f"{error.name}."):
             hint = ""
             if Path(name + ".py").is_file():
                 hint = f"; did you mean {name}.py?"
             raise SpecError(f"TARGET: no module {name!r}{hint}") from error
-        raise _user_error(name, error) from error
-    except KeyboardInterrupt:
-        raise
-    except BaseException as error:
         raise _user_error(name, error) from error
 
 

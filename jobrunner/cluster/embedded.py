@@ -80,6 +80,10 @@ class EmbeddedCluster:
 
     def __init__(self, directory: ClusterDir, supervisor: socket.socket, pids: list[int], directory_lock: int) -> None:
         """Take ownership of `directory_lock`, the descriptor that marks the directory as in use until `stop`."""
+        self.directory = directory.path
+        self.cluster_id = directory.cluster_id
+        self.token = directory.token
+        self.addresses = directory.addresses
         self.ray_workers: RayWorkers | None = None
         self._cluster = directory
         self._is_kept = False
@@ -102,24 +106,8 @@ class EmbeddedCluster:
         self.stop()
 
     @property
-    def directory(self) -> Path:
-        return self._cluster.path
-
-    @property
     def is_deleted(self) -> bool:
         return not (self.directory / CLUSTER_FILE).exists()
-
-    @property
-    def cluster_id(self) -> str:
-        return self._cluster.cluster_id
-
-    @property
-    def token(self) -> str:
-        return self._cluster.token
-
-    @property
-    def addresses(self) -> list[str]:
-        return self._cluster.addresses
 
     @property
     def settings(self) -> Settings:

@@ -301,10 +301,9 @@ def _log_of(cluster: ClusterDir, role: str, daemon: Daemon) -> Path:
 
 
 def _last_message(log: Path) -> str:
-    try:
+    lines = []
+    with contextlib.suppress(OSError):
         lines = log.read_text(errors="replace").strip().splitlines()
-    except OSError:
-        return f"see {log}"
     if not lines:
         return f"see {log}"
     for line in reversed(lines[-50:]):

@@ -43,9 +43,7 @@ class MasterGroup(msgspec.Struct, frozen=True):
         return await self.call(GetMasters())
 
     async def call(self, message: msgspec.Struct, deadline_s: float | None = None) -> list[MasterMember]:
-        if deadline_s is None:
-            deadline_s = self.timeout_s
-        response = await self.masters.call(message, deadline_s=deadline_s)
+        response = await self.masters.call(message, deadline_s=deadline_s or self.timeout_s)
         assert isinstance(response, MasterList), response
         return response.masters
 

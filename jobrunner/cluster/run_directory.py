@@ -149,8 +149,7 @@ def killed_runs_of(output: str) -> Iterator[tuple[Path, RunJob]]:
             with _locked_if_killed(path) as is_killed:
                 if is_killed:
                     yield path, job
-            if is_killed:
-                break
+                    break
             is_exiting = same_pid_space(job.host) and not process_alive(job.pid)
             if not is_exiting or time.monotonic() > deadline:
                 break

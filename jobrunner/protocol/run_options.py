@@ -47,7 +47,6 @@ EXCLUDED_OPTIONS = {
 }
 _NAME_MAX = 200  # Maximum length of a user or queue name.
 _PARAMS_MAX = 1_000
-_MODES = "'error', 'overwrite', 'overwrite_all', 'append', 'overwrite_partitions' or 'merge'"
 
 
 class OptionType(msgspec.Struct, frozen=True):
@@ -237,7 +236,7 @@ class DataOptions(TypedDict, total=False):
     mode: Annotated[
         OutputMode,
         Option(
-            typed(OutputMode, _MODES, "MODE"),
+            choice(*get_args(OutputMode), metavar="MODE"),
             "What to do if the output exists: error or overwrite. Files also take overwrite_all, which may drop "
             "partitions. Tables also take append, overwrite_partitions and merge.",
             "error",

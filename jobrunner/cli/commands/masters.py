@@ -345,7 +345,7 @@ def add(
     if master_id is not None and replace is not None:
         raise SpecError("--id and --replace cannot be used together")
     home = directory or DEFAULT_DIR
-    timeout_s = _connect_timeout_s(directory, connect_timeout)
+    timeout_s = _connect_timeout_s(home, connect_timeout)
     if replace is not None:
         replace_master(home, replace, timeout_s=timeout_s, log=_log)
     else:
@@ -375,7 +375,7 @@ def remove(
     from jobrunner.cluster.members import remove_master
 
     home = directory or DEFAULT_DIR
-    remove_master(home, id_or_member, timeout_s=_connect_timeout_s(directory, connect_timeout), log=_log)
+    remove_master(home, id_or_member, timeout_s=_connect_timeout_s(home, connect_timeout), log=_log)
     _print_masters(ClusterOptions(directory=home, connect_timeout_s=connect_timeout), as_json=as_json)
 
 
@@ -383,9 +383,8 @@ def _log(line: str) -> None:
     print(line, file=sys.stderr)
 
 
-def _connect_timeout_s(directory: DirOpt, connect_timeout: ConnectTimeoutOpt) -> float:
+def _connect_timeout_s(home: Path, connect_timeout: ConnectTimeoutOpt) -> float:
     """Return the timeout for reaching the masters. Raises SpecError if there is no cluster directory."""
-    home = directory or DEFAULT_DIR
     if not (home / "cluster.json").is_file():
         raise SpecError(f"--dir: no cluster directory {str(home)!r}")
     where = ClusterOptions(directory=home, connect_timeout_s=connect_timeout)

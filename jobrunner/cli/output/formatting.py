@@ -228,7 +228,7 @@ def _resource_lines(status: JobStatus) -> Iterator[str]:
 
 
 def _stage_lines(stage: StageStatus, *, shows_edges: bool) -> Iterator[str]:
-    head = f"{stage.name:<10} {stage_text(stage, named=False)}"
+    head = stage_text(stage, name_width=10)
     attempt_counts = [f"{name} {count}" for name, count in stage.attempts.items() if count]
     if attempt_counts:
         head += f"; attempts: {', '.join(attempt_counts)}"

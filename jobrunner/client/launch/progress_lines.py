@@ -61,12 +61,10 @@ def stage_notes(stage: StageStatus) -> list[str]:
     return [f"{count} {name}" for name, count in counts.items() if count]
 
 
-def stage_text(stage: StageStatus, *, named: bool = True) -> str:
-    text = f"{stage.done}/{stage.tasks}"
+def stage_text(stage: StageStatus, *, name_width: int = 0) -> str:
+    text = f"{stage.name.ljust(name_width)} {stage.done}/{stage.tasks}"
     if notes := stage_notes(stage):
         text += f" ({', '.join(notes)})"
-    if named:
-        return f"{stage.name} {text}"
     return text
 
 

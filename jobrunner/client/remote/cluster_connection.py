@@ -243,10 +243,8 @@ class BackgroundTask(Generic[T]):
 
 def _run(loop: asyncio.AbstractEventLoop) -> None:
     asyncio.set_event_loop(loop)
-    try:
+    with contextlib.closing(loop):
         loop.run_forever()
-    finally:
-        loop.close()
 
 
 TOKEN_FILE_ENV = "JOBRUNNER_TOKEN_FILE"  # The environment variable that holds the path of the token file.

@@ -49,9 +49,8 @@ class _KvRequests:
         return page.items[0]
 
     async def list(self, prefix: str) -> "list[KeyValue]":
-        items: list[KeyValue] = []
         page = await self.connection.request(ReadKeys(prefix), KeyPage)
-        items += page.items
+        items = list(page.items)
         while page.more:
             page = await self.connection.request(ReadKeys(prefix, after=items[-1].key), KeyPage)
             items += page.items

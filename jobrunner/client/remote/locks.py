@@ -428,7 +428,6 @@ class AsyncLock(_LockBase):
         await self.acquire()
         if self._interrupt:
             self._body = asyncio.current_task()
-            self._lock_error = None
             if self._body is not None:
                 self._earlier_cancel_count = self._body.cancelling()
             self._cancel_body()  # The lock may have been in doubt before `_body` was set.
@@ -445,13 +444,11 @@ class AsyncLock(_LockBase):
         self._body = None
         lock_error = self._lock_error
         self._lock_error = None
-        cancelled_by_others = False
-        if lock_error is not None and body is not None:
-            cancelled_by_others = body.uncancel() > self._earlier_cancel_count
         if lock_error is None:
             if not await self.release() and error_type is None:
                 raise self._handle.lost_while_held_error()
             return
+        cancelled_by_others = body is not None and body.uncancel() > self._earlier_cancel_count
         self._connection.spawn(self._handle.release())  # Not awaited: the masters are unresponsive.
         if not cancelled_by_others and (error_type is None or issubclass(error_type, asyncio.CancelledError)):
             raise lock_error from error

@@ -201,8 +201,7 @@ def load_whole_plan(plan_file: str) -> JobPlan:
     plan = load_plan(plan_file)
     if plan.listing is None:
         return plan
-    with open(os.path.join(os.path.dirname(plan_file), plan.listing.whole), "rb") as file:
-        return with_whole_listing(plan, file.read())
+    return with_whole_listing(plan, Path(plan_file).with_name(plan.listing.whole).read_bytes())
 
 
 def _functions_of(stage: StagePlan, functions: JobFunctions) -> StageFunctions:

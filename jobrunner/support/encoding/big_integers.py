@@ -6,6 +6,7 @@ msgspec encodes them.
 """
 
 from collections.abc import Callable
+from contextlib import suppress
 from copy import copy
 from typing import Any
 
@@ -36,11 +37,8 @@ class BigIntegerEncoder:
 
     def _stringify_big_integers(self, value: object) -> object:
         """Return `value` with big integers replaced by strings. Containers without big integers are not copied."""
-        try:
+        with suppress(OverflowError):
             self._encoder.encode(value)
-        except OverflowError:
-            pass
-        else:
             return value
         if isinstance(value, int):
             return str(value)

@@ -215,8 +215,6 @@ def _merge(left: ColumnType | None, right: ColumnType | None) -> ColumnType | No
         return left
     if left == "null":
         return right
-    if left is None or right is None:
-        return None
     if isinstance(left, str) and isinstance(right, str):
         return _merge_scalars(left, right)
     if isinstance(left, dict) and isinstance(right, dict):

@@ -157,20 +157,6 @@ class RealFile:
         self._fd = -1  # A second close could hit a reused descriptor.
 
 
-def _retry_until_descriptor_free(path: str, action: Callable[[], T]) -> T:
-    tries = 0
-    while True:
-        try:
-            return action()
-        except OSError as error:
-            if error.errno not in (errno.EMFILE, errno.ENFILE):
-                raise
-            if tries % _TRIES_PER_WARNING == 0:
-                logger.warning("%s: waiting for a free file descriptor: %s", path, error.strerror)
-        tries += 1
-        time.sleep(_DESCRIPTOR_RETRY_S)
-
-
 class RealFileSystem:
     """File operations on the real file system.
 
@@ -219,9 +205,17 @@ class RealFileSystem:
         return self._with_descriptor(path, lambda: os.open(path, flags | os.O_CLOEXEC, 0o600))
 
     def _with_descriptor(self, path: str, operation: Callable[[], T]) -> T:
-        if self._waits:
-            return _retry_until_descriptor_free(path, operation)
-        return operation()
+        tries = 0
+        while True:
+            try:
+                return operation()
+            except OSError as error:
+                if not self._waits or error.errno not in (errno.EMFILE, errno.ENFILE):
+                    raise
+                if tries % _TRIES_PER_WARNING == 0:
+                    logger.warning("%s: waiting for a free file descriptor: %s", path, error.strerror)
+            tries += 1
+            time.sleep(_DESCRIPTOR_RETRY_S)
 
 
 def user_cache() -> str:

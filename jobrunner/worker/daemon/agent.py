@@ -430,7 +430,7 @@ class Agent:
                 if start.kind in USER_KINDS:
                     await self._import_modules(start, plan)
                 await self._artifacts.fetch_listing(start, plan)
-                await self._artifacts.outputs(start)
+                await self._artifacts.load_outputs(start)
                 self._on_prepared(start, plan)
                 if start.kind is TaskKind.SETUP:
                     await self._import_early(start, plan)

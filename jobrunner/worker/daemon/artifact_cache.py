@@ -146,12 +146,10 @@ class ArtifactCache:
         except KeyError:
             return None
 
-    async def outputs(self, start: Start) -> tuple[EncodedOutputs, ...]:
-        """Return the MapOutputs of each edge of an attempt, or the Winners that it publishes."""
-        encoded = []
+    async def load_outputs(self, start: Start) -> None:
+        """Cache the MapOutputs of each edge of an attempt, or the Winners that it publishes."""
         for request in requests_of(start):
-            encoded.append(await self._get_or_fetch(self._outputs, request, partial(self._fetch_outputs, request)))
-        return tuple(encoded)
+            await self._get_or_fetch(self._outputs, request, partial(self._fetch_outputs, request))
 
     async def map_outputs(self, job: JobId, stage: StageName) -> MapOutputs:
         """Return the leader's current locations of a stage's outputs. Only what has changed is transferred."""

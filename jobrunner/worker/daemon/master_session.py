@@ -178,11 +178,8 @@ class MasterSession:
                 task.cancel()
             await asyncio.gather(*tasks, return_exceptions=True)
         for task in done:
-            if task.cancelled():
-                continue
-            error = task.exception()
-            if error is not None and not isinstance(error, SessionEnded):
-                raise error
+            with contextlib.suppress(SessionEnded, asyncio.CancelledError):
+                task.result()
 
     async def _send_heartbeats(self) -> None:
         while True:

@@ -56,9 +56,8 @@ class ChildLink(Generic[_T]):
 
     def finish(self) -> None:
         """Half-close the socket. The peer reads the pending data, then EOF, and may still respond."""
-        if self.open:
-            with contextlib.suppress(OSError):
-                self._socket.shutdown(socket.SHUT_WR)
+        with contextlib.suppress(OSError):  # Either end may be closed already.
+            self._socket.shutdown(socket.SHUT_WR)
 
     def close(self) -> None:
         if not self.open:
@@ -99,9 +98,7 @@ class ChildLink(Generic[_T]):
                 self._loop.add_writer(self._socket.fileno(), self._write)
                 return
             except OSError:  # The peer is gone, which the next read will detect.
-                _close(fds)
-                self._unsent.popleft()
-                continue
+                sent = len(data)  # Drop the message.
             _close(fds)
             if sent < len(data):
                 self._unsent[0] = (data[sent:], ())
@@ -219,10 +216,8 @@ class ChildOutput:
     def _write(self, data: bytes, stream: Callable[[AttemptLog], StreamLog]) -> None:
         log = self.log()
         if log is not None:
-            try:
+            with contextlib.suppress(OSError):  # A full disk loses log output but does not fail the attempt.
                 stream(log).write(data)
-            except OSError:  # A full disk loses log output but does not fail the attempt.
-                return
 
 
 def _close(fds: Sequence[int]) -> None:

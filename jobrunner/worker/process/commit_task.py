@@ -137,13 +137,12 @@ def explain_failure(start: Start, plan: JobPlan, error: BaseException) -> tuple[
     if is_split_known and (split := plan.split_for(start.attempt)):
         numbered = zip(split.file_numbers, split.files, strict=True)
         inputs = {number: file for number, file in numbered if is_external(file)}
-    file_numbers = list(inputs)
     if isinstance(error, InputChanged):
-        changed = [file for file in file_numbers if inputs[file].url == error.fields["url"]]
+        changed = [file for file in inputs if inputs[file].url == error.fields["url"]]
         return tuple(_denial(path_of_file(plan.input_paths, file), error) for file in changed[:1])
-    candidates = file_numbers
+    candidates = list(inputs)
     if isinstance(error, OSError) and error.filename:
-        candidates = [file for file in file_numbers if inputs[file].url.endswith(str(error.filename))] or file_numbers
+        candidates = [file for file in inputs if inputs[file].url.endswith(str(error.filename))] or candidates
     checks = [_input_check(path_of_file(plan.input_paths, file), inputs[file]) for file in candidates[:1]]
     if stage is None or stage.final:
         checks.append(_output_check(plan, thorough=True))  # Also tests the staging directory and remote stores.

@@ -660,7 +660,7 @@ def test_reducer_reports_unreachable_output_and_waits_for_it(tmp_path: Path, for
     [
         ("keep_latest", OSError(28, "no space")),
         ("map_outputs", Unavailable("bug")),
-        ("outputs", Unavailable("bug")),
+        ("load_outputs", Unavailable("bug")),
     ],
 )
 def test_reducer_fails_if_it_cannot_get_locations(

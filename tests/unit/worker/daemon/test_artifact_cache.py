@@ -33,7 +33,7 @@ def test_old_locations_stay_only_while_an_attempt_needs_them(tmp_path: Path, mon
     monkeypatch.setattr(cache, "_update", AsyncMock(return_value=table))
     readers = [reader_of("other", 1), *(reader_of("map", version) for version in range(1, 13))]
     for reader in readers:
-        asyncio.run(cache.outputs(reader))
+        asyncio.run(cache.load_outputs(reader))
     kept = [reader for reader in readers if cache.cached_outputs(reader) is not None]
     assert kept == [reader_of("other", 1), queued, reader_of("map", 12)]
     assert sorted(os.listdir(tmp_path / "responses" / JOB)) == ["outputs-map-12", "outputs-map-3", "outputs-other-1"]
