@@ -200,7 +200,6 @@ class Fingerprint(PlanValue, frozen=True):
     source: int
     parts: dict[str, str]  # The hash of each component, by the name that error messages give it.
     variables: tuple[str, ...] = ()  # The environment variables that the stage or its ancestors may read.
-    uses_position: bool = False  # The stage's output may depend on a task's number.
     invariants: str = ""  # A hash of what must be unchanged even with `ignore_code_changes`.
     files: tuple[str, ...] = ()  # The data files that the code names, which a native library may read.
 

@@ -1,6 +1,6 @@
 """Matching of finished tasks to a new run: which tasks it may reuse, and why the others must run.
 
-A task is identified by its key, never by its number:
+A task is identified by its key, which includes its number only if it is a reduce task:
 
     key = hash(fingerprint of its stage, byte ranges and versions of its files, keys of the tasks that it reads)
 
@@ -163,13 +163,9 @@ def _has_version(file: PlannedInput) -> bool:
 
 
 def _is_same_code(first: Fingerprint, second: Fingerprint, *, ignores_code: bool) -> bool:
-    return _compared_code(first, ignores_code=ignores_code) == _compared_code(second, ignores_code=ignores_code)
-
-
-def _compared_code(fingerprint: Fingerprint, *, ignores_code: bool) -> object:
     if ignores_code:
-        return fingerprint.invariants
-    return fingerprint.parts  # The hash of each component of the stage's code and settings, by name.
+        return first.invariants == second.invariants
+    return first.parts == second.parts  # The hash of each component of the stage's code and settings, by name.
 
 
 def task_keys(run: RunRecord, *, ignores_code: bool = False) -> dict[str, list[str]]:
@@ -180,21 +176,23 @@ def task_keys(run: RunRecord, *, ignores_code: bool = False) -> dict[str, list[s
     files = [digest(replace(file, source=0), _has_version(file) or run.run) for file in run.inputs]
 
     @cache
-    def stage_key(name: str, source: int | None) -> tuple[str, bool]:
+    def stage_key(name: str, source: int | None) -> str:
         fingerprint = find_fingerprint(name, source)
         assert fingerprint is not None, name
-        return digest(name, _compared_code(fingerprint, ignores_code=ignores_code)), fingerprint.uses_position
+        if ignores_code:  # Two inputs may differ only in their map functions, so their numbers tell them apart.
+            return digest(name, fingerprint.invariants, source)
+        return digest(name, fingerprint.parts)
 
     for stage in run.stages:
         paired_keys = [keys[parent] for parent in stage.one_to_one]
         shuffled_keys = digest([keys[edge.source] for edge in stage.edges if edge.kind is not EdgeKind.ONE_TO_ONE])
         keys[stage.name] = []
         for partition in range(stage.tasks):
-            code, uses_position = stage_key(stage.name, _source_of(run, stage, partition))
+            code = stage_key(stage.name, _source_of(run, stage, partition))
             split = [(files[piece.file], piece.start, piece.length) for piece in _split_of(run, stage, partition)]
             parents = [parent[partition] for parent in paired_keys]
             position = None
-            if uses_position or stage.kind is TaskKind.REDUCE:
+            if stage.kind is TaskKind.REDUCE:
                 position = partition
             keys[stage.name].append(digest(code, split, shuffled_keys, parents, position))
     return keys

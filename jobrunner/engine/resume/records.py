@@ -103,7 +103,8 @@ def run_of(plan: JobPlan) -> RunRecord:
     values[BAD_RECORD_POLICY] = digest(
         [(source.bad_records, source.on_error, source.retries, source.timeout_s) for source in plan.sources]
     )
-    values |= zip(SEEDS, map(str, plan.seeds), strict=False)
+    # A function with a timeout runs in a child process, which draws other random numbers from the same seed.
+    values |= zip(SEEDS, (f"{seed} {plan.has_timeouts}" for seed in plan.seeds), strict=False)
     return RunRecord(
         run=resume.run,
         job=plan.job,

@@ -54,7 +54,8 @@ def refuse_read_outside_task(names: Iterable[str]) -> None:
 
 @cache
 def _watch_forks() -> None:
-    os.register_at_fork(before=lambda: names_read.add(ALL))  # Assume that a forked child reads every parameter.
+    """Assume that a forked child reads every parameter and its task's number, since the parent cannot tell."""
+    os.register_at_fork(before=lambda: names_read.update((ALL, TASK_NUMBER)))
 
 
 class TaskParams:

@@ -1106,3 +1106,57 @@ def test_native_library_that_is_loaded_by_its_path_is_compared(project: Project)
     assert project.resume().reused == ALL_MAPS
     project.write("own.so", "2")
     assert "own.so' changed" in rejections(project.resume())
+
+
+@pytest.mark.parametrize("change", ["larger splits", "fewer files", "more files", "shifted splits"])
+def test_regrouped_copy_keeps_all_rows(project: Project, monkeypatch: pytest.MonkeyPatch, change: str) -> None:
+    monkeypatch.setattr("jobrunner.engine.planner.build.is_local", lambda url: False)  # Only remote copies regroup.
+    project.write("flow.py", "import jobrunner as jr\njob = jr.read_csv('csv').to_job(jr.Parquet(partition_by='day'))")
+
+    def deliver(number: int) -> None:
+        project.write(f"csv/{number}.csv", "day,n\n" + "".join(f"{day},{number}\n" for day in range(12)))
+
+    for number in range(1, 8):
+        deliver(number)
+    first = project.run({"input.split_files_max": 2})
+    assert first.plan.stages[0].regroup_bytes and len(first.records) == 7 * 12
+    if change == "fewer files":
+        os.unlink("csv/7.csv")
+    for number in {"more files": [8, 9], "shifted splits": [0]}.get(change, []):
+        deliver(number)
+    resumed = project.resume({"input.split_files_max": 4 if change == "larger splits" else 2})
+    assert len(resumed.records) == len(os.listdir("csv")) * 12
+
+
+def test_inputs_with_the_same_files_stay_apart_if_code_changes_are_ignored(project: Project) -> None:
+    inputs = "inputs=[jr.Input('in', map=parse), jr.Input('in', map=lambda line: [('other', 1)])]"
+    fail_in_reduce(project, "map=parse", inputs)
+    project.edit("int(number)", "int(number) + 0")
+    assert project.resume(ignore_code_changes=True).reused["map"] == 8
+
+
+def test_environment_variable_may_be_named_by_a_default(project: Project, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("FLOW_ADD", "1")
+    fail_in_reduce(project, "parse(line)", "parse(line, name='FLOW_ADD')", "int(number)", "int(os.environ[name])")
+    monkeypatch.setenv("FLOW_ADD", "2")
+    assert "map environment variable FLOW_ADD changed" in rejections(project.resume())
+
+
+def test_whole_split_function_gets_the_splits_of_the_new_settings(project: Project) -> None:
+    first_lines = "map=jr.whole_split(lambda lines: [(min(lines), 1)])"
+    fail_in_reduce(project, "map=parse", first_lines, settings={"input.split_files_max": 4})
+    assert len(project.resume({"input.split_files_max": 1}).records) == 4
+
+
+def test_task_that_forked_is_reused_only_under_its_number(project: Project) -> None:
+    ask_child = "os.waitpid(os.fork() or os._exit(jr.task().partition), 0)[1]"
+    fail_in_reduce(project, "int(number)", ask_child)
+    assert project.resume().reused == ALL_MAPS
+    project.write("in/+first.txt", "a 100\n")
+    assert project.resume().reused == NO_MAPS
+
+
+def test_longer_timeout_keeps_the_tasks_that_did_not_reach_it(project: Project) -> None:
+    fail_in_reduce(project, "reduce=total", "reduce=total, timeout=100")
+    project.edit("timeout=100", "timeout=200")
+    assert project.resume().reused == ALL_MAPS

@@ -38,6 +38,7 @@ from jobrunner.engine.graph.stages import JobGraph, Stage
 from jobrunner.engine.planner.build import with_splits
 from jobrunner.engine.planner.counts import default_reducers
 from jobrunner.engine.planner.plan import Fingerprint, JobPlan, ResumePlan, StagePlan
+from jobrunner.engine.planner.workloads import workloads_of
 from jobrunner.engine.resume.records import JOURNAL, RunRecord, digest, encode_records, run_of
 from jobrunner.engine.resume.signing import checkpoint_key
 from jobrunner.engine.resume.stores import WorkStore, checkpoint_store, new_id, scope_of, started_ms, time_of, user_of
@@ -78,7 +79,7 @@ _STAGE_IGNORED = {
 }  # fmt: skip
 _INPUT_IGNORED = {
     "format", "split_bytes", "split_files_max", "directory_checks", "bad_records", "bad_records_max",
-    "on_error", "retries", "max_error_rate",
+    "on_error", "retries", "timeout_s", "max_error_rate",
 }  # fmt: skip
 
 
@@ -277,7 +278,8 @@ class Resumption:
             raise SpecError(f"ignore_code_changes: saved rows may use a class that the job no longer has: {missing}")
         if not code.fingerprinter.may_be_seeded():  # The user's program sets no random seed of its own.
             plan = replace(plan, seeds=history.latest.seeds)
-        plan = _with_earlier_splits(plan, history, ignores_code=self._ignores_code)
+        if not code.sees_whole_splits:  # The output of a `@whole_split` function depends on where the splits end.
+            plan = _with_earlier_splits(plan, history, ignores_code=self._ignores_code)
         plan, matches = with_reusable(plan, history, ignores_code=self._ignores_code)
         _refuse_second_append(plan, matches, history)
         for line in _describe(plan, matches, history, code.operations):
@@ -305,7 +307,8 @@ class JobCodeFingerprints:
     """The fingerprints of a job's code, by stage and input. A stage that reads no files has input 0."""
 
     def __init__(self, job: JobGraph, snapshot: JobSnapshot, code: bytes) -> None:
-        self.operations = job.operations
+        self.operations = job.operations  # For messages: the dataset operations that each stage runs.
+        self.sees_whole_splits = any(workload.needs_whole_files for workload in workloads_of(job))
         self.fingerprinter = JobFingerprinter(snapshot, open_code(code))
         formats: dict[int | str, object] = snapshot.roots.formats
         functions = [function for stage in job.stages for _, function in stage.functions.by_role()]
@@ -313,8 +316,7 @@ class JobCodeFingerprints:
         self.stages: dict[tuple[str, int], CodeFingerprint] = {}
         self._invariants: dict[tuple[str, int], CodeFingerprint] = {}  # What `ignore_code_changes` still compares.
         for stage in job.stages:
-            sources = job.source_indexes(stage) or [0]
-            for source in sources:
+            for source in job.source_indexes(stage) or [0]:
                 roles = _function_roles(stage, source)
                 roles["input format"] = None
                 if stage.sources:
@@ -375,7 +377,6 @@ class JobCodeFingerprints:
                 source=source,
                 parts=_limit_parts(code.parts) | dict.fromkeys(code.reuse_blockers, run) | settings,
                 variables=tuple(sorted(variables)),
-                uses_position=code.uses_position,
                 invariants=_invariant_hash(settings, code, invariant_code, run),
                 files=self.fingerprinter.named_files(code, plan.params),
             )
@@ -431,6 +432,8 @@ def _settings_parts(plan: JobPlan, stage: StagePlan, source: int) -> dict[str, s
         "the number of reducers": digest(shuffle.reducers),
         "the partitioning": digest(shuffle.cuts, shuffle.sort_values),
     }
+    if stage.regroup_bytes:  # Each task divides its rows among as many writers as the stage has tasks.
+        parts["the number of writers"] = digest(stage.tasks)
     if stage.reads_splits:
         input_plan = plan.sources[source]
         parts["an option of the input format"] = digest(describe_format(input_plan.format))
@@ -459,6 +462,8 @@ def _with_earlier_splits(plan: JobPlan, history: "History", *, ignores_code: boo
 
     if any(stage.kind is TaskKind.MAP and len(stage.one_to_one) > 1 for stage in plan.stages):
         return plan  # Such a stage pairs the tasks of its parents by number.
+    if any(stage.reads_splits and stage.regroup_bytes for stage in plan.stages):
+        return plan  # Such a stage must have as many tasks as the side stage that writes its rows.
     earlier, splits = keep_splits(run_of(plan), history, ignores_code=ignores_code)
     files = list(plan.inputs)
     for number, file in earlier.items():

@@ -67,7 +67,6 @@ class CodeFingerprint(msgspec.Struct, frozen=True):
     parts: dict[str, str]
     reuse_blockers: list[str]
     variables: tuple[str, ...]  # The environment variables that the functions may read.
-    uses_position: bool  # The functions may read their task's number.
     texts: frozenset[str] = frozenset()  # Reachable strings, which may name files that native code reads unobserved.
 
 
@@ -90,7 +89,7 @@ class JobFingerprinter:
             return _StageSnapshot(self, functions, others).result()
         except Exception as error:  # Inspecting an object can run user code, which must not fail the submission.
             reuse_blocker = f"the code cannot be inspected ({type(error).__name__})"
-            return CodeFingerprint(parts={}, reuse_blockers=[reuse_blocker], variables=(), uses_position=False)
+            return CodeFingerprint(parts={}, reuse_blockers=[reuse_blocker], variables=())
 
     def class_names(self) -> list[str]:
         """Return a name for each of the snapshot's classes that identifies it in other runs of the job.
@@ -277,7 +276,7 @@ class _StageSnapshot(JobSnapshot):
         self._labels: dict[int, str] = {}  # Class names, by id.
         self._included: dict[_Statement, str] = {}  # The top-level statements to hash, each with its module.
         self._reuse_blockers: list[str] = []
-        self._texts: set[str] = set()  # The strings reached, which may be the paths of data files.
+        self._texts: set[str] = set()  # The strings reached, which may name data files or environment variables.
         # A class often has both the map and the reduce function as methods.
         self._other_stage_functions = _function_ids(others) - _function_ids(functions.values())
         self._skipped_methods: list[tuple[Any, Place]] = []
@@ -524,13 +523,7 @@ class _StageSnapshot(JobSnapshot):
         strings: frozenset[str] = frozenset()
         if may_read_unaudited(self._packages, self.names):  # The code may open files without a Python audit event.
             strings = frozenset(self._texts - docstrings)
-        return CodeFingerprint(
-            parts=parts,
-            reuse_blockers=self._reuse_blockers,
-            variables=variables,
-            uses_position="attempt_id" in self.names,
-            texts=strings,
-        )
+        return CodeFingerprint(parts=parts, reuse_blockers=self._reuse_blockers, variables=variables, texts=strings)
 
     def _is_created_by_import(self, place: Place) -> bool:
         module, name = self._global_of(place)
@@ -570,6 +563,7 @@ class _StageSnapshot(JobSnapshot):
         """Return the words in the strings that the stage reaches, or that are constants of its code."""
         unimported = [code for name in self._imported - sys.modules.keys() for code in code_of_unimported(name)[0]]
         values: list[Any] = [reached.value for reached in self._values.values()]
+        values += self._texts  # Includes those in closures, defaults and attributes.
         for code in (*codes, *unimported):
             values += code.co_consts
         for statement in self._included:
