@@ -9,11 +9,10 @@ from typing import TYPE_CHECKING
 import msgspec
 
 from jobrunner.protocol.client import JobState, SubmitJob
-from jobrunner.protocol.run_report import RunOutcome, RunReport
+from jobrunner.protocol.run_report import RunReport
 from jobrunner.protocol.status import JobStatus, base_job_status
 from jobrunner.protocol.tally import JobTally
 from jobrunner.support.ids import Hash
-from jobrunner.support.spec.job_key import text_of
 
 if TYPE_CHECKING:
     from jobrunner.engine.planner.request import JobRequest
@@ -52,15 +51,3 @@ class IdleRun(Exception):
         """Return the status that masters would show for this run."""
         status = base_job_status(self.submission(), JobTally(), JobState.COMMITTED, [])
         return msgspec.structs.replace(status, finished_at=status.submitted_at, cleaned_up=True, report=self.report)
-
-
-def nothing_new(request: "JobRequest", output: str, table_version: int | None = None) -> IdleRun:
-    """Return the exception for a run whose incremental input has no new files. `output` is canonical."""
-    report = RunReport(
-        outcome=RunOutcome.NOTHING_NEW,
-        job_id=text_of(request.key),
-        committed_by=None,
-        output=output,
-        table_version=table_version,
-    )
-    return IdleRun(request, report)

@@ -17,7 +17,7 @@ from itertools import combinations
 import msgspec
 from msgspec.structs import replace
 
-from jobrunner.client.submission.idle_runs import IdleRun, nothing_new
+from jobrunner.client.submission.idle_runs import IdleRun
 from jobrunner.client.submission.input_check import check_directories
 from jobrunner.client.submission.pipes import pipe_name
 from jobrunner.client.submission.source_tables import find_increments, positions_to_record
@@ -38,13 +38,16 @@ from jobrunner.data.formats.lakehouse.formats import LakehouseFormat, planned_sn
 from jobrunner.data.formats.lakehouse.table import JobOutcome, TableAddress, TableSnapshot, table_errors
 from jobrunner.data.storage.filesystem import exists
 from jobrunner.data.storage.listing import Listing, list_inputs, refuse_inputs
+from jobrunner.data.storage.partition_columns import file_columns, path_columns
 from jobrunner.data.storage.urls import canonical_url, is_local, shown_url
 from jobrunner.engine.graph.stages import Source
 from jobrunner.engine.planner.request import JobRequest
 from jobrunner.protocol.run_options import parse_urls
+from jobrunner.protocol.run_report import RunOutcome, RunReport
 from jobrunner.support.error_text import first_few
 from jobrunner.support.errors import CommitRefused, SpecError, StorageFailed
 from jobrunner.support.settings.structs import Settings
+from jobrunner.support.spec.job_key import text_of
 from jobrunner.support.spec.plan_values import InputFile, NewFiles
 from jobrunner.support.spelling import option
 
@@ -52,7 +55,7 @@ logger = logging.getLogger(__name__)
 
 _SUPPORTED_MODES = ("append", "merge", "overwrite")
 _SHOWN_FILES_MAX = 4
-_RELOAD = 'to load them again, run this job once with mode="overwrite"'
+_RELOAD = 'to load them again, run this job once with mode="overwrite", which drops the rows of deleted input files'
 _WILDCARD = re.compile(r"[*?\[]")
 
 
@@ -160,6 +163,7 @@ def with_new_files(request: JobRequest, settings: Settings) -> JobRequest:
         return replace(request, graph=graph)
     files = [file for source in loaded_sources if source.incremental for file in source.incremental.files]
     increments = [table for source in loaded_sources if source.incremental for table in source.incremental.tables]
+    links = _links_read(files, links)
     new_files = replace(encode_files(files, base=loaded.segment, links=links), tables=positions_to_record(increments))
     # An overwrite must reset the record even if the source was replaced by an empty table.
     if not files and not any(table.scan.files or format.mode == "overwrite" for table in increments):
@@ -172,6 +176,16 @@ def with_new_files(request: JobRequest, settings: Settings) -> JobRequest:
     if snapshot is None and format.row_schema() is None and not any(map(_has_data, loaded_sources)):
         raise _nothing_new(request, snapshot)  # Empty files give no schema for a new table; a later run records them.
     return replace(request, graph=graph, new_files=new_files)
+
+
+def _links_read(files: Iterable[InputFile], links: Mapping[str, set[str]]) -> dict[str, set[str]]:
+    """Return the links to these files, except those in partitions that a filter has ruled out."""
+    links_read = dict[str, set[str]]()
+    for file in files:
+        for link in links.get(file.url, ()):
+            if path_columns(link).items() <= file_columns(file).items():
+                links_read.setdefault(file.url, set()).add(link)
+    return links_read
 
 
 def _record_versions(job: TableJob, new_files: NewFiles) -> None:
@@ -191,16 +205,15 @@ def _warn_if_empty(address: TableAddress, snapshot: TableSnapshot) -> None:
 
 
 def _nothing_new(request: JobRequest, snapshot: TableSnapshot | None) -> IdleRun:
-    if snapshot is None:
-        return nothing_new(request, location_of(request.output, request.graph.output_format))
-    if snapshot.version < 0:
-        return nothing_new(request, snapshot.location)
-    return nothing_new(request, snapshot.location, snapshot.version)
+    output = snapshot.location if snapshot else location_of(request.output, request.graph.output_format)
+    report = RunReport(outcome=RunOutcome.NOTHING_NEW, job_id=text_of(request.key), committed_by=None, output=output)
+    if snapshot and snapshot.version >= 0:
+        report = replace(report, table_version=snapshot.version)
+    return IdleRun(request, report)
 
 
 def _has_data(source: Source) -> bool:
-    if source.incremental is None:
-        return False
+    assert source.incremental is not None
     if any(table.scan.files for table in source.incremental.tables):
         return True
     return source.format._one_record_per_file or any(file.bytes for file in source.incremental.files)
@@ -232,14 +245,21 @@ def _compare(listing: Listing, loaded: LoadedFiles, links: Mapping[str, set[str]
             file = new_by_key.pop(key, None)
             if file is not None and (change := version.change_in(file)):
                 changed[file.url] = change
+            elif file is not None and any(_adds_partition(link, key, version.links) for link in links.get(key, ())):
+                changed[file.url] = "a link in another partition now leads to it; replace that link with a copy"
         if missing:
             loaded_paths = _with_parents(path for key, version in block.items() for path in (key, *version.links))
             missing = {url: missing[url] for url in missing if loaded_paths.isdisjoint([url, *links.get(url, ())])}
     refuse_inputs(sorted(missing.values()))
     urls = {file.url for file in new_by_key.values()}  # Links may lead to one file, which is then listed several times.
-    if urls:
-        urls -= _moved_urls(new_by_key.values(), loaded, links)
+    urls -= _moved_urls(new_by_key.values(), loaded, links)
     return _Difference([file for file in listing.files if file.url in urls], changed)
+
+
+def _adds_partition(link: str, url: str, loaded_links: Sequence[str]) -> bool:
+    """Return whether a link gives the file at `url` partition values with which it has not been loaded."""
+    loaded_partitions = (path_columns(url) | path_columns(path) for path in (url, *loaded_links))
+    return not any(path_columns(link).items() <= columns.items() for columns in loaded_partitions)
 
 
 def _moved_urls(files: Iterable[InputFile], loaded: LoadedFiles, links: Mapping[str, set[str]]) -> set[str]:
@@ -277,8 +297,7 @@ def _check_changes(
     """Raise SpecError if a loaded file has changed, or warn if all sources with such files skip them."""
     skipped = dict[str, str]()
     for source in sources:
-        if source.incremental is None:
-            continue
+        assert source.incremental is not None
         changed = differences[_ListingArguments.of(source)].changed
         if changed and source.incremental.on_changed == "fail":
             raise SpecError(

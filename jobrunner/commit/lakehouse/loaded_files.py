@@ -168,7 +168,7 @@ def read_loaded_files(address: TableAddress, snapshot: TableSnapshot | None) -> 
 def _damaged_record_error(address: TableAddress, error: _DamagedRecordError) -> SpecError:
     return SpecError(
         f"{address} has lost its record of loaded files, so new files cannot be told from old ones: {error}; "
-        'restore it, or load all files again with mode="overwrite"'
+        'restore it, or load all files again with mode="overwrite", which drops the rows of deleted input files'
     )
 
 

@@ -116,5 +116,6 @@ def _joined_column(node: JoinNode, position: int, settings: Settings, name: str)
         left_names = resolve(left, settings).schemas[left].names
         if name not in left_names:
             without_suffix = name.removesuffix(spec.suffix)
-            return without_suffix if without_suffix in left_names else name
+            is_renamed = without_suffix in left_names and without_suffix not in spec.shared_keys
+            return without_suffix if is_renamed else name
     return None

@@ -646,3 +646,38 @@ def test_advice_for_two_incremental_sides_joins_rows_of_different_runs(site: Sit
         site.source("orders*").write_delta(tmp_path / "orders", mode="append", inline=True)
         site.write(site.source("payments*").join(jr.read_delta(tmp_path / "orders"), on="n"))
     assert site.numbers() == [1, 2]
+
+
+def test_column_that_looks_like_a_suffixed_join_key_rules_out_no_file(site: Site) -> None:
+    for day in (1, 2):
+        deliver_row(site, f"day={day}", "json", n=day, day_end=2)
+    joined = jr.from_arrow(pa.table({"day": [1, 2]})).join(site.source(), on="day", suffix="_end")
+    assert recorded(site, joined.filter(jr.col("day_end") == 2)) == [1, 2]
+
+
+def test_link_to_a_loaded_file_from_a_new_partition_is_refused(site: Site, tmp_path: Path) -> None:
+    target = tmp_path / "stock.json"
+    target.write_text('{"n": 5}')
+    first, second = (Path(site.landing, f"day={day}", "stock.json") for day in (1, 2))
+    first.parent.mkdir()
+    first.symlink_to(target)
+    assert (site.load(), site.load()) == ("committed", "nothing new")
+    second.parent.mkdir()
+    second.symlink_to(target)
+    with pytest.raises(SpecError, match="replace that link with a copy"):
+        site.load()
+    second.unlink()
+    shutil.copy(target, second)
+    assert site.load() == "committed" and site.numbers() == [5, 5]
+
+
+def test_link_that_a_filter_rules_out_does_not_count_as_loaded(site: Site, tmp_path: Path) -> None:
+    (tmp_path / "stock.json").write_text('{"n": 5}')
+    for region in ("eu", "us"):
+        os.mkdir(f"{site.landing}/region={region}")
+        os.symlink(tmp_path / "stock.json", f"{site.landing}/region={region}/stock.json")
+    assert site.write(site.source().filter(IN_EU)) == "committed"
+    with pytest.raises(SpecError, match="replace that link with a copy"):
+        site.load()
+    assert (site.load("overwrite"), site.load()) == ("committed", "nothing new")
+    assert site.numbers() == [5, 5]
