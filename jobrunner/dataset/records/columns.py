@@ -40,6 +40,9 @@ class ProjectFields(Operator, frozen=True):
                 rows = list(_rows_of(chunk.replay(Steps()), self.method))  # `Steps` reports progress during iteration.
                 chunk = replace(chunk, records=rows, extracted={}, are_dicts=True)
             computed = dict(zip(projection.computed, evaluator.evaluate(chunk), strict=True))
+            for name, column in computed.items():
+                if projection.copied_column(name) != name:  # Its values may belong to another column too.
+                    computed[name] = column.copied()
             if not projection.keeps_others:
                 yield replace(chunk, records=[{}] * len(chunk), computed=computed, extracted={})
             elif computed:

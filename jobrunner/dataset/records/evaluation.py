@@ -8,7 +8,7 @@ from jobrunner.data.columns.arrow import Integers, batch_of
 from jobrunner.data.columns.types import ColumnTypeError
 from jobrunner.dataset.expressions.errors import ExpressionError, RowError
 from jobrunner.dataset.expressions.evaluation import Evaluator
-from jobrunner.dataset.expressions.tree import Call, Column, Expression, coalesce, columns_in, rewritten, walk
+from jobrunner.dataset.expressions.tree import Call, Column, Expression, columns_in, functions_in, rewritten, walk
 from jobrunner.dataset.fields import FieldReader
 from jobrunner.dataset.records.chunks import Chunk
 from jobrunner.dataset.records.mixed_columns import MixedColumn, group_rows_by_codes  # Columns with several types.
@@ -28,20 +28,24 @@ class ChunkEvaluator:
         self._names = list(dict.fromkeys(name for expression in expressions for name in columns_in(expression)))
         self._fields = FieldReader(method, self._names)
         self._nested: dict[tuple[str, str], tuple[str, FieldReader]] = {}  # Keyed by (struct name, field name).
-        self._expressions = [rewritten(expression, self._flatten_struct_field) for expression in expressions]
+        # A shared `apply` must run once. So rewrite one tree, and evaluate all expressions with functions together.
+        tree = rewritten(Call("all", tuple(expressions)), self._flatten_struct_field)
+        assert isinstance(tree, Call)
+        self._expressions = tree.operands
+        with_functions = Call("all", tuple(filter(functions_in, self._expressions)))
         # Group the expressions by the columns that they read. Fewer columns mean fewer type combinations and batches.
         self._positions: dict[tuple[str, ...], list[int]] = {}
         for position, expression in enumerate(self._expressions):
             if not isinstance(expression, Column):
-                self._positions.setdefault(tuple(sorted(columns_in(expression))), []).append(position)
+                reads = columns_in(with_functions if functions_in(expression) else expression)
+                self._positions.setdefault(tuple(sorted(reads)), []).append(position)
         self._evaluators = {
             names: Evaluator([self._expressions[position] for position in positions])
             for names, positions in self._positions.items()
         }
-        calls = [node for expression in self._expressions for node in walk(expression) if isinstance(node, Call)]
-        conditionals = [call for call in calls if call.name in _CONDITIONAL_CALLS]
-        # `coalesce` only combines the calls into one tree, so that nested calls are visited once.
-        self._branch_columns = set(columns_in(coalesce(None, *conditionals)))
+        conditionals = tuple(node for node in walk(tree) if isinstance(node, Call) and node.name in _CONDITIONAL_CALLS)
+        # "all" only combines the calls into one tree, so that nested calls are visited once.
+        self._branch_columns = set(columns_in(Call("all", conditionals)))
 
     def _flatten_struct_field(self, expression: Expression) -> Expression:
         """Read each struct field as a separate column, so that the other fields need no Arrow type."""

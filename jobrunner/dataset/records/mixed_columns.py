@@ -6,6 +6,7 @@ an integer even if another row has 1.5, a Decimal keeps its scale, and a time ke
 
 from collections.abc import Sequence
 from contextlib import suppress
+from copy import copy
 from datetime import date, datetime, time, timedelta
 from decimal import Decimal
 from operator import itemgetter
@@ -26,6 +27,7 @@ from jobrunner.data.columns.arrow import (
     validity,
 )
 from jobrunner.data.columns.inference import literal_arrow_type
+from jobrunner.data.columns.object_reuse import IMMUTABLE, copy_if_mutable
 from jobrunner.data.columns.rows import capture_rows, column_of
 from jobrunner.data.columns.types import ColumnTypeError
 from jobrunner.dataset.tables.keys import Codes, groups_of, stable_order
@@ -62,6 +64,13 @@ class MixedColumn:
                 members = map(lists.__getitem__, self._members.tolist())
                 self._values = list(map(list.__getitem__, members, self._offsets.tolist()))
         return self._values
+
+    def copied(self) -> "MixedColumn":
+        """Return a column that shares no mutable value with this one, since a later function may modify either."""
+        result = copy(self)
+        if self._values and not IMMUTABLE.issuperset(map(type, self._values)):
+            result._values = list(map(copy_if_mutable, self._values))
+        return result
 
     def take(self, rows: Integers) -> "MixedColumn":
         taken = MixedColumn(arrays=self._arrays)

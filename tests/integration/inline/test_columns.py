@@ -10,6 +10,7 @@ from operator import methodcaller
 from pathlib import Path
 from typing import Any
 from unittest import mock
+from uuid import uuid4
 from zoneinfo import ZoneInfo
 
 import numpy as np
@@ -270,3 +271,27 @@ def test_binary_output_is_not_read_as_lines(tmp_path: Path) -> None:
     result = jr.from_items([{"n": 1}]).write_parquet(tmp_path / "out", inline=True)
     with pytest.raises(jr.SpecError, match="parquet files have no lines"):
         list(result.results())
+
+
+@pytest.mark.parametrize("has_schema", [False, True])
+def test_copied_column_shares_no_values(has_schema: bool) -> None:
+    def edit(row: dict[str, Any]) -> dict[str, Any]:
+        row["tags"].append("new")
+        row["user"]["roles"].clear()
+        return row
+
+    items = [{"tags": ["a"], "user": {"roles": ["admin"]}}]
+    rows = jr.from_arrow(pa.Table.from_pylist(items)) if has_schema else jr.from_items(items)
+    copied = rows.with_columns(old_tags="tags", old_roles=c("user").struct.field("roles"))
+    assert copied.map(edit).collect(inline=True) == [
+        {"tags": ["a", "new"], "user": {"roles": []}, "old_tags": ["a"], "old_roles": ["admin"]}
+    ]
+
+
+@pytest.mark.parametrize("has_schema", [False, True])
+def test_apply_that_columns_share_is_called_once(has_schema: bool) -> None:
+    items = [{"name": "a", "host": "h/"}]
+    rows = jr.from_arrow(pa.Table.from_pylist(items)) if has_schema else jr.from_items(items)
+    new_id = jr.apply(lambda name: name + uuid4().hex, "name", type="string")
+    (row,) = rows.select(id=new_id, file=new_id + ".txt", url=c("host") + new_id).collect(inline=True)
+    assert (row["file"], row["url"]) == (row["id"] + ".txt", "h/" + row["id"])
