@@ -207,12 +207,11 @@ def _is_compared_by_distinct(node: Node, names: set[str]) -> bool:
 
 
 def _lakehouse_types(url: str, table: LakehouseFormat) -> dict[str, pa.DataType]:
-    types = {}
     address = table._address(url)
     with table_errors("write to", address):
         if table.schema_mode != "overwrite" and (snapshot := planned_snapshot(address)) is not None:
-            types = {field.name: field.type for field in snapshot.layout("append").schema}
-    return types
+            return {field.name: field.type for field in snapshot.layout("append").schema}
+    return {}
 
 
 def _database_types(url: str, database: Database) -> dict[str, pa.DataType]:

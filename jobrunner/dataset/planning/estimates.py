@@ -1,6 +1,6 @@
 """Size estimates, from which the submitter decides whether a node of a dataset's plan is small without running it.
 
-Sizes are upper bounds, so filters do not reduce them. The sizes of tables come from footers and statistics. For sources
+Estimates are cautious, so filters do not reduce them. The sizes of tables come from footers and statistics. For sources
 without a schema, only local files are examined, and errors are left for the submission to report.
 """
 

@@ -105,21 +105,19 @@ class TablePlanner:
                 return node.key.function is None
             case nodes.MapNode():
                 return node.method == "filter"
-        return nodes.drops_or_reorders(node) or isinstance(
-            node, nodes.ProjectNode | nodes.ExplodeNode | nodes.UnionNode
-        )
+        return True
 
     def compile(
         self, node: Node, inputs: Sequence[TypedBranches], *, is_ordered: bool
     ) -> TypedBranches | Sequence[Branch]:
         """Return the branches of a node. With `is_ordered`, a later operation can observe the order of the result."""
+        if node.functions:
+            inputs = [self.in_order(table) for table in inputs]
         table = inputs[0]
         if isinstance(node, nodes.JoinNode):
             return self._join(node, *inputs, is_ordered=is_ordered)
         if isinstance(node, nodes.UnionNode):
             return self._concat(node, inputs)
-        if node.functions:
-            table = self.in_order(table)
         match node:
             case nodes.AggregateNode():
                 return self._aggregate(node, table, is_ordered=is_ordered)
@@ -425,9 +423,6 @@ class TablePlanner:
         self, node: nodes.JoinNode, left: TypedBranches, right: TypedBranches, *, is_ordered: bool
     ) -> TypedBranches:
         spec = node.spec
-        if node.functions:
-            left = self.in_order(left)
-            right = self.in_order(right)
         left_side = self._join_side(node, 0, left, is_ordered=is_ordered)
         right_side = self._join_side(node, 1, right, is_ordered=is_ordered)
         if self._plan.strategy(node) == "broadcast right":

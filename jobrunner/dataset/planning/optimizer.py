@@ -1,8 +1,9 @@
 """The optimizations of a logical plan. Each is a rule: a function that returns an equivalent plan.
 
-No rule depends on another, so tests can disable any one rule and check that the results stay the same.
+Their order matters, but any rule can be left out, so tests can disable one and check that the results stay the same.
 """
 
+from collections import Counter
 from collections.abc import Callable, Collection
 
 from msgspec.structs import replace
@@ -21,7 +22,7 @@ _Columns = Collection[str] | None  # None stands for whole records.
 
 def optimize(plan: ResolvedPlan, *, is_ordered: bool) -> ResolvedPlan:
     """Apply all rules. With `is_ordered`, the order of the result can be observed."""
-    plan = _with_fixed_joins(plan, is_ordered=is_ordered)
+    plan = _with_pinned_strategies(plan, is_ordered=is_ordered)
     for rule in RULES:
         plan = rule(plan)
     return plan
@@ -50,12 +51,14 @@ def repeat_scans(plan: ResolvedPlan) -> ResolvedPlan:
 
 
 def limit_sorts(plan: ResolvedPlan) -> ResolvedPlan:
-    """Turn a sort that is followed by a limit into a top-N."""
+    """Turn a sort that is followed by a limit into a top-N, unless that would call its key function again."""
+    uses = Counter(source for node in nodes.topological(plan.root) for source in node.inputs)
 
     def rewrite(node: Node, inputs: tuple[Node, ...]) -> Node:
         if isinstance(node, nodes.LimitNode) and isinstance(inputs[0], nodes.SortNode):
             count = node.offset + node.count
-            if count <= nodes.TOP_RECORDS_MAX:
+            would_repeat_calls = uses[node.inputs[0]] > 1 and bool(inputs[0].functions)
+            if count <= nodes.TOP_RECORDS_MAX and not would_repeat_calls:
                 inputs = (plan.copy(inputs[0], count=count),)
         return plan.copy(node, inputs=inputs)
 
@@ -133,7 +136,7 @@ def filter_by_join_keys(plan: ResolvedPlan) -> ResolvedPlan:
     return prune_columns(filtered)
 
 
-def _with_fixed_joins(plan: ResolvedPlan, *, is_ordered: bool) -> ResolvedPlan:
+def _with_pinned_strategies(plan: ResolvedPlan, *, is_ordered: bool) -> ResolvedPlan:
     """Pin the strategy of joins with `broadcast=`, an observable order, or a schema but a schemaless right side.
 
     The strategy affects the order of the rows, which must not depend on filters or projections after the join. The size

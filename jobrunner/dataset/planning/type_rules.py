@@ -1,6 +1,6 @@
 """The result schema of each operation, given the schemas of its inputs. All functions raise SpecError."""
 
-from collections.abc import Container, Iterable, Sequence
+from collections.abc import Container, Iterable, Mapping, Sequence
 
 import pyarrow as pa
 
@@ -46,6 +46,10 @@ def retained_types(node: Node, inputs: Sequence[pa.Schema]) -> pa.Schema:
 
     These are float32 and ordered categoricals. Columns that are missing from `inputs` get the null type.
     """
+    if isinstance(node, nodes.AggregateNode):  # Omit the key and the reducers that take whole records.
+        key = nodes.Key(node.key.method) if node.key.columns is None else node.key
+        column_reducers = {name: reducer for name, reducer in node.reducers.items() if reducer.field is not None}
+        node = nodes.AggregateNode(node.call, node.inputs, key, column_reducers)
     fields: Iterable[pa.Field] = ()
     if isinstance(node, nodes.UnionNode):
         fields = [field for schema in inputs for field in schema if _survives_union(field, inputs)]
@@ -58,19 +62,26 @@ def retained_types(node: Node, inputs: Sequence[pa.Schema]) -> pa.Schema:
     elif node.reads is not None:  # The node reads named columns, not whole records.
         types = {field.name: field.type for field in inputs[0]}
         fields = _unary_schema(node, pa.schema(dict.fromkeys(nodes.named_fields(node), pa.null()) | types)) or ()
-        if isinstance(node, nodes.ProjectNode):
-            computed = node.projection.computed
-            fields = [
-                field for field in fields if field.name not in computed or _has_known_type(computed[field.name], types)
-            ]
-        elif isinstance(node, nodes.AggregateNode) and not all(
-            _has_known_type(expression, types) for expression in node.expressions
-        ):
-            fields = [field for field in fields if field.name in types and field.name in node.key.names]
+        untyped = {name for name, source in _computed_from(node).items() if not _has_known_type(source, types)}
+        fields = [field for field in fields if field.name not in untyped]
     elif nodes.drops_or_reorders(node):
         fields = inputs[0]
-    kept = (field for field in fields if field.type == pa.float32() or arrow_types.is_ordered_categorical(field.type))
-    return pa.schema({field.name: field.type for field in kept})
+    return pa.schema({field.name: field.type for field in fields if _is_retained(field)})
+
+
+def _is_retained(field: pa.Field) -> bool:
+    return field.type == pa.float32() or arrow_types.is_ordered_categorical(field.type)
+
+
+def _computed_from(node: Node) -> Mapping[str, Expression]:
+    """Return the expression behind each column that a node computes or reduces, by the column's name."""
+    if isinstance(node, nodes.ProjectNode):
+        return node.projection.computed
+    if not isinstance(node, nodes.AggregateNode):
+        return {}
+    sources: dict[str, object] = dict(zip(node.key.names, node.key.fields, strict=True))
+    sources |= {name: reducer.field for name, reducer in node.reducers.items()}
+    return {name: source for name, source in sources.items() if isinstance(source, Expression)}
 
 
 def _survives_union(field: pa.Field, inputs: Sequence[pa.Schema]) -> bool:
@@ -265,7 +276,6 @@ def key_types(spec: nodes.JoinSpec, left: pa.Schema, right: pa.Schema) -> list[p
 
 
 def _is_long_integer(data_type: pa.DataType) -> bool:
-    data_type = arrow_types.value_type(data_type)
     return bool(pa.types.is_integer(data_type) and data_type.bit_width > _EXACT_FLOAT_BITS)
 
 

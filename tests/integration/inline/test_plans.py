@@ -1,5 +1,6 @@
 """What the optimizer and the compiler must leave unchanged: the rows, and the file that a function sees."""
 
+import random
 from pathlib import Path
 from typing import Any
 from unittest import mock
@@ -130,3 +131,12 @@ def test_function_after_a_source_with_two_uses_sees_its_file(tmp_path: Path, for
 def test_file_that_is_no_longer_known_is_an_error(tmp_path: Path, step: Any) -> None:
     with pytest.raises(jr.TaskError, match="include_file_paths="):
         collect(step(files_of(tmp_path, "csv")).map(with_file), mappers=1, slots=1)
+
+
+@pytest.mark.parametrize("has_schema", [False, True])
+def test_two_limits_see_the_same_sort_by_a_function(has_schema: bool) -> None:
+    table = pa.table({"n": range(100)})
+    rows = jr.from_arrow(table) if has_schema else jr.from_items(table.to_pylist())
+    mixed = rows.sort(lambda row: random.random())
+    halves = mixed.limit(50).union(mixed.limit(50, offset=50))
+    assert sorted(row["n"] for row in collect(halves)) == list(range(100))
