@@ -39,7 +39,7 @@ from jobrunner.support.encoding.terminal import escape_controls
 from jobrunner.support.errors import CorruptData, JobEnded, JobKilled, JobrunnerError, SpecError, TaskError
 from jobrunner.support.ids import JobId, RecordPosition, StageName, TaskId
 from jobrunner.support.public_calls import NoPublicConstructor, private_constructor, public_methods
-from jobrunner.support.spec.file_counts import BAD_RECORDS, bad_input_warnings
+from jobrunner.support.spec.file_counts import bad_input_warnings
 from jobrunner.support.spec.params import unread_warnings
 
 if TYPE_CHECKING:
@@ -324,9 +324,8 @@ def result_for_python(status: JobStatus, cluster_options: str, *, is_resumable: 
         logger.warning("%s", reason)
     for line in reuse_report(status):
         logger.warning("resume: %s", line)
-    if status.counters.get(BAD_RECORDS):
-        for line in bad_input_lines(status, keeps_output=not is_temporary_output(status.output)):
-            logger.warning("%s", line)
+    for line in bad_input_lines(status, keeps_output=not is_temporary_output(status.output)):
+        logger.warning("%s", line)
     for warning in job_warnings(status):
         logger.warning("%s", warning)
     return result

@@ -183,6 +183,9 @@ def test_float32_and_ordered_columns_compare_alike_without_a_schema():
     for rows in (joined, cast, jr.read_json("a.json", types={"x": "float32"})):
         assert rows.sort("id").rename({"x": "y"}).filter(c("y") == 4.7).count(inline=True) == 1
         assert rows_of(rows.limit(1).groupby(c("x") >= 4.7).aggregate()) == [{"key": True}]
+        for key, other in [("id", jr.Sum(c("id") * 2)), ("id", jr.First()), (len, jr.Count())]:
+            best = rows.groupby(key).aggregate(best=jr.Max("x"), other=other)
+            assert best.filter(c("best") == 4.7).count(inline=True) == 1
         assert rows.map(dict).filter(c("x") == 4.7).count(inline=True) == 0
     with pytest.raises(jr.SpecError, match="ordered categorical"):
         rows_of(joined.sort("level"))
@@ -274,3 +277,41 @@ def test_skipped_names_are_reported(url, caplog):
     assert jr.read_files(url).count(inline=True) == 1
     assert "in/_b.json; to read" in caplog.text
     assert "pycache" not in caplog.text
+
+
+def offset_field(offset):
+    """Encode an offset below 8,192 as a Thrift field whose id is two above the previous one."""
+    high, low = divmod(2 * offset, 128)
+    return bytes([0x26, low + 128, high] if high else [0x26, low])
+
+
+@pytest.mark.parametrize("mappers", [2, 3])
+def test_parquet_with_dictionary_offsets_of_zero(tmp_path, mappers):
+    """Some Java writers record 0, and let the data offset point to the dictionary (PARQUET-1402)."""
+    path = tmp_path / "a.parquet"
+    pq.write_table(pa.table({"n": range(40)}), path, row_group_size=10)
+    metadata = pq.read_metadata(path)
+    data = path.read_bytes()
+    start = len(data) - 8 - metadata.serialized_size
+    footer = data[start:-8]
+    for number in range(metadata.num_row_groups):
+        chunk = metadata.row_group(number).column(0)
+        dictionary = offset_field(chunk.dictionary_page_offset)
+        footer = footer.replace(offset_field(chunk.data_page_offset) + dictionary, dictionary + offset_field(0))
+    path.write_bytes(data[:start] + footer + len(footer).to_bytes(4, "little") + b"PAR1")
+    assert pq.read_metadata(path).row_group(3).column(0).dictionary_page_offset == 0
+    numbers = jr.read_parquet(path).map(lambda row: row["n"])
+    assert sorted(numbers.collect(inline=True, mappers=mappers)) == list(range(40))
+
+
+def test_csv_refuses_a_null_value_that_escaping_would_turn_into_text(tmp_path):
+    path = tmp_path / "mysql.csv"
+    path.write_text("id,active\n1,Y\n2,\\N\n3,N\n")
+    with pytest.raises(jr.SpecError, match="null_values="):
+        jr.read_csv(path, escape="\\", null_values=["\\N"]).collect(inline=True)
+
+
+def test_python_caller_is_warned_of_undecodable_lines(caplog):
+    Path("names.txt").write_bytes("Müller\n".encode("latin-1"))
+    jr.read_text("names.txt").write_text("out", inline=True)
+    assert "1 line of the input held undecodable bytes" in caplog.text

@@ -223,6 +223,5 @@ def first_byte(group: pq.RowGroupMetaData) -> int:
     if not group.num_columns:
         return 0
     column = group.column(0)
-    if column.has_dictionary_page:
-        return int(min(column.data_page_offset, column.dictionary_page_offset))
-    return int(column.data_page_offset)
+    dictionary_offset = column.dictionary_page_offset or column.data_page_offset  # Some writers record 0 for none.
+    return int(min(column.data_page_offset, dictionary_offset))

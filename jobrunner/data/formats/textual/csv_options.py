@@ -53,6 +53,8 @@ class CsvOptions(_CsvKeywords, ColumnOptions, LineFormat, frozen=True):
         if len(set(special)) < len(special):
             raise SpecError(f"delimiter=, quote= and escape= must be different characters, not {special}")
         self._check_column_options("names", "null_values")
+        if self.escape and any(self.escape in text for text in self.null_values):
+            raise SpecError(f"null_values= cannot contain {self.escape!r}, which escape= removes first; omit escape=")
         for option in ("header", "multiline", "infer_types"):  # In pandas, header=0 means that there is a header.
             if not isinstance(getattr(self, option), bool | None):
                 raise SpecError(f"{option}= must be True or False, not {getattr(self, option)!r:.200}")

@@ -1,7 +1,7 @@
 """Columns of a declared type from decoded JSON values.
 
 They are converted like other Python values, except for the types that JSON lacks: dates and times are parsed from
-strings, and decimals from strings or numbers.
+strings, and top-level decimals from strings or numbers.
 """
 
 from collections.abc import Sequence
