@@ -132,17 +132,18 @@ class StragglerFinder:
             budget = budgets.setdefault(task.job, _speculative_attempts_left(job))
             failed = failures.of(task.job, task.stage, task.partition)
             excluded = {running.session} | failed | barred_workers(job, stage, task.partition)
-            chosen = next((id for id in free if id not in excluded and free[id] >= running.size.slots), None)
+            resources = task_resource_request(job, stage, task.partition, state.assigned.shapes)
+            needed = ((id, slots_for(resources, state.assigned.shape_of(id))) for id in free if id not in excluded)
+            fitting = ((id, slots) for id, slots in needed if 0 < slots <= free[id])  # 0 means the worker is too small.
+            chosen, slots = next(fitting, (None, 0))
             if chosen is None or budget <= 0:
                 continue
             if running.kind not in COMMIT_KINDS:
-                resources = task_resource_request(job, stage, task.partition, state.assigned.shapes)
-                slots = slots_for(resources, state.assigned.shape_of(chosen))  # 0 if the task does not fit there.
-                if not slots or not limits.allows(job, slots):
+                if not limits.allows(job, slots):
                     continue
                 limits.just_allocated.add(job.submit, slots)
             budgets[task.job] -= 1
-            free[chosen] -= running.size.slots
+            free[chosen] -= slots
             if not free[chosen]:
                 del free[chosen]
             placements.append(Placement(task.job, task.stage, task.partition, chosen))

@@ -8,7 +8,7 @@ from jobrunner.master.scheduling.worker_health import WorkerHealth
 from jobrunner.master.state.commands import DrainWorkers, EndSession, Placement, Speculate
 from jobrunner.master.state.snapshot import decode_state, encode_state
 from jobrunner.master.views.jobs import job_status, worker_page
-from jobrunner.protocol.values import EndCause, PartitionWeight, Weights
+from jobrunner.protocol.values import Capacity, EndCause, PartitionWeight, ResourceRequest, Weights
 from jobrunner.protocol.worker import AttemptFailure, HeldAttempt, MapResult, OutputResult, ReserveCalls, Start, Verdict
 from jobrunner.support.ids import SessionId
 from jobrunner.support.spec.notes import AttemptNotes
@@ -279,3 +279,13 @@ def test_worker_whose_tasks_succeed_elsewhere_is_avoided_for_longer_each_time() 
             assert not health.is_avoided(faulty)
             health.record_failure(faulty, "map/0", now)
         assert health.reasons(now)[faulty].endswith(f"for {avoided_s} s")
+
+
+def test_speculative_attempt_is_sized_for_the_worker_that_runs_it(cluster: FakeCluster) -> None:  # noqa: F811
+    slow = cluster.register(0, slots=2, capacity=Capacity(2_000))
+    with_one_wide_slot = cluster.register(1, slots=1, capacity=Capacity(2_000))
+    cluster.submit(maps=12, reduces=2, map_resources=ResourceRequest(milli_cpus=2_000))
+    cluster.run_stage("setup")
+    finish_all_but(cluster, slow)
+    run_slowly(cluster, slow, 8_000)
+    assert attempts(cluster).keys() == {slow, with_one_wide_slot}
