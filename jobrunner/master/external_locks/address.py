@@ -44,7 +44,8 @@ class ExternalLockAddress(msgspec.Struct, frozen=True):
 def parse_external_lock(url: str) -> ExternalLockAddress:
     """Parse a lock service URL. Raises SpecError, never including a possible password in the message."""
     match = _URL.fullmatch(url)
-    if "@" in url.partition("?")[0]:
+    without_options = re.split(rf"\?(?:{'|'.join(_OPTIONS)}|recipe)=", url)[0]  # A password may contain "?" too.
+    if "@" in without_options:
         raise SpecError(
             "output.external_lock must not contain a user or password; "
             "put them in a file on the masters' hosts, and add ?auth=FILE"
@@ -84,7 +85,7 @@ def _options(kind: str, text: str) -> dict[str, str]:
                 allowed.append("recipe")
             raise SpecError(f"output.external_lock has no option {name!r}; its options are {', '.join(allowed)}")
         elif not value.startswith("/"):
-            raise SpecError(f"{name}= in output.external_lock must be the absolute path of a file, not {value!r}")
+            raise SpecError(f"{name}= in output.external_lock must be the absolute path of a file")
         options[name] = value
     tls_files = options.keys() & {"ca", "cert", "key"}
     if tls_files not in (set(), {"ca"}, {"ca", "cert", "key"}):

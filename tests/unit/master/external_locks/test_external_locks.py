@@ -62,10 +62,11 @@ def test_invalid_url_gets_one_line_error(url: str, says: str) -> None:
     assert says in str(refusal.value) and "\n" not in str(refusal.value)
 
 
-def test_password_in_url_is_rejected_and_not_echoed() -> None:
+@pytest.mark.parametrize("rest", ["ann:pin1234@host/jobs", "ann:pin1234?5@host/jobs", "host/jobs?auth=ann:pin1234"])
+def test_password_in_url_is_rejected_and_not_echoed(rest: str) -> None:
     """Otherwise it would be stored in the Raft log."""
-    with pytest.raises(SpecError, match=r"add \?auth=FILE") as refusal:
-        parse_external_lock("etcd://ann:pin1234@host/jobs")
+    with pytest.raises(SpecError, match="auth=") as refusal:
+        parse_external_lock(f"etcd://{rest}")
     assert "pin1234" not in str(refusal.value)
 
 
