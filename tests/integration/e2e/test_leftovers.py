@@ -1,6 +1,9 @@
-"""Jobs on a running cluster delete what earlier ones have left at their output."""
+"""Jobs on a running cluster delete what earlier ones have left at their output. A test cluster leaves nothing."""
 
 from pathlib import Path
+
+import psutil
+import pytest
 
 import jobrunner as jr
 from jobrunner.testing import LocalCluster
@@ -18,3 +21,20 @@ def test_submitted_job_deletes_the_directories_of_a_stale_setup(tmp_path: Path) 
         handle = cluster.client.submit(jr.Job(map=lambda item: [(item, 1)]), items=["a"], output=output)
         assert handle.ended(120, cleanup=True).state == "committed"
     assert beside(output) == []
+
+
+def test_local_cluster_that_fails_to_start_stops_its_daemons() -> None:
+    processes = []
+
+    class InterruptedCluster(LocalCluster):
+        def up(self) -> None:
+            super().up()
+            processes.extend(psutil.Process(daemon.pid) for daemon in (*self.masters, *self.workers))
+            raise TimeoutError
+
+    cluster = InterruptedCluster(masters=1, workers=1, slots=1)
+    with pytest.raises(TimeoutError), cluster:
+        pass
+    gone, alive = psutil.wait_procs(processes, timeout=60)
+    assert (len(gone), alive) == (2, [])
+    assert not cluster.directory.exists()
