@@ -22,7 +22,7 @@ from decimal import Decimal
 from enum import Enum
 from itertools import chain, repeat
 from operator import floordiv, is_not, itemgetter, sub
-from typing import Any
+from typing import TYPE_CHECKING, Any
 from uuid import UUID
 
 import numpy as np
@@ -58,6 +58,9 @@ from jobrunner.data.columns.types import (
 )
 from jobrunner.support.error_text import DROP_RECORDS
 from jobrunner.support.spec.column_types import SCALE, ColumnType, describe_conflict, merge_row_types, widest_type
+
+if TYPE_CHECKING:
+    import numpy.typing as npt
 
 FIELDS_MAX = 4_000  # The number of fields in a struct is limited, because the masters store the schema.
 
@@ -360,8 +363,7 @@ def _column_of_class(kind: type, values: Sequence[Any], target: pa.DataType | No
         if target is not None and pa.types.is_map(target):
             return _map_column(list(map(dict.items, values)), target, path)
         return _struct_of_fields(transpose(values, path, names_max=sys.maxsize), len(values), target, path)
-    are_numeric_arrays = kind is np.ndarray and all(row.ndim > 0 and row.dtype.type in _NUMPY_SCALARS for row in values)
-    if kind in (list, tuple) or are_numeric_arrays:
+    if kind in (list, tuple) or (kind is np.ndarray and all(map(_is_numeric_array, values))):
         return _sequence_column(kind, values, target, path)
     if kind in _NUMPY_SCALARS:
         return _numbers(np.array(values, kind))
@@ -390,6 +392,10 @@ def _column_of_class(kind: type, values: Sequence[Any], target: pa.DataType | No
     except (ColumnTypeError, TypeError, RecursionError) as error:
         raise field_error(path, error) from error
     return column_of(plain, target, path)
+
+
+def _is_numeric_array(value: npt.NDArray[Any]) -> bool:
+    return value.ndim > 0 and value.dtype.type in _NUMPY_SCALARS
 
 
 def _inferred_scalars(kind: type, values: Sequence[Any]) -> pa.Array:
@@ -489,9 +495,8 @@ def _sequence_column(kind: type, values: Sequence[Any], target: pa.DataType | No
     item_type = None
     if target is not None and is_list(target):
         item_type = target.value_type
-    are_uniform_vectors = kind is np.ndarray and {(row.dtype, row.ndim) for row in values} == {(values[0].dtype, 1)}
     # If all vectors are empty and there is a target type, their dtype is ignored.
-    if are_uniform_vectors and (target is None or any(map(len, values))):
+    if kind is np.ndarray and _are_vectors_of_one_dtype(values) and (target is None or any(map(len, values))):
         numbers = np.concatenate(values, dtype=values[0].dtype.type)  # In the machine's byte order.
         return pa.ListArray.from_arrays(_offsets(values), _numbers(numbers))
     if kind is tuple and target is not None and _tuples_fit_struct(values, target):
@@ -511,6 +516,10 @@ def _interval_column(values: Sequence[Sized], path: str) -> pa.Array:
         raise field_error(path, "expected months, days and nanoseconds for an interval")
     numbers = column_of(list(map(tuple, values)), parts, path)  # type: ignore[arg-type]
     return _numbers(np.rec.fromarrays(list(map(numbers_of, numbers.flatten()))), pa.month_day_nano_interval())
+
+
+def _are_vectors_of_one_dtype(arrays: Sequence[npt.NDArray[Any]]) -> bool:
+    return {(vector.dtype, vector.ndim) for vector in arrays} == {(arrays[0].dtype, 1)}
 
 
 def _tuples_fit_struct(tuples: Sequence[Sized], target: pa.DataType) -> bool:

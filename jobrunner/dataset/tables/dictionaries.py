@@ -25,7 +25,7 @@ class DecodeText(OnBatches, frozen=True):
         for batch in items:
             present = set(batch.schema.names).intersection(self.names)
             strings = {name: decoded(batch.column(name)) for name in present}
-            yield from derived(with_columns(batch, strings), batch)
+            yield from derived(with_columns(batch, strings), batch)  # Keeps the rows' input positions for errors.
 
 
 def with_late_decoding(operators: tuple[Operator, ...], names: tuple[str, ...]) -> tuple[Operator, ...]:

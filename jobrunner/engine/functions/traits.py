@@ -39,7 +39,7 @@ class FunctionTraits(msgspec.Struct, frozen=True):
     takes: Takes = "records"
     gives: Gives = "records"
     is_stage_function: bool = False
-    # It runs a Hadoop Streaming program, so it reads ahead, does not need whole files, and yields columns of pairs.
+    # It runs a Hadoop Streaming program: input files may be split, input positions are untracked, and it yields pairs.
     runs_program: bool = False
     functions: tuple[Any, ...] | None = None  # For a fused chain of dataset operators, the user's functions in it.
     policies: "tuple[ErrorPolicy, ...]" = ()  # The error policies of `functions`.

@@ -354,7 +354,7 @@ class _StagePlanner:
             shuffle=self._shuffle_of(stage),
             side_partitions=self._side_partitions(stage),
             regroup_bytes=self._settings.output.regroup_bytes if stage.name in self._regrouped else 0,
-            batch_partitions=self._consumer_tasks(stage) if stage.stores_batches else 0,
+            batch_partitions=self._consumer_tasks(stage) if stage.stores_batches else 0,  # Arrow batches, not pairs.
         )
 
     def _side_plans(self) -> Iterator[StagePlan]:
@@ -508,13 +508,13 @@ def build_job(
         speculative_max=_speculative_max(settings, sum(stage.tasks for stage in plan.stages)),
         sources=shown_sources,
         lock_service=settings.output.external_lock,
-        rules=_host_rules(plan, settings),
+        rules=_host_rules(plan, settings),  # The paths that workers must reach, and the limits for host failures.
         large_blobs=_large_blobs(plan_blob, code.bundle, code.spools, settings.limits),
         keeps=_retention(plan),
         key=request.key,
         operations={StageName(stage): name for stage, name in request.graph.operations.items()},
         labels={StageName(stage.name): _display_label(stage.label) for stage in request.graph.stages},
-        is_split_by_size=not fills_slots,
+        is_split_by_size=not fills_slots,  # The input's size set the number of maps, rather than slots or `mappers`.
         queue=options["queue"] or DEFAULT_QUEUE,
         priority=Priority(options["priority"]),
         slots_max=options["slots_max"] or 0,

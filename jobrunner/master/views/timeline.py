@@ -37,7 +37,7 @@ def timeline_of(state: MasterState, job: JobRecord, now_ms: int) -> Timeline | N
             TimelineLoss(event.at_ms - job.submitted_ms, worker=event.worker, cause=event.cause) for event in losses
         ],
         slots=sum(session.slots for session in state.sessions.live.values()),
-        is_split_by_size=job.submit.is_split_by_size,
+        is_split_by_size=job.submit.is_split_by_size,  # The input's size determined the number of map tasks.
     )
 
 

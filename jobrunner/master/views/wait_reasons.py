@@ -1,6 +1,6 @@
 """Wait reasons: what a job is waiting for, since when, and which jobs are ahead of it.
 
-    a slot of queue etl        since 18:00:40        wordcount uses 12 of 12 slots
+    a slot of queue etl        since 18:00:40        wordcount uses 12 of 12
 
 Every state in which a job can be blocked has a reason here. The cost is independent of cluster size, because the code
 reads counts maintained in the state and never scans all tasks or workers.
@@ -111,7 +111,7 @@ def without_quorum(status: JobStatus) -> JobStatus:
     """Return the status with the wait reason that a master without a leader reports."""
     if status.waiting_for is None:
         return status
-    return msgspec.structs.replace(status, waiting_for=NO_QUORUM, waiting_since=None, waiting_behind=None)
+    return msgspec.structs.replace(status, waiting_for=NO_QUORUM, waiting_since=None, waiting_behind=None, ahead=())
 
 
 def with_throttling(status: JobStatus, throttling: ThrottledPeriod | None) -> JobStatus:

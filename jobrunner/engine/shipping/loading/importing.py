@@ -9,6 +9,7 @@ example because it needs the submitter's files or command line, fails the job wi
 
 import ast
 import contextlib
+import io
 import linecache
 import os
 import stat
@@ -83,7 +84,7 @@ def files_protected() -> Iterator[None]:
     try:
         yield
     finally:
-        _importing_threads.pop()
+        _importing_threads.remove(threading.get_ident())
 
 
 @cache
@@ -154,7 +155,7 @@ def install_bundle_importer(bundle: Bundle) -> None:
 def _register_source(file: str, source: bytes) -> None:
     """Register `source` in linecache so that tracebacks show it for `file`."""
     try:
-        lines = decode_source(source).splitlines(keepends=True)
+        lines = io.StringIO(decode_source(source)).readlines()  # `splitlines` would also split at form feeds.
     except (SyntaxError, UnicodeDecodeError):
         return
     linecache.cache[file] = (len(source), None, lines, file)  # Without an mtime, linecache never checks the file.
