@@ -62,10 +62,17 @@ def test_invalid_url_gets_one_line_error(url: str, says: str) -> None:
     assert says in str(refusal.value) and "\n" not in str(refusal.value)
 
 
-@pytest.mark.parametrize("rest", ["ann:pin1234@host/jobs", "ann:pin1234?5@host/jobs", "host/jobs?auth=ann:pin1234"])
-def test_password_in_url_is_rejected_and_not_echoed(rest: str) -> None:
+@pytest.mark.parametrize(
+    ("rest", "says"),
+    [
+        ("ann:pin1234@host/jobs", r"add \?auth=FILE"),
+        ("ann:pin1234?5@host/jobs", r"add \?auth=FILE"),
+        ("host/jobs?auth=ann:pin1234", "absolute path"),
+    ],
+)
+def test_password_in_url_is_rejected_and_not_echoed(rest: str, says: str) -> None:
     """Otherwise it would be stored in the Raft log."""
-    with pytest.raises(SpecError, match="auth=") as refusal:
+    with pytest.raises(SpecError, match=says) as refusal:
         parse_external_lock(f"etcd://{rest}")
     assert "pin1234" not in str(refusal.value)
 
