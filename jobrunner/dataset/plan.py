@@ -5,6 +5,7 @@ A node says what its records are, and not how they are computed. `planning` choo
 
 import os
 import sys
+from collections import Counter
 from collections.abc import Callable, Mapping, Sequence
 from operator import attrgetter
 from typing import Any, Literal
@@ -498,6 +499,11 @@ def output_of(root: Node) -> Node:
 def only_filters_or_projects(node: Node) -> bool:
     """Return whether a node only filters or projects columns, without a user's function."""
     return isinstance(node, FilterNode | ProjectNode) and not node.functions
+
+
+def use_counts(root: Node) -> Counter[Node]:
+    """Return how often each node of a plan is the input of another."""
+    return Counter(source for node in topological(root) for source in node.inputs)
 
 
 def named_fields(node: Node) -> tuple[str, ...]:

@@ -243,9 +243,11 @@ def _compare(listing: Listing, loaded: LoadedFiles, links: Mapping[str, set[str]
     for block in loaded:
         for key, version in block.items():
             file = new_by_key.pop(key, None)
-            if file is not None and (change := version.change_in(file)):
+            if file is None:
+                continue
+            if change := version.change_in(file):
                 changed[file.url] = change
-            elif file is not None and any(_adds_partition(link, key, version.links) for link in links.get(key, ())):
+            elif key in links and any(_adds_partition(link, key, version.links) for link in links[key]):
                 changed[file.url] = "a link in another partition now leads to it; replace that link with a copy"
         if missing:
             loaded_paths = _with_parents(path for key, version in block.items() for path in (key, *version.links))

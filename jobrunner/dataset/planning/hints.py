@@ -8,7 +8,6 @@ A hint never replaces its filter, so a source may ignore it. Filters are traced 
 """
 
 import operator
-from collections import Counter
 from collections.abc import Callable, Container, Mapping
 from functools import reduce
 
@@ -60,7 +59,7 @@ def source_hints(root: Node, input_column: Callable[[Node, int, str], str | None
 
     `input_column(node, position, name)` returns a column's name in the input at `position`, or None to stop filters.
     """
-    uses = Counter(source for node in nodes.topological(root) for source in node.inputs)
+    uses = nodes.use_counts(root)
 
     def origin(node: Node, position: int, name: str) -> Expression:
         if node.functions or uses[node.inputs[position]] > 1:

@@ -3,7 +3,6 @@
 Their order matters, but any rule can be left out, so tests can disable one and check that the results stay the same.
 """
 
-from collections import Counter
 from collections.abc import Callable, Collection
 
 from msgspec.structs import replace
@@ -52,7 +51,7 @@ def repeat_scans(plan: ResolvedPlan) -> ResolvedPlan:
 
 def limit_sorts(plan: ResolvedPlan) -> ResolvedPlan:
     """Turn a sort that is followed by a limit into a top-N, unless that would call its key function again."""
-    uses = Counter(source for node in nodes.topological(plan.root) for source in node.inputs)
+    uses = nodes.use_counts(plan.root)
 
     def rewrite(node: Node, inputs: tuple[Node, ...]) -> Node:
         if isinstance(node, nodes.LimitNode) and isinstance(inputs[0], nodes.SortNode):

@@ -150,8 +150,13 @@ class RowGroupReader:
         return 0
 
 
+def _start_of(chunk: pq.ColumnChunkMetaData) -> int:
+    dictionary_offset = chunk.dictionary_page_offset or chunk.data_page_offset  # Some writers record 0 for none.
+    return int(min(chunk.data_page_offset, dictionary_offset))
+
+
 def _span_of(chunk: pq.ColumnChunkMetaData, file_bytes: int) -> Span:
-    start = max(0, min(chunk.data_page_offset, chunk.dictionary_page_offset or file_bytes))
+    start = max(0, min(_start_of(chunk), file_bytes))
     return start, min(start + chunk.total_compressed_size, file_bytes)
 
 
@@ -222,6 +227,4 @@ def first_byte(group: pq.RowGroupMetaData) -> int:
     """Return the file offset of a row group's first column. It must be fast: each task calls it for all groups."""
     if not group.num_columns:
         return 0
-    column = group.column(0)
-    dictionary_offset = column.dictionary_page_offset or column.data_page_offset  # Some writers record 0 for none.
-    return int(min(column.data_page_offset, dictionary_offset))
+    return _start_of(group.column(0))
