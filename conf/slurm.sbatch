@@ -15,6 +15,7 @@
 #SBATCH --exclusive
 #SBATCH --mem=0
 #SBATCH --no-kill
+#SBATCH --open-mode=append
 #SBATCH --signal=B:USR1@180
 set -euo pipefail
 
