@@ -29,6 +29,8 @@ _CODECS_BY_EXTENSION = {
     ".deflate": "deflate",
 }
 # The leading master applies these patterns to arbitrary error messages, so they must match in linear time.
+# The root of a package that Ray has unpacked on a node. Its name is a hash of the package's content.
+RAY_PACKAGE = re.compile(r".*?/runtime_resources/(working_dir|py_modules)_files/[^/]+")
 _PASSWORD = re.compile(r"(?P<before>://[^/@:]*+):(?:[^/\s]*|[^/@]*)@")
 _PARAMETER_NAME = re.compile(r"(?<![\w.-])[\w.-]++=")
 _PARAMETER = re.compile(rf"{_PARAMETER_NAME.pattern}[^&#\s]*")
@@ -152,15 +154,17 @@ def _mask_parameter(match: re.Match[str]) -> str:
     return match[0]
 
 
-def is_in_ray_working_directory(url: str) -> bool:
-    return "/runtime_resources/working_dir_files/" in url and is_local(url)
+def is_in_ray_package(url: str) -> bool:
+    """Return whether a URL is in Ray's copy of a `working_dir` or of `py_modules`."""
+    return "/runtime_resources/" in url and RAY_PACKAGE.match(url) is not None and is_local(url)
 
 
 def refuse_ray_working_directory(subject: str, url: str) -> None:
     """Raise SpecError for a canonical URL in the copy of a `working_dir`, where `ray job submit` starts a program."""
-    if is_in_ray_working_directory(url):
+    if is_in_ray_package(url):
         raise SpecError(
-            f"the {subject} {url} is in Ray's temporary copy of the working directory, which Ray deletes; "
+            f"the {subject} {url} is in Ray's temporary copy of the working directory or of py_modules, "
+            "which gets a new path after each edit and is deleted later; "
             "use an absolute path on storage that all nodes share, or a URL such as s3://bucket/path"
         )
 

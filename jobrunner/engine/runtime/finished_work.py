@@ -30,7 +30,7 @@ from jobrunner.engine.planner.plan import JobPlan
 from jobrunner.engine.resume import records, retention
 from jobrunner.engine.resume.records import Environment, FinishedTask, digest, encode_records
 from jobrunner.engine.resume.stores import WORKER, WorkStore, checkpoint_store, file_chunks, open_store
-from jobrunner.engine.resume.task import opened_files
+from jobrunner.engine.resume.task import opened_files, ray_packages
 from jobrunner.engine.runtime import ipc
 from jobrunner.engine.runtime.outputs import OutputObserver, open_files
 from jobrunner.engine.shipping.distributions import installed_distributions
@@ -195,7 +195,8 @@ class _RecordedAttempt(OutputObserver):
             if is_used and self._environment.values.get(name) != value:
                 raise _ReuseError(f"{name} changed")
         for path, version in (*record.opened, *resume.opened.get(stage, ())):
-            if opened_files.file_version(path) != version:
+            versions = {opened_files.file_version(copy) for copy in ray_packages.current_copies(path)}
+            if (versions or {""}) != {version}:
                 if len(resume.reusable[stage]) > _TASKS_WITH_FILE_NAMES_MAX:
                     raise _ReuseError("a file that the code opens changed")
                 raise _ReuseError(f"the file {path!r} changed")
