@@ -39,7 +39,7 @@ from jobrunner.data.formats.lakehouse.table import JobOutcome, TableAddress, Tab
 from jobrunner.data.storage.filesystem import exists
 from jobrunner.data.storage.listing import Listing, list_inputs, refuse_inputs
 from jobrunner.data.storage.partition_columns import file_columns, path_columns
-from jobrunner.data.storage.urls import canonical_url, is_local, shown_url
+from jobrunner.data.storage.urls import canonical_url, is_local, refuse_ray_working_directory, shown_url
 from jobrunner.engine.graph.stages import Source
 from jobrunner.engine.planner.request import JobRequest
 from jobrunner.protocol.run_options import parse_urls
@@ -114,6 +114,9 @@ def _check_request(request: JobRequest) -> None:
             raise SpecError("an incremental source cannot have a fixed version or snapshot")
         for name in filter(None, map(pipe_name, urls)):
             raise SpecError(f"an incremental source must be files, directories, globs or URLs, not the pipe {name}")
+        # Loaded files are known by their paths, so they would all be new after each edit.
+        for url in filter(is_local, urls):
+            refuse_ray_working_directory("incremental source", canonical_url(_WILDCARD.split(url)[0] or "."))
 
 
 def with_new_files(request: JobRequest, settings: Settings) -> JobRequest:
