@@ -126,13 +126,15 @@ class EmbeddedCluster:
         self._committed_lineage = lineage
 
     def job_cleaned_up(self) -> None:
-        """Record that the job has committed, and that the cluster has nothing left to do for it."""
+        """Record that the job has ended, and that the cluster has nothing left to do for it."""
         self._is_between_jobs = True
 
     def keep(self) -> None:
         """Keep the directory and its logs for debugging after the cluster stops."""
         self._is_kept = True
         run_directory.mark_kept(self.directory)
+        if self.ray_workers is not None:
+            self.ray_workers.scaler.save_logs()
 
     def begin_job(self, job: JobId, output: str) -> None:
         """Record the job in case this run is killed, and start cleaning up after earlier killed runs."""
@@ -180,16 +182,19 @@ class EmbeddedCluster:
 
     @property
     def is_reusable(self) -> bool:
-        """True if the last job has committed, and the cluster can run another job."""
+        """True if the last job is cleaned up, and the cluster can run another job."""
         is_running = self._watcher is not None and self._watcher.is_alive() and not self._is_stopped
         is_running = is_running and all(map(portability.process_alive, self._pids))
         is_running = is_running and (self.ray_workers is None or self.ray_workers.scaler.is_alive)
         return is_running and self._is_between_jobs and self._job_count < _JOBS_MAX and not self.is_deleted
 
     def end_job(self) -> None:
-        """Clean up after a committed job as `stop` does, but keep the cluster running."""
+        """Clean up after a job as `stop` does, but keep the cluster running."""
         self._save_or_delete_finished_work()
         run_directory.forget_job(self.directory)
+        # An earlier job has failed, and its error names this directory.
+        if self._is_kept:
+            run_directory.mark_kept(self.directory)
         self._committed_lineage = ""
         self._retention = None
         self._on_failure = None

@@ -4,7 +4,7 @@
                            └─► stopped: by any other run, after `cluster.idle_ms`, or at exit
 
 A cluster serves one run at a time, so a run that fails or is interrupted can stop it and keep its directory. Runs in
-other threads start their own clusters.
+other threads start their own clusters. On Ray, a failed run's cluster is kept too: its workers have the finished work.
 """
 
 import atexit

@@ -77,6 +77,7 @@ class StepKeywords(TypedDict, total=False):
     schema: SchemaLike
     cpus: float | None
     gpus: float | None
+    labels: Mapping[str, str] | None
     memory: int | str | None
 
 
@@ -167,6 +168,7 @@ class Dataset(NoPublicConstructor, Generic[T]):
         timeout: float | None = None,
         cpus: float | None = None,
         gpus: float | None = None,
+        labels: Mapping[str, str] | None = None,
         memory: int | str | None = None,
     ) -> "Dataset[Any]":
         """Return a dataset with `fn(record)` in place of each record.
@@ -185,6 +187,7 @@ class Dataset(NoPublicConstructor, Generic[T]):
             timeout: Seconds after which a call counts as failed, even in native code. Inline runs ignore it.
             cpus: CPUs to reserve for each task that calls `fn`. By default, those of the run.
             gpus: GPUs for each such task. With 0.5, two tasks share a device.
+            labels: Ray's label selector for such tasks, as in {"ray.io/accelerator-type": "A10G"}. Ignored without Ray.
             memory: Memory for each such task, in bytes or as text such as "8GiB".
 
         Raises:
@@ -196,7 +199,7 @@ class Dataset(NoPublicConstructor, Generic[T]):
         """
         policy = error_policy(on_error, retries, timeout)
         delay_s = read_retry_delay(retry_delay, retries=retries)
-        resources = StepResources.read(cpus=cpus, memory=memory, gpus=gpus)
+        resources = StepResources.read(cpus=cpus, memory=memory, gpus=gpus, labels=labels)
         return self._apply(
             "map", fn, concurrency, rate_limit, schema=schema, resources=resources, policy=policy, retry_delay_s=delay_s
         )
@@ -226,6 +229,7 @@ class Dataset(NoPublicConstructor, Generic[T]):
         timeout: float | None = None,
         cpus: float | None = None,
         gpus: float | None = None,
+        labels: Mapping[str, str] | None = None,
         memory: int | str | None = None,
     ) -> "Dataset[Any]":
         """Return a dataset of all records that `fn(record)` yields or returns. None means no records.
@@ -243,6 +247,7 @@ class Dataset(NoPublicConstructor, Generic[T]):
             timeout: Seconds after which a call counts as failed, even in native code. Inline runs ignore it.
             cpus: CPUs to reserve for each task that calls `fn`. By default, those of the run.
             gpus: GPUs for each such task. With 0.5, two tasks share a device.
+            labels: Ray's label selector for such tasks, as in {"ray.io/accelerator-type": "A10G"}. Ignored without Ray.
             memory: Memory for each such task, in bytes or as text such as "8GiB".
 
         Raises:
@@ -254,7 +259,7 @@ class Dataset(NoPublicConstructor, Generic[T]):
         """
         policy = error_policy(on_error, retries, timeout)
         delay_s = read_retry_delay(retry_delay, retries=retries)
-        resources = StepResources.read(cpus=cpus, memory=memory, gpus=gpus)
+        resources = StepResources.read(cpus=cpus, memory=memory, gpus=gpus, labels=labels)
         return self._apply(
             "flat_map",
             fn,
@@ -326,6 +331,7 @@ class Dataset(NoPublicConstructor, Generic[T]):
         timeout: float | None = None,
         cpus: float | None = None,
         gpus: float | None = None,
+        labels: Mapping[str, str] | None = None,
         memory: int | str | None = None,
     ) -> "Dataset[Row]":
         """Pass the records to `fn` in batches, and return a dataset of the rows that it returns or yields.
@@ -348,6 +354,7 @@ class Dataset(NoPublicConstructor, Generic[T]):
             timeout: Seconds after which a call counts as failed, even in native code. Inline runs ignore it.
             cpus: CPUs to reserve for each task that calls `fn`. By default, those of the run.
             gpus: GPUs for each such task. With 0.5, two tasks share a device.
+            labels: Ray's label selector for such tasks, as in {"ray.io/accelerator-type": "A10G"}. Ignored without Ray.
             memory: Memory for each such task, in bytes or as text such as "8GiB".
 
         Raises:
@@ -372,7 +379,7 @@ class Dataset(NoPublicConstructor, Generic[T]):
         options: dict[str, Any] = {"batch_size": batch_size, "batch_format": batch_format}
         options["policy"] = error_policy("fail", retries, timeout)
         options["retry_delay_s"] = read_retry_delay(retry_delay, retries=retries)
-        resources = StepResources.read(cpus=cpus, memory=memory, gpus=gpus)
+        resources = StepResources.read(cpus=cpus, memory=memory, gpus=gpus, labels=labels)
         return self._apply("map_batches", fn, concurrency, rate_limit, schema=schema, resources=resources, **options)
 
     def _apply(
@@ -1293,6 +1300,7 @@ class GroupedDataset(NoPublicConstructor, Generic[T]):
         schema: SchemaLike = None,
         cpus: float | None = None,
         gpus: float | None = None,
+        labels: Mapping[str, str] | None = None,
         memory: int | str | None = None,
     ) -> Dataset[Any]:
         """Return a dataset of the records that `fn(key, records)` yields or returns for each group.
@@ -1307,6 +1315,7 @@ class GroupedDataset(NoPublicConstructor, Generic[T]):
                 before the job starts, and run on columns. A result that does not fit fails the job.
             cpus: CPUs to reserve for each task that calls `fn`. By default, those of the run.
             gpus: GPUs for each such task. With 0.5, two tasks share a device.
+            labels: Ray's label selector for such tasks, as in {"ray.io/accelerator-type": "A10G"}. Ignored without Ray.
             memory: Memory for each such task, in bytes or as text such as "8GiB".
 
         Raises:
@@ -1326,7 +1335,7 @@ class GroupedDataset(NoPublicConstructor, Generic[T]):
         elif descending is not False:
             raise SpecError("map_groups: descending= needs sort_by=")
         call = nodes.call_site("map_groups", f"by {self._key}, {short_name(fn)}", short_name(fn))
-        resources = StepResources.read(cpus=cpus, memory=memory, gpus=gpus)
+        resources = StepResources.read(cpus=cpus, memory=memory, gpus=gpus, labels=labels)
         node = nodes.MapGroupsNode(call, (self._node,), self._key, fn, order, descending, schema, resources)
         return Dataset._create(node)
 

@@ -3,7 +3,7 @@
 An *elastic* worker has a varying number of slots, which an external scheduler such as Ray reserves on demand.
 """
 
-from jobrunner.protocol.values import Message, ResourceRequest, Value
+from jobrunner.protocol.values import Message, Place, ResourceRequest, Value
 from jobrunner.support.ids import Natural, SessionId
 
 
@@ -54,19 +54,33 @@ class ForgetWorker(Message, frozen=True):
     worker: int
 
 
-class Shortage(Value, frozen=True):
-    """The reason why tasks with this resource request have no slot."""
+class SlotKind(Value, frozen=True):
+    """What a task needs of its slot: these resources, outside the `avoided` places."""
 
     request: ResourceRequest
+    avoided: frozenset[Place] = frozenset()
+
+    def allows(self, place: Place) -> bool:
+        return place not in self.avoided and Place(place.machine) not in self.avoided
+
+
+class Shortage(Value, frozen=True):
+    """The reason why there is no slot of this kind."""
+
+    kind: SlotKind
     reason: str
 
 
 class ScaleWorkers(Message, frozen=True):
-    """Set the slot counts of elastic workers. Slots in use are not taken away. The response is SlotDemand."""
+    """Set the slot counts of elastic workers. The response is SlotDemand.
+
+    Slots in use are not taken away. Their worker gets no new tasks for as long as the scaler repeats its request.
+    """
 
     slots: list[tuple[SessionId, Natural]]
     planned_slots: Natural  # The slot count that the leader should report in response to GetSlots.
     shortages: list[Shortage]
+    unavailable: frozenset[SlotKind] = frozenset()  # Tasks should stop waiting for these, and avoid fewer places.
 
 
 class WorkerUsage(Value, frozen=True, array_like=True):
@@ -75,14 +89,19 @@ class WorkerUsage(Value, frozen=True, array_like=True):
     slots: int
     used: int  # The slots that have an attempt.
     is_needed: bool  # The worker has attempts, or files that may still be read.
+    has_finished_work: bool  # If a running job fails, a resumed run could reuse this worker's files.
     is_draining: bool
+    is_avoided: bool  # It gets no tasks, because it is faulty or slow.
 
 
 class SlotDemand(Message, frozen=True):
-    """The number of running or runnable tasks for each resource request, and the live elastic workers."""
+    """The slots that tasks could use, and the live elastic workers."""
 
-    tasks: list[tuple[ResourceRequest, int]]
+    # The number of running or runnable tasks. A running task counts toward the kind that avoids no place.
+    tasks: list[tuple[SlotKind, int]]
     workers: list[WorkerUsage]
+    # The relative fair share of the jobs behind each request. It is empty unless several jobs compete.
+    weights: list[tuple[ResourceRequest, float]]
 
 
 WorkerMessage = (

@@ -91,14 +91,21 @@ class TaskResources(Value, frozen=True):
     cpus: float | None = None
     memory_bytes: int | None = None
     gpus: float = 0
+    labels: dict[str, str] = msgspec.field(default_factory=dict)
 
     @classmethod
     def _from_request(cls, request: ResourceRequest) -> "TaskResources":
-        return cls(request.milli_cpus / 1000 or None, request.memory_bytes or None, request.milli_gpus / 1000)
+        return cls(
+            cpus=request.milli_cpus / 1000 or None,
+            memory_bytes=request.memory_bytes or None,
+            gpus=request.milli_gpus / 1000,
+            labels=dict(request.labels),
+        )
 
     def __str__(self) -> str:
         milli_cpus = round((self.cpus or 0) * 1000)
-        return str(ResourceRequest(milli_cpus, self.memory_bytes or 0, round(self.gpus * 1000)))
+        milli_gpus = round(self.gpus * 1000)
+        return str(ResourceRequest(milli_cpus, self.memory_bytes or 0, milli_gpus, tuple(self.labels.items())))
 
 
 class StageStatus(Value, frozen=True):
@@ -263,7 +270,7 @@ class JobAhead(Value, frozen=True):
 class ExcludedWorker(Value, frozen=True):
     """A worker that is excluded from some of a job's tasks because it cannot access `path`.
 
-    `path` is null if the cause is a network failure between workers.
+    `path` is null if the cause is a network failure between workers, or if tasks fail or are slow on the worker.
     """
 
     worker: int

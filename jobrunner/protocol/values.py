@@ -60,12 +60,16 @@ OUTPUT_NAME = re.compile(r"(?!part-)[a-z0-9][a-z0-9_-]{0,63}")  # Lowercase: som
 OUTPUT_NAME_RULE = "up to 64 lowercase letters, digits, _ and -, not starting with _, - or part-"
 
 
+Labels = tuple[tuple[str, str], ...]  # A label selector in Ray's syntax, as pairs that are sorted by key.
+
+
 class ResourceRequest(Value, frozen=True, omit_defaults=True):
     """The resources that a task requests. 0 means the default share of one slot."""
 
     milli_cpus: int = 0
     memory_bytes: int = 0
     milli_gpus: int = 0  # A multiple of 1,000, or a part of one device.
+    labels: Labels = ()  # Selects the nodes of elastic workers. Other workers ignore it.
 
     def __str__(self) -> str:
         """Format for display, such as "4 cpus, 8 GiB and 1 gpu"."""
@@ -76,6 +80,7 @@ class ResourceRequest(Value, frozen=True, omit_defaults=True):
             parts.append(f"{self.memory_bytes / (1 << 30):.3g} GiB")
         if self.milli_gpus:
             parts.append(_amount(self.milli_gpus / 1000, "gpu"))
+        parts += [f"the label {key}={value}" for key, value in self.labels]
         if len(parts) < 2:
             return "".join(parts)
         return f"{', '.join(parts[:-1])} and {parts[-1]}"
@@ -87,12 +92,20 @@ def _amount(number: float, unit: str) -> str:
     return f"{number:g} {unit}s"
 
 
+class Place(Value, frozen=True, array_like=True):
+    """Where an attempt runs. Unlike a session, a place is the same after its worker has been restarted."""
+
+    machine: str
+    part: str = ""  # One of the machine's workers or sets of GPUs, or "" for the whole machine.
+
+
 class ReservedSlot(Value, frozen=True):
     """What an external scheduler, such as Ray, reserves for each slot of an elastic worker."""
 
-    request: ResourceRequest  # The worker runs only commit tasks and tasks with exactly this request.
+    request: ResourceRequest  # Of the tasks that need a slot, the worker runs only those with exactly this request.
     memory_bytes: int  # The memory limit of each attempt.
     retry_bytes_max: int  # A task that exceeds its limit is retried with a larger reservation, up to this size.
+    place: Place
 
 
 class Capacity(Value, frozen=True, omit_defaults=True):

@@ -55,6 +55,7 @@ CALLS = [
     ("ray._private.utils:get_ray_address_file", 1, []),
     ("ray._private.utils:read_ray_address", 1, []),
     ("ray._private.state:available_resources_per_node", 0, []),
+    ("ray._private.state:total_resources_per_node", 0, []),
     ("ray._private.state:state.get_draining_nodes", 0, []),
 ]
 
@@ -64,6 +65,17 @@ def test_function_accepts_our_arguments(path, positional, keywords):
     function = find(path)
     inspect.signature(function).bind(*range(positional), **dict.fromkeys(keywords))
     assert not inspect.iscoroutinefunction(function)
+
+
+def test_shutdown_of_ray_waits_for_its_lock():
+    """cluster.ray.head. The integration tests cover `global_worker.gcs_client`, which needs a connection."""
+    worker = pytest.importorskip("ray._private.worker")
+    shutdown = threading.Thread(target=worker.shutdown)
+    with worker._connect_or_shutdown_lock:
+        shutdown.start()
+        shutdown.join(0.5)
+        assert shutdown.is_alive()
+    shutdown.join()
 
 
 # --- the standard library ---------------------------------------------------------------------------------------------

@@ -8,9 +8,10 @@ from pathlib import Path
 import pytest
 from threadpoolctl import threadpool_info
 
-from jobrunner import Job, from_items, task
+from jobrunner import Job, from_items, open_output, task
 from jobrunner.support.system.portability import cpu_count
 from jobrunner.testing import LocalCluster
+from jobrunner.testing.local import wait_until
 from tests.support.clusters.crash_cluster import LONG_LEASES
 
 MIB = 1 << 20
@@ -61,6 +62,27 @@ def test_tasks_get_exclusive_gpus_and_more_memory_on_retry(tmp_path: Path) -> No
         assert list(large.wait(200).results()) == [f"bytes\t{500 * MIB}"]
         attempts = large.status().stages[0].attempts
         assert attempts["memory"] >= 1 and attempts["failed"] == 0
+
+
+@pytest.mark.long
+def test_retry_waits_for_another_gpu_of_the_only_worker(tmp_path: Path) -> None:
+    gate = tmp_path / "gate"
+
+    def embed(number: int) -> dict[str, int]:
+        if os.environ["CUDA_VISIBLE_DEVICES"] == "0":
+            raise RuntimeError("uncorrectable ECC error")
+        while not gate.exists():
+            time.sleep(0.05)
+        return {"number": number}
+
+    # Labels have no effect without Ray.
+    rows = from_items(range(4)).map(embed, gpus=1, labels={"kind": "A10G"})
+    with LocalCluster(masters=1, workers=1, slots=2, settings=LONG_LEASES | {"worker.gpus": "0,1"}) as cluster:
+        handle = cluster.client.submit(rows.to_job("jsonl"), output=tmp_path / "out", mappers=4)
+        wait_until(lambda: "avoids GPU 0" in str(handle.status().waiting_for), what="the reason for the wait")
+        gate.touch()
+        handle.wait(200)
+    assert sorted(row["number"] for row in open_output(tmp_path / "out")) == [0, 1, 2, 3]
 
 
 def add_resources(seen: list[object]) -> list[object]:

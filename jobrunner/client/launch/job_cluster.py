@@ -9,8 +9,10 @@ import shlex
 import time
 from collections.abc import Callable
 from concurrent.futures import CancelledError
-from functools import cache, partial
+from functools import partial
 from typing import TYPE_CHECKING
+
+import msgspec
 
 from jobrunner.client.launch.progress import OnStatus, Outcome
 from jobrunner.client.remote.client import Client
@@ -28,11 +30,11 @@ from jobrunner.protocol.status import JobStatus, WorkerState
 from jobrunner.protocol.values import ResourceRequest
 from jobrunner.support.errors import JobrunnerError, SpecError, Unavailable
 from jobrunner.support.settings.structs import Settings
+from jobrunner.support.spelling import option
 from jobrunner.worker.resources import worker_capacity
 
 if TYPE_CHECKING:
     from jobrunner.cluster.embedded import EmbeddedCluster
-    from jobrunner.cluster.ray.job import RayWorkers
     from jobrunner.engine.planner.build import BuiltJob
 
 logger = logging.getLogger(__name__)
@@ -51,12 +53,30 @@ def prepare_embedded(request: JobRequest, settings: Settings, *, workers: int, s
     return built
 
 
-def prepare_on_ray(request: JobRequest, settings: Settings, workers: "RayWorkers") -> "BuiltJob":
+def prepare_on_ray(request: JobRequest, settings: Settings, cluster: "EmbeddedCluster") -> "BuiltJob":
     """Like `prepare_embedded`, for workers on Ray. Also raises Unavailable."""
+    assert cluster.ray_workers is not None
+    slots = cluster.ray_workers.scaler.planned_slots()
     with unless_repeated(request, settings):
-        built = prepare(request, settings, slots=cache(workers.scaler.planned_slots))
-    workers.scaler.wait_until_started()
-    return built
+        return prepare(request, settings, slots=lambda: slots, stores=partial(_work_on_ray, cluster))
+
+
+def _work_on_ray(cluster: "EmbeddedCluster", user: str, output: str) -> ClusterStores:
+    """Return the finished work on the workers that an earlier run of this program has left."""
+    with _client_of(cluster) as client:
+        stores = client._work_stores(user, output)
+    return msgspec.structs.replace(stores, advice=_advice_on_ray())
+
+
+def _advice_on_ray() -> str:
+    return (
+        "on Ray, finished tasks are kept only for this program's next run with the same settings, and only for "
+        f"cluster.idle_ms; to keep them longer, pass {option('checkpoint')}"
+    )
+
+
+def _client_of(cluster: "EmbeddedCluster") -> Client:
+    return Client._with_valid_settings(cluster.addresses, cluster.token, cluster.cluster_id, cluster.settings)
 
 
 def _cached_work(settings: Settings, user: str, output: str) -> ClusterStores:
@@ -106,8 +126,7 @@ def run_planned_embedded(cluster: "EmbeddedCluster", built: "BuiltJob", on_statu
 
 def _submit_and_wait(cluster: "EmbeddedCluster", built: "BuiltJob", on_status: OnStatus | None) -> JobStatus:
     settings = cluster.settings
-    client = Client._with_valid_settings(cluster.addresses, cluster.token, cluster.cluster_id, settings)
-    with client:
+    with _client_of(cluster) as client:
         handle = send(client, built)
         has_workers = True
 
@@ -147,7 +166,14 @@ def _outcome(cluster: "EmbeddedCluster", built: "BuiltJob", status: JobStatus) -
         return Outcome(status, output_format=built.plan.output.format)
     if cluster.is_deleted:
         raise Unavailable(f"job {status.id} is {status.state}")
+
     cluster.keep()
+    has_work_on_workers = built.submit.keeps is WorkRetention.WORKERS and any(stage.done for stage in status.stages)
+    if cluster.ray_workers is not None and status.state is JobState.FAILED:
+        if has_work_on_workers:
+            logger.warning("resume: %s", _advice_on_ray())
+        if status.cleaned_up:
+            cluster.job_cleaned_up()
     return Outcome(
         status,
         cluster_options=f"--dir {shlex.quote(str(cluster.directory))}",

@@ -284,7 +284,7 @@ def _run_embedded(
             from jobrunner.client.launch.job_cluster import prepare_embedded, prepare_on_ray, run_planned_embedded
 
         if cluster.ray_workers is not None:
-            built = prepare_on_ray(request, spec.settings, cluster.ray_workers)
+            built = prepare_on_ray(request, spec.settings, cluster)
         elif built is None:
             built = prepare_embedded(request, spec.settings, workers=spec.workers, slots=spec.slots)
         cluster.begin_job(request.job, built.plan.output.url)

@@ -3,7 +3,7 @@
     Ray ──places──► WorkerActor | MasterActor ──starts, restarts──► jobrunner worker | master
 
 The daemon is a child process because it must fork before it has threads. It exits with the actor. A worker's directory
-is deleted then, while a master's stays, so that the same member can start on that node again.
+is deleted unless a new actor takes it over. A master's stays, so that the same member can start on that node again.
 """
 
 import asyncio
@@ -33,7 +33,7 @@ from jobrunner.cluster.directory import (
     write_private,
 )
 from jobrunner.cluster.ray.head import import_ray
-from jobrunner.cluster.ray.janitor import delete_after_exit
+from jobrunner.cluster.ray.janitor import delete_after_exit, reaches_any, take_over
 from jobrunner.cluster.ray.pool import ResourceGrant
 from jobrunner.protocol.rpc.address import join_address
 from jobrunner.protocol.rpc.tls import certificates_of
@@ -233,16 +233,23 @@ class WorkerSpec(msgspec.Struct, frozen=True):
     number: int
     slot: ReservedSlot  # The resource request and the memory limits of each slot.
     grant: ResourceGrant  # The node, GPUs and thread count that Ray has assigned.
+    directory: str  # The name of its directory on the node.
 
 
 class WorkerActor:
-    """An elastic worker. If a signal kills it, it restarts with its map output. If it exits, the actor is replaced."""
+    """An elastic worker. If it or its actor is killed, it restarts with its map output. If it exits, it is replaced."""
 
     def __init__(self, files: ClusterFiles, spec: WorkerSpec) -> None:
         self._spec = spec
-        self._directory = temporary_node_directory(files, "worker")
+        self._directory = node_directory(files.settings.ray.directory) / spec.directory
         files.file.reserved = spec.slot
-        files.write(self._directory)
+        try:
+            self._masters = files.write(self._directory).addresses
+            take_over(self._directory, self._masters)
+        except OSError:
+            remove_tree(str(self._directory))
+            raise
+
         working_directory = self._directory
         if "working_dir" in import_ray().get_runtime_context().runtime_env:
             working_directory = Path.cwd()  # Tasks expect the files of the runtime environment there.
@@ -260,17 +267,25 @@ class WorkerActor:
         """Wait until the worker has exited, and return the reason."""
         return await asyncio.shield(asyncio.wrap_future(self._daemon.ended))
 
-    async def stop(self, wants_logs: bool = False) -> dict[str, bytes]:
-        """Stop the worker and delete its files. With `wants_logs`, return its logs and job files by path."""
-        self._daemon.stop()
+    async def reaches_masters(self) -> bool:
+        return await asyncio.to_thread(reaches_any, self._masters)
+
+    async def logs(self) -> dict[str, bytes]:
+        """Return the worker's logs and job files, by their paths in a cluster directory."""
         logs = {}
-        bytes_left = _LOG_BYTES_MAX if wants_logs else 0
+        bytes_left = _LOG_BYTES_MAX
         for path in (self._daemon.log, *self._directory.glob("jobs/**/*")):
-            if path.is_file() and path.stat().st_size < bytes_left:
-                content = logs[str(path.relative_to(self._directory))] = path.read_bytes()
-                bytes_left -= len(content)
-        remove_tree(str(self._directory))
+            # The worker may be deleting old files.
+            with contextlib.suppress(FileNotFoundError):
+                if path.is_file() and path.stat().st_size < bytes_left:
+                    content = logs[str(path.relative_to(self._directory))] = path.read_bytes()
+                    bytes_left -= len(content)
         return logs
+
+    async def stop(self) -> None:
+        """Stop the worker and delete its files."""
+        self._daemon.stop()
+        remove_tree(str(self._directory))
 
 
 class MasterActor:

@@ -10,13 +10,24 @@ import subprocess
 import sys
 import threading
 import time
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from contextlib import chdir, contextmanager, nullcontext, redirect_stdout
+from functools import reduce
 from pathlib import Path
 from typing import Any
 
+from msgspec.structs import replace
+
 from jobrunner.cluster.directory import free_ports
-from jobrunner.cluster.ray.pool import RayNode
+from jobrunner.cluster.ray.nodes import (
+    OWNER_LABEL,
+    LabelConstraint,
+    PendingRequest,
+    RayBundle,
+    RayNode,
+    RayView,
+    combined,
+)
 from jobrunner.protocol.host import is_loopback
 from jobrunner.support.errors import SpecError, Unavailable
 from jobrunner.support.extras import install_command
@@ -24,11 +35,14 @@ from jobrunner.support.settings.structs import Settings
 from jobrunner.support.system.ownership import other_writers
 from jobrunner.support.system.portability import cpu_count, process_alive, process_start_time
 
+ProtobufMessage = Any  # Their classes are created at run time.
 UV_HOOK_VARIABLE = "RAY_ENABLE_UV_RUN_RUNTIME_ENV"
 
 _START_TIMEOUT_S_MIN = 120.0  # Shortest startup timeout for a new Ray head, allowing for a busy machine.
 _STOP_GRACE_S = 20.0
 _POLL_S = 0.05
+_STATUS_TIMEOUT_S = 10
+_PENDING_REQUESTS_MAX = 64  # Distinct pending requests that are considered.
 _HTTP2_PREFACE = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n" + bytes(3) + b"\x04" + bytes(5)  # With an empty SETTINGS frame.
 _SETTINGS_FRAME = 4
 _started_node_ids: set[str] = set()  # The node ids of the Ray instances that `connect_for_job` has started.
@@ -147,6 +161,15 @@ def is_connected_elsewhere(address: str) -> bool:
         return host != own_host or port != own_port
     are_on_this_machine = all(is_loopback(ip) or ip == ray.util.get_node_ip_address() for ip in hosts)
     return port != own_port or (len(hosts) > 1 and not are_on_this_machine)
+
+
+def connection_id() -> str:
+    """Return an id that changes with each `ray.init()`, or "" without a connection."""
+    ray = import_ray()
+    if not ray.is_initialized():
+        return ""
+    context = ray.get_runtime_context()
+    return f"{context.get_node_id()} {context.get_job_id()}"
 
 
 def find_or_start(directory: Path, address: str, settings: Settings) -> tuple[str, int]:
@@ -281,12 +304,90 @@ def _local_address() -> str:
     return utils.read_ray_address(None) or ""
 
 
-def ray_nodes() -> dict[str, RayNode]:
-    """Return the live nodes by id."""
-    free = importlib.import_module("ray._private.state").available_resources_per_node()
+class RayDisconnected(Exception):
+    """The program has called `ray.shutdown()`."""
+
+
+@contextmanager
+def staying_connected(connection: str) -> Iterator[None]:
+    """Make `ray.shutdown()` in other threads wait. Raises RayDisconnected unless `connection_id()` is `connection`.
+
+    A background thread needs this, because most calls after a shutdown would silently start a new Ray.
+    """
+    with importlib.import_module("ray._private.worker")._connect_or_shutdown_lock:
+        if connection_id() != connection:
+            raise RayDisconnected
+        yield
+
+
+def ray_view() -> RayView:
+    """Return the live nodes, and what waits for them. Ray does not report requests that are bound to one node."""
+    protocol = importlib.import_module("ray.core.generated.autoscaler_pb2")
+    client = importlib.import_module("ray._private.worker").global_worker.gcs_client
+    status = protocol.GetClusterStatusReply.FromString(client.get_cluster_status(timeout_s=_STATUS_TIMEOUT_S))
+    state = status.cluster_resource_state
+    autoscaler = status.autoscaling_state
+
+    # The autoscaler's figures are up to a second old, so the nodes come from other calls.
+    ray_state = importlib.import_module("ray._private.state")
+    free = ray_state.available_resources_per_node()
+    totals = ray_state.total_resources_per_node()
     draining = draining_nodes()
-    totals = {node["NodeID"]: node["Resources"] for node in import_ray().nodes() if node["Alive"]}
-    return {id: RayNode(total, free.get(id, total), draining.get(id)) for id, total in totals.items()}
+    nodes = {}
+    for node in import_ray().nodes():
+        id = node["NodeID"]
+        if node["Alive"]:
+            total = totals.get(id, node["Resources"])
+            nodes[id] = RayNode(total, free.get(id, total), draining.get(id), labels=node["Labels"])
+
+    pending = [_pending_group(group) for group in state.pending_gang_resource_requests if group.requests]
+    pending += _pending_tasks(state.pending_resource_requests)
+    return RayView(
+        nodes,
+        pending[:_PENDING_REQUESTS_MAX],
+        has_autoscaler=any(node.ray_node_type_name for node in state.node_states),
+        is_adding_node=bool(autoscaler.pending_instances or autoscaler.pending_instance_requests),
+    )
+
+
+def _bundle(request: ProtobufMessage) -> RayBundle:
+    not_in = importlib.import_module("ray.core.generated.common_pb2").LABEL_OPERATOR_NOT_IN
+
+    # Any further selectors are fallbacks.
+    constraints = request.label_selectors[0].label_constraints if request.label_selectors else ()
+    selector = frozenset(
+        LabelConstraint(entry.label_key, frozenset(entry.label_values), entry.operator == not_in)
+        for entry in constraints
+    )
+    return RayBundle({name: amount for name, amount in request.resources_bundle.items() if amount}, selector)
+
+
+def _pending_group(group: ProtobufMessage) -> PendingRequest:
+    requests = group.bundle_selectors[0].resource_requests if group.bundle_selectors else group.requests
+    bundles = [_bundle(request) for request in requests]
+    if ":STRICT_PACK" in group.details:
+        resources = reduce(combined, (bundle.resources for bundle in bundles))
+        selector = frozenset(entry for bundle in bundles for entry in bundle.selector)
+        bundles = [RayBundle(resources, selector)]
+    return PendingRequest(bundles, needs_separate_nodes=":STRICT_SPREAD" in group.details)
+
+
+def _pending_tasks(entries: Iterable[ProtobufMessage]) -> list[PendingRequest]:
+    """Return the pending tasks and actors. Reservations that differ only in their count of held slots are merged."""
+    merged: dict[object, PendingRequest] = {}
+    for entry in entries:
+        bundle = _bundle(entry.request)
+        marks = {constraint for constraint in bundle.selector if constraint.key == OWNER_LABEL}
+        mark = next((value for constraint in marks for value in constraint.values), ".0")
+        owner, _, held_slots = mark.partition(".")
+        bundle = RayBundle(bundle.resources, bundle.selector - marks)
+
+        key = (owner, frozenset(bundle.resources.items()), bundle.selector)
+        earlier = merged.get(key, PendingRequest([bundle], count=0, owner=owner))
+        merged[key] = replace(
+            earlier, count=earlier.count + entry.count, held_slots=max(earlier.held_slots, int(held_slots))
+        )
+    return list(merged.values())
 
 
 def draining_nodes() -> dict[str, float]:

@@ -2,20 +2,29 @@
 
 A shell reads a pipe from that process. If the pipe closes before a line was written, the process was killed, and the
 shell runs a cleanup command. This module is one such command: it deletes the cluster directory of a killed driver and
-the files that the driver's job has staged.
+the files that the driver's job has staged. For a killed worker, it waits for a successor that takes over the files.
 """
 
+import contextlib
 import os
+import socket
 import subprocess
 import sys
 import time
+import uuid
 from collections.abc import Sequence
 from pathlib import Path
+
+from jobrunner.protocol.rpc.address import split_address
 
 # The subshell is orphaned at once, because Ray also kills the descendants of a process.
 _WAIT_SCRIPT = 'exec 9<&0; (read -r line <&9 || exec "$@") &'
 # The chmod is needed because a job's copies of packages are read-only.
 _DELETE_SCRIPT = 'test -e "$0" && sleep 1 && find "$0" -type d -exec chmod u+w {} +; rm -rf "$0"'
+# $1 is a file that a successor deletes. The other arguments are a command that waits for that.
+_DELETE_UNLESS_TAKEN_SCRIPT = f'mark=$1; shift; test -e "$mark" && "$@"; test -e "$mark" || exit; {_DELETE_SCRIPT}'
+_SUCCESSOR_TIMEOUT_S = 300.0
+_CONNECT_TIMEOUT_S = 5.0
 _ACTOR_EXIT_S = 2.0  # How long Ray takes to stop a dead driver's actors and their tasks.
 _TRIES = 15
 
@@ -43,6 +52,31 @@ def delete_after_exit(directory: Path) -> None:
     run_after_exit(["/bin/sh", "-c", _DELETE_SCRIPT, str(directory)])
 
 
+def take_over(directory: Path, masters: Sequence[str]) -> None:
+    """Take a directory over from a killed process. It is deleted after this process, unless another takes it over."""
+    for earlier_mark in directory.glob("owner-*"):
+        earlier_mark.unlink()
+    mark = directory / f"owner-{uuid.uuid4().hex}"
+    mark.touch()
+
+    wait = [sys.executable, "-P", "-m", __name__, str(mark), *masters]
+    run_after_exit(["/bin/sh", "-c", _DELETE_UNLESS_TAKEN_SCRIPT, str(directory), str(mark), *wait])
+
+
+def reaches_any(addresses: Sequence[str]) -> bool:
+    for address in addresses:
+        with contextlib.suppress(OSError), socket.create_connection(split_address(address), _CONNECT_TIMEOUT_S):
+            return True
+    return False
+
+
+def _wait_for_successor(mark: Path, masters: Sequence[str]) -> None:
+    """Wait until the directory is taken over. That cannot happen once the cluster has ended."""
+    deadline = time.monotonic() + _SUCCESSOR_TIMEOUT_S
+    while mark.exists() and time.monotonic() < deadline and reaches_any(masters):
+        time.sleep(_ACTOR_EXIT_S)
+
+
 def python_environment() -> dict[str, str]:
     """Return the environment for a child that shares this process's import path but is not part of its Ray job."""
     variables = {name: value for name, value in os.environ.items() if name != "RAY_JOB_CONFIG_JSON_ENV_VAR"}
@@ -60,4 +94,7 @@ def _clean_up_run(directory: Path) -> None:
 
 
 if __name__ == "__main__":
-    _clean_up_run(Path(sys.argv[1]))
+    if sys.argv[2:]:
+        _wait_for_successor(Path(sys.argv[1]), masters=sys.argv[2:])
+    else:
+        _clean_up_run(Path(sys.argv[1]))

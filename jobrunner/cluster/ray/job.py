@@ -1,10 +1,10 @@
 """The workers of an embedded cluster on Ray: `ray=` and `run --ray`.
 
-    driver ──owns──► scaler ──owns──► reservations and workers    Ray stops them whenever the driver exits
-       └────pipe───► janitor                                      deletes the job's staged files if the driver could not
+    driver ──owns──► reservations and workers    Ray stops them whenever the driver exits
+       └────pipe───► janitor                     deletes the job's staged files if the driver could not
 
 A process can be connected to only one Ray cluster. If the program and the job use different clusters, a child process
-acts as the driver; it runs this module. The scaler is the actor that adds and removes workers as demand changes.
+acts as the driver; it runs this module. The scaler is the driver's thread that adds and removes workers on demand.
 """
 
 import contextlib
@@ -17,14 +17,17 @@ import msgspec
 
 from jobrunner.cluster.directory import ClusterDir
 from jobrunner.cluster.ray import janitor
-from jobrunner.cluster.ray.daemon import ClusterFiles, listening_host
-from jobrunner.cluster.ray.head import connect, connect_for_job, import_ray, is_connected_elsewhere
-from jobrunner.cluster.ray.placement import call_actors, check_section, create_actor, results_of, with_resolved_bind
-from jobrunner.cluster.run_directory import TEMPORARY
+from jobrunner.cluster.ray.daemon import listening_host
+from jobrunner.cluster.ray.head import connect, connect_for_job, connection_id, import_ray, is_connected_elsewhere
+from jobrunner.cluster.ray.placement import (
+    CallerGroup,
+    check_section,
+    with_resolved_bind,
+)
 from jobrunner.support.errors import JobrunnerError, error_from_wire
 from jobrunner.support.settings.structs import Settings
 
-_STOP_TIMEOUT_S = 25.0
+_SAVE_LOGS = "logs\n"  # The only request that a child driver serves.
 
 
 def join_ray(address: str, settings: Settings) -> Settings:
@@ -48,7 +51,7 @@ class RayWorkers:
         self._janitor_pipe = janitor.run_after_exit([sys.executable, "-P", "-m", janitor.__name__, str(cluster.path)])
 
     def stop(self) -> None:
-        """Stop the workers. If the cluster's directory is kept, their logs are copied there."""
+        """Stop the workers."""
         self.scaler.stop()
         with contextlib.suppress(BrokenPipeError):
             os.write(self._janitor_pipe, b"\n")  # Tells the janitor process that no cleanup is needed.
@@ -60,48 +63,33 @@ class RayWorkers:
 
 class _ScalerInProcess:
     def __init__(self, cluster: ClusterDir) -> None:
-        from jobrunner.cluster.ray.scaler import ScalerActor  # Lazy, because it imports Ray.
+        from jobrunner.cluster.ray.scaler import Scaler  # Lazy, because it imports Ray.
 
         self._cluster = cluster
-        self._connection_id = _connection_id()
-        node = import_ray().get_runtime_context().get_node_id()
-        files = ClusterFiles.read(cluster)
-        self._actor = create_actor(cluster, ScalerActor, files, "", node=node, max_restarts=-1, max_task_retries=3)
+        self._group = CallerGroup.current()
+        self._scaler = Scaler(cluster, self._group)
 
     @property
     def is_alive(self) -> bool:
-        """False once the program has called `ray.shutdown()`."""
-        return _connection_id() == self._connection_id
+        """False after `ray.shutdown()`, and if Ray has reused this process for a task in another placement group."""
+        return connection_id() == self._scaler.connection and CallerGroup.current() == self._group
 
     def planned_slots(self) -> int:
         from jobrunner.cluster.ray.scaler import planned_slots
 
         return planned_slots(self._cluster.settings(), import_ray().cluster_resources().get("CPU", 0))
 
-    def wait_until_started(self) -> None:
-        """Raise SpecError or Unavailable if the scaler fails to start. Ray has its own timeout for installations."""
-        results_of([self._actor.check.remote()], timeout_s=None)
+    def save_logs(self) -> None:
+        """Copy the workers' logs to the cluster's directory."""
+        # The job's own error matters more than a failure here.
+        with contextlib.suppress(OSError):
+            for name, content in self._scaler.worker_logs().items():
+                path = self._cluster.path / name
+                path.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
+                path.write_bytes(content)
 
     def stop(self) -> None:
-        if not self.is_alive:
-            return
-        path = self._cluster.path
-        is_kept = path.exists() and not (path / TEMPORARY).exists()
-        logs = call_actors({"scaler": self._actor}, "stop", is_kept, timeout_s=_STOP_TIMEOUT_S).get("scaler", {})
-        import_ray().kill(self._actor)
-        with contextlib.suppress(OSError):  # The job's own error matters more.
-            for name, content in logs.items():
-                (path / name).parent.mkdir(mode=0o700, parents=True, exist_ok=True)
-                (path / name).write_bytes(content)
-
-
-def _connection_id() -> str:
-    """Return an id that changes with each `ray.init()`, or "" without a connection."""
-    ray = import_ray()
-    if not ray.is_initialized():
-        return ""
-    context = ray.get_runtime_context()
-    return f"{context.get_node_id()} {context.get_job_id()}"
+        self._scaler.stop()
 
 
 class _ScalerInChild:
@@ -123,15 +111,20 @@ class _ScalerInChild:
         return self._child.poll() is None
 
     def planned_slots(self) -> int:
-        self.wait_until_started()
-        return int(self._response)
-
-    def wait_until_started(self) -> None:
+        """Wait until the child has connected to Ray. Raises SpecError or Unavailable."""
         assert self._child.stdout is not None
         self._response = self._response or self._child.stdout.readline().strip()
         if not self._response.isdecimal():
             kind, _, message = self._response.partition(" ")
             raise error_from_wire(kind, message or "the driver for Ray has exited", {})
+        return int(self._response)
+
+    def save_logs(self) -> None:
+        assert self._child.stdin is not None and self._child.stdout is not None
+        with contextlib.suppress(BrokenPipeError):
+            self._child.stdin.write(_SAVE_LOGS)
+            self._child.stdin.flush()
+            self._child.stdout.readline()
 
     def stop(self) -> None:
         self._child.communicate("\n")
@@ -144,12 +137,13 @@ def _serve_as_driver(directory: str, address: str) -> None:
         cluster = ClusterDir.read(Path(directory))
         connect(address, cluster.settings())
         scaler = _ScalerInProcess(cluster)
-        scaler.wait_until_started()
     except JobrunnerError as error:
         os.write(response_fd, f"{type(error).__name__} {error}\n".encode())
         return
     os.write(response_fd, f"{scaler.planned_slots()}\n".encode())
-    sys.stdin.readline()
+    while sys.stdin.readline() == _SAVE_LOGS:
+        scaler.save_logs()
+        os.write(response_fd, b"\n")
     scaler.stop()
 
 

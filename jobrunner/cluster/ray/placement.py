@@ -3,7 +3,7 @@
 import contextlib
 import json
 import shutil
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from functools import cache
 from pathlib import Path
 from typing import Any, TypeVar
@@ -14,6 +14,9 @@ from jobrunner.cluster.certificates import make_certificates
 from jobrunner.cluster.directory import ClusterDir, RayClusterRef
 from jobrunner.cluster.ray.daemon import check_daemon_directory, node_directory, with_certificates_in
 from jobrunner.cluster.ray.head import UV_HOOK_VARIABLE, import_ray, last_error
+from jobrunner.cluster.ray.nodes import (
+    Resources,
+)
 from jobrunner.protocol.rpc.tls import certificates_of
 from jobrunner.support.errors import SpecError, Unavailable
 from jobrunner.support.extras import NOT_ON_PYPI, is_jobrunner
@@ -127,6 +130,35 @@ def _remote_class(actor_class: type) -> Any:
 def on_node(node: str, *, soft: bool = False) -> object:
     """Return the scheduling strategy for a node. With `soft`, Ray uses another node if that node is gone."""
     return import_ray().util.scheduling_strategies.NodeAffinitySchedulingStrategy(node, soft=soft)
+
+
+class CallerGroup(msgspec.Struct, frozen=True):
+    """The placement group of the task or actor that runs a job, such as a Tune trial."""
+
+    id: str
+    bundles: Sequence[Resources]
+    captures_children: bool
+
+    @classmethod
+    def current(cls) -> "CallerGroup | None":
+        ray = import_ray()
+        group = ray.util.get_current_placement_group()
+        if group is None:
+            return None
+        captures = ray.get_runtime_context().should_capture_child_tasks_in_placement_group
+        return cls(group.id.hex(), group.bundle_specs, captures_children=captures)
+
+    def reservable(self, resources: Resources) -> dict[str, float]:
+        """Return what a slot reserves in this group. Most groups have no memory, which then is only a limit."""
+        has_memory = any("memory" in bundle for bundle in self.bundles)
+        return {name: amount for name, amount in resources.items() if has_memory or name != "memory"}
+
+    def strategy(self) -> object:
+        from ray.util.placement_group import PlacementGroup
+
+        ray = import_ray()
+        group = PlacementGroup(ray.PlacementGroupID.from_hex(self.id), [dict(bundle) for bundle in self.bundles])
+        return ray.util.scheduling_strategies.PlacementGroupSchedulingStrategy(group)
 
 
 def _prefix(cluster: ClusterDir) -> str:

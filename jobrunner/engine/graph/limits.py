@@ -1,14 +1,14 @@
 """Validation of a job's limits: the resources of each task, and the calls of a map function."""
 
 import re
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from decimal import Decimal
 
 import msgspec
 
 from jobrunner.engine.functions.rate_limit import CONCURRENCY_MAX, RATE_MAX, RATE_MIN, RETRY_DELAY_MAX_S, RETRY_DELAY_S
 from jobrunner.engine.functions.traits import is_async, is_stage_function
-from jobrunner.protocol.values import ResourceRequest
+from jobrunner.protocol.values import Labels, ResourceRequest
 from jobrunner.support.errors import SpecError
 from jobrunner.support.spelling import option
 
@@ -36,11 +36,14 @@ class StepResources(msgspec.Struct, frozen=True):
     milli_cpus: int | None = None
     memory_bytes: int | None = None
     milli_gpus: int | None = None
+    labels: Labels = ()
 
     @classmethod
-    def read(cls, *, cpus: float | None, memory: int | str | None, gpus: float | None) -> "StepResources":
+    def read(
+        cls, *, cpus: float | None, memory: int | str | None, gpus: float | None, labels: Mapping[str, str] | None
+    ) -> "StepResources":
         milli_gpus = None if gpus is None else _milli_gpus(gpus)
-        return cls(_milli_cpus(cpus) or None, _memory_bytes(memory) or None, milli_gpus)
+        return cls(_milli_cpus(cpus) or None, _memory_bytes(memory) or None, milli_gpus, _labels(labels))
 
     def with_defaults(self, defaults: ResourceRequest) -> ResourceRequest:
         overrides = {name: amount for name, amount in msgspec.structs.asdict(self).items() if amount is not None}
@@ -48,10 +51,22 @@ class StepResources(msgspec.Struct, frozen=True):
 
 
 def stage_request(steps: Sequence[StepResources], defaults: ResourceRequest) -> ResourceRequest:
-    """Return the request of a task that runs all of these steps: the largest amount of each resource."""
+    """Return the request of a task that runs all of these steps: the largest amounts, and all labels."""
     requests = [step.with_defaults(defaults) for step in steps] or [defaults]
-    largest = {name: max(getattr(request, name) for request in requests) for name in StepResources.__struct_fields__}
-    return msgspec.structs.replace(defaults, **largest)
+    return ResourceRequest(
+        milli_cpus=max(request.milli_cpus for request in requests),
+        memory_bytes=max(request.memory_bytes for request in requests),
+        milli_gpus=max(request.milli_gpus for request in requests),
+        labels=tuple(sorted({label for request in requests for label in request.labels})),
+    )
+
+
+def _labels(labels: object) -> Labels:
+    if labels is None:
+        return ()
+    if isinstance(labels, Mapping) and all(isinstance(text, str) for pair in labels.items() for text in pair):
+        return tuple(sorted(labels.items()))
+    raise SpecError(f'labels must map text to text, as in {{"ray.io/accelerator-type": "A10G"}}, not {labels!r}')
 
 
 def _milli_cpus(cpus: object) -> int:

@@ -419,7 +419,7 @@ def _stranded_error(state: MasterState, job: JobRecord, needed: Requirement, pro
 
 def describe_ineligible(state: MasterState, job: JobRecord, needed: Requirement) -> str:
     """List some of the workers that do not meet a requirement, each with its reason."""
-    rows = [_status_row(session, None, "is draining") for session in _eligible_draining_workers(state, job, needed)]
+    rows = [status_row(session, None, "is draining") for session in _eligible_draining_workers(state, job, needed)]
     rows += [_denied_row(job, worker, denial) for worker, denial in _denials_of(job, needed)]
     if needed.fetches or needed.serves:
         rows += _network_rows(job)
@@ -447,7 +447,7 @@ def excluded_workers(job: JobRecord) -> tuple[ExcludedWorker, ...]:
     return tuple(islice(chain(denied, _network_rows(job)), LISTED_MAX))
 
 
-def _status_row(session: WorkerSession, path: str | None, reason: str) -> ExcludedWorker:
+def status_row(session: WorkerSession, path: str | None, reason: str) -> ExcludedWorker:
     """Build a status row, truncating its strings so that LISTED_MAX rows fit in one message."""
     host = session.host.hostname[:_HOST_CHARS_MAX]
     address = session.address[:_HOST_CHARS_MAX]
@@ -461,7 +461,7 @@ def _status_row(session: WorkerSession, path: str | None, reason: str) -> Exclud
 
 
 def _denied_row(job: JobRecord, worker: DeniedWorker, denial: Denial) -> ExcludedWorker:
-    return _status_row(worker.session, _url_of(job, denial.path), denial.reason)
+    return status_row(worker.session, _url_of(job, denial.path), denial.reason)
 
 
 def _network_rows(job: JobRecord) -> Iterator[ExcludedWorker]:
@@ -470,7 +470,7 @@ def _network_rows(job: JobRecord) -> Iterator[ExcludedWorker]:
         yield unreachable_row(job, id)
     for id, reader in exclusions.cut_off.items():
         if not exclusions.allows(id, Requirement(0, fetches=True)):
-            yield _status_row(reader.session, None, f"cannot fetch map output from {_describe_workers(reader.sources)}")
+            yield status_row(reader.session, None, f"cannot fetch map output from {_describe_workers(reader.sources)}")
 
 
 def unreachable_row(job: JobRecord, source: SessionId) -> ExcludedWorker:
@@ -478,7 +478,7 @@ def unreachable_row(job: JobRecord, source: SessionId) -> ExcludedWorker:
     readers = job.exclusions.cut_off.values()
     links = [(reader.session, peer) for reader in readers for peer in reader.sources if peer.id == source]
     _, session = links[0]
-    return _status_row(session, None, f"is unreachable from {_describe_workers([reader for reader, _ in links])}")
+    return status_row(session, None, f"is unreachable from {_describe_workers([reader for reader, _ in links])}")
 
 
 def _describe_workers(sessions: Collection[WorkerSession]) -> str:

@@ -1,6 +1,6 @@
 """Retries: the rules that decide whether a task runs again after a failed attempt.
 
-A failed attempt reopens its task, which the scheduler then places like any other open task. Only failures that the task
+A failed attempt reopens its task, and scheduling/placement_rule.py says where it runs next. Only failures that the task
 itself caused are counted, and the job fails when a task reaches `failures_max`. For the attempts of a lost
 worker, see `lost_output.py`.
 """
@@ -61,8 +61,8 @@ def fail_attempt(
         return Verdict.ACCEPTED
     if failure.cause == EndCause.MEMORY and grow_memory(stage, running, session, state.assigned.shapes):
         return Verdict.ACCEPTED  # The next attempt gets more memory, so this failure is not counted.
-    stage.faults[partition] = stage.faults.get(partition, 0) + 1
-    if stage.faults[partition] >= job.submit.failures_max or is_permanent:
+    stage.faults.setdefault(partition, []).append(session.place)
+    if len(stage.faults[partition]) >= job.submit.failures_max or is_permanent:
         error = JobError(
             kind=failure.cause,
             message=failure.message,

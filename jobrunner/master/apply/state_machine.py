@@ -367,6 +367,7 @@ def _find_target(state: MasterState, placement: commands.Placement) -> tuple[Job
 
 def _speculate(state: MasterState, command: commands.Speculate) -> Result:
     started = 0
+    state.assigned.mark_changed(placement.session for placement in command.placements)
     for placement in command.placements:
         target = _find_target(state, placement)
         if target is None:

@@ -18,7 +18,7 @@ from jobrunner.master.state.commands import Placement
 from jobrunner.master.state.job_lifecycle import JobEvent, JobPhase
 from jobrunner.master.state.jobs import KILL_ERROR, JobRecord
 from jobrunner.master.state.model import MasterState
-from jobrunner.master.state.resources import ONE_SLOT, attempt_size_on, task_resource_request
+from jobrunner.master.state.resources import ONE_SLOT, attempt_size_on, copy_size_on, task_resource_request
 from jobrunner.master.state.tasks import (
     COMMIT_KINDS,
     AssignedAttempt,
@@ -167,6 +167,8 @@ def assign(state: MasterState, job: JobRecord, stage: StageRecord, placement: Pl
     size = attempt_size_on(resources, state.sessions.live[session])
     if stage.spec.kind in COMMIT_KINDS:  # A commit task needs no slot, so it fits any worker.
         size = ONE_SLOT
+    elif partition in stage.moving:
+        size = copy_size_on(state.sessions.live[session])
     if size is None or not access.allows(job, stage, partition, session):
         return False
     # Use the job's own strings, not the placement's copies. Sharing them among attempts makes snapshots faster.

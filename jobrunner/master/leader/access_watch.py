@@ -10,10 +10,12 @@ import msgspec
 
 from jobrunner.master.apply import access
 from jobrunner.master.scheduling.capacity import WorkerCapacity
+from jobrunner.master.scheduling.placement_rule import PlacementRule
 from jobrunner.master.scheduling.worker_health import WorkerHealth
 from jobrunner.master.state.commands import AnyCommand, GiveUp, Recheck
-from jobrunner.master.state.jobs import JobRecord
+from jobrunner.master.state.jobs import JobRecord, Requirement
 from jobrunner.master.state.model import MasterState
+from jobrunner.master.state.resources import DEFAULT_REQUEST
 from jobrunner.support.backoff import Backoff
 from jobrunner.support.ids import JobId, SessionId
 
@@ -35,7 +37,7 @@ class AccessMonitor:
         self._timers: dict[JobId, _Timer] = {}
         self._next_scan_at = 0.0
 
-    def proposals(self, state: MasterState, now: float) -> Iterator[tuple[str, AnyCommand]]:
+    def proposals(self, state: MasterState, rule: PlacementRule, now: float) -> Iterator[tuple[str, AnyCommand]]:
         """Yield the commands that are due, each with a deduplication key."""
         if now < self._next_scan_at:
             return
@@ -45,7 +47,7 @@ class AccessMonitor:
         for job in jobs:
             timer = self._timers[job.submit.job]
             self._update_health(state, job, timer, now)
-            if command := _next_command(state, job, timer, now):
+            if command := _next_command(state, rule, job, timer, now):
                 yield f"access {job.submit.job}", command
 
     def _update_health(self, state: MasterState, job: JobRecord, timer: _Timer, now: float) -> None:
@@ -60,7 +62,9 @@ class AccessMonitor:
                     self._health.release(access.eligible_workers(state, job, stage, needed))
 
 
-def _next_command(state: MasterState, job: JobRecord, timer: _Timer, now: float) -> AnyCommand | None:
+def _next_command(
+    state: MasterState, rule: PlacementRule, job: JobRecord, timer: _Timer, now: float
+) -> AnyCommand | None:
     needed = access.unmet_requirement(state, job)
     denied = job.exclusions.denied  # The workers that could not access one of the job's paths.
     should_recheck = any(not worker.may_retry for worker in denied.values())
@@ -75,7 +79,7 @@ def _next_command(state: MasterState, job: JobRecord, timer: _Timer, now: float)
         if access.has_network_retries(job, needed):
             should_recheck = True
             pause_s = _RECHECK_BACKOFF.pause_s(job.exclusions.network_retries)
-        elif waited_s * 1000 >= access.stranded_timeout_ms(state, job, needed):
+        elif waited_s * 1000 >= _timeout_ms(state, rule, job, needed):
             # Let running rechecks finish, but start no more. On a hung mount they would overlap forever.
             if _is_retrying(job):
                 return None
@@ -84,6 +88,15 @@ def _next_command(state: MasterState, job: JobRecord, timer: _Timer, now: float)
         return None
     timer.checked_at = now
     return Recheck(job.submit.job)
+
+
+def _timeout_ms(state: MasterState, rule: PlacementRule, job: JobRecord, needed: Requirement) -> int:
+    """Return how long a stranded job waits. It waits longer while a worker on another machine may be added."""
+    timeout_ms = access.stranded_timeout_ms(state, job, needed)
+    slots = [rule.slot_with_access(job, request) for request in (DEFAULT_REQUEST, *job.requests())]
+    if not job.ended and all(slot.avoided for slot in slots):
+        return max(timeout_ms, job.submit.rules.access_timeout_ms)
+    return timeout_ms
 
 
 def _is_retrying(job: JobRecord) -> bool:

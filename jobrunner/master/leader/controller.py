@@ -17,17 +17,18 @@ from jobrunner.master.leader.rate_limits import RateLimits
 from jobrunner.master.leader.reconciler import NOT_HELD, Drops, WorkerReconciler
 from jobrunner.master.locks.limits import LockLimits
 from jobrunner.master.scheduling.capacity import WorkerCapacity
-from jobrunner.master.scheduling.fair_share import PendingWork, SharingRules, UsageHistory
+from jobrunner.master.scheduling.fair_share import PendingWork, SharingRules, SlotLimits, UsageHistory
 from jobrunner.master.scheduling.lending import SlotLending
 from jobrunner.master.scheduling.locality import InputLocator
-from jobrunner.master.scheduling.scheduler import FailureTracker, Placer
+from jobrunner.master.scheduling.placement_rule import FailureTracker, PlacementRule, is_retry
+from jobrunner.master.scheduling.scheduler import Placer
 from jobrunner.master.scheduling.speculation import SLOW_MS_MIN, StragglerFinder
 from jobrunner.master.scheduling.worker_health import WorkerHealth
 from jobrunner.master.state import commands
 from jobrunner.master.state.jobs import JobRecord
 from jobrunner.master.state.model import AssignmentIndex, MasterState
 from jobrunner.master.state.tasks import COMMIT_KINDS, StageRecord
-from jobrunner.protocol.cluster import ScaleWorkers
+from jobrunner.protocol.cluster import ScaleWorkers, SlotKind
 from jobrunner.protocol.values import COUNTS_AS_FAILURE, EndCause, WorkerLoad
 from jobrunner.protocol.worker import (
     AttemptFailure,
@@ -49,6 +50,7 @@ _BLOB_SCAN_INTERVAL_S = 1.0  # Interval between scans for orphaned blobs.
 _HANDOVER_INTERVAL_S = 0.25  # Interval between scans for map output on draining workers.
 LOST_WORKERS_KEPT_MAX = 100  # Maximum number of lost workers in `cluster status`.
 FORGOTTEN_JOBS_MAX = 1_000  # Jobs per ForgetJobs. Lowering jobs_kept_max can leave tens of thousands to drop.
+_SCALER_TIMEOUT_S = 30.0  # No task waits for a scaler that has been silent for this long.
 GAP_S = 0.5  # A longer gap between ticks means this process was paused or starved. Leases are extended by the gap.
 
 
@@ -105,6 +107,7 @@ class Controller:
         self.lock_timers = LockTimers(limits.locks)
         self.rate_limits = RateLimits(now)
         self.workers: dict[SessionId, WorkerReconciler] = {}
+        self.sharing = limits.sharing
         self._limits = limits
         self._ticked_at = now
         self._pending_keys: set[str] = set()  # Keys of pending proposals.
@@ -120,11 +123,13 @@ class Controller:
         self._failures = FailureTracker()
         self._locator = InputLocator()
         self._stragglers = StragglerFinder(limits.slow_ms_min)
-        self._lending = SlotLending(self._capacity, self._failures)
+        self._lending = SlotLending(self._capacity)
         self.health = WorkerHealth(limits.settings.worker.avoid_ms / 1000)
         self._access = AccessMonitor(self._capacity, self.health)
         self.loads: dict[SessionId, WorkerLoad] = {}  # The latest host load reported by each worker.
         self.scaling = ScaleWorkers(slots=[], planned_slots=0, shortages=[])  # The autoscaler's latest request.
+        self._scaled_at = now
+        self._wanted_slots: dict[SessionId, int] = {}  # The slot counts that the scaler is waiting for.
         self._blob_seen_at: dict[Hash, float] = {}  # When each unreferenced blob was first seen or last queried.
         self._blobs_due = self._hand_over_due = now
 
@@ -172,6 +177,16 @@ class Controller:
             for other in sorted(failed_workers - {session}):
                 self.health.record_failure(other, str(task.task), now)
 
+    def on_scaling(self, message: ScaleWorkers, now: float) -> None:
+        """Record the latest request of an elastic cluster's scaler."""
+        self.scaling = message
+        self._scaled_at = now
+        self._set_wanted_slots(dict(message.slots))
+
+    def _set_wanted_slots(self, wanted_slots: dict[SessionId, int]) -> None:
+        self._changed |= dict.fromkeys(self._wanted_slots | wanted_slots)
+        self._wanted_slots = wanted_slots
+
     def is_link_broken(self, state: MasterState, reader: AttemptId, lost: list[AttemptId]) -> bool:
         """Process a report of unreachable outputs. Return whether it indicates a network fault.
 
@@ -208,6 +223,8 @@ class Controller:
         self.rate_limits.inherit(state.active)  # The first tick records the jobs that an earlier leader may have run.
         self._track_sessions(state, now)
         self._changed |= self.health.changes(now)
+        if self._wanted_slots and now - self._scaled_at > _SCALER_TIMEOUT_S:
+            self._set_wanted_slots({})
         drops: Drops = {}
         instructions = self._reconcile(state, drops, now)
         lost = self.leases.lost(now)
@@ -220,6 +237,30 @@ class Controller:
         proposals = [proposal for proposal in proposals if proposal.key not in self._pending_keys]
         self._pending_keys.update(proposal.key for proposal in proposals)
         return proposals, instructions
+
+    def placement_rule(self, state: MasterState, now: float) -> PlacementRule:
+        """Return the rule for the current state."""
+        # A new leader has not heard from the scaler yet, but can tell from the workers that there is one.
+        is_elastic = self.scaling.planned_slots or any(capacity.reserved for _, capacity in state.assigned.shapes)
+        has_scaler = is_elastic and now - self._scaled_at <= _SCALER_TIMEOUT_S
+        return PlacementRule(
+            state,
+            self.health,
+            self._failures,
+            schedulable=self._capacity.slots_of.keys(),
+            unavailable=self.scaling.unavailable if has_scaler else None,
+            retry_wait_s=self._limits.settings.worker.retry_wait_ms / 1000,
+            now=now,
+        )
+
+    def speculative_demand(self, state: MasterState, rule: PlacementRule, now: float) -> list[SlotKind]:
+        """Return a kind of slot for each straggler that could get a second attempt."""
+        throttled = self.rate_limits.throttled(now)
+        demand = self._stragglers.demand(state, rule, self.health, self._slot_limits(state))
+        return [kind for job, kind in demand if job not in throttled]
+
+    def _slot_limits(self, state: MasterState) -> SlotLimits:
+        return SlotLimits(state.assigned.slots, self.sharing, self._capacity.slots)
 
     def _extend_deadlines_after_pause(self, now: float) -> None:
         """Extend all deadlines by the time for which this process was paused.
@@ -286,6 +327,9 @@ class Controller:
         is_avoided = self.health.is_avoided(id) and any(other != id for other in self._capacity.slots_of)
         if state.sessions.is_draining(session) or is_avoided or not session.slots:
             self._capacity.remove(id)
+        # Attempts that wait for lost input may never end unless their worker recomputes it.
+        elif self._wanted_slots.get(id, session.slots) < session.slots and not self.workers[id].waiting:
+            self._capacity.mark_full(id, session.slots)
         else:
             self._capacity.update(id, session.slots, state.assigned.load[id])
 
@@ -305,16 +349,18 @@ class Controller:
         self._pending_work.update(state)
         for id in self._pending_work.ready_to_commit:
             yield Proposal(f"commit {id}", commands.CommitJob(id))
+        rule = self.placement_rule(state, now)
         if self._may_assign and self._capacity.slots_of:
-            placer = self._placer(state, now)
+            placer = self._placer(state, rule, now)
             placements = placer.place_all()
             count_max = self._limits.placements_max - len(placements)
-            placements += self._lending.place(state, self._pending_work.open.values(), placements, count_max)
+            placements += self._lending.place(state, rule, self._pending_work.open.values(), placements, count_max)
             if placements:
                 yield Proposal("assign", commands.Assign(placements))
             elif not is_moving:
-                yield from self._rebalance(state, now, placer.waiting_job)
-        for key, command in chain(self.lock_timers.proposals(state.service, now), self._access.proposals(state, now)):
+                yield from self._rebalance(state, placer, rule, now)
+        timed = chain(self.lock_timers.proposals(state.service, now), self._access.proposals(state, rule, now))
+        for key, command in timed:
             yield Proposal(key, command)
         yield from self._hand_overs(state, now)
         yield from self._housekeeping(state, now)
@@ -334,23 +380,21 @@ class Controller:
             if any(movable_outputs(state, session.id)):
                 yield Proposal(f"hand over {session.id}", commands.HandOver(session.id))
 
-    def _speculative_attempts(self, state: MasterState, now: float) -> list[commands.Placement]:
-        if not self._capacity.free or "speculate" in self._pending_keys:
-            return []
-        # A second attempt of a throttled task would only compete with the first for the job's rate limit.
-        self._stragglers.ignore_jobs(state, self.rate_limits.throttled(now))
-        limits = self._limits
-        return self._stragglers.place(state, self._capacity, limits.sharing, self._failures, limits.placements_max)
-
-    def _rebalance(self, state: MasterState, now: float, next_job: JobRecord | None) -> Iterator[Proposal]:
+    def _rebalance(self, state: MasterState, placer: Placer, rule: PlacementRule, now: float) -> Iterator[Proposal]:
         """Move queued attempts, or else start speculative ones. Called when there is no task to place."""
-        if movable := self._movable_attempts(state, next_job):
+        if movable := self._movable_attempts(state, placer.waiting_job):
             for token in movable:
                 session = state.assigned.by_token[token].session
                 if self.workers[session].reclaim(token):
                     self._changed[session] = None
-        elif self._stragglers and (placements := self._speculative_attempts(state, now)):
-            yield Proposal("speculate", commands.Speculate(placements))
+        elif self._stragglers and self._capacity.free:
+            # A second attempt of a throttled task would only compete with the first for the job's rate limit.
+            self._stragglers.ignore_jobs(state, self.rate_limits.throttled(now))
+            placements = self._stragglers.place(
+                state, self._capacity, placer.fitting, rule, self._slot_limits(state), self._limits.placements_max
+            )
+            if placements:
+                yield Proposal("assign", commands.Speculate(placements))
 
     def _movable_attempts(self, state: MasterState, next_job: JobRecord | None) -> list[Token]:
         """Return attempts that are queued behind a long attempt, up to the number of free slots on other workers.
@@ -376,22 +420,22 @@ class Controller:
     def _may_move(self, state: MasterState, token: Token, next_job: JobRecord | None) -> bool:
         """Return whether a queued attempt can move to another worker. Previously failed tasks are not moved."""
         running = state.assigned.by_token.get(token)
-        if running is None or running.size.slots > 1 or running.size.milli_gpus or running.kind in COMMIT_KINDS:
+        if running is None or running.size.slots != 1 or running.size.milli_gpus or running.kind in COMMIT_KINDS:
             return False
         if next_job is not None and next_job.submit.job == running.attempt.job:
             return False
         task = running.attempt
         if next_job is None and state.jobs[task.job].exclusions.has_any:
             return False  # The free slots may be on workers that the job cannot use.
-        return not self._failures.of(task.job, task.stage, task.partition)
+        return not is_retry(*state.records_of(task), task.partition)
 
-    def _placer(self, state: MasterState, now: float) -> Placer:
+    def _placer(self, state: MasterState, rule: PlacementRule, now: float) -> Placer:
         return Placer(
             state=state,
             capacity=self._capacity,
             pending_work=self._pending_work,
             usage=self._usage,
-            failures=self._failures,
+            rule=rule,
             locator=self._locator,
             prefetch_depth=self._prefetch_depth,
             now=now,

@@ -14,7 +14,7 @@ import msgspec
 
 from jobrunner.master.locks.limits import LockLimits
 from jobrunner.protocol.locks import AnyOutcome
-from jobrunner.protocol.values import Capacity, HostInfo
+from jobrunner.protocol.values import Capacity, HostInfo, Place
 from jobrunner.support.errors import Refused, SessionEnded
 from jobrunner.support.ids import ClientId, SessionId
 
@@ -33,6 +33,14 @@ class WorkerSession(msgspec.Struct, frozen=True):
     host: HostInfo
     slots: int
     capacity: Capacity = Capacity()
+
+    @property
+    def place(self) -> Place:
+        if self.capacity.reserved is not None:
+            return self.capacity.reserved.place
+        # Cloned machines may share a hostname.
+        ip, _, _ = self.address.rpartition(":")
+        return Place(machine=f"{self.host.hostname} {ip}", part=self.directory)
 
 
 class SessionTable:

@@ -4,17 +4,17 @@ Short attempts (typically up to 50 ms) are prefetched: queued at a worker so tha
 `depth` is the number of queued attempts allowed per slot. At depth 0, attempts are assigned only to free slots.
 """
 
-from collections.abc import Callable, Container, Iterable, Set
+from collections.abc import Callable, Container, Iterable, Sequence
 from heapq import heapify, heappop, heappush, heapreplace
 
 import msgspec
 
-from jobrunner.master.apply.access import barred_workers
 from jobrunner.master.scheduling.fair_share import SlotLimits
+from jobrunner.master.scheduling.placement_rule import PlacementRule
 from jobrunner.master.state.jobs import JobRecord
 from jobrunner.master.state.model import MasterState
 from jobrunner.master.state.resources import WorkerShape, slots_for, task_resource_request
-from jobrunner.master.state.tasks import StageRecord, TaskState
+from jobrunner.master.state.tasks import StageRecord
 from jobrunner.protocol.values import ResourceRequest
 from jobrunner.support.ids import JobId, SessionId, StageName
 
@@ -32,16 +32,6 @@ def refill_threshold(slots: int, depth: int) -> int:
     By then half of the queued attempts have started, so one log entry can assign many at once.
     """
     return slots - 1 + prefetch_limit(slots, depth) // 2
-
-
-def workers_to_avoid(
-    failed: set[SessionId], *, among: Iterable[SessionId], barred: Set[SessionId] = frozenset()
-) -> set[SessionId]:
-    """Return the `barred` workers. Add those on which the task has `failed`, provided that another worker remains."""
-    has_other = bool(failed) and any(id not in failed and id not in barred for id in among)
-    if has_other:
-        return failed | barred
-    return set(barred)
 
 
 class WideTask(msgspec.Struct, frozen=True):
@@ -74,6 +64,10 @@ class WorkerCapacity:
         else:
             self.full[id] = load
             self.free.pop(id, None)
+
+    def mark_full(self, id: SessionId, slots: int) -> None:
+        """Treat a worker's slots and its queue as full, so that it gets only tasks that need no slot."""
+        self.update(id, slots, load=slots + PREFETCH_MAX)
 
     def remove(self, id: SessionId) -> None:
         """Remove a worker that is lost or draining."""
@@ -129,20 +123,11 @@ class LeastLoadedWorkers:
         """Return an upper bound on the number of attempts that can be placed."""
         return sum(prefetch_limit(self._capacity.slots_of[id], self._depth) - excess for excess, id in self._heap)
 
-    def take(
-        self, excludes: Callable[[SessionId], bool] | None = None, *, preferred: SessionId | None = None
-    ) -> SessionId | None:
-        """Return the worker for one more attempt, or None. Skip workers for which `excludes` is true.
-
-        The `preferred` worker is chosen if it has a free slot.
-        """
+    def take(self, excluded: Container[SessionId]) -> SessionId | None:
+        """Return the worker for one more attempt, or None if only `excluded` workers have capacity."""
         heap = self._heap
         capacity = self._capacity
         skipped = []
-        is_free = preferred in capacity.free and preferred not in capacity.reserved
-        if preferred is not None and is_free and not (excludes is not None and excludes(preferred)):
-            capacity.update(preferred, capacity.slots_of[preferred], capacity.free[preferred] + 1)
-            return preferred  # `heap` is updated lazily.
         chosen = None
         while heap and chosen is None:
             excess, id = heap[0]
@@ -159,7 +144,7 @@ class LeastLoadedWorkers:
                     heappop(heap)
             elif excess >= 0 and not self._has_short_attempt(id):
                 heappop(heap)
-            elif excludes is not None and excludes(id):
+            elif id in excluded:
                 skipped.append(heappop(heap))
             else:
                 chosen = id
@@ -190,30 +175,15 @@ class LeastLoadedWorkers:
 # Reservations are not replicated. A new leader simply makes its own.
 
 _WORKERS_PER_RESERVATION = 4  # At most a quarter of the workers are reserved, but one is always allowed.
-Excludes = Callable[[SessionId], bool]
-
-
-def unfit_workers(
-    state: MasterState, job: JobRecord, stage: StageRecord, partition: int, capacity: WorkerCapacity
-) -> set[SessionId]:
-    """Return the workers excluded from a task, and those that were lost while running it unless no other fits.
-
-    Each such loss counts against the task, so retrying on a host that keeps crashing could fail the job.
-    """
-    barred = barred_workers(job, stage, partition)
-    if not (job.losses and job.runs_alone(stage, partition)):
-        return barred
-    sessions = state.sessions.by_directory
-    resources = task_resource_request(job, stage, partition, state.assigned.shapes)
-    lost = {sessions[loss.directory] for loss in job.losses_of(stage, partition) if loss.directory in sessions}
-    fitting = (id for id in capacity.slots_of if slots_for(resources, state.assigned.shape_of(id)))
-    return workers_to_avoid(lost, among=fitting, barred=barred)
 
 
 class FittingWorkers:
-    """A selector for one tick's wide tasks. Workers of one shape (slots and resources) share a heap, by free slots."""
+    """A selector for one tick's tasks. Workers of one shape (slots and resources) share a heap, by free slots."""
 
-    def __init__(self, state: MasterState, capacity: WorkerCapacity, is_overdue: Callable[[JobId], bool]) -> None:
+    def __init__(
+        self, state: MasterState, capacity: WorkerCapacity, rule: PlacementRule, is_overdue: Callable[[JobId], bool]
+    ) -> None:
+        self._rule = rule
         self._state = state
         self._capacity = capacity
         self._is_overdue = is_overdue
@@ -223,24 +193,48 @@ class FittingWorkers:
         self.slots_needed: dict[JobId, int] = {}  # The most slots that each job's waiting task takes on any worker.
 
     def take(
-        self, resources: ResourceRequest, slots_max: float, excludes: Excludes, *, preferred: SessionId | None = None
+        self, resources: ResourceRequest, slots_max: float, excluded: Container[SessionId]
     ) -> tuple[SessionId, int] | None:
-        """Return a worker on which the task fits now and the slots it takes there, or None.
-
-        The task may take at most `slots_max` slots. Workers for which `excludes` is true are skipped, and
-        `preferred` is tried before the others.
-        """
-        if preferred and not excludes(preferred) and (slots := self.take_on_worker(preferred, resources, slots_max)):
-            return preferred, slots
+        """Return a worker on which the task fits now in at most `slots_max` slots, and the slots it takes, or None."""
         for shape in sorted(self._state.assigned.shapes, key=_shape_sort_key):  # Save large workers for large tasks.
             slots = slots_for(resources, shape)
             id = None
             if 0 < slots <= slots_max:
-                id = self._take_of_shape(shape, slots, resources.milli_gpus, excludes)
+                id = self._take_of_shape(shape, slots, resources.milli_gpus, excluded)
             if id is not None:
                 self._allocate(id, slots, resources.milli_gpus)
                 return id, slots
         return None
+
+    def take_for_task(
+        self,
+        job: JobRecord,
+        stage: StageRecord,
+        partition: int,
+        *,
+        candidates: LeastLoadedWorkers | None,
+        slots_max: float,
+        preferred: Sequence[SessionId] = (),
+    ) -> tuple[SessionId, int] | None:
+        """Return a worker that the placement rule allows for an open task, and the slots that it takes there.
+
+        A `preferred` worker is chosen if it has room. `candidates` selects among the others if the job has no wide
+        tasks. Without it, a worker may be reserved for a task that does not fit now. The result is then None.
+        """
+        excluded = self._rule.excluded(job, stage, partition)
+        resources = task_resource_request(job, stage, partition, self._state.assigned.shapes)
+        for id in preferred:
+            if id not in excluded and (slots := self.take_on_worker(id, resources, slots_max)):
+                return id, slots
+
+        if candidates is not None:
+            chosen = candidates.take(excluded)
+            return None if chosen is None else (chosen, 1)
+
+        choice = self.take(resources, slots_max, excluded)
+        if choice is None and job.submit.job not in self.slots_needed:
+            self._reserve(WideTask(job.submit.job, stage.spec.name, partition), resources, slots_max, excluded)
+        return choice
 
     def take_on_worker(self, id: SessionId, resources: ResourceRequest, slots_max: float) -> int:
         """Place the task on this worker and return the slots it takes, or return 0 if it does not fit now."""
@@ -255,7 +249,9 @@ class FittingWorkers:
         self._allocate(id, slots, resources.milli_gpus)
         return slots
 
-    def _take_of_shape(self, shape: WorkerShape, slots: int, milli_gpus: int, excludes: Excludes) -> SessionId | None:
+    def _take_of_shape(
+        self, shape: WorkerShape, slots: int, milli_gpus: int, excluded: Container[SessionId]
+    ) -> SessionId | None:
         heap = self._heap(shape, has_gpus=milli_gpus > 0)
         all_slots, _ = shape
         skipped = []
@@ -269,7 +265,7 @@ class FittingWorkers:
                 heapreplace(heap, (current_excess, id))
             elif -excess < slots:
                 break  # The remaining workers have no more free slots than this worker.
-            elif milli_gpus > self._free_milli_gpus(id) or excludes(id):
+            elif milli_gpus > self._free_milli_gpus(id) or id in excluded:
                 skipped.append(heappop(heap))
             else:
                 chosen = id
@@ -299,8 +295,8 @@ class FittingWorkers:
 
     # --- reservations -------------------------------------------------------------------------------------------------
 
-    def reserve(
-        self, task: WideTask, resources: ResourceRequest, slots_max: float, barred: Container[SessionId]
+    def _reserve(
+        self, task: WideTask, resources: ResourceRequest, slots_max: float, excluded: Container[SessionId]
     ) -> None:
         """Reserve the worker on which the task is likely to fit first, within the per-job and cluster limits."""
         reserved = self._capacity.reserved
@@ -315,7 +311,7 @@ class FittingWorkers:
         fitting_shapes = {shape for shape, slots in slots_by_shape.items() if 0 < slots <= slots_max}
         if not fitting_shapes:
             return
-        usable_workers: Iterable[SessionId] = (id for id in self._capacity.slots_of if id not in barred)
+        usable_workers: Iterable[SessionId] = (id for id in self._capacity.slots_of if id not in excluded)
         if resources.milli_gpus:
             usable_workers = [
                 id
@@ -370,9 +366,9 @@ class FittingWorkers:
         if job is None:
             return None
         stage = next((stage for stage in job.open_stages() if stage.spec.name == task.stage), None)
-        if stage is None or stage.state_of(task.partition) != TaskState.OPEN:
+        if stage is None or not stage.awaits_slot(task.partition):
             return None
-        if id in barred_workers(job, stage, task.partition):
+        if id in self._rule.excluded(job, stage, task.partition):
             return None
         return task_resource_request(job, stage, task.partition, self._state.assigned.shapes)
 

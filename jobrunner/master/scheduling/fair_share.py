@@ -11,7 +11,8 @@ configured share. Users within a queue have equal weights. Each priority level m
   prevents starvation without letting a large backlog delay a high-priority job.
 """
 
-from collections.abc import Hashable, Iterable, Mapping
+from collections import Counter, defaultdict
+from collections.abc import Hashable, Iterable, Mapping, Sequence
 from heapq import heapify, heappop, heapreplace
 from math import inf
 
@@ -131,6 +132,20 @@ def sharing_rules(settings: Settings) -> SharingRules:
     return SharingRules(rules, settings.sharing.aging_ms / 1000)
 
 
+def job_weights(jobs: Sequence[SubmitJob], rules: SharingRules) -> dict[JobId, float]:
+    """Return the proportions in which a FairOrder divides the slots among these jobs, if all have enough tasks."""
+    user_totals = defaultdict[tuple[str, str], float](float)
+    for job in jobs:
+        user_totals[job.queue, job.user] += PRIORITY_WEIGHTS[job.priority]
+    user_counts = Counter(queue for queue, _ in user_totals)
+
+    weights = {}
+    for job in jobs:
+        user_weight = rules.of(job.queue).weight / user_counts[job.queue]
+        weights[job.job] = user_weight * PRIORITY_WEIGHTS[job.priority] / user_totals[job.queue, job.user]
+    return weights
+
+
 class UsageHistory:
     """Recent usage and wait times of queues, users and jobs.
 
@@ -228,14 +243,17 @@ class SlotLimits:
 
     def allows(self, job: JobRecord, slots: int) -> bool:
         """Return whether the job may start an attempt that takes `slots` slots."""
+        return slots <= self.slots_left_for(job)
+
+    def slots_left_for(self, job: JobRecord) -> float:
+        """Return how many slots the job's next attempt may take."""
         submit = job.submit
         queue_slots = self._counts.queues.get(submit.queue, 0) + self.just_allocated.queues.get(submit.queue, 0)
-        if slots > slots_left(used=queue_slots, limit=self._rules.slots_max(submit.queue, self._cluster_slots)):
-            return False
+        left_in_queue = slots_left(used=queue_slots, limit=self._rules.slots_max(submit.queue, self._cluster_slots))
         if not submit.slots_max:
-            return True
+            return left_in_queue
         job_slots = _assigned_slots(job) + self.just_allocated.jobs.get(submit.job, 0)
-        return slots <= slots_left(used=job_slots, limit=submit.slots_max)
+        return min(left_in_queue, slots_left(used=job_slots, limit=submit.slots_max))
 
 
 class FairOrder:

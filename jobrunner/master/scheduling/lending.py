@@ -15,9 +15,9 @@ from collections.abc import Collection, Container, Iterable, Iterator, Mapping
 
 import msgspec
 
-from jobrunner.master.scheduling.capacity import WorkerCapacity, unfit_workers
+from jobrunner.master.scheduling.capacity import WorkerCapacity
 from jobrunner.master.scheduling.fair_share import OpenJob
-from jobrunner.master.scheduling.scheduler import FailureTracker
+from jobrunner.master.scheduling.placement_rule import PlacementRule
 from jobrunner.master.state.commands import Placement
 from jobrunner.master.state.jobs import JobRecord
 from jobrunner.master.state.model import MasterState
@@ -39,9 +39,8 @@ class _Lender(msgspec.Struct, frozen=True):
 class SlotLending:
     """The workers with waiting attempts, and the placement of tasks in their slots."""
 
-    def __init__(self, capacity: WorkerCapacity, failures: FailureTracker) -> None:
+    def __init__(self, capacity: WorkerCapacity) -> None:
         self._capacity = capacity
-        self._failures = failures
         self._lenders: dict[SessionId, _Lender] = {}
 
     def update(self, state: MasterState, session: SessionId, waiting: Mapping[Token, HeldAttempt]) -> None:
@@ -68,7 +67,12 @@ class SlotLending:
         self._lenders = {id: lender for id, lender in self._lenders.items() if id in sessions}
 
     def place(
-        self, state: MasterState, jobs: Iterable[OpenJob], placed: Collection[Placement], count_max: int
+        self,
+        state: MasterState,
+        rule: PlacementRule,
+        jobs: Iterable[OpenJob],
+        placed: Collection[Placement],
+        count_max: int,
     ) -> list[Placement]:
         """Place up to `count_max` tasks that recompute lost output, other than those already `placed` in this tick."""
         placements: list[Placement] = []
@@ -89,13 +93,20 @@ class SlotLending:
                 placed_tasks = {other.partition for other in placed if (other.job, other.stage) == key}
                 candidates = job.next_tasks(stage, count + len(placed_tasks) + _SKIPPED_MAX)
                 tasks = [task for task in candidates if task not in placed_tasks]
-                for placement, slots in self._place_tasks(state, job, stage, tasks, slots_max=count):
+                for placement, slots in self._place_tasks(state, rule, job, stage, tasks, slots_max=count):
                     placements.append(placement)
                     credit -= slots
         return placements
 
     def _place_tasks(
-        self, state: MasterState, job: JobRecord, stage: StageRecord, tasks: list[int], *, slots_max: int
+        self,
+        state: MasterState,
+        rule: PlacementRule,
+        job: JobRecord,
+        stage: StageRecord,
+        tasks: list[int],
+        *,
+        slots_max: int,
     ) -> Iterator[tuple[Placement, int]]:
         """Yield placements and their slot counts. The last may exceed `slots_max`, so that multi-slot tasks can run."""
         capacity = self._capacity
@@ -104,7 +115,10 @@ class SlotLending:
         for partition in tasks:
             if slots_max <= 0 or not available or skipped >= _SKIPPED_MAX:
                 return
-            chosen = self._choose_worker(state, job, stage, partition, available)
+            resources = task_resource_request(job, stage, partition, state.assigned.shapes)
+            excluded = rule.excluded(job, stage, partition)
+            needed = ((id, slots_for(resources, state.assigned.shape_of(id))) for id in available if id not in excluded)
+            chosen = next(((id, slots) for id, slots in needed if 0 < slots <= available[id]), None)
             if chosen is None:
                 skipped += 1
                 continue
@@ -132,23 +146,6 @@ class SlotLending:
             if slots > 0:
                 available[id] = slots
         return available
-
-    def _choose_worker(
-        self, state: MasterState, job: JobRecord, stage: StageRecord, partition: int, available: dict[SessionId, int]
-    ) -> tuple[SessionId, int] | None:
-        """Return a worker and the slots that the task takes there. Prefer a worker where the task has not failed."""
-        resources = task_resource_request(job, stage, partition, state.assigned.shapes)
-        barred = unfit_workers(state, job, stage, partition, self._capacity)
-        failed_workers = self._failures.of(job.submit.job, stage.spec.name, partition)
-        fallback = None
-        for id, slots_max in available.items():
-            slots = slots_for(resources, state.assigned.shape_of(id))  # A shape is a slot count and a capacity.
-            if id in barred or not 0 < slots <= slots_max:
-                continue
-            if id not in failed_workers:
-                return id, slots
-            fallback = id, slots
-        return fallback
 
 
 def _may_borrow(job: JobRecord, stage: StageRecord) -> bool:

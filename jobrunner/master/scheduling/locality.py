@@ -13,15 +13,13 @@ from jobrunner.master.apply.map_locality import host_keys_of
 from jobrunner.master.scheduling.capacity import (
     FittingWorkers,
     LeastLoadedWorkers,
-    WideTask,
     WorkerCapacity,
-    unfit_workers,
-    workers_to_avoid,
 )
+from jobrunner.master.scheduling.placement_rule import is_retry
 from jobrunner.master.state.jobs import JobRecord
 from jobrunner.master.state.model import MasterState
-from jobrunner.master.state.resources import slots_for, task_resource_request
-from jobrunner.master.state.tasks import StageRecord, TaskState
+from jobrunner.master.state.resources import task_resource_request
+from jobrunner.master.state.tasks import StageRecord
 from jobrunner.protocol.client import EdgeKind
 from jobrunner.protocol.locations import SplitLocations, host_keys
 from jobrunner.support.ids import JobId, SessionId, StageName
@@ -94,7 +92,6 @@ WINDOW = 4_096
 _REBUILD_DIVISOR = 64  # The window is rebuilt once the reopened maps amount to 1/64 of its size.
 _SKIPPED_MAX = 256  # Maps skipped per job and tick because they cannot run on any worker with capacity.
 PlacedMap = tuple[int, SessionId, int]  # The partition, its worker, and the slots that it takes there.
-Failures = dict[int, set[SessionId]]  # The workers on which each map has failed.
 
 
 class MapWindow:
@@ -171,14 +168,11 @@ class DataLocalMaps:
         hosts: HostDirectory,
         capacity: WorkerCapacity,
         fitting: FittingWorkers,
-        failures: Failures,
     ) -> None:
         self._state = state
         self._job = job
         self._hosts = hosts
-        self._capacity = capacity
         self._fitting = fitting  # Finds and claims room on a worker for a task's resource request.
-        self._failures = failures
         self._placed: set[int] = set()
         self._stage = stage
         self._locations = state.blobs.locations(stage.spec.locations)
@@ -187,12 +181,11 @@ class DataLocalMaps:
             (capacity.free[id] - capacity.slots_of[id], id) for id in self._maps_by_worker.keys() & capacity.free.keys()
         ]
         heapify(self._free_workers)
-        self._retries = sorted(filter(self._is_open, failures), reverse=True)[-_SKIPPED_MAX:]
+        self._retries = sorted(filter(self._is_open, stage.faults), reverse=True)[-_SKIPPED_MAX:]
         self._later_maps = self._open_maps_in_order()
         self._next_map = next(self._later_maps, None)
         self._skipped = 0
         self._blocked = range(0)  # Maps that are excluded from all workers with capacity.
-        self._has_reserved = False  # True after a request to keep a worker free for a map that fits nowhere.
 
     @property
     def is_exhausted(self) -> bool:
@@ -213,7 +206,7 @@ class DataLocalMaps:
         return placement
 
     def _is_open(self, partition: int) -> bool:
-        return partition not in self._placed and self._stage.state_of(partition) == TaskState.OPEN
+        return partition not in self._placed and self._stage.awaits_slot(partition)
 
     def _open_maps_in_order(self) -> Iterator[int]:
         count = 0
@@ -225,7 +218,7 @@ class DataLocalMaps:
         """Return the next map whose input is stored on a worker's host."""
         for partitions in self._maps_by_worker.get(id, ()):
             while partitions:
-                if self._is_open(partitions[-1]) and self._is_unrestricted(partitions[-1]):
+                if self._is_open(partitions[-1]) and not is_retry(self._job, self._stage, partitions[-1]):
                     if allows(self._job, self._stage, partitions[-1], id):
                         return partitions[-1]
                     break  # Another worker on the same host may have access.
@@ -252,7 +245,7 @@ class DataLocalMaps:
             elif partition not in self._placed:
                 placement = self._take_task(partition, candidates, slots_max)
                 # `memory` has the tasks whose memory request was raised after they ran out of memory.
-                is_unrestricted = self._is_unrestricted(partition) and partition not in self._stage.memory
+                is_unrestricted = not (is_retry(self._job, self._stage, partition) or partition in self._stage.memory)
                 if placement and candidates is not None and is_unrestricted:
                     _, worker, _ = placement
                     local_map = self._local_map(worker)
@@ -268,31 +261,12 @@ class DataLocalMaps:
             self._next_map = next(self._later_maps, None)
         return None
 
-    def _is_unrestricted(self, partition: int) -> bool:
-        """Return whether a map has never failed and does not need a worker to itself."""
-        return partition not in self._failures and not self._job.runs_alone(self._stage, partition)
-
     def _take_task(self, partition: int, candidates: LeastLoadedWorkers | None, slots_max: float) -> PlacedMap | None:
-        """Find a worker for this map, preferring its hosts and avoiding workers where it has failed."""
-        capacity = self._capacity
-        fitting = self._fitting
-        resources = task_resource_request(self._job, self._stage, partition, self._state.assigned.shapes)
+        """Find a worker for this map, preferring its hosts."""
         local_workers = [id for host in self._locations.of(partition) for id in self._hosts.workers_on(host)]
-        large_enough = (id for id in capacity.slots_of if slots_for(resources, self._state.assigned.shape_of(id)))
-        barred = unfit_workers(self._state, self._job, self._stage, partition, capacity)
-        avoided = workers_to_avoid(self._failures.get(partition, set()), among=large_enough, barred=barred)
-        for id in local_workers:
-            if id not in avoided and (slots := fitting.take_on_worker(id, resources, slots_max)):
-                return partition, id, slots
-        if candidates is not None:
-            chosen = candidates.take(avoided.__contains__)
-            if chosen is None:
-                return None
-            return partition, chosen, 1
-        if placement := fitting.take(resources, slots_max, avoided.__contains__):
-            return partition, *placement
-        if not self._has_reserved:
-            task = WideTask(self._job.submit.job, self._stage.spec.name, partition)
-            fitting.reserve(task, resources, slots_max, barred)
-            self._has_reserved = True
-        return None
+        choice = self._fitting.take_for_task(
+            self._job, self._stage, partition, candidates=candidates, slots_max=slots_max, preferred=local_workers
+        )
+        if choice is None:
+            return None
+        return partition, *choice

@@ -8,90 +8,33 @@
   waits on the masters, at no cost.
 - Commit tasks (such as setup and publication) need no slot, so a job can be published while others fill the cluster.
 - A task prefers the worker that stores most of its input, but no slot is left idle for the sake of locality.
-- A failed task is retried on a different worker if there is one.
-- A task is never assigned to a worker that cannot access its paths or the workers it depends on (see apply/access.py).
-
-The record of where tasks have failed is not replicated, so a new leader may retry on the same worker. That is harmless.
+- Copies of a draining worker's output need no slot either, so that they finish before the worker is gone.
+- For every task, placement_rule.py says which workers it must stay away from.
 """
 
-from collections.abc import Callable, Container
+from collections.abc import Callable
 from heapq import heapify, heapreplace
 from itertools import islice
 from math import inf
 
-import msgspec
-
-from jobrunner.master.apply.access import barred_workers, later_requirements_may_differ, same_requirement_until
+from jobrunner.master.apply.access import later_requirements_may_differ, same_requirement_until
 from jobrunner.master.scheduling.capacity import (
-    Excludes,
     FittingWorkers,
     LeastLoadedWorkers,
-    WideTask,
     WorkerCapacity,
-    unfit_workers,
-    workers_to_avoid,
 )
 from jobrunner.master.scheduling.fair_share import FairOrder, OpenJob, PendingWork, SlotLimits, UsageHistory, slots_left
 from jobrunner.master.scheduling.locality import DataLocalMaps, InputLocator
+from jobrunner.master.scheduling.placement_rule import PlacementRule, is_retry
 from jobrunner.master.state.commands import Placement
 from jobrunner.master.state.jobs import JobRecord
 from jobrunner.master.state.model import MasterState, setup_queue_of
-from jobrunner.master.state.resources import has_fitting_task, needs_extra_resources, task_resource_request
-from jobrunner.master.state.tasks import StageRecord
+from jobrunner.master.state.resources import has_fitting_task, needs_extra_resources
+from jobrunner.master.state.tasks import StageRecord, TaskState
 from jobrunner.protocol.values import TaskKind
-from jobrunner.support.backoff import Backoff
 from jobrunner.support.ids import AttemptId, JobId, SessionId, StageName
 
-TASKS_MAX = 10_000  # Failed tasks tracked per job. A job with more will fail anyway.
-_BACKOFF = Backoff(first_s=0.1, max_s=5.0)
-
-
-class TaskFailures(msgspec.Struct):
-    sessions: set[SessionId] = msgspec.field(default_factory=set)
-    count: int = 0
-    pause_until: float = 0.0  # A commit task is not retried before this time.
-
-
-class FailureTracker:
-    def __init__(self) -> None:
-        self._jobs: dict[JobId, dict[tuple[StageName, int], TaskFailures]] = {}
-
-    def add(self, session: SessionId, attempt: AttemptId, now: float) -> None:
-        """Record a failure that counts against the task. From the second failure on, a commit task backs off."""
-        tasks = self._jobs.setdefault(attempt.job, {})
-        if len(tasks) >= TASKS_MAX and (attempt.stage, attempt.partition) not in tasks:
-            return
-        failures = tasks.setdefault((attempt.stage, attempt.partition), TaskFailures())
-        failures.sessions.add(session)
-        failures.count += 1
-        if failures.count > 1:
-            failures.pause_until = now + _BACKOFF.pause_s(failures.count - 2)
-
-    def __len__(self) -> int:
-        return len(self._jobs)
-
-    def of(self, job: JobId, stage: StageName, partition: int) -> set[SessionId]:
-        """Return the workers on which a task has failed."""
-        failures = self._jobs.get(job, {}).get((stage, partition))
-        if failures is None:
-            return set()
-        return failures.sessions
-
-    def is_paused(self, job: JobId, stage: StageName, now: float) -> bool:
-        """Return whether a commit task is backing off after repeated failures."""
-        failures = self._jobs.get(job, {}).get((stage, 0))
-        return failures is not None and failures.pause_until > now
-
-    def of_stage(self, job: JobId, stage: StageName) -> dict[int, set[SessionId]]:
-        """Return the workers on which each task has failed."""
-        tasks = self._jobs.get(job, {})
-        return {partition: failures.sessions for (name, partition), failures in tasks.items() if name == stage}
-
-    def keep_only(self, jobs: Container[JobId]) -> None:
-        for job in [job for job in self._jobs if job not in jobs]:
-            del self._jobs[job]
-
-
+_COPIES_MAX = 2  # Concurrent copies of finished output on each worker.
 _SKIPPED_MAX = 1_000  # Tasks skipped per job and tick because they cannot run on any worker with capacity.
 STARTING_JOBS_MAX = 4  # Per-worker limit on jobs that are being set up or awaiting their first task.
 STARTED_JOBS_MAX = 32  # Per-worker limit on started jobs. Each has a process on every worker that runs its tasks.
@@ -143,7 +86,7 @@ class Placer:
         capacity: WorkerCapacity,
         pending_work: PendingWork,
         usage: UsageHistory,
-        failures: FailureTracker,
+        rule: PlacementRule,
         locator: InputLocator,
         prefetch_depth: PrefetchDepth,
         *,
@@ -154,13 +97,13 @@ class Placer:
         self._capacity = capacity
         self._pending_work = pending_work
         self._usage = usage
-        self._failures = failures
+        self._rule = rule
         self._locator = locator
         self._prefetch_depth = prefetch_depth
         self._now = now
         self._placements_max = placements_max
         self._candidates: dict[int, LeastLoadedWorkers] = {}  # By prefetch depth.
-        self._fitting = FittingWorkers(state, capacity, lambda job: usage.is_overdue(job, now))
+        self.fitting = FittingWorkers(state, capacity, rule, lambda job: usage.is_overdue(job, now))
         self._has_wide_tasks: dict[JobId, bool] = {}  # Whether a job's tasks may need several slots or a GPU.
         self._tasks: dict[JobId, OpenTasks] = {}
         self._data_local: dict[tuple[JobId, StageName], DataLocalMaps] = {}
@@ -172,11 +115,12 @@ class Placer:
 
     def place_all(self) -> list[Placement]:
         """Return the placements of this tick. There must be a schedulable worker."""
-        for id, (job, stage) in self._pending_work.commit_tasks.items():
-            is_paused = self._failures.is_paused(id, stage.spec.name, self._now)
+        for job, stage in self._pending_work.commit_tasks.values():
+            is_paused = self._rule.is_paused(job, stage.spec.name)
             if len(self.placements) < self._placements_max and not is_paused:
                 self._place_commit_task(job, stage)
         if self._pending_work.open:
+            self._place_copies()
             self._place_tasks()
         self._place_setups()
         return self.placements
@@ -211,7 +155,7 @@ class Placer:
             if order.has_one_job and may_prefetch and not order.is_capped:
                 self._fill_remaining_capacity(job, tasks, depth)
                 return
-            if self._place(job, tasks, depth=0):
+            if self._place(job, tasks, self._candidates_for(depth=0)):
                 order.allocate_to_first()
             elif tasks.stage is None:
                 order.remove_first()
@@ -229,7 +173,7 @@ class Placer:
     def _place_reserved(self) -> bool:
         """Place the tasks that now fit on the workers that were being emptied for them. Return whether any did."""
         limits = SlotLimits(self._state.assigned.slots, self._usage.rules, self._capacity.slots)
-        placed = self._fitting.place_reserved(limits)
+        placed = self.fitting.place_reserved(limits)
         self.placements += [Placement(task.job, task.stage, task.partition, session) for task, session in placed]
         return bool(placed)
 
@@ -239,11 +183,11 @@ class Placer:
         If the task is blocked by its queue's slot limit, or waits for a reserved worker, then the slots that it needs
         are set aside within that limit. Otherwise narrower tasks would take every slot that the limit allows.
         """
-        if slots := self._place_wide(job, tasks, min(job_slots_left, order.queue_slots_left)):
-            self._fitting.placed_jobs.add(job.submit.job)
+        if slots := self._place(job, tasks, None, slots_max=min(job_slots_left, order.queue_slots_left)):
+            self.fitting.placed_jobs.add(job.submit.job)
             order.allocate_to_first(slots)
         elif order.is_capped:
-            width = self._fitting.slots_needed.get(job.submit.job, 0)
+            width = self.fitting.slots_needed.get(job.submit.job, 0)
             is_blocked_by_queue = order.queue_slots_left < width <= job_slots_left
             is_waiting = is_blocked_by_queue or self._capacity.is_reserved_for(job.submit.job)
             order.remove_first(reserved=width if is_waiting else 0)
@@ -255,43 +199,6 @@ class Placer:
         if is_wide is None:
             is_wide = self._has_wide_tasks[job.submit.job] = needs_extra_resources(job, self._state.assigned.shapes)
         return is_wide
-
-    def _place_wide(self, job: JobRecord, tasks: OpenTasks, slots_max: float) -> int:
-        """Place the next task of a job with wide tasks. Return the slots it takes, or 0 if no task fits now.
-
-        The task may take at most `slots_max` slots. A worker is reserved for the first task that does not fit.
-        A stage has `locations` if the hosts that store its splits are known. All tasks of a stage request the same
-        resources, except those that ran out of `memory` or are `moving` their output off a draining worker.
-        """
-        if tasks.stage is not None and tasks.stage.spec.locations:
-            return self._place_map(job, tasks, None, slots_max)
-        id = job.submit.job
-        has_reserved = False
-        while (partition := tasks.next()) is not None and tasks.skipped < _SKIPPED_MAX:
-            assert tasks.stage is not None
-            if tasks.stage.spec.locations:  # `next` has advanced to this stage.
-                return self._place_map(job, tasks, None, slots_max)
-            name = tasks.stage.spec.name
-            resources = task_resource_request(job, tasks.stage, partition, self._state.assigned.shapes)
-            failed_workers = self._failures.of(id, name, partition)
-            barred = unfit_workers(self._state, job, tasks.stage, partition, self._capacity)
-            excludes = self._exclusion_test(failed_workers, barred)
-            nearest = self._locator.nearest(job, tasks.stage, partition) if tasks.stage.spec.edges else None
-            choice = self._fitting.take(resources, slots_max, excludes, preferred=nearest)
-            if choice is None and failed_workers:  # The other workers may all be too small.
-                choice = self._fitting.take(resources, slots_max, barred.__contains__)
-            if choice is not None:
-                session, slots = choice
-                self.placements.append(Placement(id, name, partition, session))
-                return slots
-            if not has_reserved:
-                self._fitting.reserve(WideTask(id, name, partition), resources, slots_max, barred)
-                has_reserved = True
-            is_uniform = resources == tasks.stage.spec.resources and not (tasks.stage.memory or tasks.stage.moving)
-            if is_uniform and not later_requirements_may_differ(job, tasks.stage, partition):
-                tasks.leave_stage()  # No task of this stage fits, but another stage may need fewer resources.
-            tasks.skipped += 1
-        return 0
 
     def _fill_remaining_capacity(self, job: JobRecord, tasks: OpenTasks, depth: int) -> None:
         """Allocate all remaining capacity to one job.
@@ -307,8 +214,9 @@ class Placer:
 
     def _place_many(self, job: JobRecord, tasks: OpenTasks, depth: int, count_max: int) -> int:
         count_max = min(count_max, self._placements_max - len(self.placements))
+        candidates = self._candidates_for(depth)
         placed = 0
-        while placed < count_max and self._place(job, tasks, depth, count_max - placed):
+        while placed < count_max and self._place(job, tasks, candidates, batch_size=count_max - placed):
             placed += 1
         return placed
 
@@ -339,38 +247,55 @@ class Placer:
         stage = job.stage(task.stage)
         return stage is not None and self._prefetch_depth(job, stage) > 0
 
-    def _place(self, job: JobRecord, tasks: OpenTasks, depth: int, batch_size: int = 1) -> bool:
-        """Place a job's next task. Return False if there is no task or no capacity."""
-        candidates = self._candidates_for(depth)
-        id = job.submit.job
-        if tasks.stage is not None and tasks.stage.spec.locations:
-            return bool(candidates and self._place_map(job, tasks, candidates, inf))
-        while candidates and (partition := tasks.next(batch_size)) is not None:
-            assert tasks.stage is not None
-            if tasks.stage.spec.locations:  # `next` has advanced to this stage.
-                return bool(self._place_map(job, tasks, candidates, inf))
-            if partition in tasks.blocked and tasks.skipped < _SKIPPED_MAX:
+    def _place(
+        self,
+        job: JobRecord,
+        tasks: OpenTasks,
+        candidates: LeastLoadedWorkers | None,
+        *,
+        slots_max: float = inf,
+        batch_size: int = 1,
+    ) -> int:
+        """Place a job's next task in at most `slots_max` slots. Return the slots that it takes, or 0 if none fits now.
+
+        `candidates` is None for a job with wide tasks.
+        """
+        while (candidates is None or candidates) and tasks.skipped < _SKIPPED_MAX:
+            partition = tasks.next(batch_size)
+            stage = tasks.stage
+            if partition is None or stage is None:
+                break
+            # If the hosts that store the splits are known, the worker determines the task.
+            if stage.spec.locations:
+                tasks.put_back()
+                return self._place_map(job, tasks, candidates, slots_max)
+            if partition in tasks.blocked:
                 tasks.skipped += 1
                 continue
-            failed_workers = self._failures.of(id, tasks.stage.spec.name, partition)
-            excludes = None
-            if failed_workers or job.exclusions.has_any:
-                excludes = self._exclusion_test(failed_workers, barred_workers(job, tasks.stage, partition))
-            nearest = None
-            if tasks.stage.spec.edges:
-                nearest = self._locator.nearest(job, tasks.stage, partition)
-            session = candidates.take(excludes, preferred=nearest)
-            if session is not None:
-                self.placements.append(Placement(id, tasks.stage.spec.name, partition, session))
-                return True
-            may_skip = bool(failed_workers) or later_requirements_may_differ(job, tasks.stage, partition)
-            if not may_skip or not candidates or tasks.skipped >= _SKIPPED_MAX:
-                tasks.put_back()
-                return False
-            if not failed_workers:
-                tasks.blocked = range(partition, same_requirement_until(job, tasks.stage, partition))
+
+            nearest = (self._locator.nearest(job, stage, partition),) if stage.spec.edges else ()
+            choice = self.fitting.take_for_task(
+                job, stage, partition, candidates=candidates, slots_max=slots_max, preferred=nearest
+            )
+            if choice is not None:
+                session, slots = choice
+                self.placements.append(Placement(job.submit.job, stage.spec.name, partition, session))
+                return slots
+
+            # Skip what cannot run either. A task that ran out of `memory` requests more than the others.
             tasks.skipped += 1
-        return False
+            if candidates is not None and not candidates:
+                tasks.put_back()
+            elif is_retry(job, stage, partition) or stage.memory:
+                continue
+            elif later_requirements_may_differ(job, stage, partition):
+                tasks.blocked = range(partition, same_requirement_until(job, stage, partition))
+            elif candidates is None:
+                tasks.leave_stage()  # Another stage may need fewer resources.
+            else:
+                tasks.put_back()  # It may still be queued at a busy worker.
+                break
+        return 0
 
     def _place_map(
         self, job: JobRecord, tasks: OpenTasks, candidates: LeastLoadedWorkers | None, slots_max: float
@@ -383,10 +308,7 @@ class Placer:
         maps = self._data_local.get((id, name))
         if maps is None:
             hosts = self._locator.hosts(self._state)
-            failures = self._failures.of_stage(id, name)
-            maps = DataLocalMaps(
-                self._state, job, stage, hosts=hosts, capacity=self._capacity, fitting=self._fitting, failures=failures
-            )
+            maps = DataLocalMaps(self._state, job, stage, hosts=hosts, capacity=self._capacity, fitting=self.fitting)
             self._data_local[id, name] = maps
         choice = maps.take(candidates, slots_max)
         if maps.is_exhausted:
@@ -397,10 +319,30 @@ class Placer:
         self.placements.append(Placement(id, name, partition, session))
         return slots
 
-    def _exclusion_test(self, failed_workers: set[SessionId], barred: set[SessionId]) -> Excludes:
-        return workers_to_avoid(failed_workers, among=self._capacity.slots_of, barred=barred).__contains__
+    # --- copies and commit tasks, which need no slot -----------------------------------------------------------------
 
-    # --- commit tasks, which need no slot ----------------------------------------------------------------------------
+    def _place_copies(self) -> None:
+        """Spread the tasks that copy a draining worker's output over the other workers, a few at a time."""
+        open_jobs = self._pending_work.open.values()
+        stages = [(entry.job, stage) for entry in open_jobs for stage in entry.stages if stage.moving]
+        if not stages:
+            return
+
+        by_session = self._state.assigned.by_session
+        workers = self._capacity.slots_of
+        copies = {id: sum(not running.size.slots for running in by_session[id].values()) for id in workers}
+        openings = [id for position in range(_COPIES_MAX) for id in workers if copies[id] <= position]
+
+        for job, stage in stages:
+            open_copies = (partition for partition in stage.moving if stage.state_of(partition) == TaskState.OPEN)
+            for partition in islice(open_copies, _SKIPPED_MAX):
+                if not openings or len(self.placements) >= self._placements_max:
+                    return
+                excluded = self._rule.excluded(job, stage, partition)
+                chosen = next((id for id in openings if id not in excluded), None)
+                if chosen is not None:
+                    openings.remove(chosen)
+                    self.placements.append(Placement(job.submit.job, stage.spec.name, partition, chosen))
 
     def _place_setups(self) -> None:
         state = self._state
@@ -432,9 +374,9 @@ class Placer:
 
     def _may_set_up(self, job: JobRecord) -> bool:
         is_being_set_up = job.submit.job in self._state.assigned.setup_attempts
-        if is_being_set_up or job.lacks_lock or self._failures.is_paused(job.submit.job, _SETUP, self._now):
+        if is_being_set_up or job.lacks_lock or self._rule.is_paused(job, _SETUP):
             return False
-        return not self._capacity.slots_of.keys() <= barred_workers(job, job.commit_stages[_SETUP], 0)
+        return not self._capacity.slots_of.keys() <= self._rule.excluded(job, job.commit_stages[_SETUP], 0)
 
     def _startable_job_count(self) -> int:
         workers = len(self._capacity.slots_of)
@@ -445,16 +387,15 @@ class Placer:
 
     def _place_commit_task(self, job: JobRecord, stage: StageRecord) -> None:
         """Place a commit task on the least loaded eligible worker, if there is one."""
-        failed_workers = self._failures.of(job.submit.job, stage.spec.name, 0)
         by_session = self._state.assigned.by_session
         if not self._commit_workers:
             self._commit_workers = [(len(by_session[id]), id) for id in self._capacity.slots_of]
             heapify(self._commit_workers)
         load, chosen = self._commit_workers[0]
-        excludes = self._exclusion_test(failed_workers, unfit_workers(self._state, job, stage, 0, self._capacity))
-        if job.exclusions.denied or excludes(chosen):
+        excluded = self._rule.excluded(job, stage, 0)
+        if job.exclusions.denied or chosen in excluded:
             near_input = self._workers_near_input(job)
-            candidates = [(id not in near_input, load, id) for load, id in self._commit_workers if not excludes(id)]
+            candidates = [(id not in near_input, load, id) for load, id in self._commit_workers if id not in excluded]
             if not candidates:
                 return
             _, _, chosen = min(candidates)

@@ -5,25 +5,26 @@ known to be slow. The typical run time is the median of recent run times, and is
 half of a smaller stage) have finished. The first attempt to finish wins (see state/tasks.py). Commit tasks, such as the
 publication of many files, are eligible too, since any number of workers can run them concurrently.
 
-Speculative attempts use only idle slots, and a job can start at most `speculative_max` of them.
+Speculative attempts use only idle slots, and a job can start at most `speculative_max` of them. An elastic cluster
+is asked for such slots.
 
 None of this state is replicated. A new leader rebuilds it from heartbeats and reports.
 """
 
-from collections import deque
+from collections import Counter, deque
 from collections.abc import Collection, Container, Iterable, Iterator
 from statistics import median
 
-from jobrunner.master.apply.access import barred_workers
-from jobrunner.master.scheduling.capacity import WorkerCapacity
-from jobrunner.master.scheduling.fair_share import SharingRules, SlotLimits
-from jobrunner.master.scheduling.scheduler import FailureTracker
+from jobrunner.master.scheduling.capacity import FittingWorkers, WorkerCapacity
+from jobrunner.master.scheduling.fair_share import SlotLimits
+from jobrunner.master.scheduling.placement_rule import PlacementRule
+from jobrunner.master.scheduling.worker_health import WorkerHealth
 from jobrunner.master.state.commands import Placement
 from jobrunner.master.state.job_lifecycle import NEEDS_LOCK
 from jobrunner.master.state.jobs import JobRecord
 from jobrunner.master.state.model import MasterState
-from jobrunner.master.state.resources import slots_for, task_resource_request
 from jobrunner.master.state.tasks import COMMIT_KINDS, AssignedAttempt, StageRecord, TaskState
+from jobrunner.protocol.cluster import SlotKind
 from jobrunner.protocol.worker import HeldAttempt
 from jobrunner.support.ids import AttemptId, JobId, SessionId, StageName, Token
 
@@ -66,15 +67,21 @@ class StragglerFinder:
 
     def find_stragglers(self, state: MasterState, session: SessionId, slowdown: float) -> None:
         """Identify a worker's stragglers. `slowdown` is its typical run time relative to other workers."""
+        for token in self._long_running.get(session, ()):
+            self._stragglers.pop(token, None)
+        for running, factor in self._slow_attempts(state, session, slowdown):
+            self._stragglers[running.token] = factor
+
+    def _slow_attempts(
+        self, state: MasterState, session: SessionId, slowdown: float
+    ) -> Iterator[tuple[AssignedAttempt, float]]:
         for token, run_ms in self._long_running.get(session, {}).items():
             running = state.assigned.by_token.get(token)
-            factor = 0.0
-            if running is not None:
-                factor = self._slowdown(state, running, run_ms * max(1.0, slowdown))
+            if running is None:
+                continue
+            factor = self._slowdown(state, running, run_ms * max(1.0, slowdown))
             if factor >= SLOW_FACTOR:
-                self._stragglers[token] = factor
-            else:
-                self._stragglers.pop(token, None)
+                yield running, factor
 
     def _slowdown(self, state: MasterState, running: AssignedAttempt, run_ms: float) -> float:
         """Return an attempt's run time divided by the typical run time, or 0.0 if it cannot be a straggler."""
@@ -107,48 +114,56 @@ class StragglerFinder:
         self,
         state: MasterState,
         capacity: WorkerCapacity,
-        rules: SharingRules,
-        failures: FailureTracker,
+        fitting: FittingWorkers,
+        rule: PlacementRule,
+        limits: SlotLimits,
         placements_max: int,
     ) -> list[Placement]:
         """Place speculative attempts in idle slots, slowest task first."""
-        free = dict(sorted(capacity.free_slots().items(), key=lambda item: (-item[1], item[0])))
-        limits = SlotLimits(state.assigned.slots, rules, capacity.slots)
-        budgets: dict[JobId, int] = {}
+        started = Counter[JobId]()
         placements: list[Placement] = []
         for token in sorted(self._stragglers, key=lambda token: (-self._stragglers[token], token)):
-            if not free or len(placements) >= placements_max:
+            if not capacity.free or len(placements) >= placements_max:
                 break
-            del self._stragglers[token]  # If it is not placed now, its worker's next heartbeat adds it back.
+            # If it is not placed now, its worker's next heartbeat adds it back.
+            del self._stragglers[token]
             running = state.assigned.by_token.get(token)
-            if running is None or running.size.milli_gpus:
+            if running is None or not _may_duplicate(state, running, started):
                 continue
+
             task = running.attempt
             job, stage = state.records_of(task)
-            if running.kind not in COMMIT_KINDS and job.runs_alone(stage, task.partition):
-                continue  # The task is suspected of bringing down its workers.
-            if job.lacks_lock and running.kind in NEEDS_LOCK:  # The job does not hold its external lock.
+            kind = _slot_for_duplicate(state, rule, running)
+            excluded = {id for id in capacity.free if not kind.allows(state.sessions.live[id].place)}
+            excluded |= rule.excluded(job, stage, task.partition)
+            if stage.needs_slot(task.partition):
+                choice = fitting.take(kind.request, limits.slots_left_for(job), excluded)
+            else:
+                choice = next(((id, 0) for id in capacity.free_slots() if id not in excluded), None)
+            if choice is None:
                 continue
-            budget = budgets.setdefault(task.job, _speculative_attempts_left(job))
-            failed = failures.of(task.job, task.stage, task.partition)
-            excluded = {running.session} | failed | barred_workers(job, stage, task.partition)
-            resources = task_resource_request(job, stage, task.partition, state.assigned.shapes)
-            needed = ((id, slots_for(resources, state.assigned.shape_of(id))) for id in free if id not in excluded)
-            fitting = ((id, slots) for id, slots in needed if 0 < slots <= free[id])  # 0 means the worker is too small.
-            chosen, slots = next(fitting, (None, 0))
-            if chosen is None or budget <= 0:
-                continue
-            if running.kind not in COMMIT_KINDS:
-                if not limits.allows(job, slots):
-                    continue
-                limits.just_allocated.add(job.submit, slots)
-            budgets[task.job] -= 1
-            free[chosen] -= slots
-            if not free[chosen]:
-                del free[chosen]
+
+            chosen, slots = choice
+            limits.just_allocated.add(job.submit, slots)
+            started[task.job] += 1
             placements.append(Placement(task.job, task.stage, task.partition, chosen))
             self._racing.setdefault(running.session, {})[token] = running
         return placements
+
+    def demand(
+        self, state: MasterState, rule: PlacementRule, health: WorkerHealth, limits: SlotLimits
+    ) -> Iterator[tuple[JobId, SlotKind]]:
+        """Yield a job and a kind of slot for each speculative attempt that `place` would start in such a slot."""
+        started = Counter[JobId]()
+        for session in self._long_running:
+            for running, _ in self._slow_attempts(state, session, health.slowdown(session)):
+                job, stage = state.records_of(running.attempt)
+                # Open tasks would take any new slot first.
+                needs_slot = stage.needs_slot(running.attempt.partition) and not stage.open_count
+                if needs_slot and limits.allows(job, 1) and _may_duplicate(state, running, started):
+                    limits.just_allocated.add(job.submit, 1)
+                    started[job.submit.job] += 1
+                    yield job.submit.job, _slot_for_duplicate(state, rule, running)
 
     def overtaken(self, state: MasterState, session: SessionId) -> Iterator[AttemptId]:
         """Yield, once each, this worker's attempts that lost to a speculative attempt."""
@@ -190,5 +205,23 @@ def _relative_size(job: JobRecord, stage: StageRecord, partition: int) -> float:
     return max(1.0, size / task_slice.pieces * stage.spec.tasks / max(1, sizes.total_bytes))
 
 
-def _speculative_attempts_left(job: JobRecord) -> int:
-    return job.submit.speculative_max - sum(stage.speculative_started for stage in job.stages.values())
+def _may_duplicate(state: MasterState, running: AssignedAttempt, just_started: Counter[JobId]) -> bool:
+    """Return whether a straggler may get a second attempt, after those that its job has `just_started`."""
+    job, stage = state.records_of(running.attempt)
+    # Such a task is suspected of bringing down its workers.
+    if running.kind not in COMMIT_KINDS and job.runs_alone(stage, running.attempt.partition):
+        return False
+    if job.lacks_lock and running.kind in NEEDS_LOCK:
+        return False
+
+    started = sum(other.speculative_started for other in job.stages.values())
+    return started + just_started[job.submit.job] < job.submit.speculative_max
+
+
+def _slot_for_duplicate(state: MasterState, rule: PlacementRule, running: AssignedAttempt) -> SlotKind:
+    """Return the slot for a second attempt. It is optional, so it never falls back to where the task has failed."""
+    job, stage = state.records_of(running.attempt)
+    partition = running.attempt.partition
+    kind = rule.slot_for(job, stage, partition)
+    slow_place = state.sessions.live[running.session].place
+    return SlotKind(kind.request, kind.avoided | {slow_place, *stage.faults.get(partition, ())})

@@ -22,6 +22,7 @@ from jobrunner.master.state import commands
 from jobrunner.master.state.model import MasterState
 from jobrunner.master.views import jobs as views
 from jobrunner.master.views import tasks
+from jobrunner.master.views.avoidance import with_avoided_workers
 from jobrunner.master.views.demand import slot_demand, with_shortage
 from jobrunner.master.views.jobs import ChangeLog
 from jobrunner.master.views.map_outputs import PART_BYTES, MapOutputsCache
@@ -240,13 +241,18 @@ class RequestDispatcher:
         return SlotCount(sum(worker.slots for worker in sessions.live.values() if not sessions.is_draining(worker)))
 
     async def _scale_workers(self, message: ScaleWorkers) -> SlotDemand:
-        self._master.require_leader().scaling = message
-        if message.slots:
-            await self._master.propose(commands.ResizeWorkers(message.slots))
-            self._master.wake()
+        self._master.require_leader().on_scaling(message, self._master.now())
+        # The scaler repeats a request until busy slots become free. Those repeats must not fill the log.
+        state = self._master.state
+        resizes = [(id, slots) for id, slots in message.slots if state.assigned.can_resize(id, slots)]
+        if resizes:
+            await self._master.propose(commands.ResizeWorkers(resizes))
         else:
             await self._master.barrier()
-        return slot_demand(self._master.state, self._master.wall_ms())
+        self._master.wake()
+
+        leader = self._master.require_leader()
+        return slot_demand(self._master.state, leader, now=self._master.now(), now_ms=self._master.wall_ms())
 
     async def _drain_worker(self, message: DrainWorker) -> DrainStatus:
         await self._master.barrier()
@@ -354,15 +360,22 @@ class RequestDispatcher:
 
     def _status_for_client(self, status: JobStatus) -> JobStatus:
         """Trim a status to fit in a frame, and add the wait reasons that are not in the replicated state."""
-        status = views.fit_status(status, FRAME_BYTES_MAX - _ENVELOPE_BYTES)
+        return views.fit_status(self._with_leader_view(status), FRAME_BYTES_MAX - _ENVELOPE_BYTES)
+
+    def _with_leader_view(self, status: JobStatus) -> JobStatus:
         try:
             controller = self._master.require_leader()
         except NotLeader as error:
             if error.fields["leader"]:  # Another master leads. Otherwise, report that there is no quorum.
                 return status
             return without_quorum(status)
-        status = with_shortage(self._master.state, status, controller.scaling.shortages)
-        return with_throttling(status, controller.rate_limits.throttling(status.id, self._master.now()))
+
+        state = self._master.state
+        now = self._master.now()
+        rule = controller.placement_rule(state, now)
+        status = with_avoided_workers(state, status, rule, unhealthy=controller.health.reasons(now))
+        status = with_shortage(state, status, controller.scaling.shortages, rule)
+        return with_throttling(status, controller.rate_limits.throttling(status.id, now))
 
     async def _wait_job(self, message: client_protocol.WaitJob) -> JobStatus:
         self._master.require_leader()

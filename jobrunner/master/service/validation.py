@@ -79,6 +79,8 @@ def _check_amounts(field: str, amounts: msgspec.Struct) -> None:
     for name, amount in msgspec.structs.asdict(amounts).items():
         if isinstance(amount, msgspec.Struct):
             _check_amounts(f"{field}.{name}", amount)
+        elif isinstance(amount, str | tuple):
+            _check_lengths(NAME_CHARS_MAX, {f"{field}.{name}": str(amount)})
         elif amount is not None:
             _check_range(f"{field}.{name}", amount, 0, _INT64_MAX)
 

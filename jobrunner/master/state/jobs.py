@@ -476,7 +476,7 @@ class JobRecord(msgspec.Struct):
             return stage.next_open(count)
         partitions = [partition for partition in sizes.largest() if 0 <= partition < stage.partitions]
         by_size = dict.fromkeys(task for partition in partitions for task in tasks_reading(stage.slices, partition))
-        large = [task for task in by_size if stage.state_of(task) == TaskState.OPEN][:count]
+        large = [task for task in by_size if stage.awaits_slot(task)][:count]
         return large + stage.next_open(count - len(large), set(large))
 
     # --- totals, errors and history ----------------------------------------------------------------------------------

@@ -167,7 +167,7 @@ class AssignmentIndex:
     """Indexes of assigned attempts. `by_session` has every live session; the others omit sessions with no entries.
 
     A worker starts attempts in assignment order. The earliest hold its slots and the rest are queued, even if they
-    would fit, so that a multi-slot attempt is not starved. Commit tasks need no slot.
+    would fit, so that a multi-slot attempt is not starved. Commit tasks and copies need no slot.
 
     A snapshot stores only `by_session`, so everything else that a command reads must be derivable from it. A
     restore preserves only the order of `by_session` and of each queue in `queued`, so commands rely on no other order.
@@ -199,6 +199,13 @@ class AssignmentIndex:
         self.load[session] = 0
         self.resize(session, slots)
         self.sessions_version += 1
+
+    def can_resize(self, session: SessionId, slots: int) -> bool:
+        """Return whether a worker's slot count can move toward `slots` now."""
+        if session not in self._shape_of:
+            return False
+        old_slots, _ = self._shape_of[session]
+        return slots > old_slots or max(slots, self.load[session]) < old_slots
 
     def resize(self, session: SessionId, slots: int) -> None:
         """Change a worker's slot count. Only free slots may be removed."""
@@ -235,7 +242,7 @@ class AssignmentIndex:
         self.changed[session] = None
         if running.kind == TaskKind.SETUP:
             self.setup_attempts[submit.job] = self.setup_attempts.get(submit.job, 0) + 1
-        elif running.kind not in COMMIT_KINDS:
+        elif running.kind not in COMMIT_KINDS and running.size.slots:
             self._take_slots(running, submit)
         self.is_updating = False
 
@@ -259,7 +266,7 @@ class AssignmentIndex:
         self.changed[running.session] = None
         if running.kind == TaskKind.SETUP:
             _decrease(self.setup_attempts, submit.job, 1)
-        elif running.kind not in COMMIT_KINDS:
+        elif running.kind not in COMMIT_KINDS and running.size.slots:
             self._release_slots(running, submit)
         self.is_updating = False
 

@@ -32,6 +32,11 @@ class WholeWorker(ResourceRequest, frozen=True):
     """The request of a task that takes all slots of its worker, because workers were lost while it ran."""
 
 
+def plain_request(resources: ResourceRequest) -> ResourceRequest:
+    """Return the same resources, without any claim to a whole worker."""
+    return ResourceRequest(*astuple(resources))
+
+
 def slots_for(resources: ResourceRequest, shape: WorkerShape) -> int:
     """Return the slots that a task takes on a worker of this shape, or 0 if it does not fit."""
     slots, capacity = shape
@@ -78,8 +83,6 @@ def task_resource_request(
     if stage.spec.kind in COMMIT_KINDS:
         return DEFAULT_REQUEST
     resources = stage.spec.resources
-    if partition in stage.moving:  # The task only copies its output from a draining worker, and runs no function.
-        resources = job.submit.resources
     increased_bytes = stage.memory.get(partition, 0)  # Set if the task has run out of memory.
     if increased_bytes:
         possible_bytes = min(increased_bytes, largest_memory(shapes, resources) or increased_bytes)
@@ -92,13 +95,14 @@ def task_resource_request(
 def count_requests(
     job: JobRecord, stage: StageRecord, shapes: Iterable[WorkerShape], *, state: TaskState = TaskState.OPEN
 ) -> Counter[ResourceRequest]:
-    """Count the open or the running tasks of a stage by their resource requests."""
+    """Count the open or the running tasks of a stage by their resource requests. Copies request nothing."""
     total = stage.open_count if state is TaskState.OPEN else len(stage.running)
     counts = Counter[ResourceRequest]()
-    for partition in dict.fromkeys((*stage.memory, *stage.moving)):
-        if stage.state_of(partition) == state:
+    total -= sum(stage.state_of(partition) == state for partition in stage.moving)
+    for partition in stage.memory:
+        if stage.state_of(partition) == state and partition not in stage.moving:
             resources = task_resource_request(job, stage, partition, shapes)
-            counts[ResourceRequest(*astuple(resources))] += 1
+            counts[plain_request(resources)] += 1
     if ordinary_count := total - counts.total():
         counts[stage.spec.resources] += ordinary_count
     return counts
@@ -129,8 +133,13 @@ def attempt_size_on(resources: ResourceRequest, session: WorkerSession) -> Attem
     if not task_slots:
         return None
     # Having a worker to itself does not raise the memory limit.
-    requested_slots = slots_for(ResourceRequest(*astuple(resources)), (session.slots, session.capacity))
+    requested_slots = slots_for(plain_request(resources), (session.slots, session.capacity))
     return AttemptSize(task_slots, resources.memory_bytes or _memory_of(requested_slots, session), resources.milli_gpus)
+
+
+def copy_size_on(session: WorkerSession) -> AttemptSize:
+    """Return the size of an attempt that only copies finished output. It runs beside the tasks in the slots."""
+    return AttemptSize(slots=0, memory_bytes=_memory_of(1, session))
 
 
 def _memory_of(slots: int, session: WorkerSession) -> int:
@@ -151,7 +160,7 @@ def grow_memory(
     if session.capacity.reserved is not None:
         bytes_max = session.capacity.reserved.retry_bytes_max
         increased_bytes = min(increased_bytes, bytes_max)
-    if running.kind in COMMIT_KINDS or not previous_bytes or bytes_max <= previous_bytes:
+    if not stage.needs_slot(running.attempt.partition) or not previous_bytes or bytes_max <= previous_bytes:
         return False
     stage.memory[running.attempt.partition] = increased_bytes
     return True

@@ -34,6 +34,7 @@ from jobrunner.protocol.client import AttemptInfo, JobError, OutputTotals, Stage
 from jobrunner.protocol.locks import ForcedRelease, KeyChange, KeyValue
 from jobrunner.protocol.run_report import RunReport
 from jobrunner.protocol.tally import JobTally
+from jobrunner.protocol.values import Place
 from jobrunner.support.encoding.big_integers import BigIntegerEncoder
 from jobrunner.support.encoding.integers import from_little_endian, little_endian_view
 from jobrunner.support.errors import CorruptData, LogTooNew
@@ -60,7 +61,7 @@ class _StageImage(_Image, frozen=True):
     speculative: list[AssignedAttempt]
     earlier: dict[int, dict[int, Token]]
     reopened: list[int]
-    faults: dict[int, int]
+    faults: dict[int, list[Place]]
     corruptions: dict[int, int]
     ends: dict[str, int]
     started: int

@@ -25,7 +25,7 @@ import msgspec
 
 from jobrunner.protocol.balancing import PartitionSizes, Slice
 from jobrunner.protocol.client import StageSpec, check_graph
-from jobrunner.protocol.values import AttemptSize, EndCause, TaskKind
+from jobrunner.protocol.values import AttemptSize, EndCause, Place, TaskKind
 from jobrunner.support.errors import SpecError
 from jobrunner.support.ids import AttemptId, SessionId, Token
 
@@ -130,7 +130,8 @@ class StageRecord(msgspec.Struct):
     running: dict[int, AssignedAttempt] = msgspec.field(default_factory=dict)
     speculative: dict[int, AssignedAttempt] = msgspec.field(default_factory=dict)
     reopened: list[int] = msgspec.field(default_factory=list)  # A heap of open tasks with a row. They run first.
-    faults: dict[int, int] = msgspec.field(default_factory=dict)  # Failures that count toward `failures_max`.
+    # The place of each failure that counts toward `failures_max`.
+    faults: dict[int, list[Place]] = msgspec.field(default_factory=dict)
     corruptions: dict[int, int] = msgspec.field(default_factory=dict)  # Times each output was corrupt or missing.
     ends: dict[str, int] = msgspec.field(default_factory=dict)  # Number of attempts by EndCause.
     started: int = 0  # Number of attempts assigned.
@@ -148,7 +149,7 @@ class StageRecord(msgspec.Struct):
     # Histogram of finished attempts' run times: bucket N covers [2^(N-1), 2^N) ms.
     run_times: list[int] = msgspec.field(default_factory=list)
     run_ms: int = 0  # Sum of their run times.
-    # Tasks that were reopened only to copy their output from a draining worker. They need no input.
+    # Tasks that were reopened only to copy their output from a draining worker. They need no input and no slot.
     moving: dict[int, None] = msgspec.field(default_factory=dict)
     # For each task that has crashed, whether its next attempt runs the user's functions in child processes.
     isolated: dict[int, bool] = msgspec.field(default_factory=dict)
@@ -174,6 +175,18 @@ class StageRecord(msgspec.Struct):
         """True if every task has produced output, although some of it may since have been lost."""
         return self.recorded == self.spec.tasks
 
+    @property
+    def fault_count(self) -> int:
+        return sum(map(len, self.faults.values()))
+
+    def needs_slot(self, partition: int) -> bool:
+        """Return whether a task runs the user's functions, unlike a commit task or a copy of finished output."""
+        return self.spec.kind not in COMMIT_KINDS and partition not in self.moving
+
+    def awaits_slot(self, partition: int) -> bool:
+        """Return whether a map or reduce task is open, and has more to do than to copy its output."""
+        return self.state_of(partition) == TaskState.OPEN and partition not in self.moving
+
     def state_of(self, partition: int) -> TaskState:
         if partition < len(self.state):
             return _STATES[self.state[partition]]
@@ -190,12 +203,12 @@ class StageRecord(msgspec.Struct):
         return []
 
     def next_open(self, count: int, excluded: Container[int] = ()) -> list[int]:
-        """Return up to `count` open tasks that are not in `excluded`, reopened tasks first."""
+        """Return up to `count` tasks that await a slot and are not in `excluded`, reopened tasks first."""
         reopened: list[int] = []
         for partition in _ascending(self.reopened):
             if len(reopened) >= count:
                 break
-            is_eligible = self.state[partition] == TaskState.OPEN and partition not in excluded
+            is_eligible = self.awaits_slot(partition) and partition not in excluded
             if is_eligible and (not reopened or partition != reopened[-1]):
                 reopened.append(partition)
         unassigned = (partition for partition in range(len(self.state), self.spec.tasks) if partition not in excluded)

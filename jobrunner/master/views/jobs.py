@@ -209,7 +209,7 @@ def fit_status(status: JobStatus, bytes_max: int) -> JobStatus:
 def _stage_status(job: JobRecord, stage: StageRecord) -> StageStatus:
     attempts = {
         "started": stage.started,
-        "failed": sum(stage.faults.values()),
+        "failed": stage.fault_count,
         "lost": stage.ends.get(EndCause.LOST_WORKER, 0),
         "superseded": 0,
         **stage.ends,
@@ -569,7 +569,7 @@ def _job_change(job: JobRecord) -> JobChange:
             tasks=stage.spec.tasks,
             done=stage.done,
             running=len(stage.running),
-            failed=sum(stage.faults.values()),
+            failed=stage.fault_count,
         )
         for stage in job.stages.values()
     ]

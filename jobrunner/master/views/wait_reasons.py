@@ -164,7 +164,7 @@ def _commit_task_reason(state: MasterState, job: JobRecord, due_kind: TaskKind, 
 
 
 def _describe_failures(job: JobRecord, stage: StageRecord) -> str:
-    count = sum(stage.faults.values())
+    count = stage.fault_count
     if not count:
         return ""
     failed = (info for info in reversed(job.unsuccessful) if info.attempt.stage == stage.spec.name)

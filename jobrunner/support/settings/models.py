@@ -332,6 +332,12 @@ class WorkerSection(Section):
         description="how long a worker gets no new tasks after tasks failed or ran slowly there but not elsewhere; "
         "doubles on each consecutive occurrence; 0: disabled",
     )
+    retry_wait_ms: int = Field(
+        default=600_000,
+        ge=0,
+        description="how long a failed task waits for a busy worker on which it has not failed; doubles with each of "
+        "its failures",
+    )
     logs_url: str = Field(
         default="",
         description="URL to which workers archive the logs of finished attempts, such as s3://bucket/logs; empty: "
@@ -397,6 +403,15 @@ class RaySection(Section):
         default=0, ge=0, description="most workers with slots; 0: the option workers, or else no limit"
     )
     idle_ms: int = Field(default=10_000, ge=0, description="idle time after which a CPU goes back to Ray")
+    lease_ms: int = Field(
+        default=5_000, ge=0, description="how long a new slot gets tasks before it may go to a tenant or job that waits"
+    )
+    retry_wait_ms: int = Field(
+        default=30_000,
+        ge=0,
+        description="how long a failed task waits for Ray to reserve another node or GPU, not counting the time in "
+        "which Ray is starting a node",
+    )
     drain_margin_ms: int = Field(
         default=5_000, ge=0, description="how long before a draining node's deadline its worker stops, even if busy"
     )

@@ -110,6 +110,7 @@ class WorkerSection(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fi
     import_timeout_ms: int = 60_000
     queue_max: int = 512
     avoid_ms: int = 60_000
+    retry_wait_ms: int = 600_000
     logs_url: str = ""
     logs_kept: Literal["failed", "all"] = "failed"
     grace_ms: int = 25_000
@@ -137,6 +138,8 @@ class RaySection(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_field
     slots_min: int = 0
     workers_max: int = 0
     idle_ms: int = 10_000
+    lease_ms: int = 5_000
+    retry_wait_ms: int = 30_000
     drain_margin_ms: int = 5_000
     reconnect_timeout_s: int = 3_600
 

@@ -10,14 +10,15 @@ Start is rejected unless its fencing token exceeds the highest accepted token.
 A result may be the winner, which is the attempt whose output is published. It is therefore kept with its files, even
 across sessions, until a master returns a verdict that accepts or discards it.
 A slot runs the code of one job, its owner. Commit tasks have dedicated slots, so a fully loaded worker can commit.
+The masters choose a retry's worker, and the worker its GPUs: it waits for those on which the task has not failed.
 """
 
 from collections.abc import Iterable
 from heapq import heappop, heappush
 
 from jobrunner.protocol import worker as worker_protocol
-from jobrunner.protocol.values import AttemptSize, EndCause, TaskKind
-from jobrunner.support.ids import Epoch, JobId, SessionId, Token
+from jobrunner.protocol.values import COUNTS_AS_FAILURE, AttemptSize, EndCause, TaskKind
+from jobrunner.support.ids import Epoch, JobId, SessionId, TaskId, Token
 from jobrunner.worker.core.actions import (
     Action,
     CancelPreparation,
@@ -44,6 +45,7 @@ from jobrunner.worker.core.slots import (
 BATCH_DELAY_S = 0.025  # Batching delay for reports while the slots are busy.
 _TICK_GAP_S_MAX = 1.0  # A longer gap means that this process was suspended, and does not count toward timeouts.
 _COMMIT_SLOTS_MAX = 2
+_FAILED_TASKS_MAX = 10_000  # The latest failed tasks whose GPUs are remembered.
 USER_KINDS = frozenset({TaskKind.MAP, TaskKind.REDUCE})
 
 
@@ -57,10 +59,14 @@ def requests_of(start: worker_protocol.Start) -> list[worker_protocol.GetMapOutp
 class AttemptTable:
     """All attempts of one worker. Used only from the agent's event loop."""
 
-    def __init__(self, slots_max: int, slot_attempts_max: int = 1000, gpus: tuple[str, ...] = ()) -> None:
+    def __init__(
+        self, slots_max: int, slot_attempts_max: int = 1000, gpus: tuple[str, ...] = (), retry_wait_s: float = 600.0
+    ) -> None:
         self.slots_max = slots_max
         self.slot_attempts_max = slot_attempts_max
         self.gpus = gpus  # Device names, as in CUDA_VISIBLE_DEVICES.
+        self._retry_wait_s = retry_wait_s
+        self._failed_gpus: dict[TaskId, set[str]] = {}
         self.epoch = Epoch(0)
         self.session = SessionId(0)  # 0 if there is no session.
         self.sequence = 0  # Every Instruct of `epoch` up to this number was accepted, or cancelled by the leader.
@@ -166,6 +172,7 @@ class AttemptTable:
         attempt = self._attempts.get(token)
         if attempt is not None and attempt.phase is AttemptPhase.PREPARING:
             attempt.timeout_s = timeout_s
+            attempt.ready_at = self._now or 0.0
             self._make_ready(attempt)
         return self._fill_slots()
 
@@ -224,7 +231,7 @@ class AttemptTable:
             elif needs_new_process or has_failed or slot.attempt_count >= self.slot_attempts_max:
                 actions.append(self._kill(attempt.slot, "the next attempt needs a fresh process"))
         attempt.run_us = run_us
-        self._end(attempt, report)
+        self._end(attempt, report, slot)
         return actions + self._fill_slots()
 
     def slot_exited(
@@ -255,7 +262,7 @@ class AttemptTable:
                 failure = worker_protocol.AttemptFailure(
                     attempt.start.attempt, token, cause, message, tail=tail, ran_ms=ran_ms, is_crash=is_crash
                 )
-                self._end(attempt, failure)
+                self._end(attempt, failure, slot)
             else:
                 self._make_ready(attempt)
         if slot.job_to_forget is not None and slot.job_to_forget not in self.jobs():
@@ -380,10 +387,28 @@ class AttemptTable:
         attempt.slot = 0
         heappush(self._ready[attempt.start.kind in USER_KINDS], (attempt.start.token, attempt.start.token))
 
-    def _end(self, attempt: LocalAttempt, report: worker_protocol.Ended) -> None:
+    def _end(self, attempt: LocalAttempt, report: worker_protocol.Ended, slot: Slot | None) -> None:
         attempt.phase = AttemptPhase.ENDED
         attempt.report = report
         self._ended.add(attempt.start.token)
+
+        has_failed = isinstance(report, worker_protocol.AttemptFailure) and report.cause in COUNTS_AS_FAILURE
+        if has_failed and slot is not None and slot.gpus:
+            self._failed_gpus.setdefault(report.attempt.task, set()).update(slot.gpus)
+            if len(self._failed_gpus) > _FAILED_TASKS_MAX:
+                del self._failed_gpus[next(iter(self._failed_gpus))]
+
+    def _gpus_for(self, attempt: LocalAttempt) -> tuple[str, ...]:
+        """Return the GPUs on which the task has not failed, or all if those are too few or stay busy for too long."""
+        if not self._failed_gpus:
+            return self.gpus
+
+        failed = self._failed_gpus.get(attempt.start.attempt.task, ())
+        others = tuple(gpu for gpu in self.gpus if gpu not in failed)
+        waited_s = (self._now or 0.0) - attempt.ready_at
+        if 1000 * len(others) < attempt.start.size.milli_gpus or waited_s >= self._retry_wait_s:
+            return self.gpus
+        return others
 
     def _drop(self, token: Token) -> None:
         self._ended.discard(token)
@@ -451,7 +476,8 @@ class AttemptTable:
         """Dispatch ready and woken attempts in order, stopping at the first that cannot be placed.
 
         An attempt that waits for lost input lends its slot, but not to attempts of its own stage, which would probably
-        wait too. Such attempts are skipped, so that they do not block the tasks that recompute the input.
+        wait too. Such attempts are skipped, so that they do not block the tasks that recompute the input. So is a
+        retry that waits for another GPU.
         """
         actions: list[Action] = []
         for runs_user_code, ready in self._ready.items():
@@ -471,12 +497,21 @@ class AttemptTable:
                         skipped.append(heappop(ready))
                         continue
                     actions += self._place(attempt, runs_user_code=runs_user_code)
-                    if attempt.phase is AttemptPhase.READY:
+                    if attempt.phase is AttemptPhase.READY and self._gpus_for(attempt) != self.gpus:
+                        self._explain_wait_for_gpu(attempt)
+                        skipped.append(ready[0])
+                    elif attempt.phase is AttemptPhase.READY:
                         break
                 heappop(ready)
             for entry in skipped:
                 heappush(ready, entry)
         return actions
+
+    def _explain_wait_for_gpu(self, attempt: LocalAttempt) -> None:
+        task = attempt.start.attempt.task
+        failed = ", ".join(sorted(self._failed_gpus[task]))
+        reason = f"another GPU: {task.stage}/{task.partition} avoids GPU {failed} of its worker, where it has failed"
+        self.delayed(attempt.start.token, reason, seconds=_TICK_GAP_S_MAX)
 
     def _resume(self, attempt: LocalAttempt) -> list[Action]:
         slot = self._slots[attempt.slot]
@@ -507,7 +542,7 @@ class AttemptTable:
         # An isolated attempt runs user code in child processes, which only a fresh slot can fork safely. No slot has
         # the owner "", so asking for that owner always yields a new slot.
         reusable_owner = JobId("") if attempt.start.is_isolated else owner
-        choice = choose_slot(self._slots, reusable_owner, size, slots_max=slots_max, gpus=self.gpus)
+        choice = choose_slot(self._slots, reusable_owner, size, slots_max=slots_max, gpus=self._gpus_for(attempt))
         actions = [self._kill(idle, "evicted for another job") for idle in choice.to_evict]
         if not choice.has_capacity:
             return actions

@@ -1,5 +1,6 @@
 """The states of attempts and of slots (the child processes that run them), and the choice of a slot for an attempt."""
 
+from collections import Counter
 from collections.abc import Container, Mapping
 from enum import StrEnum
 
@@ -22,6 +23,7 @@ class AttemptPhase(StrEnum):
 class LocalAttempt(msgspec.Struct):
     start: Start  # The leader's instruction to run the attempt.
     phase: AttemptPhase = AttemptPhase.PREPARING
+    ready_at: float = 0.0
     slot: int = 0  # The number of its slot, or 0 if it has none.
     timeout_s: float = 0.0
     started_at: float = 0.0
@@ -97,7 +99,7 @@ def choose_slot(
 ) -> SlotChoice:
     """Choose a slot for an attempt of `owner`, or for a commit task if `owner` is None.
 
-    `gpus` lists all of the worker's GPUs.
+    `gpus` lists the GPUs that the attempt may use.
     """
     used_slots = 0
     idle = []
@@ -105,7 +107,8 @@ def choose_slot(
         if slot.is_dying or slot.waiting_stage is not None or (slot.owner is None) != (owner is None):
             continue
         if slot.token is None:
-            if slot.owner == owner and (slot.width, slot.milli_gpus) == (size.slots, size.milli_gpus):
+            has_size = (slot.width, slot.milli_gpus) == (size.slots, size.milli_gpus)
+            if slot.owner == owner and has_size and set(slot.gpus).issubset(gpus):
                 return SlotChoice(number)
             idle.append(number)
         used_slots += slot.width
@@ -117,14 +120,14 @@ def choose_slot(
         return SlotChoice(has_capacity=False)
     if not size.milli_gpus:
         return SlotChoice(to_evict=tuple(to_evict))
-    milli_gpus_used = dict.fromkeys(gpus, 0)
+    milli_gpus_used = Counter[str]()
     for slot in slots.values():
         for gpu in slot.gpus:
             milli_gpus_used[gpu] += slot.milli_gpus // len(slot.gpus)
     gpu_count = max(1, size.milli_gpus // 1000)
     free_gpus = tuple(gpu for gpu in gpus if milli_gpus_used[gpu] + size.milli_gpus // gpu_count <= 1000)[:gpu_count]
     if len(free_gpus) < gpu_count:  # Evict idle slots that hold GPUs. The attempt waits until they have exited.
-        holders = tuple(number for number in idle + to_evict if slots[number].gpus)
+        holders = tuple(number for number in idle + to_evict if set(slots[number].gpus).intersection(gpus))
         return SlotChoice(to_evict=holders, has_capacity=False)
     return SlotChoice(to_evict=tuple(to_evict), gpus=free_gpus)
 

@@ -110,7 +110,10 @@ class Agent:
         self._load_web = load_web
         self._settings = config.settings
         self._core = AttemptTable(  # The state machine of attempts and slots. It does no I/O, and returns actions.
-            config.slots, slot_attempts_max=config.settings.attempt.slot_attempts_max, gpus=config.gpus
+            config.slots,
+            slot_attempts_max=config.settings.attempt.slot_attempts_max,
+            gpus=config.gpus,
+            retry_wait_s=config.settings.worker.retry_wait_ms / 1000,
         )
         self._directory = open_directory(config.directory, config.cluster_id)
         self._blocks = Path(self._directory.below("blocks"))

@@ -93,7 +93,7 @@ class ExtremeValues:
             return self._draw(rng.choice(arguments), name)
         if origin is Literal:
             return rng.choice(arguments)
-        if origin in (list, tuple, dict):
+        if origin in (list, tuple, frozenset, dict):
             return self._collection(origin, arguments, name)
         if _is_struct(kind):
             required = {field.name for field in msgspec.structs.fields(kind) if field.required}

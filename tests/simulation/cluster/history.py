@@ -320,7 +320,8 @@ class ControlHistory:
 
     def _check_charges(self, job: JobRecord) -> None:
         for table in job.stages.values():
-            for partition, faults in table.faults.items():
+            for partition, places in table.faults.items():
+                faults = len(places)
                 task = TaskId(job.submit.job, table.spec.name, partition)
                 if faults > len(self._charges.get(task, ())):
                     raise Broken(

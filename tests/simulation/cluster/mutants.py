@@ -32,7 +32,7 @@ from jobrunner.master.state.tasks import AssignedAttempt, StageRecord, TaskEvent
 from jobrunner.master.views import jobs as job_views
 from jobrunner.protocol import balancing, map_outputs
 from jobrunner.protocol.client import EdgeKind, SubmitJob
-from jobrunner.protocol.values import EndCause, PartitionShare, TaskKind
+from jobrunner.protocol.values import EndCause, PartitionShare, Place, TaskKind
 from jobrunner.protocol.worker import OutputResult, Verdict
 from jobrunner.support.ids import Epoch, SessionId, StageName, Token
 from jobrunner.support.settings.structs import LimitsSection, SessionSection, Settings, WorkerSection
@@ -281,7 +281,7 @@ def lost_workers_attempts_are_charged(patch: Patch) -> None:
             table = state.jobs[running.attempt.job].stage(running.attempt.stage)
             assert table is not None
             partition = running.attempt.partition
-            table.faults[partition] = table.faults.get(partition, 0) + 1
+            table.faults.setdefault(partition, []).append(Place("lost"))
             table.ends[EndCause.EXCEPTION] = table.ends.get(EndCause.EXCEPTION, 0) + 1
             table.ends[cause] -= 1
 

@@ -143,8 +143,8 @@ def _stage(job: JobRecord, stage: StageRecord) -> Iterator[str]:
     if {owner: len(stage.outputs_at(SessionId(owner))) for owner in owners} != owners:
         yield f"outputs by worker are {dict(owners)}, but indexed as {stage.index.stored}"
     charged = sum(stage.ends.get(cause, 0) for cause in COUNTS_AS_FAILURE)
-    if sum(stage.faults.values()) > charged:
-        yield f"{sum(stage.faults.values())} faults charged, actual {charged}"
+    if stage.fault_count > charged:
+        yield f"{stage.fault_count} faults charged, actual {charged}"
 
 
 def _job(state: MasterState, job: JobRecord) -> Iterator[str]:

@@ -65,7 +65,7 @@ def test_status_json_matches_contract() -> None:
                 "filtered_rows": 0,
                 "functions": [],
                 "operation": None,
-                "resources": {"cpus": None, "memory_bytes": None, "gpus": 0},
+                "resources": {"cpus": None, "memory_bytes": None, "gpus": 0, "labels": {}},
             }
         ],
         "skew": None,
@@ -99,7 +99,7 @@ def test_status_json_matches_contract() -> None:
         "queue": "default",
         "priority": "normal",
         "slots_max": None,
-        "resources": {"cpus": None, "memory_bytes": None, "gpus": 0},
+        "resources": {"cpus": None, "memory_bytes": None, "gpus": 0, "labels": {}},
         "sources": [],
         "written": {"files": 0, "records": 0, "bytes": 0},
         "ahead": [],

@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from jobrunner import Job
+from jobrunner import Job, read_csv
 from jobrunner.cli.output.formatting import ray_lines, ray_object
 from jobrunner.cluster.certificates import make_certificates
 from jobrunner.cluster.directory import ClusterDir, ClusterFile, RayClusterRef
@@ -17,9 +17,10 @@ from jobrunner.cluster.ray.daemon import ClusterFiles, DaemonStatus, with_certif
 from jobrunner.cluster.ray.head import is_reachable
 from jobrunner.cluster.ray.launch import ActorInfo, RayStatus, survives_node_loss
 from jobrunner.cluster.ray.masters import choose_node, replacement_node
+from jobrunner.cluster.ray.nodes import RayNode
 from jobrunner.cluster.ray.placement import check_section, with_tls
-from jobrunner.cluster.ray.pool import RayNode
 from jobrunner.data.storage.filesystem import InputChanged, check_unchanged, stat_input
+from jobrunner.engine.resume.task.ray_packages import current_copies
 from jobrunner.support.errors import SpecError, Unavailable
 from jobrunner.support.settings.cluster_file import dump_toml
 from jobrunner.support.settings.loader import read_settings
@@ -209,3 +210,31 @@ def test_head_that_exits_is_reported_with_its_error(tmp_path: Path, monkeypatch:
 def test_errors_of_ray_are_cut_to_one_line() -> None:
     assert head.first_line(RuntimeError("\nno GCS\n  at frame 1")) == "no GCS"
     assert head.first_line(TimeoutError()) == "TimeoutError"
+
+
+@pytest.mark.parametrize("kind", ["working_dir_files", "py_modules_files"])
+@pytest.mark.parametrize("source", [".", "*.csv", "rates.csv"])
+def test_incremental_source_in_rays_copy_is_refused(
+    kind: str, source: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    pytest.importorskip("deltalake")
+    package = tmp_path / "runtime_resources" / kind / "_ray_pkg_1"
+    package.mkdir(parents=True)
+    (package / "rates.csv").write_text("id\n1\n")
+    monkeypatch.chdir(package)
+    with pytest.raises(SpecError, match=r"the incremental source .* is in Ray's temporary copy"):
+        read_csv(source, incremental=True).write_delta(tmp_path / "table", mode="append", inline=True)
+
+
+def test_resuming_looks_for_a_file_in_the_current_version_of_its_package(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    old, new = (tmp_path / f"runtime_resources/py_modules_files/_ray_pkg_{number}" for number in (1, 2))
+    for path in (old / "kept.py", old / "deleted.py", new / "kept.py"):
+        path.parent.mkdir(parents=True, exist_ok=True)
+        path.touch()
+    monkeypatch.syspath_prepend(new)
+
+    assert current_copies(f"{old}/kept.py") == [f"{new}/kept.py"]
+    assert current_copies(f"{old}/deleted.py") == []
+    assert current_copies("rates.csv") == ["rates.csv"]

@@ -34,6 +34,14 @@ def test_only_functions_with_different_requests_are_separated() -> None:
     assert "each task: 1 gpu" in on_gpu.explain()
 
 
+def test_labels_apply_to_their_step_alone() -> None:
+    rows = jr.from_items([{"id": 1}]).map(same).map_batches(same, labels={"kind": "A10G"}).map(same)
+    stages = rows.to_job("jsonl")._graph.compiled().stages
+    labels = [dict(stage_request(stage.resources, ResourceRequest()).labels) for stage in stages]
+    assert labels == [{}, {"kind": "A10G"}, {}]
+    assert "each task: the label kind=A10G" in rows.explain()
+
+
 def test_steps_before_a_limit_get_the_largest_request_including_the_default() -> None:
     on_cpu = jr.from_items([{"id": 1}]).map(same, gpus=0)
     assert gpus_by_stage(on_cpu.map(same, gpus=0.5).map(same).limit(3), default=2000)[0] == 2000
@@ -51,7 +59,17 @@ def test_records_keep_their_order_and_their_file_across_stages(method: str, tmp_
     assert with_files.collect(inline=True) == [(number, str(number // 10 * 10)) for number in range(10, 40)]
 
 
-@pytest.mark.parametrize("options", [{"gpus": 1.5}, {"gpus": float("nan")}, {"cpus": 0}, {"memory": "lots"}])
+@pytest.mark.parametrize(
+    "options",
+    [
+        {"gpus": 1.5},
+        {"gpus": float("nan")},
+        {"cpus": 0},
+        {"memory": "lots"},
+        {"labels": "A10G"},
+        {"labels": {"rack": 1}},
+    ],
+)
 def test_invalid_request_is_refused_at_the_call(options: dict[str, object]) -> None:
     with pytest.raises(jr.SpecError, match=next(iter(options))):
         jr.from_items([1]).map(same, **options)

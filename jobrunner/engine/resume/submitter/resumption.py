@@ -88,6 +88,7 @@ class ClusterStores(msgspec.Struct, frozen=True):
 
     stores: Sequence[WorkStore] = ()
     committed_ms: int = 0  # The submission time (Unix) of the cluster's last job that committed the same output.
+    advice: str = ""  # What to tell a user whose finished work is not there.
 
 
 def scope_for(user: str, output: str, job_name: str) -> str:
@@ -200,6 +201,7 @@ class Resumption:
         self._settings = settings
         self._checkpoint = checkpoint
         self._is_resuming = cluster is not None
+        self._advice = cluster.advice if cluster is not None and not checkpoint else ""
         self._ignores_code = ignores_code
         self._key = ""
         if checkpoint:
@@ -266,6 +268,8 @@ class Resumption:
             plan = self._resumed_plan(plan, self._code, self._history)
         elif self._is_resuming:
             logger.warning("resume: nothing to reuse: no finished work is kept for this output; running all tasks")
+            if self._advice:
+                logger.warning("resume: %s", self._advice)
         if self._checkpoint:
             self._begin_checkpoint(plan)
         return plan

@@ -5,7 +5,7 @@ from typing import Any
 import msgspec
 import pytest
 
-from jobrunner.master.state.commands import EndSession, Kill, LoseOutput, Offer, Submit
+from jobrunner.master.state.commands import DrainWorkers, EndSession, Kill, LoseOutput, Offer, Submit
 from jobrunner.master.state.snapshot import decode_state, encode_state
 from jobrunner.master.views.jobs import find_jobs, job_list, job_status, winners
 from jobrunner.master.views.tasks import attempt_list
@@ -463,14 +463,15 @@ def test_same_error_on_same_key_fails_job_after_second_attempt(cluster: FakeClus
 
 def test_record_is_not_blamed_until_another_worker_also_fails(cluster: FakeCluster) -> None:
     """The first worker may lack a file or a package."""
-    start_job(cluster, workers=2, maps=1, reduces=1)
+    _, other = start_job(cluster, workers=2, maps=1, reduces=1)
+    cluster.propose(DrainWorkers([other], True, "maintenance"))
     first, start = cluster.running("map")[0]
     for _ in range(2):
         cluster.fail(first, start, EndCause.EXCEPTION, RecordPosition("/in.txt", 7))
         assert cluster.job == JobState.RUNNING
         cluster.listen(1)
         session, start = cluster.running("map")[0]
-        assert session == first, "the leader is not notified, so it retries on the same worker"
+        assert session == first, "the other worker takes no tasks"
 
 
 def test_fatal_error_fails_job_immediately(cluster: FakeCluster) -> None:

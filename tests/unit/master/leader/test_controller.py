@@ -7,7 +7,8 @@ import msgspec
 from jobrunner.master.group.backup import TOKEN_MAX
 from jobrunner.master.leader.controller import Controller, LeaderLimits
 from jobrunner.master.leader.leases import Leases, heartbeat_ms_of
-from jobrunner.master.scheduling.scheduler import STARTING_JOBS_MAX, FailureTracker
+from jobrunner.master.scheduling.placement_rule import FailureTracker
+from jobrunner.master.scheduling.scheduler import STARTING_JOBS_MAX
 from jobrunner.master.state.tasks import StageRecord, TaskState
 from jobrunner.master.views.jobs import job_status, worker_page
 from jobrunner.protocol.client import StageSpec
@@ -52,7 +53,7 @@ def test_failed_task_avoids_worker_it_failed_on(cluster: FakeCluster) -> None:  
         cluster.tick()
         cluster.tick()
     table = cluster.state.jobs[JOB].stages[MAP]
-    assert max(table.faults.values()) == 1
+    assert max(map(len, table.faults.values())) == 1
     cluster.run()
     assert cluster.job == "committed"
 

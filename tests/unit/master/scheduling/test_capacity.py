@@ -95,11 +95,11 @@ def test_out_of_memory_task_is_retried_with_double_memory(cluster: FakeCluster) 
     seen = []
     while cluster.job == JobState.RUNNING:
         (session, one), *_ = running(cluster)
-        seen.append((one.size.slots, one.size.memory_bytes // GIB, dict(cluster.state.jobs[JOB].stages["map"].faults)))  # type: ignore[index]
+        seen.append((one.size.slots, one.size.memory_bytes // GIB, cluster.state.jobs[JOB].stages["map"].fault_count))  # type: ignore[index]
         cluster.fail(session, one, EndCause.MEMORY)
         cluster.tick()
         cluster.tick()
-    assert seen == [(1, 0, {}), (2, 4, {}), (4, 8, {}), (4, 8, {0: 1})]
+    assert seen == [(1, 0, 0), (2, 4, 0), (4, 8, 0), (4, 8, 1)]
     assert cluster.job == JobState.FAILED
 
 

@@ -137,7 +137,7 @@ def test_failure_of_one_attempt_is_charged_and_other_continues(
         masters.report(slow, AttemptFailure(start.attempt, start.token, EndCause.STORAGE, "full")) == Verdict.ACCEPTED
     )
     stage = masters.state.jobs[JOB].stages[MAP]
-    assert list(stage.faults.values()) == [1] and len(stage.running) == 1 and stage.open_count == 0
+    assert stage.fault_count == 1 and len(stage.running) == 1 and stage.open_count == 0
 
 
 def test_both_attempts_survive_snapshot(race: tuple[FakeCluster, SessionId]) -> None:
