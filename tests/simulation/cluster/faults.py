@@ -5,6 +5,7 @@ together can mask bugs. Source: Groce et al., Swarm testing, ISSTA 2012.
 """
 
 from dataclasses import dataclass, fields, replace
+from enum import StrEnum
 from random import Random
 
 from jobrunner.consensus.core.interfaces import ConsensusSettings
@@ -19,6 +20,15 @@ from jobrunner.support.settings.structs import (
     WorkerSection,
 )
 from tests.simulation.consensus.world import MS, Faults
+
+
+class Sickness(StrEnum):
+    """A lasting defect of one worker."""
+
+    FAILS_ALL = "fails every task"
+    FAILS_GPU_TASKS = "fails tasks with a GPU"
+    ONE_BAD_GPU = "fails tasks on its first GPU"
+    SLOW = "is ten times slower"
 
 
 @dataclass(frozen=True)

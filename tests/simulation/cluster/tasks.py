@@ -33,6 +33,7 @@ from jobrunner.support.errors import CorruptData, StorageFailed
 from jobrunner.support.ids import AttemptId, Token
 from jobrunner.support.spec.column_types import merge_schemas
 from tests.simulation.cluster.balanced import weights_of
+from tests.simulation.cluster.faults import Sickness
 from tests.simulation.consensus.world import MS
 
 if TYPE_CHECKING:
@@ -66,7 +67,11 @@ class Run:
         world.control.began(self._start)
         if self._is_denied(EndCause.NO_ACCESS, self._start.check or 0) or (not self.is_step and self._fails()):
             return
-        if world.hosts.is_deadly(attempt):
+        is_affected = self._meets_sickness()
+        self._worker.sick_attempts += is_affected
+        if is_affected and self._worker.sickness is not Sickness.SLOW:
+            self._after(MS, lambda: self._raise(EndCause.EXCEPTION))
+        elif world.hosts.is_deadly(attempt):
             self._after(world.task_us(), self._kill_worker)
         elif self._start.earlier is not None:
             self._after(world.task_us(), self._copy)
@@ -96,7 +101,8 @@ class Run:
             if self._slot.alive and self._slot.run is self:
                 event()
 
-        self._world.at(delay_us, run)
+        slowdown = 10 if self._worker.sickness is Sickness.SLOW else 1
+        self._world.at(slowdown * delay_us, run)
 
     def _say(self, event: Callable[[], None]) -> None:
         """Send a message to the agent, if it is still the incarnation that started this slot."""
@@ -113,6 +119,15 @@ class Run:
         self._say(lambda: self._worker.perform(self._worker.core.ended(report)))
 
     # --- failures ----------------------------------------------------------------------------------------------------
+
+    def _meets_sickness(self) -> bool:
+        match self._worker.sickness:
+            case Sickness.FAILS_GPU_TASKS:
+                return bool(self._slot.gpus)
+            case Sickness.ONE_BAD_GPU:
+                return "0" in self._slot.gpus
+            case sickness:
+                return sickness is not None
 
     def _fails(self) -> bool:
         """Possibly inject a task failure. Return whether one was injected."""

@@ -46,6 +46,7 @@ from jobrunner.worker.core import actions as todo
 from jobrunner.worker.core import attempts as core
 from jobrunner.worker.core.attempts import requests_of
 from tests.simulation.cluster.client import GIB
+from tests.simulation.cluster.faults import Sickness
 from tests.simulation.cluster.network import Actor, Caller
 from tests.simulation.cluster.tasks import Run
 from tests.simulation.consensus.world import MS
@@ -90,6 +91,8 @@ class SimWorker(Actor):
     def __init__(self, world: ControlWorld, name: str, number: int) -> None:
         super().__init__(world, name)
         self.number = number
+        self.sickness: Sickness | None = None
+        self.sick_attempts = 0  # The attempts that its sickness has affected.
         self.blocks: dict[Token, BlockOffer] = {}  # The disk.
         self._disks = 0  # Number of disks lost.
 
@@ -109,9 +112,9 @@ class SimWorker(Actor):
         rng = self.world.rng
         self.slots_max = rng.randint(1, 3)
         self.gathers = rng.random() < 0.7  # Batch reports, as a real worker does.
-        if self.number == 0:
+        if self.number < self.world.large_workers:
             self.slots_max = 3  # Some jobs fit nowhere else.
-        self.gpus = ("0", "1") if self.number == 0 else ("0",)[: self.number % 2]
+        self.gpus = ("0", "1") if self.number < self.world.large_workers else ("0",)[: self.number % 2]
         self.core = core.AttemptTable(self.slots_max, slot_attempts_max=rng.choice((2, 1000)), gpus=self.gpus)
         self.caller = Caller(self)
         self.slots: dict[int, Slot] = {}

@@ -50,10 +50,11 @@ class ControlWorld(ConsensusWorld):
     def __init__(
         self, seed: int, variant: Variant = RAFT, *, faults: ControlFaults | None = None, load: Load | None = None,
         cluster: Settings | None = None, members: int | None = None, snapshots: bool = True, notices: bool = False,
-        hosts: bool = False,
+        hosts: bool = False, large_workers: int = 1,
     ) -> None:  # fmt: skip
         """With `hosts`, workers run on separate hosts, with multi-host faults unless `faults` is given."""
         draw = Random(f"control {seed}")
+        self.large_workers = large_workers  # So many workers fit every job.
         self.control = ControlHistory(self, seed)
         self.outputs = DiskOutputs(self, 0.25) if hosts else Outputs(self.control.newest.get, self.mark)
         self.lock_history = LockHistory(self)
