@@ -1,4 +1,4 @@
-"""Queries on a Ray that is already running: a first small one, later ones, and one with a shuffle."""
+"""Queries on a running Ray: a first small one, later ones, one with a shuffle, and a start on a large node."""
 
 import time
 from collections.abc import Callable
@@ -11,6 +11,7 @@ from benchmarks.runner.definition import CPUS, Benchmark, Figures, Side, Trial
 _KEYS = 1000  # Also the rows of the small input.
 _FILES = 8
 _LATER_QUERIES = 5
+_LARGE_NODE_CPUS = 16  # Logical CPUs, whatever the machine has.
 
 Rows = list[dict[str, int]]
 
@@ -45,6 +46,21 @@ def _measure(query: Callable[[str, Callable, bool], Rows], trial: Trial) -> Figu
         }
 
 
+def _measure_start(run_tasks: Callable[[Callable], list[dict[str, float]]]) -> Figures:
+    """Measure how long a node with many CPUs takes to start one of as many tasks."""
+
+    def note_start(row: object) -> dict[str, float]:
+        started = time.time()
+        time.sleep(1)
+        return {"started": started}
+
+    with peers.ray_cluster(cpus=_LARGE_NODE_CPUS):
+        submitted = time.time()
+        starts = [row["started"] for row in run_tasks(note_start)]
+    assert len(starts) == _LARGE_NODE_CPUS
+    return {f"The first task on {_LARGE_NODE_CPUS} CPUs, s": min(starts) - submitted}
+
+
 def with_jobrunner(trial: Trial) -> Figures:
     def query(path: str, function: Callable, has_shuffle: bool) -> Rows:
         import jobrunner as jr
@@ -54,7 +70,12 @@ def with_jobrunner(trial: Trial) -> Figures:
             rows = rows.groupby("key").aggregate(value=jr.Sum("value"))
         return rows.collect(ray=True)
 
-    return _measure(query, trial)
+    def run_tasks(function: Callable) -> list[dict[str, float]]:
+        import jobrunner as jr
+
+        return jr.from_items(range(_LARGE_NODE_CPUS)).map(function).collect(ray=True, mappers=_LARGE_NODE_CPUS)
+
+    return _measure(query, trial) | _measure_start(run_tasks)
 
 
 def with_ray_data(trial: Trial) -> Figures:
@@ -67,7 +88,12 @@ def with_ray_data(trial: Trial) -> Figures:
             rows = rows.groupby("key", num_partitions=CPUS).aggregate(Sum("value", alias_name="value"))
         return rows.take_all()
 
-    return _measure(query, trial)
+    def run_tasks(function: Callable) -> list[dict[str, float]]:
+        import ray.data
+
+        return ray.data.range(_LARGE_NODE_CPUS, override_num_blocks=_LARGE_NODE_CPUS).map(function).take_all()
+
+    return _measure(query, trial) | _measure_start(run_tasks)
 
 
 BENCHMARK = Benchmark(

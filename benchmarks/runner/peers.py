@@ -100,11 +100,11 @@ def dask_client():
 
 
 @contextmanager
-def ray_cluster() -> Iterator[None]:
+def ray_cluster(cpus: int = CPUS) -> Iterator[None]:
     os.environ["RAY_USAGE_STATS_ENABLED"] = "0"
     import ray
 
-    with ray.init(address="local", num_cpus=CPUS, include_dashboard=False):
+    with ray.init(address="local", num_cpus=cpus, include_dashboard=False):
         yield
 
 
