@@ -22,7 +22,15 @@ from jobrunner.data.formats.textual.csv import Csv
 from jobrunner.data.formats.textual.jsonl import JsonLines
 from jobrunner.dataset import plan as nodes
 from jobrunner.dataset import results
-from jobrunner.dataset.expressions.tree import Column, Expression, col, functions_in, is_method_of_expression, lit
+from jobrunner.dataset.expressions.tree import (
+    Column,
+    Expression,
+    col,
+    compares_columns,
+    functions_in,
+    is_method_of_expression,
+    lit,
+)
 from jobrunner.dataset.plan import Node
 from jobrunner.dataset.planning.deferred import DeferredPlan
 from jobrunner.dataset.planning.schemas import resolve
@@ -583,6 +591,11 @@ class Dataset(NoPublicConstructor, Generic[T]):
         right = left
         if right_on is not None:
             right = nodes.parse_key("join", right_on)
+        elif any(map(compares_columns, left.expressions)):
+            raise SpecError(
+                f"join: on= takes a key, not a condition such as {left}; name the column of each side, as in "
+                'on="customer_id", right_on="id", and filter() the result by any other condition'
+            )
         if left.fields and right.fields and len(left.fields) != len(right.fields):
             raise SpecError(f"join: on={left} and right_on={right} must have the same number of fields")
         _check_join_options(how=how, broadcast=broadcast, suffix=suffix)

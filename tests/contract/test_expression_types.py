@@ -8,7 +8,7 @@ import pytest
 
 import jobrunner as jr
 from jobrunner.dataset.expressions.evaluation import Evaluator, ExpressionError, RowError, result_type
-from jobrunner.dataset.expressions.tree import can_fail
+from jobrunner.dataset.expressions.functions import can_fail
 from tests.support.formats.arrow_columns import COLUMNS
 
 A = jr.col("a")

@@ -2,7 +2,8 @@
 
     tree, arguments   what the user builds: plain values that ship with the job, and need no pyarrow
     evaluation        the types and values of expressions for a record batch, and the rows in each `when` branch
-      arithmetic, comparisons, casts, text, parsing, times, calls, hashing   the operations
+    functions         one record for each function, with its kernel and its properties
+      arithmetic, comparisons, casts, text, parsing, times, calls, hashing   the kernels
       arrays, exact_numbers, constants, zones                                the representations of operands
     errors            the exceptions for type mismatches and for rows that fail
 

@@ -36,11 +36,6 @@ ARITHMETIC = ("+", "-", "*", "/", "//", "%", "**")
 _INFIX = frozenset({*COMPARISONS, *ARITHMETIC, "&", "|"})
 _SHOWN_PIECES_MAX = 2_000
 _PREFIXES = {"~": "~", "negate": "-"}
-_NEVER_FAILING = frozenset({
-    *COMPARISONS, "&", "|", "~", "is_null", "is_not_null", "is_in", "str.contains", "str.starts_with", "str.ends_with",
-    "str.len_chars", "str.slice", "dt.year", "dt.month", "dt.day", "dt.hour", "struct.field", "list.len",
-    "dt.minute", "dt.weekday", "list.get", "struct",
-})  # fmt: skip
 _BOUND_OPERATORS = {"both": (">=", "<="), "left": (">=", "<"), "right": (">", "<="), "none": (">", "<")}
 _USE_APPLY_HINT = "for anything else, use jr.apply(function, *columns, type=)"
 _ZONE_METHODS = ("convert_time_zone", "tz_convert")  # Their names in Polars and pandas.
@@ -927,9 +922,10 @@ def functions_in(expression: Expression) -> tuple[object, ...]:
     return tuple(node.function for node in walk(expression) if isinstance(node, FunctionCall))
 
 
-def can_fail(expression: Expression) -> bool:
-    """Return False only if no row can make the expression raise, whatever the types of the columns."""
-    return any(node.name not in _NEVER_FAILING for node in walk(expression) if isinstance(node, Call))
+def compares_columns(expression: Expression) -> bool:
+    """Return whether an expression contains a comparison in which both sides read a column."""
+    comparisons = (node for node in walk(expression) if isinstance(node, Call) and node.name in COMPARISONS)
+    return any(all(map(columns_in, comparison.operands)) for comparison in comparisons)
 
 
 def is_method_of_expression(method: MethodType) -> bool:

@@ -15,7 +15,7 @@ from msgspec.structs import replace
 
 from jobrunner.data.formats.lazy_imports import pa
 from jobrunner.dataset import plan as nodes
-from jobrunner.dataset.expressions.tree import Column, Expression, can_fail, conjuncts, substitute
+from jobrunner.dataset.expressions.tree import Column, Expression, conjuncts, substitute
 from jobrunner.dataset.plan import Node
 from jobrunner.dataset.planning.hints import implied_conditions, pushdown_column, reads_only, source_hints
 from jobrunner.dataset.planning.schemas import ResolvedPlan
@@ -80,6 +80,12 @@ def _with_filters(plan: ResolvedPlan, node: Node, conditions: Iterable[_Conditio
     return node
 
 
+def _can_fail(expression: Expression) -> bool:
+    from jobrunner.dataset.expressions.functions import can_fail  # Lazy, because it imports pyarrow.
+
+    return can_fail(expression)
+
+
 def _movable_condition(plan: ResolvedPlan, node: Node) -> Expression | None:
     if node in plan.schemas and isinstance(node, nodes.FilterNode) and not node.functions:
         return node.condition
@@ -93,14 +99,14 @@ def _push_through_node(
     own_condition = _movable_condition(plan, node)
     if own_condition is not None:
         own_parts = [_Condition(part, node.call) for part in conjuncts(own_condition)]
-        safe_parts = [part for part in own_parts if not can_fail(part.expression)]
-        if fallible_parts := [part for part in own_parts if can_fail(part.expression)]:
+        safe_parts = [part for part in own_parts if not _can_fail(part.expression)]
+        if fallible_parts := [part for part in own_parts if _can_fail(part.expression)]:
             return fallible_parts + conditions, [safe_parts]
         return [], [safe_parts + conditions]
     per_input: list[list[_Condition]] = [[] for _ in node.inputs]
     if not (conditions and node.inputs) or node.functions or plan.input_schemas(node) is None:
         return conditions, per_input
-    if any(map(can_fail, node.expressions)):
+    if any(map(_can_fail, node.expressions)):
         return conditions, per_input
     movable, copyable = column_sources(plan, node)
     remaining = []

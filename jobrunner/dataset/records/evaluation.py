@@ -8,6 +8,7 @@ from jobrunner.data.columns.arrow import Integers, batch_of
 from jobrunner.data.columns.types import ColumnTypeError
 from jobrunner.dataset.expressions.errors import ExpressionError, RowError
 from jobrunner.dataset.expressions.evaluation import Evaluator
+from jobrunner.dataset.expressions.functions import FUNCTIONS, OperandForm
 from jobrunner.dataset.expressions.tree import Call, Column, Expression, columns_in, functions_in, rewritten, walk
 from jobrunner.dataset.fields import FieldReader
 from jobrunner.dataset.records.chunks import Chunk
@@ -15,9 +16,6 @@ from jobrunner.dataset.records.mixed_columns import MixedColumn, group_rows_by_c
 from jobrunner.engine.functions.context import task
 from jobrunner.support.encoding.missing_values import is_missing
 from jobrunner.support.errors import Fatal
-
-# The result type of these calls depends on every branch, so a None in their input must have Arrow's null type.
-_CONDITIONAL_CALLS = ("when", "coalesce", "fill_null")
 
 
 class ChunkEvaluator:
@@ -43,7 +41,9 @@ class ChunkEvaluator:
             names: Evaluator([self._expressions[position] for position in positions])
             for names, positions in self._positions.items()
         }
-        conditionals = tuple(node for node in walk(tree) if isinstance(node, Call) and node.name in _CONDITIONAL_CALLS)
+        # The result type of `when` and the like depends on every branch, so a None in their input needs the null type.
+        calls = (node for node in walk(tree) if isinstance(node, Call) and node is not tree)
+        conditionals = tuple(call for call in calls if FUNCTIONS[call.name].operands is OperandForm.ON_DEMAND)
         # "all" only combines the calls into one tree, so that nested calls are visited once.
         self._branch_columns = set(columns_in(Call("all", conditionals)))
 

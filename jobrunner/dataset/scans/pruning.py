@@ -17,6 +17,7 @@ from jobrunner.data.columns.types import value_type
 from jobrunner.data.formats.tabular.value_ranges import ValueRange, array_of_bounds, has_bounds
 from jobrunner.dataset.expressions.errors import ExpressionError, RowError
 from jobrunner.dataset.expressions.evaluation import Evaluator
+from jobrunner.dataset.expressions.functions import FUNCTIONS
 from jobrunner.dataset.expressions.tree import (
     COMPARISONS,
     Call,
@@ -33,7 +34,6 @@ RangesOf = Callable[[str, pa.DataType], Sequence[ValueRange]]  # (column name, t
 
 _LISTED_VALUES_MAX = 200  # A longer list in `is_in` is compared only by its smallest and largest value.
 _DEPTH_MAX = 50  # The deepest nesting of &, | and ~ that is analyzed. Deeper parts rule out nothing.
-_MONOTONIC = ("dt.year", "dt.date", "dt.truncate")  # These preserve order, except when clocks are set back.
 
 
 def may_match(filters: Sequence[Expression], schema: pa.Schema, ranges_of: RangesOf, *, blocks: int) -> list[bool]:
@@ -140,7 +140,7 @@ class _RangeEvaluator:
 
     def _is_monotonic(self, expression: Expression) -> bool:
         """Return True for a column, and for a function of it that keeps the order of its values."""
-        if not (isinstance(expression, Call) and expression.name in _MONOTONIC):
+        if not (isinstance(expression, Call) and FUNCTIONS[expression.name].is_monotonic):
             return isinstance(expression, Column)
         zone = getattr(self._bounds(columns_in(expression)[0]).low.type, "tz", None)
         return zone in (None, "UTC") and self._is_monotonic(expression.operands[0])

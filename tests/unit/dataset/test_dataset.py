@@ -1,6 +1,7 @@
 """The less common forms of a dataset's operations."""
 
 from collections.abc import Iterator
+from pathlib import Path
 
 import pyarrow as pa
 import pytest
@@ -52,3 +53,29 @@ def test_prompt_shows_plan_and_next_step() -> None:
     assert "call aggregate()" in repr(rows.groupby("n"))
     plan = rows.explain()
     assert repr(plan) == str(plan)
+
+
+@pytest.mark.parametrize("key", [jr.col("a") == jr.col("a"), ["a", (jr.col("a") + 1 < jr.col("b")) & jr.col("c")]])
+def test_condition_is_not_a_join_key(key: jr.Expression) -> None:
+    rows = jr.from_items([{"a": 1, "b": 2, "c": True}])
+    with pytest.raises(jr.SpecError, match="right_on="):
+        rows.join(rows, on=key)
+
+    assert rows.join(rows, on=key, right_on=key, how="semi").count(inline=True) == 1
+    assert rows.join(rows, on=jr.col("a") > 0, how="semi").count(inline=True) == 1
+
+
+@pytest.mark.parametrize("schema", [{"id": "int64"}, None])
+def test_shared_apply_runs_once_for_each_row_that_needs_it(schema: dict[str, str] | None, tmp_path: Path) -> None:
+    def ask(value: int) -> int:
+        jr.counter("calls").add()
+        return -value
+
+    score = jr.apply(ask, "id", type="int64")
+    columns = {f"by{n}": jr.when(jr.col("id") % n == 0).then(score) for n in (2, 3)}
+    rows = jr.from_items(range(12)).map(lambda id: {"id": id}, schema=schema).select(**columns)
+
+    assert rows.write_parquet(tmp_path / "out", inline=True).counters["calls"] == 8
+    assert list(jr.open_output(tmp_path / "out")) == [
+        {f"by{n}": None if id % n else -id for n in (2, 3)} for id in range(12)
+    ]

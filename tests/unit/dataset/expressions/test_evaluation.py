@@ -23,7 +23,7 @@ import jobrunner as jr
 from jobrunner import Expression, lit, when
 from jobrunner.data.columns.arrow import python_values
 from jobrunner.dataset.expressions.evaluation import Evaluator, ExpressionError, RowError, result_type, to_float64
-from jobrunner.dataset.expressions.tree import can_fail
+from jobrunner.dataset.expressions.functions import can_fail
 from jobrunner.engine.functions.context import Task
 from jobrunner.testing import run_inline
 from tests.support.formats.arrow_columns import COLUMNS

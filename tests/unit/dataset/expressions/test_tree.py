@@ -12,7 +12,8 @@ import numpy as np
 import pytest
 
 import jobrunner as jr
-from jobrunner.dataset.expressions.tree import can_fail, columns_in, conjuncts, disjuncts, functions_in, substitute
+from jobrunner.dataset.expressions.functions import can_fail
+from jobrunner.dataset.expressions.tree import columns_in, conjuncts, disjuncts, functions_in, substitute
 from jobrunner.engine.shipping.loading.fingerprint import Fingerprinter
 from jobrunner.engine.shipping.loop_variables import check_loop_variables
 

@@ -1,0 +1,293 @@
+"""The functions of expressions. Each is one record in `FUNCTIONS`, with its kernel and what the planner may assume.
+
+A kernel takes its operands, and the options of its call as keywords. It raises Mismatch for wrong types, and NoResult
+for a row that it cannot compute. An operand of length 1 may be a constant, which stands for all rows.
+"""
+
+from collections.abc import Callable, Generator, Sequence
+from difflib import get_close_matches
+from enum import Enum, auto
+from functools import partial
+from typing import Any
+
+import msgspec
+import numpy as np
+import pyarrow as pa
+
+from jobrunner.data.columns.arrow import array_of
+from jobrunner.data.columns.conversion import as_list
+from jobrunner.data.columns.types import (
+    NO_CATEGORY_ORDER,
+    Family,
+    contains_type,
+    family,
+    is_list,
+    is_ordered_categorical,
+    is_tensor,
+)
+from jobrunner.dataset.expressions import arithmetic, casts, comparisons, hashing, parsing, text, times
+from jobrunner.dataset.expressions.arrays import Numbers, is_true, repeated, take_rows, to_plain
+from jobrunner.dataset.expressions.calls import call_for_rows
+from jobrunner.dataset.expressions.constants import round_for_comparison
+from jobrunner.dataset.expressions.errors import ExpressionError, Mismatch
+from jobrunner.dataset.expressions.exact_numbers import Operand, to_exact
+from jobrunner.dataset.expressions.tree import (
+    Call,
+    Expression,
+    FunctionCall,
+    Literal,
+    walk,
+)
+from jobrunner.engine.functions.context import OutsideTask, dismiss, fail_provisionally
+from jobrunner.engine.functions.user_function import prepare_callable
+from jobrunner.support.error_text import first_few
+from jobrunner.support.system.imports import pc
+
+_SHOWN_NAMES = 20
+
+Case = tuple[Expression, Numbers, pa.Array]  # An operand, the positions of the rows that get its values, and those.
+# Returns a generator that computes an operand for the rows at some positions.
+Compute = Callable[[Expression, Numbers], Generator[Any, Operand, pa.Array]]
+
+
+class OperandForm(Enum):
+    """The form in which a kernel takes its operands."""
+
+    STORED = auto()  # Arrow arrays of any type.
+    DECODED = auto()  # Arrow arrays without dictionaries or extension types.
+    DEFERRED = auto()  # The same, or DeferredArrays: numbers that have not been converted to Arrow yet.
+    ON_DEMAND = auto()  # The kernel computes each operand only for the rows that need it, and returns `Case`s.
+
+
+class ExpressionFunction(msgspec.Struct, frozen=True):
+    """A function or an operator. Each default is the one that lets the planner assume least."""
+
+    kernel: Callable[..., Any]
+    operands: OperandForm = OperandForm.DECODED
+    takes_invocation: bool = False  # The kernel's first argument is an `Invocation`.
+    check_type: Callable[[pa.DataType], None] | None = None  # Sees the type of each operand before it is decoded.
+    can_fail: bool = True  # False if no row can make it raise, whatever the types of the operands.
+    # It tests a value, however that is stored. It never fails and maps null to null, so it can run on a dictionary.
+    tests_value: bool = False
+    is_monotonic: bool = False  # It preserves order, except when clocks are set back.
+    tests_null: bool = False
+    replaces_null: bool = False
+
+
+class Invocation(msgspec.Struct, frozen=True):
+    """One evaluation of a call, for the kernels that need more than their operands."""
+
+    call: Call
+    length: int  # The number of rows.
+    cache: dict[object, Any]  # Belongs to this call, and lasts as long as the task.
+
+
+def can_fail(expression: Expression) -> bool:
+    """Return False only if no row can make the expression raise, whatever the types of the columns."""
+    return any(FUNCTIONS[node.name].can_fail for node in walk(expression) if isinstance(node, Call))
+
+
+def type_error(call: Call, operands: Sequence[Operand], fix: Mismatch) -> ExpressionError:
+    data_types = [str(operand.type) for operand in operands if family(operand.type) is not Family.NULL]
+    if not data_types:
+        return ExpressionError(f"{call}: {fix}")
+    return ExpressionError(f"{call} cannot be computed for {' and '.join(data_types):.300}: {fix}")
+
+
+def suggest_names(name: str, names: Sequence[str]) -> str:
+    by_lowercase = {other_name.lower(): other_name for other_name in names}
+    nearest = get_close_matches(name.lower(), by_lowercase, n=1)
+    shown = first_few(list(map(repr, names)), _SHOWN_NAMES) or "none"
+    if nearest:
+        return f"did you mean {by_lowercase[nearest[0]]!r}? The names are {shown}"
+    return f"the names are {shown}"
+
+
+# --- kernels without a module of their own ---------------------------------------------------------------------------
+
+
+def _as_list_array(array: pa.Array) -> pa.Array:
+    if family(array.type) is Family.NULL:
+        return pa.nulls(len(array), pa.list_(pa.null()))
+    array = as_list(array)  # A map is a list of entries.
+    if not is_list(array.type):
+        raise Mismatch("the method needs a list; for text there are .str.len_chars() and .str.slice()")
+    return array
+
+
+def _list_length(array: pa.Array) -> pa.Array:
+    return pc.list_value_length(_as_list_array(array)).cast(pa.int64())
+
+
+def _list_item(array: pa.Array, *, index: int) -> pa.Array:
+    items = _as_list_array(array).flatten()
+    lengths = to_exact(_list_length(array)).units  # A numpy array.
+    ends = np.cumsum(lengths)
+    starts = ends - lengths
+    index = max(-len(items) - 1, min(index, len(items)))
+    positions = index + (ends if index < 0 else starts)
+    return items.take(array_of(positions, pa.int64(), (starts <= positions) & (positions < ends)))
+
+
+def _struct_field(invocation: Invocation, array: pa.Array, *, field: str) -> pa.Array:
+    """Return one field of a struct array.
+
+    The type of Python's dicts is inferred for each batch, so a field may be missing from some batches. It is None
+    there, and the job fails only if no batch has it.
+    """
+    if family(array.type) is Family.NULL:
+        return array
+    if family(array.type) is not Family.STRUCT:
+        raise Mismatch("the method needs a struct; for a map use jr.apply()")
+    names = [member.name for member in array.type]
+    message = f"{invocation.call}: no value has the field {field!r}"
+    if len(array):
+        try:
+            if field not in names:
+                fail_provisionally(message, f"; {suggest_names(field, names)}")
+                return pa.nulls(len(array))
+            dismiss(message)  # The field exists, so cancel the error that any task reports for other batches.
+        except OutsideTask:
+            pass
+    if names.count(field) != 1:
+        raise Mismatch(f"there is no single field {field!r}; {suggest_names(field, names)}")
+    return pc.struct_field(array, [names.index(field)])
+
+
+def _struct(invocation: Invocation, *arrays: pa.Array, names: Sequence[str]) -> pa.Array:
+    return pa.StructArray.from_arrays([repeated(array, invocation.length) for array in arrays], names)
+
+
+def _power(invocation: Invocation, base: Operand, exponent: Operand) -> Operand:
+    written = invocation.call.operands[1]
+    constant = written.value if isinstance(written, Literal) else None
+    if family(base.type) is Family.DECIMAL and type(constant) is int and constant >= 0:
+        return arithmetic.decimal_power(base, constant)
+    return arithmetic.calculate("**", base, exponent)
+
+
+def _apply(invocation: Invocation, *arrays: pa.Array, type: pa.DataType) -> pa.Array:
+    if not invocation.length:
+        return pa.nulls(0, type)
+
+    if not invocation.cache:
+        assert isinstance(invocation.call, FunctionCall)
+        invocation.cache["function"] = prepare_callable(invocation.call.function, "apply")
+    return call_for_rows(invocation.cache["function"], arrays, invocation.length, type)
+
+
+def _is_in(invocation: Invocation, array: pa.Array, *, other: Sequence[object]) -> pa.Array:
+    values = to_plain(array)
+    if array.type not in invocation.cache:
+        constants = [round_for_comparison(value, array.type) for value in other]
+        invocation.cache[array.type] = comparisons.make_value_set(constants, values.type)
+    return invocation.cache[array.type].test(values)
+
+
+def _when(call: Call, remaining: Numbers, compute: Compute) -> Generator[Any, Operand, list[Case]]:
+    cases = []
+    for condition, value in zip(call.operands[::2], call.operands[1::2], strict=False):
+        condition_values = to_plain((yield from compute(condition, remaining)))
+        try:
+            is_met = np.broadcast_to(is_true(comparisons.as_condition(condition_values)), len(remaining))
+        except Mismatch as error:
+            raise type_error(call, [condition_values], error) from None
+
+        met_rows = np.compress(is_met, remaining)
+        remaining = np.compress(~is_met, remaining)
+        cases.append((value, met_rows, (yield from compute(value, met_rows))))
+
+    otherwise = call.operands[-1] if len(call.operands) % 2 else Literal(None)
+    return [*cases, (otherwise, remaining, (yield from compute(otherwise, remaining)))]
+
+
+def _coalesce(call: Call, remaining: Numbers, compute: Compute) -> Generator[Any, Operand, list[Case]]:
+    cases = []
+    *values, last = call.operands
+    for value in values:
+        array = yield from compute(value, remaining)
+
+        # Look for nulls after decoding, because a dictionary may have null entries.
+        decoded = array if isinstance(array.type, pa.BaseExtensionType) else to_plain(array)
+        if decoded.null_count:
+            is_present = np.broadcast_to(is_true(decoded.is_valid()), len(remaining))
+            cases.append((value, np.compress(is_present, remaining), take_rows(array, np.flatnonzero(is_present))))
+            remaining = np.compress(~is_present, remaining)
+        else:
+            cases.append((value, remaining, array))
+            remaining = remaining[:0]
+
+    return [*cases, (last, remaining, (yield from compute(last, remaining)))]
+
+
+def _refuse_ordered_categorical(data_type: pa.DataType) -> None:
+    if is_ordered_categorical(data_type):
+        raise Mismatch(NO_CATEGORY_ORDER)
+
+
+def _refuse_tensor(data_type: pa.DataType) -> None:
+    # The storage array lacks the shape.
+    if contains_type(data_type, is_tensor):
+        raise Mismatch("a tensor has no stable hash; hash another column, or convert it with jr.apply() first")
+
+
+# --- the records -----------------------------------------------------------------------------------------------------
+
+_test = partial(ExpressionFunction, can_fail=False, tests_value=True)
+
+FUNCTIONS = {
+    "+": ExpressionFunction(partial(arithmetic.calculate, "+"), OperandForm.DEFERRED),
+    "-": ExpressionFunction(partial(arithmetic.calculate, "-"), OperandForm.DEFERRED),
+    "*": ExpressionFunction(partial(arithmetic.calculate, "*"), OperandForm.DEFERRED),
+    "/": ExpressionFunction(partial(arithmetic.calculate, "/"), OperandForm.DEFERRED),
+    "//": ExpressionFunction(partial(arithmetic.calculate, "//"), OperandForm.DEFERRED),
+    "%": ExpressionFunction(partial(arithmetic.calculate, "%"), OperandForm.DEFERRED),
+    "**": ExpressionFunction(_power, OperandForm.DEFERRED, takes_invocation=True),
+    "negate": ExpressionFunction(arithmetic.negate, OperandForm.DEFERRED),
+    "abs": ExpressionFunction(arithmetic.absolute, OperandForm.DEFERRED),
+    "round": ExpressionFunction(arithmetic.round_to, OperandForm.DEFERRED),
+    "==": _test(partial(comparisons.compare, "==")),
+    "!=": _test(partial(comparisons.compare, "!=")),
+    "<": _test(partial(comparisons.compare, "<"), check_type=_refuse_ordered_categorical),
+    "<=": _test(partial(comparisons.compare, "<="), check_type=_refuse_ordered_categorical),
+    ">": _test(partial(comparisons.compare, ">"), check_type=_refuse_ordered_categorical),
+    ">=": _test(partial(comparisons.compare, ">="), check_type=_refuse_ordered_categorical),
+    "is_in": _test(_is_in, OperandForm.STORED, takes_invocation=True),
+    # `is_between` passes `closed`.
+    "&": ExpressionFunction(lambda left, right, closed=None: comparisons.both(left, right), can_fail=False),
+    "|": ExpressionFunction(comparisons.either, can_fail=False),
+    "~": ExpressionFunction(comparisons.invert, can_fail=False),
+    "is_null": ExpressionFunction(lambda values: values.is_null(), can_fail=False, tests_null=True),
+    "is_not_null": ExpressionFunction(lambda values: values.is_valid(), can_fail=False, tests_null=True),
+    "fill_null": ExpressionFunction(_coalesce, OperandForm.ON_DEMAND, replaces_null=True),
+    "coalesce": ExpressionFunction(_coalesce, OperandForm.ON_DEMAND, replaces_null=True),
+    "when": ExpressionFunction(_when, OperandForm.ON_DEMAND),
+    "apply": ExpressionFunction(_apply, OperandForm.STORED, takes_invocation=True),
+    "cast": ExpressionFunction(casts.cast),
+    "hash": ExpressionFunction(hashing.stable_hash, check_type=_refuse_tensor),
+    "str.contains": _test(text.contains),
+    "str.starts_with": _test(text.starts_with),
+    "str.ends_with": _test(text.ends_with),
+    "str.to_lowercase": ExpressionFunction(text.to_lowercase),
+    "str.to_uppercase": ExpressionFunction(text.to_uppercase),
+    "str.strip_chars": ExpressionFunction(text.strip_chars),
+    "str.replace_all": ExpressionFunction(text.replace_all),
+    "str.extract": ExpressionFunction(text.extract),
+    "str.split": ExpressionFunction(text.split),
+    "str.len_chars": ExpressionFunction(text.len_chars, can_fail=False),
+    "str.slice": ExpressionFunction(text.slice_chars, can_fail=False),
+    "str.to_date": ExpressionFunction(parsing.to_date),
+    "str.to_datetime": ExpressionFunction(parsing.to_datetime),
+    "dt.year": ExpressionFunction(times.year, can_fail=False, is_monotonic=True),
+    "dt.month": ExpressionFunction(times.month, can_fail=False),
+    "dt.day": ExpressionFunction(times.day, can_fail=False),
+    "dt.weekday": ExpressionFunction(times.weekday, can_fail=False),
+    "dt.hour": ExpressionFunction(partial(times.clock_field, unit="h", count=24), can_fail=False),
+    "dt.minute": ExpressionFunction(partial(times.clock_field, unit="m", count=60), can_fail=False),
+    "dt.date": ExpressionFunction(times.date, is_monotonic=True),
+    "dt.truncate": ExpressionFunction(times.truncate, is_monotonic=True),
+    "list.get": ExpressionFunction(_list_item, can_fail=False),
+    "list.len": ExpressionFunction(_list_length, can_fail=False),
+    "struct": ExpressionFunction(_struct, OperandForm.STORED, takes_invocation=True, can_fail=False),
+    "struct.field": ExpressionFunction(_struct_field, takes_invocation=True, can_fail=False),
+}
