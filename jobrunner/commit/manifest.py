@@ -87,7 +87,7 @@ class Part(msgspec.Struct, frozen=True, omit_defaults=True):
     types: list[ColumnType] = []
 
 
-class RowSchema(msgspec.Struct, frozen=True):
+class OutputRowSchema(msgspec.Struct, frozen=True):
     """The fields of an output of rows in their order, including partition columns, with their column types."""
 
     output: str
@@ -106,7 +106,7 @@ class Manifest(msgspec.Struct, frozen=True, omit_defaults=True):
     bad_records: list[Part] = []  # Files of skipped records, which are not part of the result.
     named_parts: list[Part] = []  # The parts of all outputs other than the main one.
     formats: list[plan_values.FormatEntry] = []  # One per output.
-    row_schemas: list[RowSchema] = []  # One per output that has rows instead of pairs.
+    row_schemas: list[OutputRowSchema] = []  # One per output that has rows instead of pairs.
     limit: int = 0  # If not 0, the job read only this many records of each input.
     earlier_code: list[plan_values.EarlierCode] = []  # Tasks that may reuse earlier results despite changed code.
     key: JobKey | None = None  # Set if the job had a `job_id`.
@@ -297,7 +297,7 @@ def make_manifest(record: CommitRecord, path_of: Callable[[Winner, OutputFile], 
     )
 
 
-def _row_schemas(record: CommitRecord) -> list[RowSchema]:
+def _row_schemas(record: CommitRecord) -> list[OutputRowSchema]:
     """Return the schema of each output of rows. For a text format, it has the types that the tasks recorded."""
     columns: dict[str, dict[str, ColumnType]] = {}
     files = (file for winner in record.winners for file in winner.files if is_row_schema(file.schema))
@@ -310,7 +310,7 @@ def _row_schemas(record: CommitRecord) -> list[RowSchema]:
         if not known_types and WHOLE_ROW not in header:  # WHOLE_ROW marks JSON Lines, which has no header.
             known_types = dict.fromkeys(header, "null")  # The header determines the order of the columns.
         columns[output] = merge_text_types(known_types, json.loads(types))
-    return [RowSchema(output, encode_schema(types)) for output, types in sorted(columns.items())]
+    return [OutputRowSchema(output, encode_schema(types)) for output, types in sorted(columns.items())]
 
 
 def encode_manifest(manifest: Manifest) -> bytes:

@@ -5,10 +5,11 @@
     in the submitter                             in a task
     sources    read_parquet, from_items ...      operators     the fused chain of a stage; map, filter, the outputs
     dataset    Dataset, GroupedDataset           expressions/  `col("a") + 1`: its tree, its type and its value
-    plan       the nodes                         tables/       operators on Arrow batches, for rows with a schema
+    nodes      the operations                    tables/       operators on Arrow batches, for rows with a schema
     scans/     a source's schema, and pruning    records/      operators on Python values, for all other records
     planning/  nodes to stages                   keys, fields  comparing Python values; reading their fields
     results    running, explain(), previews      checks        the conditions for committing the output
+    plan, lineage, type_rules  the terms in which a node describes itself
     small_queries  the rule for running a query in this process
 
 Scheduling, the shuffle, recovery and the commit are those of any job. Operators are pickled with the job. They contain

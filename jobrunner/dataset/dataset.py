@@ -20,8 +20,7 @@ from jobrunner.data.formats.schemas import SchemaLike, declared_schema
 from jobrunner.data.formats.tabular.parquet import Compression, Parquet
 from jobrunner.data.formats.textual.csv import Csv
 from jobrunner.data.formats.textual.jsonl import JsonLines
-from jobrunner.dataset import plan as nodes
-from jobrunner.dataset import results
+from jobrunner.dataset import nodes, results
 from jobrunner.dataset.expressions.tree import (
     Column,
     Expression,
@@ -31,7 +30,19 @@ from jobrunner.dataset.expressions.tree import (
     is_method_of_expression,
     lit,
 )
-from jobrunner.dataset.plan import Node
+from jobrunner.dataset.plan import (
+    BatchFormat,
+    CallSite,
+    Directions,
+    How,
+    JoinSpec,
+    Key,
+    Node,
+    Projection,
+    call_site,
+    parse_key,
+    summary,
+)
 from jobrunner.dataset.planning.deferred import DeferredPlan
 from jobrunner.dataset.planning.schemas import resolve
 from jobrunner.dataset.spellings import DATASET_FIXES, GROUP_FIXES, missing_attribute_error
@@ -118,7 +129,7 @@ class Dataset(NoPublicConstructor, Generic[T]):
         self._runs = results.Runs(node)  # Runs the plan, and keeps the last run's statistics for `explain`.
 
     def __repr__(self) -> str:
-        return f"<Dataset: {nodes.summary(self._node)}>"
+        return f"<Dataset: {summary(self._node)}>"
 
     def _repr_html_(self) -> str:
         """Render the schema and the plan for a notebook, and the first rows if that calls none of your functions."""
@@ -330,7 +341,7 @@ class Dataset(NoPublicConstructor, Generic[T]):
         fn: Callable[..., Any],
         batch_size: int | None = None,
         *,
-        batch_format: nodes.BatchFormat = "arrow",
+        batch_format: BatchFormat = "arrow",
         schema: SchemaLike = None,
         concurrency: int | None = None,
         rate_limit: float | None = None,
@@ -380,7 +391,7 @@ class Dataset(NoPublicConstructor, Generic[T]):
         """
         if batch_size is not None:
             _check_count("batch_size=", batch_size, minimum=1)
-        if batch_format not in get_args(nodes.BatchFormat):
+        if batch_format not in get_args(BatchFormat):
             raise SpecError(f"map_batches: batch_format= must be 'arrow', 'pandas' or 'numpy', not {batch_format!r}")
         if batch_format == "pandas":
             _check_pandas("map_batches")
@@ -413,7 +424,7 @@ class Dataset(NoPublicConstructor, Generic[T]):
             in_threads=(concurrency or 1) > 1 and not is_async(fn),
             retry_delay_s=retry_delay_s,
         )
-        call = nodes.call_site(method, short_name(fn), short_name(fn))
+        call = call_site(method, short_name(fn), short_name(fn))
         return Dataset._create(nodes.MapNode(call, (self._node,), method, fn, limits, schema, policy, **options))
 
     # --- columns -----------------------------------------------------------------------------------------------------
@@ -437,7 +448,7 @@ class Dataset(NoPublicConstructor, Generic[T]):
             *map(repr, copied),
             *(f"{name}={expression}" for name, expression in columns[len(copied) :]),
         ]
-        return self._project(nodes.Projection(dict(columns), keeps_others=False), "select", ", ".join(arguments))
+        return self._project(Projection(dict(columns), keeps_others=False), "select", ", ".join(arguments))
 
     def with_columns(self, /, **expressions: Expression | str) -> "Dataset[Row]":
         """Return a dataset with the named `expressions` as new or replaced columns. Each is computed from the input.
@@ -451,7 +462,7 @@ class Dataset(NoPublicConstructor, Generic[T]):
         """
         columns = _named_expressions("with_columns", expressions)
         arguments = ", ".join(f"{name}={expression}" for name, expression in columns)
-        return self._project(nodes.Projection(dict(columns)), "with_columns", arguments)
+        return self._project(Projection(dict(columns)), "with_columns", arguments)
 
     def drop(self, *names: str) -> "Dataset[Row]":
         """Return a dataset without the columns `names`, which must exist.
@@ -464,7 +475,7 @@ class Dataset(NoPublicConstructor, Generic[T]):
             [{'b': 2}]
         """
         dropped = _column_names("drop", names)
-        return self._project(nodes.Projection(dropped=dropped), "drop", ", ".join(map(repr, dropped)))
+        return self._project(Projection(dropped=dropped), "drop", ", ".join(map(repr, dropped)))
 
     def rename(self, names: Mapping[str, str]) -> "Dataset[Row]":
         """Return a dataset with renamed columns, in the same order. `names` maps each old name to its new one.
@@ -479,7 +490,7 @@ class Dataset(NoPublicConstructor, Generic[T]):
         if not isinstance(names, Mapping):
             raise SpecError(f"rename() takes a dict such as {{'old': 'new'}}, not {names!r:.200}")
         pairs = zip(_column_names("rename", list(names)), _column_names("rename", list(names.values())), strict=True)
-        return self._project(nodes.Projection(renamed=dict(pairs)), "rename", repr(dict(names)))
+        return self._project(Projection(renamed=dict(pairs)), "rename", repr(dict(names)))
 
     def explode(self, name: str) -> "Dataset[Row]":
         """Return a dataset with a row for each item of the list column `name`. An empty list or None gives no row.
@@ -492,7 +503,7 @@ class Dataset(NoPublicConstructor, Generic[T]):
             [{'id': 1, 'tag': 'a'}, {'id': 1, 'tag': 'b'}]
         """
         (name,) = _column_names("explode", [name])
-        return Dataset._create(nodes.ExplodeNode(nodes.call_site("explode", repr(name)), (self._node,), name))
+        return Dataset._create(nodes.ExplodeNode(call_site("explode", repr(name)), (self._node,), name))
 
     def unnest(self, name: str) -> "Dataset[Row]":
         """Return a dataset in which the fields of the struct or dict `name` are columns. Their names must be unused.
@@ -505,9 +516,9 @@ class Dataset(NoPublicConstructor, Generic[T]):
             [{'id': 1, 'x': 2, 'y': 3}]
         """
         names = _column_names("unnest", [name])
-        return self._project(nodes.Projection(unnested=names), "unnest", repr(names[0]))
+        return self._project(Projection(unnested=names), "unnest", repr(names[0]))
 
-    def _project(self, projection: nodes.Projection, method: str, arguments: str) -> "Dataset[Row]":
+    def _project(self, projection: Projection, method: str, arguments: str) -> "Dataset[Row]":
         call = _call_site_with_expressions(method, arguments, projection.computed.values())
         return Dataset._create(nodes.ProjectNode(call, (self._node,), projection))
 
@@ -528,8 +539,8 @@ class Dataset(NoPublicConstructor, Generic[T]):
             [{'day': 1, 'orders': 2}]
         """
         if more:
-            return GroupedDataset._create(self._node, nodes.parse_key("groupby", [key, *more]))
-        return GroupedDataset._create(self._node, nodes.parse_key("groupby", key))
+            return GroupedDataset._create(self._node, parse_key("groupby", [key, *more]))
+        return GroupedDataset._create(self._node, parse_key("groupby", key))
 
     def aggregate(self, /, **reducers: Reducer) -> "Dataset[Row]":
         """Return a dataset of exactly one row, with the named `reducers` applied to all records.
@@ -545,14 +556,14 @@ class Dataset(NoPublicConstructor, Generic[T]):
         """
         if not reducers:
             raise SpecError('aggregate() needs at least one reducer, such as total=Sum("cents")')
-        return GroupedDataset._create(self._node, nodes.Key("aggregate")).aggregate(**reducers)
+        return GroupedDataset._create(self._node, Key("aggregate")).aggregate(**reducers)
 
     def join(
         self,
         other: "Dataset[U]",
         on: KeyOf[T],
         right_on: KeyOf[U] | None = None,
-        how: nodes.How = "inner",
+        how: How = "inner",
         *,
         broadcast: bool | None = None,
         suffix: str | None = None,
@@ -587,10 +598,10 @@ class Dataset(NoPublicConstructor, Generic[T]):
             [{'id': 1, 'cents': 5, 'name': 'Ada'}]
         """
         _check_dataset("join", other)
-        left = nodes.parse_key("join", on)
+        left = parse_key("join", on)
         right = left
         if right_on is not None:
-            right = nodes.parse_key("join", right_on)
+            right = parse_key("join", right_on)
         elif any(map(compares_columns, left.expressions)):
             raise SpecError(
                 f"join: on= takes a key, not a condition such as {left}; name the column of each side, as in "
@@ -602,11 +613,11 @@ class Dataset(NoPublicConstructor, Generic[T]):
         keys = f"on={left}"
         if str(right) != str(left):
             keys += f", right_on={right}"
-        call = nodes.call_site("join", f"{keys}, how={how!r}")
+        call = call_site("join", f"{keys}, how={how!r}")
         if left.function is None and right.function is None:  # Treat the keys "id" and ["id"] as equivalent.
             left = replace(left, is_tuple=len(left.fields) > 1)
             right = replace(right, is_tuple=len(right.fields) > 1)
-        spec = nodes.JoinSpec(
+        spec = JoinSpec(
             left=replace(left, method="join, left side"),
             right=replace(right, method="join, right side"),
             how=how,
@@ -631,12 +642,12 @@ class Dataset(NoPublicConstructor, Generic[T]):
             [{'id': 1, 'n': 5}]
         """
         if more:
-            parsed_key = nodes.parse_key("distinct", [key, *more])
+            parsed_key = parse_key("distinct", [key, *more])
         elif key is None:
             parsed_key = _whole_record_key("distinct")
         else:
-            parsed_key = nodes.parse_key("distinct", key)
-        call = nodes.call_site("distinct", str(parsed_key))
+            parsed_key = parse_key("distinct", key)
+        call = call_site("distinct", str(parsed_key))
         return Dataset._create(nodes.DistinctNode(call, (self._node,), parsed_key))
 
     def sort(self, key: KeyOf[T] | None = None, descending: bool | Sequence[bool] = False) -> "Dataset[T]":
@@ -656,9 +667,9 @@ class Dataset(NoPublicConstructor, Generic[T]):
         if key is None:
             parsed_key = _whole_record_key("sort")
         else:
-            parsed_key = nodes.parse_key("sort", key)
+            parsed_key = parse_key("sort", key)
         descending = _parse_directions("sort", descending, parsed_key)
-        call = nodes.call_site("sort", str(parsed_key))
+        call = call_site("sort", str(parsed_key))
         return Dataset._create(nodes.SortNode(call, (self._node,), parsed_key, descending))
 
     def shuffle(self, seed: int | None = None) -> "Dataset[T]":
@@ -680,7 +691,7 @@ class Dataset(NoPublicConstructor, Generic[T]):
         """
         if seed is not None:
             _check_count("seed", seed, minimum=0)
-        return Dataset._create(nodes.ShuffleNode(nodes.call_site("shuffle", f"seed={seed}"), (self._node,), seed))
+        return Dataset._create(nodes.ShuffleNode(call_site("shuffle", f"seed={seed}"), (self._node,), seed))
 
     # --- others ------------------------------------------------------------------------------------------------------
 
@@ -695,7 +706,7 @@ class Dataset(NoPublicConstructor, Generic[T]):
             [1, 2, 2]
         """
         _check_dataset("union", other)
-        return Dataset._create(nodes.UnionNode(nodes.call_site("union"), (self._node, other._node)))
+        return Dataset._create(nodes.UnionNode(call_site("union"), (self._node, other._node)))
 
     def limit(self, n: int, offset: int = 0) -> "Dataset[T]":
         """Return a dataset of at most `n` records, after skipping the first `offset` records of the whole dataset.
@@ -717,7 +728,7 @@ class Dataset(NoPublicConstructor, Generic[T]):
         arguments = str(n)
         if offset:
             arguments += f", offset={offset}"
-        return nodes.LimitNode(nodes.call_site("limit", arguments), (self._node,), n, offset)
+        return nodes.LimitNode(call_site("limit", arguments), (self._node,), n, offset)
 
     def sample(self, fraction: float, seed: int = 0) -> "Dataset[T]":
         """Return a dataset that keeps each record with the probability `fraction`, from 0 to 1.
@@ -735,7 +746,7 @@ class Dataset(NoPublicConstructor, Generic[T]):
         if isinstance(fraction, bool) or not isinstance(fraction, int | float) or not 0 <= fraction <= 1:
             raise SpecError(f"sample() takes a fraction from 0 to 1, not {fraction!r}; for a count, add limit()")
         _check_count("seed=", seed, minimum=0)
-        call = nodes.call_site("sample", f"{fraction}, seed={seed}")
+        call = call_site("sample", f"{fraction}, seed={seed}")
         return Dataset._create(nodes.SampleNode(call, (self._node,), float(fraction), seed))
 
     def explain(self) -> str:
@@ -786,7 +797,7 @@ class Dataset(NoPublicConstructor, Generic[T]):
                         f"but it has {name!r:.200}: {check!r:.200}"
                     )
             inputs = (root, *(check._node for check in checks.values()))
-            root = nodes.CheckedNode(nodes.call_site("checks", ", ".join(map(repr, checks))), inputs, tuple(checks))
+            root = nodes.CheckedNode(call_site("checks", ", ".join(map(repr, checks))), inputs, tuple(checks))
         return DeferredPlan(root, min_rows=min_rows or 0, compression=compression)
 
     # --- running the job ---------------------------------------------------------------------------------------------
@@ -1225,7 +1236,7 @@ class GroupedDataset(NoPublicConstructor, Generic[T]):
     _created_by = "Dataset.groupby()"
 
     @private_constructor
-    def _create(self: "GroupedDataset[Any]", node: Node, key: nodes.Key) -> None:
+    def _create(self: "GroupedDataset[Any]", node: Node, key: Key) -> None:
         self._node = node
         self._key = key
 
@@ -1269,7 +1280,7 @@ class GroupedDataset(NoPublicConstructor, Generic[T]):
         arguments = [f"{name}={reducer}" for name, reducer in reducers.items()]
         if key_names:
             arguments.insert(0, f"by {self._key}")
-        call = nodes.call_site("aggregate", ", ".join(arguments))
+        call = call_site("aggregate", ", ".join(arguments))
         return Dataset._create(nodes.AggregateNode(call, (self._node,), self._key, reducers))
 
     @overload
@@ -1343,22 +1354,22 @@ class GroupedDataset(NoPublicConstructor, Generic[T]):
         schema = declared_schema(schema)
         order = None
         if sort_by is not None:
-            order = nodes.parse_key("map_groups", sort_by)
+            order = parse_key("map_groups", sort_by)
             descending = _parse_directions("map_groups", descending, order)
         elif descending is not False:
             raise SpecError("map_groups: descending= needs sort_by=")
-        call = nodes.call_site("map_groups", f"by {self._key}, {short_name(fn)}", short_name(fn))
+        call = call_site("map_groups", f"by {self._key}, {short_name(fn)}", short_name(fn))
         resources = StepResources.read(cpus=cpus, memory=memory, gpus=gpus, labels=labels)
         node = nodes.MapGroupsNode(call, (self._node,), self._key, fn, order, descending, schema, resources)
         return Dataset._create(node)
 
 
-def _call_site_with_expressions(method: str, arguments: str, expressions: Iterable[Expression]) -> nodes.CallSite:
+def _call_site_with_expressions(method: str, arguments: str, expressions: Iterable[Expression]) -> CallSite:
     names = (short_name(function) for expression in expressions for function in functions_in(expression))
-    return nodes.call_site(method, arguments, next(names, ""))
+    return call_site(method, arguments, next(names, ""))
 
 
-def _parse_directions(method: str, descending: object, key: nodes.Key) -> nodes.Directions:
+def _parse_directions(method: str, descending: object, key: Key) -> Directions:
     if isinstance(descending, bool):
         return descending
     if isinstance(descending, list | tuple) and key.is_tuple:
@@ -1375,7 +1386,7 @@ def _column_names(method: str, names: Sequence[object], *, minimum: int = 0) -> 
     """Validate and return column names. Each may be `col(name)`, and `select` and `drop` also accept one list."""
     if len(names) == 1 and isinstance(names[0], list | tuple) and method in ("select", "drop"):
         names = names[0]
-    parsed: list[str] = []
+    parsed: dict[str, None] = {}
     for argument in names:
         name = argument
         if isinstance(argument, Column):
@@ -1386,7 +1397,7 @@ def _column_names(method: str, names: Sequence[object], *, minimum: int = 0) -> 
             raise SpecError(f"{method}() takes the name of a column, not {name!r:.200}")
         if name in parsed:
             raise SpecError(f"{method}: the name {name!r} is given twice")
-        parsed.append(name)
+        parsed[name] = None
     if len(parsed) < minimum:
         raise SpecError(f"{method}() needs at least one column")
     return tuple(parsed)
@@ -1419,12 +1430,12 @@ def _check_pandas(method: str) -> None:
         raise SpecError(f"{method}: pandas is not installed; run: pip install pandas")
 
 
-def _whole_record_key(method: str) -> nodes.Key:
-    return nodes.Key(method, (None,))  # The field None stands for the whole record.
+def _whole_record_key(method: str) -> Key:
+    return Key(method, (None,))  # The field None stands for the whole record.
 
 
 def _check_join_options(*, how: object, broadcast: object, suffix: object) -> None:
-    if how not in get_args(nodes.How):
+    if how not in get_args(How):
         allowed = "'inner', 'left', 'outer', 'semi' or 'anti'"
         raise SpecError(f"join: how= must be {allowed}, not {how!r}; for 'right', swap the sides")
     if not isinstance(broadcast, bool | None):

@@ -1,33 +1,39 @@
 """The logical plan of a dataset: a graph of immutable relational nodes, which are compared by identity.
 
-A node says what its records are, and not how they are computed. `planning` chooses the operators.
+A node says what its records are, and not how they are computed. This module has the terms in which it says so, and
+`nodes.py` has the operations. `planning` analyzes a plan in these terms alone, and then chooses the operators.
 """
 
 import os
 import sys
-from collections import Counter
-from collections.abc import Callable, Mapping, Sequence
+from abc import abstractmethod
+from collections import Counter, defaultdict
+from collections.abc import Callable, Mapping, Sequence, Set
+from enum import Enum, auto
+from functools import cached_property
 from operator import attrgetter
-from typing import Any, Literal
+from typing import Any, Literal, TypeVar
 
 import msgspec
-from msgspec.structs import replace
 
-from jobrunner.client.job import Input
-from jobrunner.data.formats.inputs import ExpectedColumns
 from jobrunner.dataset.expressions.errors import ExpressionError
 from jobrunner.dataset.expressions.tree import Column, Expression, columns_in, functions_in
-from jobrunner.engine.functions.rate_limit import CallLimits
-from jobrunner.engine.functions.reducers import Collect, Count, Distinct, First, Mean, Quantile, Reducer, Std, Sum
+from jobrunner.dataset.lineage import (
+    EVERY_COLUMN,
+    UNCHANGED,
+    UNKNOWN_SCHEMA,
+    ColumnOrigin,
+    Derivation,
+    Lineage,
+    RowSchema,
+)
 from jobrunner.engine.functions.traits import is_async
 from jobrunner.engine.functions.user_function import short_name
-from jobrunner.engine.graph.limits import StepResources
-from jobrunner.engine.graph.stages import IncrementalOptions
 from jobrunner.engine.shipping.loop_variables import note_variables
 from jobrunner.support.errors import SpecError
-from jobrunner.support.spec.error_policy import ErrorPolicy
 from jobrunner.support.system.imports import pa
 
+T = TypeVar("T")
 Field = str | Expression | None  # None stands for the whole record.
 Directions = bool | tuple[bool, ...]  # Whether a sort is descending, for all fields of its key or for each.
 How = Literal["inner", "left", "outer", "semi", "anti"]
@@ -123,6 +129,19 @@ class Key(msgspec.Struct, frozen=True):
         return tuple(dict.fromkeys(names))
 
     @property
+    def is_whole_record(self) -> bool:
+        return any(field is None for field in self.fields)
+
+    def includes(self, name: str | None) -> bool:
+        """Return whether records with equal keys have equal values in this column."""
+        return self.is_whole_record or any(isinstance(field, str) and field == name for field in self.fields)
+
+    @property
+    def values(self) -> tuple[Expression, ...]:
+        """The columns and expressions of the key."""
+        return tuple(expression_of(field) for field in self.fields if field is not None)
+
+    @property
     def expressions(self) -> tuple[Expression, ...]:
         return tuple(field for field in self.fields if isinstance(field, Expression))
 
@@ -189,33 +208,15 @@ class JoinSpec(msgspec.Struct, frozen=True):
         return self.how in ("semi", "anti")
 
     @property
+    def named_keys(self) -> list[tuple[str, str]]:
+        """The left and the right name of each part of the key that is a column on both sides."""
+        pairs = zip(self.left.fields, self.right.fields, strict=False)
+        return [(left, right) for left, right in pairs if isinstance(left, str) and isinstance(right, str)]
+
+    @property
     def shared_keys(self) -> tuple[str, ...]:
         """The key fields that have the same name on both sides. They appear once in the result."""
-        pairs = zip(self.left.fields, self.right.fields, strict=False)
-        return tuple(
-            left for left, right in pairs if isinstance(left, str) and isinstance(right, str) and left == right
-        )
-
-    def right_names(self, left: "pa.Schema", right: "pa.Schema") -> dict[str, str]:
-        """Map the result name of each column that the right side adds to its name on the right side."""
-        if self.is_semi_or_anti:
-            return {}
-        added = [name for name in right.names if name not in self.shared_keys]
-        left_names = set(left.names)
-        clashes = [name for name in added if name in left_names]
-        if clashes and self.suffix is None:
-            raise SpecError(describe_clashes(clashes))
-        names = {}
-        for name in added:
-            new_name = name
-            if name in left_names:
-                new_name = f"{name}{self.suffix}"
-                if new_name in left_names or new_name in right.names:
-                    raise SpecError(
-                        f"suffix={self.suffix!r} makes the name {new_name!r}, which is taken; choose another"
-                    )
-            names[new_name] = name
-        return names
+        return tuple(left for left, right in self.named_keys if left == right)
 
     def divisible_sides(self, left: range, right: range) -> tuple[tuple[int, ...], ...]:
         """Return the sides of the join whose rows may be divided among tasks, as indices of parent stages.
@@ -236,7 +237,7 @@ def describe_clashes(names: Sequence[object]) -> str:
     return f'both sides have the {noun} {shown:.500}; pass suffix="_right" to rename those of the right side'
 
 
-class Projection(msgspec.Struct, frozen=True, eq=False):
+class Projection(msgspec.Struct, frozen=True, eq=False, dict=True):
     """The arguments of one call of `select`, `with_columns`, `drop`, `rename` or `unnest`."""
 
     computed: Mapping[str, Expression] = {}  # New or replaced columns, all computed from the input row.
@@ -251,45 +252,56 @@ class Projection(msgspec.Struct, frozen=True, eq=False):
         names = [name for expression in self.computed.values() for name in columns_in(expression)]
         return tuple(dict.fromkeys([*names, *self.dropped, *self.renamed, *self.unnested]))
 
-    @property
+    @cached_property
     def functions(self) -> tuple[object, ...]:
-        return tuple(function for expression in self.computed.values() for function in functions_in(expression))
+        return tuple(function for expression in self.evaluated.values() for function in functions_in(expression))
 
-    def outputs(self, schema: "pa.Schema") -> dict[str, Expression]:
-        """Return the expression of each result column, for an input with this schema. Raises ExpressionError."""
+    @property
+    def evaluated(self) -> dict[str, Expression]:
+        """The `computed` columns that are not mere copies."""
+        return {name: expression for name, expression in self.computed.items() if not isinstance(expression, Column)}
+
+    def lineage(self, schema: RowSchema) -> Lineage:
+        return self._lineage(schema) if self.unnested else self._lineage_for_any_schema
+
+    @cached_property
+    def _lineage_for_any_schema(self) -> Lineage:
+        return self._lineage(UNKNOWN_SCHEMA)
+
+    def _lineage(self, schema: RowSchema) -> Lineage:
+        outputs = {**self.computed, **{new: Column(old) for old, new in self.renamed.items()}}
+        for name in () if schema.is_open else self.unnested:
+            outputs |= {field: Column(name).struct.field(field) for field in struct_fields(name, schema.types[name])}
+
+        return Lineage(
+            named={name: ColumnOrigin(expression, Derivation.SAME_ROW) for name, expression in outputs.items()},
+            others=Derivation.SAME_ROW if self.keeps_others else None,
+            removed={*self.dropped, *self.renamed, *self.unnested},
+            may_clash=bool(self.renamed or self.unnested),
+            spread=self.unnested if schema.is_open else (),
+        )
+
+    def other_columns(self, columns: dict[str, T], fields_of: Callable[[str, T], Mapping[str, T]]) -> dict[str, T]:
+        """Drop, rename and unnest columns, which may be types or arrays. Raises ExpressionError if names clash."""
         if not self.keeps_others:
-            return dict(self.computed)
-        outputs: dict[str, Expression] = {}
-        for field in schema:
-            columns = self._outputs_of(field)
-            for name in columns.keys() & outputs.keys():
-                raise ExpressionError(self.describe_clash(name))
-            outputs |= columns
-        return {**outputs, **self.computed}
-
-    def copied_column(self, name: str) -> str | None:
-        """Return the input column that the result column `name` copies, or None."""
-        expression = self.computed.get(name)
-        if isinstance(expression, Column):
-            return expression.name
-        for old, new in self.renamed.items():
-            if new == name:
-                return old
-        if not self.keeps_others or name in (*self.computed, *self.dropped, *self.renamed):
-            return None
-        return name
-
-    def _outputs_of(self, field: "pa.Field") -> dict[str, Expression]:
-        column = Column(field.name)
-        if field.name in self.dropped:
             return {}
-        if field.name not in self.unnested:
-            return {self.renamed.get(field.name, field.name): column}
-        if pa.types.is_null(field.type):
-            return {}
-        if not pa.types.is_struct(field.type):
-            raise ExpressionError(f"the column {field.name!r} must be a struct, but it has the type {field.type}")
-        return {member.name: column.struct.field(member.name) for member in field.type}
+
+        result = columns.copy()
+        for name in self.dropped:
+            result.pop(name, None)
+        if not (self.renamed or self.unnested):
+            return result
+
+        pairs = list(zip(map(self.renamed.get, result, result), result.values(), strict=True))
+        for name in result.keys() & self.unnested:
+            position = [other for other, _ in pairs].index(name)
+            pairs[position : position + 1] = fields_of(name, result[name]).items()
+
+        result = dict(pairs)
+        if len(result) < len(pairs):
+            ((name, _),) = Counter(name for name, _ in pairs).most_common(1)
+            raise ExpressionError(self.describe_clash(name))
+        return result
 
     def describe_clash(self, name: object) -> str:
         for old, new in self.renamed.items():
@@ -298,262 +310,241 @@ class Projection(msgspec.Struct, frozen=True, eq=False):
         return f"the field {name!r} of {self.unnested[0]!r} is a column too; rename() or drop() that column first"
 
 
-# --- nodes -----------------------------------------------------------------------------------------------------------
+def struct_fields(name: str, data_type: "pa.DataType") -> "dict[str, pa.DataType]":
+    """Return the fields of a column that is unnested. Raises ExpressionError."""
+    if pa.types.is_null(data_type):
+        return {}
+    if not pa.types.is_struct(data_type):
+        raise ExpressionError(f"the column {name!r} must be a struct, but it has the type {data_type}")
+    return {field.name: field.type for field in data_type}
 
 
-class Node(msgspec.Struct, frozen=True, eq=False):
+# --- what a node says about itself -----------------------------------------------------------------------------------
+
+
+class InputRole(Enum):
+    """How the rows of one input determine the rows of the result."""
+
+    EACH_ROW = auto()  # Each row gives its results, whatever other rows there are.
+    RANDOMIZED = auto()  # The same, but with a random number that depends on the row's position.
+    LIMITED = auto()  # Only the first rows count.
+    GROUPED = auto()  # All rows with one key give their results together.
+    DEDUPLICATED = auto()  # One row is kept for each key.
+    JOINED = auto()  # Each row gives its results, depending on the other input's rows with its key.
+    FOUND = auto()  # A row of the other input is kept if this input has its key, however often.
+    MISSED = auto()  # A row of the other input gives a result if this input lacks its key.
+    CHECKED = auto()  # The rows must not exist, and are shown if they do.
+
+
+class OrderUse(Enum):
+    """What the order of an input's rows affects."""
+
+    IGNORED = auto()
+    KEPT = auto()  # Only the order of the result.
+    OBSERVED = auto()  # The rows of the result, or the order of ties.
+
+
+class InputUse(msgspec.Struct, frozen=True, eq=False, dict=True):
+    """What a node does with one of its inputs."""
+
+    role: InputRole
+    order: OrderUse
+    reads: tuple[Key, ...]  # All fields, expressions and functions that it evaluates. Copying is not reading.
+    shuffles: bool  # The rows may move to other tasks.
+    key: Key = Key("")  # The key that `role` refers to. By default, all rows have the same key.
+    condition: Expression | None = None  # The node does nothing but drop the rows for which this is not true.
+    compared: tuple[Key, ...] = ()  # Those of `reads` whose columns must have scalar types.
+    ranked: tuple[Expression, ...] = ()  # The values that it puts in order, as a sort or `Max` does.
+    reads_on_demand: bool = False  # On Arrow, it reads only the origins of the columns that later nodes use.
+
+    @cached_property
+    def columns(self) -> frozenset[str]:
+        """The columns in `reads`, which may include EVERY_COLUMN."""
+        by_key = (key.columns for key in self.reads)
+        return frozenset(name for names in by_key for name in ([EVERY_COLUMN] if names is None else names))
+
+    @property
+    def is_join_side(self) -> bool:
+        return self.role in (InputRole.JOINED, InputRole.FOUND, InputRole.MISSED)
+
+    @property
+    def forms_groups(self) -> bool:
+        return self.role in (InputRole.GROUPED, InputRole.DEDUPLICATED)
+
+
+def row_by_row(*reads: Key) -> InputUse:
+    """Return the use of a node that handles each row alone, and keeps their order."""
+    return InputUse(InputRole.EACH_ROW, OrderUse.KEPT, reads=reads, shuffles=False)
+
+
+class RowCount(msgspec.Struct, frozen=True, kw_only=True):
+    """How the number of a node's rows relates to that of its input."""
+
+    may_drop: bool
+    may_multiply: bool
+    rows_max: int | None = None
+    selectivity: float = 1.0  # A guess at the fraction of the rows that is left. No result depends on it.
+
+
+SAME_ROWS = RowCount(may_drop=False, may_multiply=False)
+SOME_ROWS = RowCount(may_drop=True, may_multiply=False)
+ANY_ROWS = RowCount(may_drop=True, may_multiply=True)
+
+
+class Node(msgspec.Struct, frozen=True, eq=False, dict=True):
+    """An operation. Its four abstract members are all that an analysis of the plan knows about it."""
+
     call: CallSite
     inputs: tuple["Node", ...]
 
     @property
-    def keys(self) -> tuple[Key, ...]:
-        """All fields, expressions and functions that the node evaluates, not only those that it groups or sorts by."""
-        return ()
+    @abstractmethod
+    def uses(self) -> Sequence[InputUse]:
+        """For each input: what the node reads and calls, how it combines rows, and whether their order matters."""
 
     @property
+    @abstractmethod
+    def row_count(self) -> RowCount:
+        """Whether the node drops or multiplies rows."""
+
+    @abstractmethod
+    def lineage(self, inputs: Sequence[RowSchema]) -> Sequence[Lineage]:
+        """Return for each input which columns come from it. The schemas are open before the sources are opened."""
+
+    @abstractmethod
+    def schema(self, inputs: Sequence[RowSchema]) -> RowSchema:
+        """Return the schema of the result. Raises SpecError. The planner checks `uses` against the inputs."""
+
+    @cached_property
     def functions(self) -> tuple[object, ...]:
-        return tuple(function for key in self.keys for function in key.functions)
+        """The user's functions that the node calls."""
+        return tuple(function for use in self.uses for key in use.reads for function in key.functions)
 
-    @property
+    @cached_property
     def expressions(self) -> tuple[Expression, ...]:
-        return tuple(expression for key in self.keys for expression in key.expressions)
+        return tuple(expression for use in self.uses for key in use.reads for expression in key.expressions)
+
+    @cached_property
+    def upstream(self) -> "Sequence[Node]":
+        """The nodes that this one depends on, each after its inputs."""
+        return topological(self, attrgetter("inputs"))[:-1]
+
+
+Schemas = Mapping[Node, RowSchema]
+
+
+class PlanEdge(msgspec.Struct, frozen=True, eq=False):
+    """One input of a node, with all that the node says about it."""
+
+    node: Node
+    position: int
+    source: Node
+    use: InputUse
+    lineage: Lineage
 
     @property
-    def reads(self) -> tuple[str, ...] | None:
-        """The names of the columns in `keys`, or None if the node reads whole records."""
-        names: list[str] = []
-        for key in self.keys:
-            if key.columns is None:
-                return None
-            names += key.columns
-        return tuple(names)
+    def named_columns(self) -> set[str]:
+        """The input columns that the user's call names, and which must therefore exist."""
+        lineage = self.node.lineage([UNKNOWN_SCHEMA] * len(self.node.inputs))[self.position]
+        return lineage.sources(lineage.named.keys()).union(lineage.removed, self.use.columns) - {EVERY_COLUMN}
+
+    def filter_origin(self, name: str) -> ColumnOrigin | None:
+        """Return the origin of a result column, if input rows that fail a test of it affect only results that do."""
+        origin = self.lineage.origin(name)
+        if origin is None or origin.derivation not in (Derivation.SAME_ROW, Derivation.WIDENED, Derivation.MATCHED):
+            return None
+
+        is_alone = self.use.role in (InputRole.EACH_ROW, InputRole.JOINED)
+        return origin if is_alone or self.use.key.includes(origin.column) else None
 
 
-class ReadNode(Node, frozen=True, eq=False):
-    source: Input
-    # The new files of an incremental source. It is set only if the job writes a table; other jobs read all files.
-    incremental: IncrementalOptions | None = None
-    is_for_checks: bool = False  # True if only the data quality checks (`checks=`) read this source.
-    expected: ExpectedColumns | None = None  # What the output table implies about this source's columns.
-    hints: tuple[Expression, ...] = ()  # Conditions of later filters. The source may skip rows that do not meet them.
+def edges_of(node: Node, schemas: Mapping[Node, RowSchema] = {}) -> list[PlanEdge]:
+    lineages = node.lineage([schemas.get(source, UNKNOWN_SCHEMA) for source in node.inputs])
+    uses = node.uses
+    return [PlanEdge(node, at, source, uses[at], lineages[at]) for at, source in enumerate(node.inputs)]
 
 
-class FilterNode(Node, frozen=True, eq=False):
-    condition: Expression
-
-    @property
-    def keys(self) -> tuple[Key, ...]:
-        return (Key("filter", (self.condition,)),)
+def keeps_records(node: Node) -> bool:
+    """Return whether a node only drops or reorders the records of a single input."""
+    return len(node.inputs) == 1 and edges_of(node)[0].lineage is UNCHANGED and not node.row_count.may_multiply
 
 
-class ProjectNode(Node, frozen=True, eq=False):
-    projection: Projection
-
-    @property
-    def keys(self) -> tuple[Key, ...]:
-        computed = [
-            expression for expression in self.projection.computed.values() if not isinstance(expression, Column)
-        ]
-        return (Key(self.call.method, (*computed, *self.projection.unnested)),)
+def is_limit(node: Node) -> bool:
+    """Return whether a node may stop reading its input before the end."""
+    return any(use.role is InputRole.LIMITED and not use.shuffles for use in node.uses)
 
 
-class ExplodeNode(Node, frozen=True, eq=False):
-    name: str
-
-    @property
-    def keys(self) -> tuple[Key, ...]:
-        return (Key("explode", (self.name,)),)
-
-
-class MapNode(Node, frozen=True, eq=False):
-    """The calls of a user's function. `method` is "map", "flat_map", "filter" or "map_batches"."""
-
-    method: str
-    function: object
-    limits: CallLimits
-    schema: "pa.Schema | None" = None  # The schema that the user has declared for the results.
-    policy: ErrorPolicy | None = None
-    batch_size: int | None = None
-    batch_format: BatchFormat = "arrow"
-    resources: StepResources = StepResources()
-
-    @property
-    def keys(self) -> tuple[Key, ...]:
-        return (Key(self.method, function=self.function),)
-
-
-class KeyedNode(Node, frozen=True, eq=False):
-    """An operation that brings the records of each key together."""
-
-    key: Key
-
-    @property
-    def keys(self) -> tuple[Key, ...]:
-        return (self.key,)
-
-
-class DistinctNode(KeyedNode, frozen=True, eq=False):
-    """The first record for each key."""
-
-
-class SortNode(KeyedNode, frozen=True, eq=False):
-    descending: Directions
-    count: int = 0  # If nonzero, later nodes use only the first `count` sorted records.
-
-
-class AggregateNode(KeyedNode, frozen=True, eq=False):
-    reducers: Mapping[str, Reducer]
-
-    @property
-    def is_global(self) -> bool:
-        return not self.key.names
-
-    @property
-    def keys(self) -> tuple[Key, ...]:
-        value_reducers = [
-            reducer for reducer in self.reducers.values() if reducer.field is not None or not isinstance(reducer, Count)
-        ]
-        return self.key, Key("aggregate", tuple(parse_field(reducer.field) for reducer in value_reducers))
-
-
-class MapGroupsNode(KeyedNode, frozen=True, eq=False):
-    function: object
-    order: Key | None
-    descending: Directions
-    schema: "pa.Schema | None"
-    resources: StepResources
-
-    @property
-    def keys(self) -> tuple[Key, ...]:
-        return self.key, self.order or Key("map_groups"), Key("map_groups", function=self.function)
-
-
-class JoinNode(Node, frozen=True, eq=False):
-    """The inputs are the left side and the right side."""
-
-    spec: JoinSpec
-    broadcast: bool | None  # The `broadcast=` argument of `Dataset.join`.
-    strategy: JoinStrategy | None = None  # If set, the optimizer must use this strategy.
-    key_set: "KeySetNode | None" = None  # The summary of one side's keys that filters the other side.
-
-    @property
-    def keys(self) -> tuple[Key, ...]:
-        return self.spec.left, self.spec.right
-
-
-class KeySetNode(Node, frozen=True, eq=False):
-    """A summary of the keys of one side of a join, converted to `types`. Only a `KeyFilterNode` can read it."""
-
-    side: int  # 0 for the join's left side, and 1 for its right.
-    key_positions: tuple[int, ...]  # The parts of the join's key that it covers.
-    types: tuple["pa.DataType", ...]
-
-
-class KeyFilterNode(Node, frozen=True, eq=False):
-    """A filter that drops most rows of the first input whose `columns` are not in the second, a `KeySetNode`."""
-
-    columns: tuple[str, ...]
-    precedes_groups: bool  # True if an `aggregate` or a `distinct` lies between this filter and its join.
-
-    @property
-    def keys(self) -> tuple[Key, ...]:
-        return (Key("join", self.columns),)
-
-
-class UnionNode(Node, frozen=True, eq=False):
-    """The records of all inputs, one input after the other."""
-
-
-class LimitNode(Node, frozen=True, eq=False):
-    count: int
-    offset: int = 0
-
-
-class SampleNode(Node, frozen=True, eq=False):
-    fraction: float
-    seed: int
-
-
-class ShuffleNode(Node, frozen=True, eq=False):
-    seed: int | None
-
-    def draw_seed(self) -> int:
-        """Return the seed for one submission. The top bit is set so that it differs from the seed of any `sample`."""
-        return (int.from_bytes(os.urandom(8)) if self.seed is None else self.seed) | 1 << 63
-
-
-class CheckedNode(Node, frozen=True, eq=False):
-    """The root of a plan with checks. The inputs are the output and, for each of `names`, rows that must not exist."""
-
-    names: tuple[str, ...]
+def only_filters_or_projects(node: Node) -> bool:
+    """Return whether a node turns each row into at most one, in place and without a user's function."""
+    is_narrow = len(node.uses) == 1 and node.uses[0].role is InputRole.EACH_ROW and not node.uses[0].shuffles
+    return is_narrow and not node.row_count.may_multiply and not node.functions
 
 
 # --- whole plans -----------------------------------------------------------------------------------------------------
 
 
-def output_of(root: Node) -> Node:
-    """Return a plan without its checks."""
-    return root.inputs[0] if isinstance(root, CheckedNode) else root
+def trace_back(
+    root: Node, start: Set[T], step: Callable[[PlanEdge, Set[T]], Set[T]], schemas: Mapping[Node, RowSchema] = {}
+) -> dict[Node, set[T]]:
+    """Carry a set, such as one of column names, from the root to every node.
+
+    `step` translates the set of a node for one of its inputs. A node gets the union from all its consumers.
+    """
+    traced = defaultdict(set, {root: set(start)})
+    for node in reversed(topological(root)):
+        for edge in edges_of(node, schemas):
+            traced[edge.source].update(step(edge, traced[node]))
+    return traced
 
 
-def only_filters_or_projects(node: Node) -> bool:
-    """Return whether a node only filters or projects columns, without a user's function."""
-    return isinstance(node, FilterNode | ProjectNode) and not node.functions
+def downstream(root: Node, is_start: Callable[[Node], object]) -> set[Node]:
+    """Return the nodes for which `is_start` is true, and all that depend on them."""
+    reached = set[Node]()
+    for node in topological(root):
+        if is_start(node) or not reached.isdisjoint(node.inputs):
+            reached.add(node)
+    return reached
+
+
+def ordered_nodes(root: Node, *, is_ordered: bool) -> set[Node]:
+    """Return the nodes whose record order is observable. `is_ordered` says whether the root's order is."""
+    ordered = {root} if is_ordered else set()
+    for node in reversed(topological(root)):
+        for source, use in zip(node.inputs, node.uses, strict=True):
+            if use.order is OrderUse.OBSERVED or (use.order is OrderUse.KEPT and node in ordered):
+                ordered.add(source)
+    return ordered
+
+
+def selected_columns(node: Node) -> list[str] | None:
+    """Return the columns of a node if the plan itself names them all, as after a `select`."""
+    while keeps_records(node):
+        (node,) = node.inputs
+    lineages = [edge.lineage for edge in edges_of(node)]
+    if not lineages or any(lineage.others or lineage.is_opaque or lineage.spread for lineage in lineages):
+        return None
+    return [name for lineage in lineages for name in lineage.named]
+
+
+def topological(root: Node, inputs_of: Callable[[Node], Sequence[Node]] | None = None) -> list[Node]:
+    """Return each node that `root` depends on once, after its inputs."""
+    if inputs_of is None:
+        return [*root.upstream, root]
+
+    order: dict[Node, None] = {}
+    stack = [(root, False)]
+    while stack:
+        node, are_inputs_done = stack.pop()
+        if are_inputs_done:
+            order[node] = None
+        elif node not in order:
+            stack += [(node, True), *((source, False) for source in reversed(inputs_of(node)))]
+    return list(order)
 
 
 def use_counts(root: Node) -> Counter[Node]:
     """Return how often each node of a plan is the input of another."""
     return Counter(source for node in topological(root) for source in node.inputs)
-
-
-def named_fields(node: Node) -> tuple[str, ...]:
-    """Return the input columns that a node names, even if it also reads whole records."""
-    if isinstance(node, ProjectNode):
-        return node.projection.reads
-    return tuple(name for key in node.keys for name in key.columns or ())
-
-
-def drops_or_reorders(node: Node) -> bool:
-    if isinstance(node, MapNode):
-        return node.method == "filter"
-    return isinstance(node, FilterNode | DistinctNode | SortNode | LimitNode | SampleNode | ShuffleNode)
-
-
-def depends_on_order(node: Node, *, is_ordered: bool) -> list[bool]:
-    """Return whether each input's order affects the result. `is_ordered` says whether the result's order matters."""
-    match node:
-        case AggregateNode():
-            return [any(map(_reducer_depends_on_order, node.reducers.values()))]
-        case DistinctNode(key=Key(fields=(None,))):  # The key is the whole record, so duplicates are interchangeable.
-            return [False]
-        case KeyedNode() | LimitNode() | SampleNode() | ShuffleNode():
-            return [True]
-        case JoinNode(spec=JoinSpec(is_semi_or_anti=True)) | KeyFilterNode():
-            return [is_ordered, False]
-    return [is_ordered] * len(node.inputs)
-
-
-def _reducer_depends_on_order(reducer: Reducer) -> bool:
-    """Return whether the order of the values matters, apart from rounding and the choice among equal values."""
-    if isinstance(reducer, Count | Sum | Mean | Std | Distinct | Quantile):
-        return False
-    return isinstance(reducer, First | Collect) or reducer.field is None
-
-
-def ordered_nodes(root: Node, *, is_ordered: bool) -> set[Node]:
-    """Return the nodes whose record order is observable. `is_ordered` says whether the root's order is."""
-    ordered = set[Node]()
-    if is_ordered:
-        ordered.add(root)
-    for node in reversed(topological(root)):
-        for source, order_matters in zip(node.inputs, depends_on_order(node, is_ordered=node in ordered), strict=True):
-            if order_matters:
-                ordered.add(source)
-    return ordered
-
-
-def reads_of(root: Node) -> list[ReadNode]:
-    return [node for node in topological(root) if isinstance(node, ReadNode)]
 
 
 def rewritten(root: Node, rewrite: Callable[[Node, tuple[Node, ...]], Node]) -> Node:
@@ -562,24 +553,6 @@ def rewritten(root: Node, rewrite: Callable[[Node, tuple[Node, ...]], Node]) -> 
     for node in topological(root):
         copies[node] = rewrite(node, tuple(copies[source] for source in node.inputs))
     return copies[root]
-
-
-def with_reads(root: Node, change: Callable[[ReadNode], ReadNode]) -> Node:
-    """Return a copy of a plan in which each `ReadNode` is replaced by `change(node)`."""
-    return rewritten(root, lambda node, new: change(node) if isinstance(node, ReadNode) else replace(node, inputs=new))
-
-
-def topological(root: Node, inputs_of: Callable[[Node], Sequence[Node]] = attrgetter("inputs")) -> list[Node]:
-    """Return each node that `root` depends on once, after its inputs."""
-    order: dict[Node, None] = {}
-    stack = [root]
-    while stack:
-        missing = [node for node in inputs_of(stack[-1]) if node not in order]
-        if missing:
-            stack.append(missing[0])
-        else:
-            order[stack.pop()] = None
-    return list(order)
 
 
 def summary(node: Node) -> str:

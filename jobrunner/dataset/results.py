@@ -28,8 +28,9 @@ from jobrunner.data.storage.filesystem import storage_errors
 from jobrunner.data.storage.read_ahead import tails
 from jobrunner.data.storage.temporary import delete_temporary, new_temporary_url
 from jobrunner.data.storage.traffic import traffic
+from jobrunner.dataset.nodes import LimitNode, reads_of
 from jobrunner.dataset.operators import Fused, dict_rows
-from jobrunner.dataset.plan import LimitNode, Node, ReadNode, only_filters_or_projects, reads_of, topological
+from jobrunner.dataset.plan import Node, only_filters_or_projects, topological
 from jobrunner.dataset.planning.compiler import FUSED_OPERATORS_MAX, CompiledPlan, Compiler, compile_plan
 from jobrunner.dataset.planning.deferred import DeferredPlan
 from jobrunner.dataset.planning.estimates import local_files
@@ -101,7 +102,7 @@ def _expecting_run(root: Node, options: Mapping[str, object]) -> AbstractContext
     if any(map(may_know_columns, formats)):
         preload.append("jobrunner.data.formats.projection")
         inputs = (source for node in topological(root) if not node.functions for source in node.inputs)
-        if any(isinstance(source, ReadNode) for source in inputs):
+        if any(not source.inputs for source in inputs):
             preload += ["jobrunner.dataset.tables.dictionaries", "jobrunner.dataset.tables.joins"]
         if any("pyarrow.parquet" in format.preload for format in formats):
             preload.append("pyarrow.parquet")
@@ -164,16 +165,16 @@ class Runs:
         """Return the records of a limit, as a table if they have a schema. A simple scan needs no cluster."""
         plan = resolve(node, options.get("settings"))
         is_local = _is_scan(node) and options.keys() <= {"settings"}
-        if node in plan.schemas:
+        if plan.is_typed(node):
             if is_local:
-                return _scan_in_process(plan)
+                return _scan_in_process(plan, node)
             return self._table(plan, options)
         if is_local:
             return Runs(node)._records(plan, {**options, "inline": True, "slots": 1})
         return self._records(plan, options)
 
     def _records(self, plan: ResolvedPlan, options: CollectOptions) -> list[Any]:
-        if plan.root in plan.schemas:
+        if plan.is_typed(plan.root):
             return [row for batch in self._table(plan, options).to_batches() for row in dict_rows(batch)]
         compiled = compile_plan(plan, "pickles", "lines", is_collected=True)
         return self._read_back(
@@ -188,7 +189,7 @@ class Runs:
         from jobrunner.commit.reader import open_output
 
         format = Arrow()
-        schema = plan.schemas.get(plan.root)
+        schema = plan.arrow_schema(plan.root)
         if schema is not None and format.stored_schema(schema) != schema:
             format = ArrowStream()
 
@@ -286,11 +287,9 @@ def _is_scan(node: LimitNode) -> bool:
 
 
 @storage_errors("input")
-def _scan_in_process(plan: ResolvedPlan) -> pa.Table:
+def _scan_in_process(plan: ResolvedPlan, limit: LimitNode) -> pa.Table:
     """Run a plan that satisfies `_is_scan` in this process, and stop reading as soon as the limit is reached."""
-    limit = plan.root
-    assert isinstance(limit, LimitNode)
-    compiler = Compiler(ResolvedPlan(limit.inputs[0], plan.schemas, plan.scans))
+    compiler = Compiler(ResolvedPlan(limit.inputs[0], plan.row_schemas, plan.scans))
     (branch,) = compiler.final_branches()
     pruned_source = compiler.plan.pruned_source(*reads_of(compiler.plan.root))
     operators = branch.head(limit.count).operators
@@ -300,7 +299,7 @@ def _scan_in_process(plan: ResolvedPlan) -> pa.Table:
         if record := describe_failure(error).record:
             error.add_note(f"the record was {record}")
         raise
-    return pa.Table.from_batches(batches, plan.schemas[limit])
+    return pa.Table.from_batches(batches, plan.arrow_schema(limit))
 
 
 @planning_lock()
@@ -370,7 +369,7 @@ def notebook_html(node: Node, limited: LimitNode) -> str:
 
     parts = []
     try:
-        schema = resolve(node, default_settings()).schemas.get(node)
+        schema = resolve(node, default_settings()).arrow_schema(node)
         if schema is not None:
             parts.append(
                 table_html(["column", "type"], zip(schema.names, map(str, schema.types), strict=True), "Schema")

@@ -15,7 +15,8 @@ from jobrunner.data.formats.registry import input_format, is_built_in, is_databa
 from jobrunner.data.formats.values.arrow_data import ArrowData
 from jobrunner.data.formats.values.items import Items
 from jobrunner.data.storage.urls import compression_of, is_local, is_object_store, local_path
-from jobrunner.dataset.plan import Node, ReadNode, reads_of, topological
+from jobrunner.dataset.nodes import ReadNode, reads_of
+from jobrunner.dataset.plan import Node, topological
 from jobrunner.dataset.planning.estimates import RECORDS_MAX
 from jobrunner.dataset.planning.schemas import ResolvedPlan
 from jobrunner.dataset.scans.interface import PrunedSource

@@ -21,7 +21,8 @@ from jobrunner.data.formats.textual.text import Text
 from jobrunner.data.formats.values.arrow_data import ARROW_URL, ArrowData
 from jobrunner.data.storage.urls import shown_url
 from jobrunner.dataset.dataset import Dataset, Row
-from jobrunner.dataset.plan import ReadNode, call_site
+from jobrunner.dataset.nodes import ReadNode
+from jobrunner.dataset.plan import call_site
 from jobrunner.protocol.run_options import Urls, parse_urls
 from jobrunner.support.errors import SpecError
 from jobrunner.support.public_calls import public_call

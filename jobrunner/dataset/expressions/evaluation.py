@@ -6,7 +6,8 @@ are no separate type inference rules that could disagree with the evaluation.
 
 from collections import Counter, defaultdict
 from collections.abc import Callable, Generator, Iterable, Sequence
-from functools import partial
+from contextlib import suppress
+from functools import cached_property, partial
 from typing import Any, TypeVar
 
 import msgspec
@@ -14,8 +15,10 @@ import numpy as np
 import pyarrow as pa
 
 from jobrunner.data.columns.arrow import NoPythonValue, number_column, python_values
+from jobrunner.data.columns.conversion import conform
 from jobrunner.data.columns.types import (
     ENCODED_TEXT,
+    ColumnTypeError,
     Family,
     family,
     is_ordered_categorical,
@@ -34,6 +37,7 @@ from jobrunner.dataset.expressions.tree import (
     Column,
     Expression,
     FunctionCall,
+    KnownColumn,
     Literal,
     columns_in,
     walk,
@@ -128,6 +132,10 @@ class Evaluator:
                 self._node_numbers[id(node)] = self._node_number(node)
             self._uses[self._node_numbers[id(expression)]] += 1
 
+    @cached_property
+    def columns(self) -> tuple[str, ...]:
+        return columns_in(Call("all", self._expressions))
+
     def _node_number(self, node: Expression) -> int:
         operands: tuple[int, ...] = ()
         signature: object
@@ -185,7 +193,12 @@ class Evaluator:
         if isinstance(node, Literal):
             return self._constant(node.value, rows)
         if isinstance(node, Column):
-            return rows.column(_index_of(node.name, rows.batch.schema))
+            column = rows.column(_index_of(node.name, rows.batch.schema))
+            if isinstance(node, KnownColumn) and column.type != node.type:
+                # A Python value may outgrow its type, as a sum of integers can.
+                with suppress(ColumnTypeError):
+                    return conform(column, node.type)
+            return column
         assert isinstance(node, Call), node
         number = self._node_numbers[id(node)]
         if isinstance(node, FunctionCall):

@@ -15,6 +15,7 @@ import builtins
 import inspect
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from functools import reduce
+from itertools import repeat
 from operator import and_
 from types import MethodType
 from typing import TYPE_CHECKING, Any, NoReturn
@@ -320,6 +321,12 @@ class Column(Expression, frozen=True, eq=False):
 
     def __str__(self) -> str:
         return f"col({shown_value(self.name)})"
+
+
+class KnownColumn(Column, frozen=True, eq=False):
+    """A field of Python values whose type the plan knows. The values alone might suggest another, such as float64."""
+
+    type: pa.DataType
 
 
 class Literal(Expression, frozen=True, eq=False):
@@ -907,9 +914,11 @@ def walk(expression: Expression, *, leaves: type[Call] | None = None) -> Iterato
             yield node
         elif id(node) not in seen:
             seen.add(id(node))
-            stack.append((node, True))
-            if node is expression or type(node) is not leaves:
-                stack += [(operand, False) for operand in reversed(operands_of(node))]
+            if isinstance(node, Call) and (node is expression or type(node) is not leaves):
+                stack.append((node, True))
+                stack += zip(reversed(node.operands), repeat(False))
+            else:
+                yield node
 
 
 def columns_in(expression: Expression) -> tuple[str, ...]:
@@ -920,6 +929,20 @@ def columns_in(expression: Expression) -> tuple[str, ...]:
 
 def functions_in(expression: Expression) -> tuple[object, ...]:
     return tuple(node.function for node in walk(expression) if isinstance(node, FunctionCall))
+
+
+def declared_type(expression: Expression) -> pa.DataType | None:
+    """Return the type that an expression has whatever its operands are, as a cast does, or None."""
+    return expression.options.get("type") if isinstance(expression, Call) else None
+
+
+def field_path(expression: Expression) -> tuple[str, ...]:
+    """Return ("a", "b") for `col("a").struct.field("b")`, ("a",) for `col("a")`, and () for anything else."""
+    fields: tuple[str, ...] = ()
+    while isinstance(expression, Call) and expression.name == "struct.field":
+        fields = (expression.options["field"], *fields)
+        (expression,) = expression.operands
+    return (expression.name, *fields) if isinstance(expression, Column) else ()
 
 
 def compares_columns(expression: Expression) -> bool:

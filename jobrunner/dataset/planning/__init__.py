@@ -13,5 +13,6 @@
     merging      the stages that follow if the rows are merged into a table
     compiler     the choice of operators for each node; `branches` turns chains of operators into stages
 
-Table and record operators produce the same values in the same order, so the choice affects only speed and types.
+An analysis asks what a node says about itself (`plan.Node`). Only rewrites and the choice of operators test its class.
+Table and record operators give the same results, apart from the exceptions in `docs/reference/datasets.md`.
 """

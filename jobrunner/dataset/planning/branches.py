@@ -17,6 +17,7 @@ from jobrunner.data.formats.registry import input_format
 from jobrunner.data.formats.textual.jsonl import JsonLines
 from jobrunner.data.formats.values.items import Items
 from jobrunner.dataset.fields import FieldStep
+from jobrunner.dataset.nodes import ReadNode
 from jobrunner.dataset.operators import (
     Apply,
     ByPosition,
@@ -29,7 +30,8 @@ from jobrunner.dataset.operators import (
     Store,
     Ungroup,
 )
-from jobrunner.dataset.plan import CallSite, ReadNode
+from jobrunner.dataset.plan import CallSite
+from jobrunner.dataset.records.columns import Projector
 from jobrunner.dataset.records.field_notes import ReceiveFields, SendFields
 from jobrunner.dataset.records.grouping import ByOrder, ByValue
 from jobrunner.dataset.records.joins import BroadcastJoin, Join
@@ -71,6 +73,7 @@ class Branch(msgspec.Struct, frozen=True, eq=False):
     parents: tuple[str, ...] = ()
     shuffle: ShuffleOptions | None = None
     operators: tuple[Operator, ...] = ()
+    depth: int = 0  # About as many operators are left once neighbouring projections have merged.
     calls: tuple[CallSite, ...] = ()
     broadcasts: tuple[str, ...] = ()  # The stages whose whole output each task receives.
     notes: tuple[str, ...] = ()  # Lines for `explain`.
@@ -85,7 +88,9 @@ class Branch(msgspec.Struct, frozen=True, eq=False):
             earlier = _ending_on_records(earlier)
         if isinstance(operator, Apply) and operator.takes == "records":
             earlier = tuple(map(_with_copied_rows, earlier))
-        return replace(self, operators=(*earlier, operator)).with_call(call)
+
+        depth = self.depth if earlier and _can_merge(earlier[-1], operator) else self.depth + 1
+        return replace(self, operators=(*earlier, operator), depth=depth).with_call(call)
 
     def with_call(self, call: CallSite | None) -> "Branch":
         if call is None or call in self.calls[-1:]:
@@ -138,6 +143,20 @@ class Branch(msgspec.Struct, frozen=True, eq=False):
         if self.operators:
             return self.operators[-1].gives == "records"
         return self.scan is None and not (self.source and type(self.source.format) is JsonLines)
+
+
+def _can_merge(first: Operator, second: Operator) -> bool:
+    return isinstance(first, Projector) and first.can_precede(second)
+
+
+def _with_merged_projections(operators: Sequence[Operator]) -> tuple[Operator, ...]:
+    runs: list[list[Operator]] = []
+    for operator in operators:
+        if runs and _can_merge(runs[-1][-1], operator):
+            runs[-1].append(operator)
+        else:
+            runs.append([operator])
+    return tuple(replace(first, following=tuple(others)) if others else first for first, *others in runs)
 
 
 def _ending_on_records(operators: tuple[Operator, ...]) -> tuple[Operator, ...]:
@@ -199,7 +218,7 @@ class Stages:
             from jobrunner.dataset.tables.dictionaries import with_late_decoding
 
             operators = with_late_decoding(operators, branch.text_columns)  # Keep dictionary encoding where possible.
-        function = Fused(operators, _input_form(branch), gives, branch.steps)  # One function for the whole chain.
+        function = Fused(_with_merged_projections(operators), _input_form(branch), gives, branch.steps)
         if branch.source is not None:
             assert branch.read is not None
             format = input_format(branch.source.format)

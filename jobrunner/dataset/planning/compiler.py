@@ -17,10 +17,11 @@ from jobrunner.data.formats.lazy_imports import pa, row_values
 from jobrunner.data.formats.outputs import OutputFormat
 from jobrunner.data.formats.registry import is_database, is_transactional, output_format
 from jobrunner.data.storage.filesystem import storage_errors
-from jobrunner.dataset import plan as nodes
+from jobrunner.dataset import nodes
 from jobrunner.dataset.checks import BatchFindings, CheckVerdict, RecordCounter, RecordFindings, RowCounter
+from jobrunner.dataset.nodes import joins_of, output_of
 from jobrunner.dataset.operators import BatchesToCount, BatchesToOutput, Operator, ToCount, ToLines, ToOutput, ToPickles
-from jobrunner.dataset.plan import Node
+from jobrunner.dataset.plan import Node, OrderUse, is_limit, ordered_nodes, summary, topological
 from jobrunner.dataset.planning.branches import Branch, Stages
 from jobrunner.dataset.planning.destination import non_inferred_columns
 from jobrunner.dataset.planning.estimates import Estimates
@@ -94,9 +95,7 @@ def compile_plan(
         stage = stages.close(branch.then(_last_operator(sink, branch)))
         stages.builder.write(stage, format=format, schema=schema)
     graph = stages.builder.build()
-    graph = msgspec.structs.replace(
-        graph, dataset_summary=nodes.summary(plan.root), operations=stages.operations(graph)
-    )
+    graph = msgspec.structs.replace(graph, dataset_summary=summary(plan.root), operations=stages.operations(graph))
     check_loop_variables(graph.user_functions())
     return CompiledPlan(graph, stages.notes, compiler.plan)
 
@@ -116,7 +115,7 @@ def _with_row_policy(branches: Branches, plan: ResolvedPlan, format: OutputForma
 
 def _output_branches(compiler: Compiler, parts: int | None, *, is_collected: bool) -> Branches:
     """Return the final branches, whose tasks each write one part of the output."""
-    is_small = parts is None and compiler.estimates.is_small(nodes.output_of(compiler.plan.root))
+    is_small = parts is None and compiler.estimates.is_small(output_of(compiler.plan.root))
     branches = compiler.final_branches(in_one_task=is_collected or is_small or parts == 1)
     if not parts:
         return branches
@@ -150,11 +149,10 @@ class Compiler:
         self.stages = Stages()
         self.estimates = Estimates(self.plan)
         self._record_planner = RecordPlanner(self.plan, self.stages)
-        self._ordered = nodes.ordered_nodes(self.plan.root, is_ordered=is_ordered)
+        self._ordered = ordered_nodes(self.plan.root, is_ordered=is_ordered)
         self._tables: dict[Node, TypedBranches] = {}  # The results of the nodes with a schema.
         self._branches: dict[Node, Branches] = {}  # The results of the nodes without a schema.
-        joins = [node for node in nodes.topological(self.plan.root) if isinstance(node, nodes.JoinNode)]
-        self._joins = {join.key_set: join for join in joins if join.key_set}  # By their KeySetNode.
+        self._joins = {join.key_set: join for join in joins_of(self.plan.root) if join.key_set}  # By their KeySetNode.
 
     @cached_property
     def _table_planner(self) -> TablePlanner:
@@ -164,24 +162,24 @@ class Compiler:
 
     def final_branches(self, *, in_one_task: bool = False, needs_order: bool = True) -> Branches:
         """Compile all nodes, and return the output's open branches. With `in_one_task`, one task does a final sort."""
-        all_nodes = nodes.topological(self.plan.root)
+        all_nodes = topological(self.plan.root)
+        output = output_of(self.plan.root)
         # A KeySetNode is not a separate consumer: its keys are collected while its input is stored for the join.
         uses = Counter(source for node in all_nodes if node not in self._joins for source in node.inputs)
         before_limits = _nodes_before_limits(all_nodes)
         function_inputs = {source for node in all_nodes if node.functions for source in node.inputs}
         for node in all_nodes:
-            if isinstance(node, nodes.CheckedNode):  # The root of a plan with checks, which `after_checks` compiles.
+            if node is self.plan.root and node is not output:  # `after_checks` compiles the root of a plan with checks.
                 continue
             if node.functions:
                 self._compile_with_resources(node, is_before_limit=node in before_limits)
             else:
                 self._compile(node)
             branches = self._branches_of(node)
-            if uses[node] > 1 or any(len(branch.operators) > FUSED_OPERATORS_MAX for branch in branches):
+            if uses[node] > 1 or any(branch.depth > FUSED_OPERATORS_MAX for branch in branches):
                 # Store the records for later stages. User functions on a source must still see their `task().split`.
-                with_splits = isinstance(node, nodes.ReadNode) and node in function_inputs
+                with_splits = not node.inputs and node in function_inputs
                 self._set_branches(node, self.stages.shared(branches, with_splits=with_splits))
-        output = nodes.output_of(self.plan.root)
         if output in self._tables and self.plan.needs_result and needs_order:
             return self._table_planner.in_order(self._tables[output], in_one_task=in_one_task).branches
         return self._unordered(output)
@@ -250,8 +248,9 @@ class Compiler:
             result = [self._table_planner.key_set(node, join, side, is_ordered=join in self._ordered)]
         elif isinstance(node, nodes.KeyFilterNode):
             result = self._table_planner.key_filter(node, tables[0], *self._branches[node.inputs[1]])
-        elif len(tables) == len(node.inputs) and self._table_planner.can_compile(node):
-            result = self._table_planner.compile(node, list(tables.values()), is_ordered=is_ordered)
+        elif len(tables) == len(node.inputs) and (step := self._table_planner.step_for(node, is_ordered=is_ordered)):
+            # A user's function can observe the order of the rows.
+            result = step(*(map(self._table_planner.in_order, tables.values()) if node.functions else tables.values()))
         else:
             inputs = []
             for position, source in enumerate(node.inputs):
@@ -260,7 +259,7 @@ class Compiler:
                 else:
                     inputs.append(self._branches[source])
             result = self._record_planner.compile(node, inputs, is_ordered=is_ordered)
-        if node in self.plan.schemas:
+        if self.plan.is_typed(node):
             self._tables[node] = self._table_planner.to_pruned_table(node, result)
         else:
             assert isinstance(result, Sequence)
@@ -269,11 +268,10 @@ class Compiler:
     def _input_tables(self, node: Node) -> dict[int, TypedBranches]:
         """Return the inputs that are tables, by position. Drop their pending sorts if the node ignores the order."""
         tables = {}
-        order_matters = nodes.depends_on_order(node, is_ordered=True)
         for position, source in enumerate(node.inputs):
             if source in self._tables:
                 tables[position] = self._tables[source]
-                if not order_matters[position]:
+                if node.uses[position].order is OrderUse.IGNORED:
                     tables[position] = self._table_planner.unordered(tables[position])
         return tables
 
@@ -282,11 +280,11 @@ class Compiler:
             self._branches[node] = [self._record_planner.read(node)]
             return
         pruned = self.plan.pruned_source(node)
-        notes = _scan_notes(node, pruned, self.plan.columns(node), column_count=len(self.plan.schemas[node]))
+        notes = _scan_notes(node, pruned, self.plan.columns(node), column_count=len(self.plan.scans[node].schema))
         scan = partial(self.plan.scans[node].narrow, filters=node.hints)
         branch = Branch(source=pruned.input, read=node, scan=scan, calls=(node.call,), notes=notes)
         if pruned.is_cheap_to_repeat:
-            schema = self.plan.schemas[node]
+            schema = self.plan.scans[node].schema
             text_columns = tuple(name for name in self.plan.columns(node) if schema.field(name).type == pa.string())
             branch = msgspec.structs.replace(branch, text_columns=text_columns)
         self._tables[node] = self._table_planner.table_of_scan(node, branch)
@@ -294,11 +292,10 @@ class Compiler:
 
 def _nodes_before_limits(all_nodes: Sequence[Node]) -> set[Node]:
     """Return the nodes whose records reach a limit without a shuffle. `all_nodes` is in topological order."""
-    shuffling_types = (nodes.KeyedNode, nodes.JoinNode, nodes.ShuffleNode)
     upstream = set[Node]()
     for node in reversed(all_nodes):
-        if isinstance(node, nodes.LimitNode) or node in upstream:
-            upstream.update(source for source in node.inputs if not isinstance(source, shuffling_types))
+        if is_limit(node) or node in upstream:
+            upstream.update(source for source in node.inputs if not any(use.shuffles for use in source.uses))
     return upstream
 
 

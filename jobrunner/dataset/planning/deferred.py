@@ -21,13 +21,14 @@ from jobrunner.data.formats.registry import input_format, output_format
 from jobrunner.data.formats.textual.csv import Csv
 from jobrunner.data.formats.textual.text import Lines, Text
 from jobrunner.data.storage.partition_columns import file_columns
-from jobrunner.dataset import plan as nodes
+from jobrunner.dataset import nodes
 from jobrunner.dataset.expressions.tree import Expression, columns_in
-from jobrunner.dataset.plan import Node
+from jobrunner.dataset.nodes import output_of, reads_of, with_reads
+from jobrunner.dataset.plan import Node, summary, topological
 from jobrunner.dataset.planning.compiler import CompiledPlan, Sink, compile_plan
 from jobrunner.dataset.planning.destination import checked_columns, resolve_for_destination
 from jobrunner.dataset.planning.new_files import refuse_joins, refuse_limits, row_conditions
-from jobrunner.dataset.planning.schemas import resolve
+from jobrunner.dataset.planning.schemas import resolve, schemas_without_new_rows
 from jobrunner.dataset.scans.interface import UnreadableSourceError, local_context
 from jobrunner.engine.functions.traits import FunctionTraits
 from jobrunner.engine.graph.stages import IncrementalOptions, JobGraph, Source, Stage, StageFunctions
@@ -67,11 +68,11 @@ class DeferredPlan:
     def to_job(self, format: OutputFormat | str, **options: Any) -> Job:
         """Return the job, without opening a source. `options` are arguments of Job. Raises SpecError."""
         function = _UncompiledFunction(
-            tuple(user_function for node in nodes.topological(self._root) for user_function in node.functions)
+            tuple(user_function for node in topological(self._root) for user_function in node.functions)
         )
         stages = list[Stage]()
-        output_reads = nodes.reads_of(nodes.output_of(self._root))  # Excludes sources that only `checks=` read.
-        for node in nodes.reads_of(self._root):
+        output_reads = reads_of(output_of(self._root))  # Excludes sources that only `checks=` read.
+        for node in reads_of(self._root):
             source = Source(
                 node.source.urls,
                 input_format(node.source.format),
@@ -83,32 +84,34 @@ class DeferredPlan:
                 source = replace(source, incremental=IncrementalOptions(node.source.on_changed))
             stages.append(Stage(f"source-{len(stages) + 1}", StageFunctions(function), sources=(source,)))
         format = output_format(format)
-        if isinstance(self._root, nodes.CheckedNode) and isinstance(format, LakehouseFormat):
+        if self._root is not output_of(self._root) and isinstance(format, LakehouseFormat):
             format = with_hints(format, checked_columns=checked_columns(self._root))
         outputs = {MAIN_OUTPUT: format}
-        graph = JobGraph(
-            stages=tuple(stages), outputs=outputs, dataset_summary=nodes.summary(self._root), logical_plan=self
-        )
+        graph = JobGraph(stages=tuple(stages), outputs=outputs, dataset_summary=summary(self._root), logical_plan=self)
         return job_from_graph(replace(graph, min_rows=self._min_rows, settings=self._settings), **options)
 
     def _with_submitted_sources(self, graph: JobGraph) -> Node:
-        sources = dict(zip(nodes.reads_of(self._root), graph.sources, strict=True))
+        sources = dict(zip(reads_of(self._root), graph.sources, strict=True))
 
         def change(node: nodes.ReadNode) -> nodes.ReadNode:
             source = sources[node]
             input = dataclasses.replace(node.source, urls=source.urls, format=source.format)
             return replace(node, source=input, incremental=source.incremental, is_for_checks=source.is_for_checks)
 
-        return nodes.with_reads(self._root, change)
+        return with_reads(self._root, change)
 
     def with_wanted_files(self, graph: JobGraph, settings: Settings) -> JobGraph:
         """Drop new files in partition directories that filters exclude. Raises SpecError if rows could be missed."""
         root = self._with_submitted_sources(graph)
-        refuse_limits(nodes.output_of(root))  # The rest of a partly read file would never be loaded.
+        refuse_limits(output_of(root))  # The rest of a partly read file would never be loaded.
         refuse_joins(root)  # Refuses only joins whose result depends on how new rows are divided among runs.
-        conditions = row_conditions(nodes.output_of(root), settings)  # By node, the filter that its rows must pass.
-        conditions_with_checks = row_conditions(root, settings) if isinstance(root, nodes.CheckedNode) else {}
-        reads = iter(nodes.reads_of(root))
+
+        # Only the directories of new files can rule them out, so without any, no other source need be opened.
+        new_files = (file for source in graph.sources if source.incremental for file in source.incremental.files)
+        schemas = schemas_without_new_rows(root, settings) if any(map(file_columns, new_files)) else {}
+        conditions = row_conditions(output_of(root), schemas)
+        conditions_with_checks = {} if root is output_of(root) else row_conditions(root, schemas)
+        reads = iter(reads_of(root))
 
         def change(source: Source) -> Source:
             node = next(reads)
@@ -124,7 +127,7 @@ class DeferredPlan:
         root = self._with_submitted_sources(graph)
         if settings and graph.is_incremental:
             root = _with_copies_for_checks(root, settings)
-            root = nodes.with_reads(root, lambda node: _without_header_only_files(node, settings))
+            root = with_reads(root, lambda node: _without_header_only_files(node, settings))
         format = graph.output_format
         if output is None:
             plan = resolve(root, settings, tolerated=UnreadableSourceError)
@@ -169,21 +172,23 @@ def _matching_files(
 def _with_copies_for_checks(root: Node, settings: Settings) -> Node:
     """Give `checks=` their own copies of nodes, so that files read only by checks cannot affect the output's types."""
     check_files = {}  # For each source, the files that only checks read.
-    for read in nodes.reads_of(root):
+    for read in reads_of(root):
         if read.incremental is not None and len(read.incremental.read_files) > len(read.incremental.files):
             loaded_urls = {file.url for file in read.incremental.files}
             check_files[read] = [file for file in read.incremental.read_files if file.url not in loaded_urls]
     if not check_files:
         return root
 
+    schemas = schemas_without_new_rows(root, settings)
+
     def needs_check_files(node: Node) -> bool:
-        conditions = row_conditions(node, settings)
+        conditions = row_conditions(node, schemas)
         reads = check_files.keys() & conditions.keys()
         return any(_matching_files(read.source.format, check_files[read], conditions[read], settings) for read in reads)
 
-    output_nodes = set(nodes.topological(nodes.output_of(root)))
+    output_nodes = set(topological(output_of(root)))
     copies: dict[Node, Node] = {}
-    for node in nodes.topological(root):
+    for node in topological(root):
         if node in output_nodes and not needs_check_files(node):
             copies[node] = node
         elif isinstance(node, nodes.ReadNode) and node in check_files:
@@ -192,7 +197,7 @@ def _with_copies_for_checks(root: Node, settings: Settings) -> Node:
             copies[node] = replace(node, incremental=incremental, is_for_checks=True)
         else:
             copies[node] = replace(node, inputs=tuple(copies[source] for source in node.inputs))
-    return replace(root, inputs=(nodes.output_of(root), *copies[root].inputs[1:]))
+    return replace(root, inputs=(output_of(root), *copies[root].inputs[1:]))
 
 
 def _without_header_only_files(node: nodes.ReadNode, settings: Settings) -> nodes.ReadNode:

@@ -12,7 +12,8 @@ from __future__ import annotations
 
 import dataclasses
 import logging
-from collections.abc import Iterable, Sequence
+from collections import defaultdict
+from collections.abc import Iterable, Sequence, Set
 from contextlib import suppress
 from itertools import chain, islice
 from typing import cast
@@ -39,11 +40,13 @@ from jobrunner.data.formats.textual.csv import Csv
 from jobrunner.data.formats.textual.jsonl import JsonLines
 from jobrunner.data.storage.partition_columns import file_columns
 from jobrunner.data.storage.urls import shown_url
-from jobrunner.dataset import plan as nodes
+from jobrunner.dataset import nodes
 from jobrunner.dataset.expressions.tree import columns_in
-from jobrunner.dataset.plan import Node, drops_or_reorders, named_fields, output_of, reads_of, topological, with_reads
+from jobrunner.dataset.lineage import COPYING, EVERY_COLUMN, UNKNOWN_SCHEMA, Derivation
+from jobrunner.dataset.nodes import output_of, reads_of, with_reads
+from jobrunner.dataset.plan import InputRole, Node, PlanEdge, edges_of, topological, trace_back
 from jobrunner.dataset.planning.estimates import local_files
-from jobrunner.dataset.planning.schemas import ResolvedPlan, resolve
+from jobrunner.dataset.planning.schemas import ResolvedPlan, resolve, schemas_without_new_rows
 from jobrunner.protocol.run_options import parse_urls
 from jobrunner.support.errors import SpecError, TaskError
 from jobrunner.support.settings.structs import Settings
@@ -51,8 +54,7 @@ from jobrunner.support.spec.plan_values import InputFile
 
 logger = logging.getLogger(__name__)
 
-# Maps each column of a node to its type in the output table, or to None if an operation reads it on the way there.
-Targets = dict[str, "pa.DataType | None"]
+Types = dict[str, "pa.DataType"]
 
 _SEARCHED_BLOCKS_MAX = 32  # JSON blocks to search for a field that may be absent; at least one per sampled file.
 
@@ -87,7 +89,7 @@ def _with_expected_columns(
     sequence_by = table.sequence_by or ""  # The column by which a merge picks the latest row of each key.
     is_text_sequence = sequence_by in types and types[sequence_by] == pa.string()
     sequence_names = _sequence_columns(output, sequence_by, is_text=is_text_sequence)
-    targets = _trace_targets(output, types)
+    targets = _carried_types(output, types)
     referenced_names = _referenced_columns(root, settings)
     table_names = _with_earlier_names(root, set(types))  # The table's columns, also as named before any renaming.
 
@@ -96,10 +98,10 @@ def _with_expected_columns(
         if node.incremental and isinstance(format, ColumnOptions):
             referenced_names[node].update(format.columns)
         expected = ExpectedColumns(
-            types=_pass_through_columns(targets.get(node, {})),
+            types=targets[node],
             is_lenient=isinstance(table, Database),  # Accept text such as "007" as a number.
             sequences=frozenset(sequence_names.get(node, ())),
-            optional=frozenset(table_names & referenced_names[node]),
+            optional=frozenset(table_names & referenced_names[node] if node.incremental else ()),
         )
         if type(format) is JsonLines:
             _warn_of_absent_fields(node, format, expected)
@@ -111,17 +113,18 @@ def _with_expected_columns(
     return with_reads(root, with_expected)
 
 
-def checked_columns(root: nodes.CheckedNode) -> tuple[str, ...] | None:
+def checked_columns(root: Node) -> tuple[str, ...] | None:
     """Return the columns that `checks=` read, and their renamed copies, or None if a check reads whole records."""
     output_nodes = topological(output_of(root))
     names = set[str]()
     for node in set(topological(root)).difference(output_nodes):
-        if node.reads is None:
-            return None
-        names.update(named_fields(node))
-    for projection in (node.projection for node in output_nodes if isinstance(node, nodes.ProjectNode)):
-        new_names = [*projection.computed, *projection.renamed.values()]
-        names |= {name for name in new_names if projection.copied_column(name) in names}
+        for edge in edges_of(node):
+            names |= edge.named_columns | edge.use.columns
+    if EVERY_COLUMN in names:
+        return None
+
+    for edge in chain.from_iterable(map(edges_of, output_nodes)):
+        names.update(edge.lineage.copies_of(names))
     return tuple(sorted(names))
 
 
@@ -130,9 +133,9 @@ def non_inferred_columns(plan: ResolvedPlan) -> tuple[str, ...] | None:
     fixed_names = set(plan.unparsed)  # The columns that stay text until the writer parses them.
     has_inferred_type = False
     for node in reads_of(output_of(plan.root)):
-        if _infers_csv_types(node) and node in plan.schemas:
+        if _infers_csv_types(node) and plan.is_typed(node):
             fixed_names.update(cast(Csv, node.source.format).types)
-            has_inferred_type |= not fixed_names.issuperset(plan.schemas[node].names)
+            has_inferred_type |= not fixed_names.issuperset(plan.row_schemas[node].types)
     return tuple(sorted(fixed_names)) if has_inferred_type else None
 
 
@@ -146,7 +149,7 @@ def _incompatible_columns(plan: ResolvedPlan, types: dict[str, pa.DataType]) -> 
     from jobrunner.data.columns.types import ColumnTypeError
 
     mismatches = {}
-    for field in plan.schemas.get(plan.root, ()):
+    for field in plan.arrow_schema(plan.root) or ():
         try:
             if field.type != types.get(field.name, field.type):
                 conform(pa.nulls(0, field.type), types[field.name])
@@ -156,7 +159,7 @@ def _incompatible_columns(plan: ResolvedPlan, types: dict[str, pa.DataType]) -> 
 
 
 def _plan_parsing_in_writer(
-    root: Node, types_to_parse: Targets, table_types: Targets, settings: Settings | None
+    root: Node, types_to_parse: Types, table_types: Types, settings: Settings | None
 ) -> ResolvedPlan | None:
     """Return a plan that leaves these CSV columns as text until they are written, or None if that is not possible."""
     if not types_to_parse:
@@ -168,23 +171,27 @@ def _plan_parsing_in_writer(
     return None
 
 
-def _has_same_new_columns(plan: ResolvedPlan, root: Node, existing: Targets, settings: Settings | None) -> bool:
+def _has_same_new_columns(plan: ResolvedPlan, root: Node, existing: Types, settings: Settings | None) -> bool:
     """Return False if `plan` changes the type of a column that the table lacks, as by copying an unparsed column."""
-    new_fields = [field for field in plan.schemas.get(plan.root, ()) if field.name not in existing]
-    return not new_fields or set(new_fields).issubset(resolve(root, settings).schemas[root])
+    new_fields = [field for field in plan.arrow_schema(plan.root) or () if field.name not in existing]
+    return not new_fields or set(new_fields).issubset(resolve(root, settings).row_schemas[root].arrow)
 
 
-def _with_unparsed_columns(root: Node, types: Targets, settings: Settings | None) -> ResolvedPlan | None:
+def _with_unparsed_columns(root: Node, types: Types, settings: Settings | None) -> ResolvedPlan | None:
     """Resolve a plan whose CSV sources leave these columns as text. Return None if its result has no schema."""
     unparsed_by_source = {node: set[str]() for node in reads_of(root) if type(node.source.format) is Csv}
-    all_targets = _trace_targets(root, types)
+    carried = _carried_types(root, types)
+    distincts = [node for node in topological(root) if any(use.role is InputRole.DEDUPLICATED for use in node.uses)]
     unparsed = {}
     for name, data_type in types.items():
-        aliases = {}  # The names that the column has at each node.
-        for node, targets in _trace_targets(root, {name: data_type}).items():
-            aliases[node] = _pass_through_columns(targets).keys() & _pass_through_columns(all_targets[node]).keys()
-        if any(_is_compared_by_distinct(node, names) for node, names in aliases.items()):
-            continue  # distinct() must compare parsed values, not their text.
+        aliases = defaultdict(
+            set, {node: names & carried[node].keys() for node, names in _aliases(root, {name}).items()}
+        )
+
+        # distinct() must compare parsed values, not their text.
+        if any(node.uses[0].key.includes(alias) for node in distincts for alias in aliases[node]):
+            continue
+
         for node, text_columns in unparsed_by_source.items():
             if undeclared := aliases[node].difference(cast(Csv, node.source.format).types):
                 text_columns.update(undeclared)
@@ -195,15 +202,11 @@ def _with_unparsed_columns(root: Node, types: Targets, settings: Settings | None
         return replace(node, expected=replace(node.expected, unparsed=frozenset(unparsed_by_source.get(node, ()))))
 
     plan = resolve(with_reads(root, with_unparsed), settings)
-    schema = plan.schemas.get(plan.root)
+    schema = plan.arrow_schema(plan.root)
     if schema is None:
         return None if unparsed else plan
     text_names = {field.name for field in schema if field.type == pa.string()}
     return replace(plan, unparsed={name: data_type for name, data_type in unparsed.items() if name in text_names})
-
-
-def _is_compared_by_distinct(node: Node, names: set[str]) -> bool:
-    return isinstance(node, nodes.DistinctNode) and not names.isdisjoint(node.reads or names)
 
 
 def _lakehouse_types(url: str, table: LakehouseFormat) -> dict[str, pa.DataType]:
@@ -261,119 +264,67 @@ def _absent_fields(format: JsonLines, files: Sequence[InputFile], names: set[str
     return sorted(absent)
 
 
-def _copied_columns(node: nodes.ProjectNode, names: set[str]) -> set[str]:
-    return set(filter(None, map(node.projection.copied_column, names)))
-
-
 def _with_earlier_names(root: Node, names: set[str]) -> set[str]:
-    for node in reversed(topological(root)):
-        if isinstance(node, nodes.ProjectNode):
-            names = names | _copied_columns(node, names)
+    for edge in chain.from_iterable(map(edges_of, reversed(topological(root)))):
+        names = names | edge.lineage.copied_from(names)
     return names
 
 
 def _referenced_columns(root: Node, settings: Settings | None) -> dict[Node, set[str]]:
-    """Return the columns that later operations refer to, for each node that depends on an incremental source."""
-    referenced = {node: set[str]() for node in topological(root)}
-    incremental_nodes = set[Node]()
-    for node in referenced:
-        if (isinstance(node, nodes.ReadNode) and node.incremental) or incremental_nodes.intersection(node.inputs):
-            incremental_nodes.add(node)
-    for node, later_names in reversed(referenced.items()):
-        for position, source in enumerate(node.inputs):
-            if source in incremental_nodes:
-                referenced[source] |= _referenced_in_input(node, position, later_names, settings)
-    return referenced
+    """Return the columns of each node that later operations name, unless those could come from somewhere else."""
+    schemas = schemas_without_new_rows(root, settings)
 
+    def may_supply(edge: PlanEdge, name: str) -> bool:
+        return any(map(schemas.get(edge.source, UNKNOWN_SCHEMA).may_have, edge.lineage.copied_from({name})))
 
-def _referenced_in_input(node: Node, position: int, later_names: set[str], settings: Settings | None) -> set[str]:
-    """Return the columns of an input that the node refers to, or that later operations refer to as `later_names`."""
-    if isinstance(node, nodes.JoinNode):
-        key_names = set(node.keys[position].columns or ())
-        return key_names | _from_join_side(node, position, later_names, settings)
-    names = set(named_fields(node))
-    if isinstance(node, nodes.ProjectNode) and not node.projection.unnested:
-        return names | _copied_columns(node, later_names)
-    if drops_or_reorders(node) or isinstance(node, nodes.UnionNode | nodes.ExplodeNode):
-        return names | later_names
-    return names
+    def step(edge: PlanEdge, names: Set[str]) -> Set[str]:
+        if edge.lineage.spread:
+            return edge.named_columns
+        if edge.use.is_join_side:
+            other_side = edges_of(edge.node, schemas)[1 - edge.position]
+            names = {name for name in names if not may_supply(other_side, name)}
+        return edge.named_columns | edge.lineage.copied_from(names)
 
-
-def _from_join_side(node: nodes.JoinNode, position: int, names: set[str], settings: Settings | None) -> set[str]:
-    """Return those of a join's result columns `names` that can come only from the input at `position`."""
-    if node.spec.is_semi_or_anti:
-        return names if position == 0 else set()
-    other_side = node.inputs[1 - position]
-    if names:
-        with suppress(SpecError, KeyError):  # Without its schema, the other side may have any column.
-            other_names = resolve(other_side, settings).schemas[other_side].names
-            suffixed_names = [f"{name}{node.spec.suffix}" for name in other_names]
-            return names.difference(other_names, suffixed_names)
-    return set()
+    return trace_back(root, set[str](), step, schemas)
 
 
 def _sequence_columns(root: Node, name: str, *, is_text: bool) -> dict[Node, set[str]]:
     """Trace a merge's ordering column back to each node. Unless `is_text`, stop at functions, which may convert it."""
-    sequences = {node: set[str]() for node in topological(root)}
-    sequences[root].add(name)
-    for node, names in reversed(sequences.items()):
-        if isinstance(node, nodes.ProjectNode):
-            names = _copied_columns(node, names)
-        if is_text or drops_or_reorders(node) or node.reads is not None:
-            for source in node.inputs:
-                sequences[source] |= names
-    return sequences
+
+    def step(edge: PlanEdge, names: Set[str]) -> Set[str]:
+        if is_text and edge.lineage.is_opaque:
+            return names
+        return edge.lineage.copied_from(names, COPYING | {Derivation.CHOSEN})
+
+    return trace_back(root, {name}, step)
 
 
-def _trace_targets(root: Node, types: Targets) -> dict[Node, Targets]:
-    """Trace the columns of the output back to each node. No schema is used, so some of the names may not exist."""
-    targets: dict[Node, Targets] = {root: dict(types)}
-    fully_read_nodes = set[Node]()  # The nodes whose whole records are read later, so that any type could be observed.
+def _aliases(root: Node, names: Set[str]) -> dict[Node, set[str]]:
+    """Return the names that columns of the result may have at each node. No schema is used, so some may not exist."""
+    return trace_back(root, names, lambda edge, later_names: edge.lineage.copied_from(later_names))
+
+
+def _carried_types(root: Node, types: Types) -> dict[Node, Types]:
+    """Return the columns of each node that reach the table without being read, with their types there."""
     output_nodes = set(topological(output_of(root)))
-    for node in reversed(topological(root)):
-        is_output_distinct = isinstance(node, nodes.DistinctNode) and node in output_nodes
-        only_compares = is_output_distinct and not node.functions
-        if node in fully_read_nodes:
-            targets[node] = {}
-        if node in fully_read_nodes or (node.reads is None and not only_compares):
-            fully_read_nodes.update(node.inputs)
-        for position, source in enumerate(node.inputs):
-            source_targets = targets.setdefault(source, {})
-            for name, target in _input_targets(node, position, targets[node]):
-                if source_targets.setdefault(name, target) != target:  # Two uses of the column disagree.
-                    source_targets[name] = None
-            for name in _columns_read(node, position, is_output_distinct=is_output_distinct):
-                source_targets[name] = None
-    return targets
 
+    def read_in_input(edge: PlanEdge, names: Set[str]) -> Set[str]:
+        read: Iterable[str] = edge.use.columns
 
-def _input_targets(node: Node, position: int, targets: Targets) -> Iterable[tuple[str, pa.DataType | None]]:
-    """Return the target types of those columns of one input that the node copies unchanged to its result."""
-    match node:
-        case nodes.AggregateNode():
-            return []
-        case nodes.CheckedNode() if position > 0:
-            return []
-        case nodes.ProjectNode(projection=projection):
-            sources = [(projection.copied_column(name), target) for name, target in targets.items()]
-            return [(source, target) for source, target in sources if source is not None]
-        case nodes.JoinNode(spec=spec) if position > 0 and spec.is_semi_or_anti:
-            return []
-        case nodes.JoinNode(spec=spec) if position > 0 and spec.suffix:
-            renamed = {name.removesuffix(spec.suffix): targets[name] for name in targets if name.endswith(spec.suffix)}
-            return (targets | renamed).items()
-    return targets.items()
+        # Duplicates are compared in the table's types, so only expressions count.
+        if edge.use.role is InputRole.DEDUPLICATED and edge.node in output_nodes and not edge.node.functions:
+            read = chain.from_iterable(map(columns_in, edge.node.expressions))
+        return edge.lineage.copied_from(names).union(read)
 
+    excluded = trace_back(root, set[str](), read_in_input)
+    carried: dict[Node, Types] = defaultdict(dict)
+    for data_type in dict.fromkeys(types.values()):
+        for node, names in _aliases(root, {name for name in types if types[name] == data_type}).items():
+            # A column that is copied to columns of two types has neither.
+            excluded[node] |= names & carried[node].keys()
+            carried[node] |= dict.fromkeys(sorted(names), data_type)
 
-def _columns_read(node: Node, position: int, *, is_output_distinct: bool) -> Sequence[str]:
-    """Return the columns of one input whose types could affect a node's result."""
-    if is_output_distinct:  # Duplicates are compared using the output table's types, so only expressions count.
-        return [name for expression in node.expressions for name in columns_in(expression)]
-    if isinstance(node, nodes.JoinNode):
-        return node.keys[position].columns or ()
-    return node.reads or ()
-
-
-def _pass_through_columns(targets: Targets) -> dict[str, pa.DataType]:
-    """Return the columns that reach the table without being read by an operation, with their types there."""
-    return {name: data_type for name, data_type in targets.items() if data_type is not None}
+    for node, names in excluded.items():
+        for name in list(carried[node]) if EVERY_COLUMN in names else names:
+            carried[node].pop(name, None)
+    return carried

@@ -17,8 +17,10 @@ from jobrunner.data.formats.values.items import Items
 from jobrunner.data.storage.filesystem import read_head
 from jobrunner.data.storage.listing import list_inputs
 from jobrunner.data.storage.urls import compression_of, is_local
-from jobrunner.dataset import plan as nodes
-from jobrunner.dataset.plan import Node
+from jobrunner.dataset import nodes
+from jobrunner.dataset.lineage import COPYING
+from jobrunner.dataset.nodes import joins_of, reads_of
+from jobrunner.dataset.plan import InputRole, Node, is_limit, keeps_records, only_filters_or_projects, topological
 from jobrunner.dataset.planning.schemas import ResolvedPlan
 from jobrunner.engine.graph.stages import IncrementalOptions, Source
 from jobrunner.protocol.run_options import parse_urls
@@ -45,7 +47,7 @@ class Estimates:
 
     def is_small(self, node: Node, as_records: bool = False) -> bool:
         """Return whether a node is known to fit in the memory of every task, as batches or as Python values."""
-        if node not in self._plan.schemas:
+        if not self._plan.is_typed(node):
             return as_records and _has_few_lines(node)
         size = self._size(node)
         if size is None:
@@ -57,81 +59,83 @@ class Estimates:
     def is_small_final_aggregate(self, node: Node) -> bool:
         """Return whether a node aggregates small sources, and no work follows that would gain from several tasks."""
         last = self._plan.root
-        while nodes.only_filters_or_projects(last) or isinstance(last, nodes.LimitNode):
+        while last is not node and (only_filters_or_projects(last) or is_limit(last)):
             last = last.inputs[0]
-        if last is not node or not isinstance(node, nodes.AggregateNode):
+        if last is not node or node.row_count.may_multiply or node.uses[0].role is not InputRole.GROUPED:
             return False
-        joins = [step for step in nodes.topological(node) if isinstance(step, nodes.JoinNode)]
-        if any(join in self._plan.schemas and not self.is_small(join) for join in joins):  # It may multiply rows.
+
+        # A join may multiply rows.
+        if any(self._plan.is_typed(join) and not self.is_small(join) for join in joins_of(node)):
             return False
-        return all(_has_few_items(read) or self.is_small(read, as_records=True) for read in nodes.reads_of(node))
+        return all(_has_few_items(read) or self.is_small(read, as_records=True) for read in reads_of(node))
 
     def has_large_input(self) -> bool:
-        scanned = [node for node in nodes.reads_of(self._plan.root) if node in self._plan.scans]
+        scanned = [node for node in reads_of(self._plan.root) if node in self._plan.scans]
         return sum(self._plan.pruned_source(node).stored_bytes for node in scanned) > LARGE_INPUT_BYTES
 
     def _size(self, root: Node) -> TableSize | None:
-        for node in nodes.topological(root):
+        for node in topological(root, lambda node: () if node in self._sizes else node.inputs):
             if node not in self._sizes:
                 self._sizes[node] = self._measure(node)
-        return self._sizes[root]
+        return self._with_exact_width(root, self._sizes[root])
 
     def _measure(self, node: Node) -> TableSize | None:
-        if node not in self._plan.schemas:
+        if not self._plan.is_typed(node):
             return None
-        if isinstance(node, nodes.ReadNode):
+        if node in self._plan.scans:
             return self._plan.pruned_source(node).size  # Without the columns and files that the scan skips.
-        inputs = [self._sizes[source] for source in node.inputs]
-        if isinstance(node, nodes.KeyFilterNode):  # A filter of its first input by the keys of a join's other side.
-            return inputs[0]
-        known_sizes = [size for size in inputs if size is not None]
-        size = None
-        if len(known_sizes) == len(inputs):
-            size = _derived_size(node, known_sizes)
-        rows = _rows_max(node, size)
-        schema = self._plan.schemas[node]
-        widths = [_fixed_width(schema.field(name).type) for name in self._plan.columns(node)]
-        if rows is not None and None not in widths:
-            return TableSize(rows, rows * sum(filter(None, widths)))
-        if node.functions and isinstance(node, nodes.ProjectNode | nodes.AggregateNode):
-            return None  # A function's values may be of any size.
+
+        size = self._derived_size(node)
+        if node.functions and self._plan.edges(node)[0].lineage.named:
+            # A function's values may be of any size, unless their type has a fixed width.
+            return size and self._fixed_size(node, size.rows)
+        if size is None and node.row_count.rows_max is not None:
+            return self._fixed_size(node, node.row_count.rows_max)
         return size
+
+    def _with_exact_width(self, node: Node, size: TableSize | None) -> TableSize | None:
+        if size is None or node in self._plan.scans:
+            return size
+        return self._fixed_size(node, size.rows) or size
+
+    def _fixed_size(self, node: Node, rows: int) -> TableSize | None:
+        types = self._plan.row_schemas[node].types
+        widths = [_fixed_width(types[name]) for name in self._plan.columns(node)]
+        return None if None in widths else TableSize(rows, rows * sum(filter(None, widths)))
+
+    def _derived_size(self, node: Node) -> TableSize | None:
+        first, *others = self._plan.edges(node)
+        edges = [first, *(edge for edge in others if edge.lineage.others)]  # The inputs that supply values.
+
+        # `_size` looks at every column, which would take too long at each step of a long chain.
+        size_of = self._sizes.get if only_filters_or_projects(node) else self._size
+        inputs = [size for edge in edges if (size := size_of(edge.source)) is not None]
+        if len(inputs) < len(edges):
+            return None
+
+        count = node.row_count
+        if count.may_multiply and first.use.is_join_side:
+            # At worst, all pairs match. Adding 1 allows for unmatched rows.
+            left, right = inputs
+            pairs = (left.rows + 1) * (right.rows + 1)
+            return TableSize(pairs, left.bytes * (right.rows + 1) + right.bytes * (left.rows + 1))
+        if count.may_multiply:
+            return None
+
+        input_rows = sum(part.rows for part in inputs)
+        rows = input_rows if count.rows_max is None else min(max(input_rows, 1), count.rows_max)
+        total_bytes = sum(part.bytes for part in inputs)
+        if first.use.role is InputRole.LIMITED and rows < input_rows:
+            total_bytes = total_bytes * rows // input_rows
+
+        origins = first.lineage.named.values()
+        computed = sum(origin.column is None or origin.derivation not in COPYING for origin in origins)
+        return TableSize(rows, total_bytes + rows * computed * _COMPUTED_VALUE_BYTES)
 
 
 def _fixed_width(data_type: pa.DataType) -> int | None:
     if pa.types.is_primitive(data_type) or pa.types.is_decimal(data_type):
         return int(max(1, data_type.bit_width // 8))
-    return None
-
-
-def _rows_max(node: Node, size: TableSize | None) -> int | None:
-    if size is not None:
-        return size.rows
-    if isinstance(node, nodes.LimitNode):
-        return node.count
-    if isinstance(node, nodes.AggregateNode) and node.is_global:
-        return 1
-    return None
-
-
-def _derived_size(node: Node, inputs: Sequence[TableSize]) -> TableSize | None:
-    rows, size = inputs[0]
-    match node:
-        case nodes.LimitNode(count=count) if count < rows:
-            return TableSize(count, size * count // rows)
-        case nodes.UnionNode():
-            return TableSize(sum(part.rows for part in inputs), sum(part.bytes for part in inputs))
-        case nodes.JoinNode(spec=nodes.JoinSpec(is_semi_or_anti=False)):
-            right = inputs[1]  # At worst, all pairs match. Adding 1 allows for unmatched rows.
-            return TableSize((rows + 1) * (right.rows + 1), size * (right.rows + 1) + right.bytes * (rows + 1))
-        case nodes.AggregateNode(is_global=True):
-            return TableSize(1, size * len(node.reducers) + _COMPUTED_VALUE_BYTES * len(node.reducers))
-        case nodes.AggregateNode():
-            return TableSize(rows, size + rows * _COMPUTED_VALUE_BYTES * len(node.reducers))
-        case nodes.ProjectNode():
-            return TableSize(rows, size + rows * _COMPUTED_VALUE_BYTES * len(node.expressions))
-    if isinstance(node, nodes.JoinNode) or nodes.drops_or_reorders(node):
-        return inputs[0]
     return None
 
 
@@ -157,7 +161,7 @@ def _has_few_items(node: nodes.ReadNode) -> bool:
 
 def _has_few_lines(node: Node) -> bool:
     """Return whether a node has few lines of uncompressed text. For other records, file sizes give no bound."""
-    while nodes.drops_or_reorders(node):
+    while keeps_records(node):
         node = node.inputs[0]
     if not isinstance(node, nodes.ReadNode) or not isinstance(node.source.format, LineFormat):
         return False

@@ -5,17 +5,24 @@ are noted before each operation that may drop records, and `FieldStep`s describe
 A *branch* is a stage that is still being built, to which the planner appends operators.
 """
 
+from collections.abc import Set
+
 from msgspec.structs import replace
 
-from jobrunner.data.formats.textual.jsonl import JsonLines
-from jobrunner.dataset import plan as nodes
 from jobrunner.dataset.fields import FieldStep
-from jobrunner.dataset.plan import Node, drops_or_reorders, named_fields, topological
+from jobrunner.dataset.lineage import EVERY_COLUMN
+from jobrunner.dataset.plan import (
+    Node,
+    PlanEdge,
+    downstream,
+    edges_of,
+    is_limit,
+    keeps_records,
+    trace_back,
+)
 from jobrunner.dataset.planning.branches import Branch
 from jobrunner.dataset.planning.schemas import ResolvedPlan
 from jobrunner.dataset.records.field_notes import NoteBatchFields, NoteChunkFields, NoteFields
-
-_ALL_FIELDS = None  # In a set of field names, this member means that every field is needed.
 
 
 class FieldTracker:
@@ -23,90 +30,74 @@ class FieldTracker:
 
     def __init__(self, plan: ResolvedPlan) -> None:
         self._plan = plan
-        self._needed = _needed_fields(plan)
-        self._has_limit = any(isinstance(node, nodes.LimitNode) and self._needed[node] for node in self._needed)
+        self._needed = trace_back(plan.root, set[str](), self._needed_in_input)
+        self._has_limit = any(is_limit(node) and names for node, names in self._needed.items())
+        self._after_functions = downstream(
+            plan.root, lambda node: any(edge.lineage.is_opaque for edge in edges_of(node))
+        )
 
-    def before(self, node: Node, position: int, branch: Branch) -> Branch:
+    def _needed_in_input(self, edge: PlanEdge, later_fields: Set[str]) -> Set[str]:
+        if self._plan.is_typed(edge.node, edge.source):
+            return set()
+
+        # An unmatched row gets None for each field of the other side.
+        if edge.use.is_join_side and edge.lineage.may_clash:
+            return {EVERY_COLUMN}
+        if self._plan.is_typed(edge.node):
+            return edge.named_columns
+        return edge.named_columns | edge.lineage.copied_from(later_fields)
+
+    def before(self, edge: PlanEdge, branch: Branch) -> Branch:
         """Extend a branch of a node's input so that it notes its field names, if the node may drop records."""
-        source = node.inputs[position]
-        schemas = self._plan.schemas
-        if source in schemas:  # The schema has the names, so there is nothing to note.
-            if node not in schemas and _ALL_FIELDS in self._needed[source]:
-                return branch.with_step(FieldStep(added=schemas[source].names))
+        node, source = edge.node, edge.source
+        if self._plan.is_typed(source):  # The schema has the names, so there is nothing to note.
+            if not self._plan.is_typed(node) and EVERY_COLUMN in self._needed[source]:
+                return branch.with_step(FieldStep(added=list(self._plan.row_schemas[source].types)))
             return branch
-        is_already_noted = drops_or_reorders(source) and self._may_drop(source)
-        if self._needed[node] and position == 0 and self._may_drop(node) and not is_already_noted:
-            return branch.then(self._note_operator(node, branch)).with_step(FieldStep())
+
+        # A shuffle join collects the field names of its sides itself.
+        is_collected = edge.use.is_join_side and (edge.position > 0 or self._plan.shuffles(node))
+        may_lose_fields = node.row_count.may_drop and edge.lineage.others is not None and not is_collected
+        if self._needed[node] and may_lose_fields and not (keeps_records(source) and source.row_count.may_drop):
+            return branch.then(self._note_operator(edge, branch)).with_step(FieldStep())
         return branch
 
-    def after(self, node: Node, branch: Branch) -> Branch:
-        """Extend a branch of a node with the `FieldStep` that describes how the node changes the fields."""
-        step = _step_of(node)
-        if not self._needed[node] or node in self._plan.schemas:
+    def after(self, node: Node, branch: Branch, step: FieldStep) -> Branch:
+        """Extend a branch of a node with the `step` that describes how the node changes the fields."""
+        if not self._needed[node] or self._plan.is_typed(node):
             step = FieldStep(keeps_others=False)  # The tracking ends here.
         defines_all_fields = step.added and not step.keeps_others
         if branch.tracks_fields or defines_all_fields:
             return replace(branch.with_step(step), tracks_fields=step.keeps_others or bool(step.added))
         return branch
 
-    def _note_operator(self, node: Node, branch: Branch) -> NoteFields:
-        is_expression_filter = isinstance(node, nodes.FilterNode) and not node.functions
+    def _has_chunks(self, edge: PlanEdge, branch: Branch) -> bool:
+        is_expression_filter = edge.use.condition is not None and not edge.node.functions
+        return not branch.gives_single_records and bool(branch.operators or is_expression_filter or self._has_limit)
+
+    def _note_operator(self, edge: PlanEdge, branch: Branch) -> NoteFields:
         operator_class = NoteFields
         if branch.gives_batches:
             operator_class = NoteBatchFields
-        elif not branch.gives_single_records and (branch.operators or is_expression_filter or self._has_limit):
+        elif self._has_chunks(edge, branch):
             operator_class = NoteChunkFields
-        needed = self._needed[node]
+
+        needed = self._needed[edge.node]
         return operator_class(
             step=len(branch.steps),
-            needed_names=None if _ALL_FIELDS in needed else tuple(sorted(map(str, needed))),
-            is_certain=not any(map(_is_made_by_function, topological(node.inputs[0]))),
+            needed_names=None if EVERY_COLUMN in needed else tuple(sorted(needed)),
+            is_certain=edge.source not in self._after_functions,
             may_peek=not any(operator.functions for operator in branch.operators),
         )
 
-    def _may_drop(self, node: Node) -> bool:
-        """Return whether a node may drop records of its first input without collecting their field names."""
-        if isinstance(node, nodes.JoinNode):  # A shuffle join collects the field names of its sides itself.
-            return node.spec.how != "left" and self._plan.strategy(node) != "shuffle"
-        if isinstance(node, nodes.SortNode):
-            return node.count > 0
-        return drops_or_reorders(node) or isinstance(node, nodes.ExplodeNode)
 
-
-def _needed_fields(plan: ResolvedPlan) -> dict[Node, set[str | None]]:
-    """Return for each node the fields of its result that later operations need, which may include `_ALL_FIELDS`."""
-    needed = {node: set[str | None]() for node in topological(plan.root)}
-    for node, later_fields in reversed(needed.items()):
-        step = _step_of(node)
-        for position, source in enumerate(node.inputs):
-            if not isinstance(node, nodes.JoinNode):
-                needed[source].update(named_fields(node))
-            elif node.spec.is_semi_or_anti:
-                needed[source].update(node.keys[position].columns or ())
-            else:  # An unmatched row gets None for each field of the other side.
-                needed[source].add(_ALL_FIELDS)
-            if step.keeps_others and node not in plan.schemas:
-                needed[source] |= later_fields.difference(step.added, step.renamed.values())
-    return needed
-
-
-def _is_made_by_function(node: Node) -> bool:
-    return isinstance(node, nodes.MapNode | nodes.MapGroupsNode) and not drops_or_reorders(node)
-
-
-def _step_of(node: Node) -> FieldStep:
-    match node:
-        case nodes.ReadNode() if isinstance(node.source.format, JsonLines):
-            known_names = node.source.format.columns
-            if node.incremental and node.expected and not known_names:  # New files may lack expected fields.
-                known_names = sorted({*node.expected.optional, *node.source.format.types})
-            return FieldStep(keeps_others=False, added=known_names)
-        case nodes.AggregateNode():
-            return FieldStep(keeps_others=False, added=(*node.key.names, *node.reducers))
-        case nodes.ProjectNode(projection=projection):
-            dropped = (*projection.dropped, *projection.unnested)
-            added = tuple(projection.computed)
-            return FieldStep(
-                keeps_others=projection.keeps_others, dropped=dropped, renamed=projection.renamed, added=added
-            )
-    return FieldStep(keeps_others=not _is_made_by_function(node))
+def field_step(node: Node) -> FieldStep:
+    """Return how a node changes the field names of its first input."""
+    lineage = edges_of(node)[0].lineage
+    renamed = {origin.column: name for name, origin in lineage.named.items() if origin.column in lineage.removed}
+    return FieldStep(
+        keeps_others=lineage.others is not None,
+        dropped=sorted(name for name in lineage.removed if name not in renamed),
+        renamed=renamed,
+        added=[name for name, origin in lineage.named.items() if origin.column not in renamed],
+    )

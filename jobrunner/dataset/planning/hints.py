@@ -11,7 +11,6 @@ import operator
 from collections.abc import Callable, Container, Mapping
 from functools import reduce
 
-from jobrunner.dataset import plan as nodes
 from jobrunner.dataset.expressions.tree import (
     Column,
     Expression,
@@ -21,31 +20,51 @@ from jobrunner.dataset.expressions.tree import (
     functions_in,
     substitute,
 )
-from jobrunner.dataset.plan import Node
+from jobrunner.dataset.lineage import RowSchema
+from jobrunner.dataset.nodes import reads_of
+from jobrunner.dataset.plan import HIDDEN_PREFIX, Node, PlanEdge, Schemas, edges_of, topological, use_counts
 
-UNKNOWN_COLUMN = Column(f"{nodes.HIDDEN_PREFIX}unknown")  # A placeholder for an unknown value, which rules out no rows.
+# At most this many conditions of later filters pass a node, so that planning time stays in proportion to the plan.
+MOVING_CONDITIONS_MAX = 32
+UNKNOWN_COLUMN = Column(f"{HIDDEN_PREFIX}unknown")  # A placeholder for an unknown value, which rules out no rows.
 
 
-def trace_filters(root: Node, origin: Callable[[Node, int, str], Expression]) -> Mapping[Node, Expression]:
-    """Return for each node the condition that later filters put on its rows.
+def trace_filters(
+    root: Node,
+    translate: Callable[[PlanEdge, Expression], Expression],
+    schemas: Schemas,
+    *,
+    terms_max: int | None = None,
+) -> Mapping[Node, Expression]:
+    """Return for each source the condition that later filters put on its rows.
 
-    `origin(node, position, name)` returns the node's column `name` as an expression on its input at `position`. It
-    returns UNKNOWN_COLUMN if a filter on that column cannot be pushed to that input.
+    `translate` expresses a condition on a node in terms of one input, with UNKNOWN_COLUMN for what cannot be.
+    Only the first `terms_max` conditions pass a node, if that is set.
     """
-    conditions: dict[Node, Expression] = {root: UNKNOWN_COLUMN}
-    for node in reversed(nodes.topological(root)):
-        pushed = conditions[node]
-        if isinstance(node, nodes.FilterNode):
-            pushed = reduce(operator.and_, [*map(without_functions, conjuncts(node.condition)), pushed])
-        for position, source in enumerate(node.inputs):
-            origins = {name: origin(node, position, name) for name in columns_in(pushed) if name != UNKNOWN_COLUMN.name}
-            condition = substitute(pushed, origins)
-            if source in conditions:  # With several consumers, a row is needed if any of them needs it.
-                condition = condition | conditions[source]
-            if set(columns_in(condition)) == {UNKNOWN_COLUMN.name}:
-                condition = UNKNOWN_COLUMN
-            conditions[source] = condition
-    return conditions
+    conditions: dict[Node, list[Expression]] = {root: []}  # The terms of a conjunction.
+    for node in reversed(topological(root)):
+        for edge in edges_of(node, schemas):
+            terms = conditions[node]
+            if edge.use.condition is not None:
+                terms = [*map(without_functions, conjuncts(edge.use.condition)), *terms]
+
+            translated = (translate(edge, term) for term in terms[:terms_max])
+            terms = [term for term in translated if columns_in(term) != (UNKNOWN_COLUMN.name,)]
+
+            # With several consumers, a row is needed if any of them needs it.
+            if edge.source in conditions:
+                others = conditions[edge.source]
+                terms = [_all_of(terms) | _all_of(others)] if terms and others else []
+            conditions[edge.source] = terms
+    return {node: _all_of(conditions[node]) for node in reads_of(root)}
+
+
+def _all_of(terms: list[Expression]) -> Expression:
+    return reduce(operator.and_, terms or [UNKNOWN_COLUMN])
+
+
+def has_filters(root: Node) -> bool:
+    return any(use.condition is not None for node in topological(root) for use in node.uses)
 
 
 def without_functions(expression: Expression) -> Expression:
@@ -54,38 +73,35 @@ def without_functions(expression: Expression) -> Expression:
     return expression
 
 
-def source_hints(root: Node, input_column: Callable[[Node, int, str], str | None]) -> dict[Node, list[Expression]]:
+def source_hints(
+    root: Node, input_column: Callable[[PlanEdge, str], str | None], schemas: Mapping[Node, RowSchema] = {}
+) -> dict[Node, list[Expression]]:
     """Return the hints of each source. No hint is pushed through a user's function, or a node with several consumers.
 
-    `input_column(node, position, name)` returns a column's name in the input at `position`, or None to stop filters.
+    `input_column(edge, name)` returns a column's name in the edge's input, or None to stop filters.
     """
-    uses = nodes.use_counts(root)
+    if not has_filters(root):
+        return {node: [] for node in reads_of(root)}
 
-    def origin(node: Node, position: int, name: str) -> Expression:
-        if node.functions or uses[node.inputs[position]] > 1:
+    uses = use_counts(root)
+
+    def translate(edge: PlanEdge, condition: Expression) -> Expression:
+        if edge.node.functions or uses[edge.source] > 1:
             return UNKNOWN_COLUMN
-        return Column(input_column(node, position, name) or UNKNOWN_COLUMN.name)
+        names = {name: input_column(edge, name) or UNKNOWN_COLUMN.name for name in columns_in(condition)}
+        return renamed(condition, names)
 
-    conditions = trace_filters(root, origin)
+    conditions = trace_filters(root, translate, schemas, terms_max=MOVING_CONDITIONS_MAX)
     hints: dict[Node, list[Expression]] = {}
-    for node in nodes.reads_of(root):
+    for node in reads_of(root):
         known_names = set(columns_in(conditions[node])) - {UNKNOWN_COLUMN.name}
         hints[node] = [hint for part in conjuncts(conditions[node]) for hint in implied_conditions(part, known_names)]
     return hints
 
 
-def pushdown_column(node: Node, name: str) -> str | None:
-    """Return the input column to which a filter on the result column `name` can be pushed down, or None."""
-    match node:
-        case nodes.ProjectNode(projection=projection) if name not in projection.unnested:
-            return projection.copied_column(name)
-        case nodes.FilterNode() | nodes.SortNode() | nodes.DistinctNode(key=nodes.Key(fields=(None,))):
-            return name  # The key field None stands for the whole row.
-        case nodes.ExplodeNode() if name != node.name:
-            return name
-        case nodes.AggregateNode(key=key) | nodes.DistinctNode(key=key):
-            return next((field for field in key.fields if isinstance(field, str) and field == name), None)
-    return None
+def renamed(expression: Expression, names: Mapping[str, str]) -> Expression:
+    changes = {old: Column(new) for old, new in names.items() if old != new}
+    return substitute(expression, changes) if changes else expression
 
 
 def reads_only(expression: Expression, names: Container[str]) -> bool:

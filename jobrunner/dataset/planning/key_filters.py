@@ -19,15 +19,14 @@ from typing import NamedTuple
 from msgspec.structs import replace
 
 from jobrunner.data.formats.lazy_imports import arrow_types, pa
-from jobrunner.dataset import plan as nodes
-from jobrunner.dataset.expressions.tree import conjuncts
-from jobrunner.dataset.plan import JoinNode, KeyFilterNode, KeySetNode, Node, ReadNode, keeps_unmatched, topological
+from jobrunner.dataset.lineage import UNKNOWN_SCHEMA
+from jobrunner.dataset.nodes import JoinNode, KeyFilterNode, KeySetNode, joins_of
+from jobrunner.dataset.plan import InputRole, Node, keeps_unmatched, topological
 from jobrunner.dataset.planning.estimates import Estimates
-from jobrunner.dataset.planning.pushdown import column_sources
+from jobrunner.dataset.planning.pushdown import input_columns
 from jobrunner.dataset.planning.schemas import ResolvedPlan
 from jobrunner.protocol.client import EDGES_MAX
 
-_CONDITION_SELECTIVITY = 0.2  # The fraction of rows that is assumed to pass one condition.
 _STORED_ROW_BYTES = 50  # The assumed size of a row, for a source whose row count is unknown.
 _ROWS_MAX = 1 << 27  # The keys of more rows than this are unlikely to fit in a filter.
 _UNFILTERED_RATIO = 3  # An unfiltered side often contains every key, so it filters only a side this many times larger.
@@ -66,8 +65,7 @@ class _FilterPlace(NamedTuple):
 
 def with_key_filters(plan: ResolvedPlan) -> ResolvedPlan:
     """Add key filters and pin the join strategies. If the plan changes, the caller must prune its columns again."""
-    all_joins = [node for node in topological(plan.root) if isinstance(node, JoinNode)]
-    joins = [join for join in all_joins if plan.joins_tables(join) and not join.functions]
+    joins = [join for join in joins_of(plan.root) if plan.joins_tables(join) and not join.functions]
     if not joins:
         return plan
     planner = _FilterPlanner(plan)
@@ -87,13 +85,11 @@ class _FilterPlanner:
         for node in topological(plan.root):
             self._uses.update(node.inputs)
             self._row_estimates[node] = self._estimate_rows(node)
-        broadcasts = sum(
-            isinstance(node, JoinNode) and plan.strategy(node) != "shuffle" for node in self._row_estimates
-        )
+        broadcasts = sum(not plan.shuffles(join) for join in joins_of(plan.root))
         self._spare_edges = EDGES_MAX - 1 - broadcasts  # Each filter takes one of a stage's EDGES_MAX inputs.
 
     def _estimate_rows(self, node: Node) -> _RowEstimate:
-        if isinstance(node, ReadNode):
+        if not node.inputs:
             if node not in self._plan.scans:
                 return _RowEstimate(math.inf)
             source = self._plan.pruned_source(node)
@@ -102,25 +98,19 @@ class _FilterPlanner:
             return _RowEstimate(source.size.rows)
         inputs = [self._row_estimates[source] for source in node.inputs]
         rows, selectivity = inputs[0]
-        match node:
-            case nodes.FilterNode(condition=condition):
-                selectivity *= _CONDITION_SELECTIVITY ** len(list(conjuncts(condition)))
-            case nodes.MapNode(method="filter"):
-                selectivity *= _CONDITION_SELECTIVITY
-            case nodes.SampleNode(fraction=fraction):
-                selectivity *= fraction
-            case nodes.LimitNode(count=count):
-                return _RowEstimate(min(count, rows * selectivity))
-            case nodes.AggregateNode(is_global=True):
-                return _RowEstimate(1)
-            case nodes.UnionNode():
-                return _RowEstimate(sum(estimate.rows for estimate in inputs))
-            case JoinNode(spec=spec):  # Assume a join of a foreign key with its primary key.
-                if not spec.is_semi_or_anti:
-                    rows = max(rows, inputs[1].source_rows)
-                if spec.how in ("inner", "semi"):
-                    selectivity *= inputs[1].selectivity
-        return _RowEstimate(rows, selectivity)
+        count = node.row_count
+        if count.rows_max is not None:
+            return _RowEstimate(min(count.rows_max, rows * selectivity))
+
+        if node.uses[0].is_join_side:
+            # Assume a join of a foreign key with its primary key.
+            if count.may_multiply:
+                rows = max(rows, inputs[1].source_rows)
+            if node.uses[1].role is not InputRole.MISSED:
+                selectivity *= inputs[1].selectivity
+        elif len(inputs) > 1:
+            return _RowEstimate(sum(estimate.rows for estimate in inputs))
+        return _RowEstimate(rows, selectivity * count.selectivity)
 
     def add(self, join: JoinNode) -> None:
         """Plan the filter of a join, if a filter is allowed and may save time."""
@@ -132,6 +122,7 @@ class _FilterPlanner:
         places = list(self._earliest_places(start))
         if any(map(self._may_save_time, places)):
             self._key_sets[join] = KeySetNode(join.call, (), 1 - filtered_side, positions, types)
+            self._plan.row_schemas[self._key_sets[join]] = UNKNOWN_SCHEMA
             for place in places:
                 self._filters[place.consumer, place.position].append((place, self._key_sets[join]))
 
@@ -148,7 +139,7 @@ class _FilterPlanner:
 
     def _may_save_time(self, place: _FilterPlace) -> bool:
         source = place.source
-        may_skip_files = isinstance(source, ReadNode) and self._plan.pruned_source(source).files > 0
+        may_skip_files = source in self._plan.scans and self._plan.pruned_source(source).files > 0
         has_edge = len(self._filters[place.consumer, place.position]) < self._spare_edges
         return (place.saves_shuffle or (may_skip_files and has_edge)) and not self._estimates.is_small(source)
 
@@ -163,21 +154,24 @@ class _FilterPlanner:
 
     def _places_before(self, place: _FilterPlace) -> list[_FilterPlace]:
         node = place.source
-        if self._uses[node] > 1 or node.functions or not self._plan.input_schemas(node):
+        if self._uses[node] > 1 or node.functions or not self._plan.is_typed(*node.inputs):
             return []
-        sources, copyable = column_sources(self._plan, node)  # For each input, maps result columns to its columns.
-        if isinstance(node, JoinNode) and node.spec.how in ("inner", "semi"):
-            sources = copyable  # `copyable` also maps the left key columns to the right ones.
-        if isinstance(node, nodes.KeyedNode) or (isinstance(node, JoinNode) and self._plan.strategy(node) == "shuffle"):
-            place = place._replace(saves_shuffle=True)
-        if isinstance(node, nodes.AggregateNode | nodes.DistinctNode):
-            place = place._replace(precedes_groups=True)
+
         places = []
-        for position, names in enumerate(sources):
-            if names.keys() >= set(place.columns):
-                columns = tuple(names[name] for name in place.columns)
-                places.append(place._replace(consumer=node, position=position, columns=columns))
-            elif isinstance(node, nodes.UnionNode):
+        for edge in self._plan.edges(node):
+            names = input_columns(self._plan, edge, place.columns)
+
+            # A filter may let any row pass, and that row must still find its match.
+            if names.keys() >= set(place.columns) and edge.use.role is not InputRole.MISSED:
+                earlier = _FilterPlace(
+                    consumer=node,
+                    position=edge.position,
+                    columns=tuple(names[name] for name in place.columns),
+                    saves_shuffle=place.saves_shuffle or self._plan.shuffles(node),
+                    precedes_groups=place.precedes_groups or edge.use.forms_groups,
+                )
+                places.append(earlier)
+            elif not edge.use.is_join_side:
                 return []
         return places
 
@@ -186,11 +180,11 @@ class _FilterPlanner:
         if not self._key_sets:
             return plan
         copies: dict[Node, Node] = {}
-        joins: dict[Node, Node] = {key_set: join for join, key_set in self._key_sets.items()}
+        sides: dict[Node, _Edge] = {key_set: (join, key_set.side) for join, key_set in self._key_sets.items()}
 
         def edges_into(node: Node) -> list[_Edge]:
-            if isinstance(node, KeySetNode):  # It shares one input of its join, including the filters on that input.
-                return [(joins[node], node.side)]
+            if node in sides:  # A key set shares one input of its join, including the filters on that input.
+                return [sides[node]]
             return [(node, position) for position in range(len(node.inputs))]
 
         def dependencies(node: Node) -> list[Node]:
@@ -202,31 +196,31 @@ class _FilterPlanner:
             consumer, position = edge
             source = copies[consumer.inputs[position]]
             for place, key_set in self._filters[edge]:
-                source = KeyFilterNode(key_set.call, (source, copies[key_set]), place.columns, place.precedes_groups)
-                plan.schemas[source] = plan.schemas[place.source]
+                source = KeyFilterNode(
+                    key_set.call, (source, copies[key_set]), place.columns, key_set.types, place.precedes_groups
+                )
+                plan.row_schemas[source] = plan.row_schemas[place.source]
             return source
 
         for node in topological(plan.root, dependencies):
             inputs = tuple(map(filtered_input, edges_into(node)))
-            if isinstance(node, ReadNode):  # Keep the node, because its pruned list of files is cached.
-                copies[node] = node
-            elif isinstance(node, JoinNode):
+            if isinstance(node, JoinNode):
                 key_set = copies[self._key_sets[node]] if node in self._key_sets else None
                 copies[node] = plan.copy(node, inputs=inputs, strategy=plan.strategy(node), key_set=key_set)
             else:
-                copies[node] = plan.copy(node, inputs=inputs)
+                copies[node] = plan.with_inputs(node, inputs)
         return replace(plan, root=copies[plan.root])
 
 
 def _filtered_columns(plan: ResolvedPlan, join: JoinNode, filtered_side: int) -> Iterator[_FilteredColumn]:
     """Yield the key columns of the filtered side, except those whose conversion to the common type could fail."""
-    from jobrunner.dataset.planning.type_rules import key_types  # Lazy, because it imports pyarrow.
+    from jobrunner.dataset.type_rules import key_types  # Lazy, because it imports pyarrow.
 
-    schemas = [plan.schemas[source] for source in join.inputs]
+    schemas = [plan.row_schemas[source] for source in join.inputs]
     types = key_types(join.spec, *schemas)
-    for position, (column, common_type) in enumerate(zip(join.keys[filtered_side].fields, types, strict=True)):
+    for position, (column, common_type) in enumerate(zip(join.uses[filtered_side].key.fields, types, strict=True)):
         if isinstance(column, str) and common_type is not None:
             data_type = arrow_types.value_type(common_type)
             may_overflow = pa.types.is_temporal(data_type) or pa.types.is_decimal256(data_type)
-            if not may_overflow or arrow_types.value_type(schemas[filtered_side].field(column).type) == data_type:
+            if not may_overflow or arrow_types.value_type(schemas[filtered_side].types[column]) == data_type:
                 yield _FilteredColumn(column, position, data_type)

@@ -9,7 +9,8 @@ from msgspec.structs import replace
 
 from jobrunner.data.columns.types import NO_CATEGORY_ORDER, is_ordered_categorical
 from jobrunner.data.formats.merge_rule import MergeRule
-from jobrunner.dataset.plan import CallSite, ProjectNode, drops_or_reorders, output_of
+from jobrunner.dataset.nodes import output_of
+from jobrunner.dataset.plan import CallSite, selected_columns
 from jobrunner.dataset.planning.branches import Branch, ShuffleOptions, Stages
 from jobrunner.dataset.planning.schemas import ResolvedPlan
 from jobrunner.dataset.tables.columns import is_condition
@@ -40,8 +41,8 @@ def _reduce_branch(parents: tuple[str, ...]) -> Branch:
 
 def check_new_columns(plan: ResolvedPlan, rule: MergeRule, *, needs_column_names: bool) -> None:
     """Raise SpecError if a column that the merge rule names is missing from the new rows or has an invalid type."""
-    schema = plan.schemas.get(plan.root)
-    names = _column_names(plan)
+    schema = plan.arrow_schema(plan.root)
+    names = selected_columns(output_of(plan.root)) if schema is None else schema.names
     if names is None and needs_column_names:
         raise SpecError(
             "cannot merge rows without a schema, because the columns to set would depend on the data; end the "
@@ -60,15 +61,3 @@ def check_new_columns(plan: ResolvedPlan, rule: MergeRule, *, needs_column_names
             raise SpecError(f"sequence_by= cannot use {name!r}: {NO_CATEGORY_ORDER}")
         if data_type.num_fields and not is_comparable(data_type):
             raise SpecError(f"{option}= cannot use a list, a map or a struct, but {name!r} has the type {data_type}")
-
-
-def _column_names(plan: ResolvedPlan) -> list[str] | None:
-    """Return the columns of the result, if it has a schema or a final `select`."""
-    node = output_of(plan.root)
-    if node in plan.schemas:
-        return list(plan.schemas[node].names)
-    while drops_or_reorders(node):
-        (node,) = node.inputs
-    if isinstance(node, ProjectNode) and not node.projection.keeps_others:
-        return list(node.projection.computed)
-    return None

@@ -4,118 +4,109 @@ An incremental job must read exactly the files that it marks as loaded. So files
 before the plan is compiled, by rules that depend neither on the optimizer nor on the columns of those files.
 """
 
-from collections.abc import Mapping
-from contextlib import suppress
+from collections import defaultdict
+from collections.abc import Container, Mapping
 from functools import partial
+from itertools import chain
 
 from jobrunner.data.storage.urls import canonical_url
-from jobrunner.dataset.expressions.tree import Column, Expression
-from jobrunner.dataset.plan import (
-    JoinNode,
-    KeyedNode,
-    LimitNode,
-    MapNode,
-    Node,
-    ProjectNode,
-    ReadNode,
-    SampleNode,
-    ShuffleNode,
-    UnionNode,
+from jobrunner.dataset.expressions import tree
+from jobrunner.dataset.expressions.tree import Column, Expression, columns_in
+from jobrunner.dataset.lineage import Derivation
+from jobrunner.dataset.nodes import (
     output_of,
-    topological,
+    reads_of,
 )
-from jobrunner.dataset.planning.hints import UNKNOWN_COLUMN, pushdown_column, trace_filters, without_functions
-from jobrunner.dataset.planning.schemas import resolve
+from jobrunner.dataset.plan import InputRole, Node, PlanEdge, Schemas, edges_of, topological
+from jobrunner.dataset.planning.hints import UNKNOWN_COLUMN, trace_filters, without_functions
 from jobrunner.protocol.run_options import parse_urls
 from jobrunner.support.errors import SpecError
-from jobrunner.support.settings.structs import Settings
 
 
 def refuse_limits(root: Node) -> None:
     """Raise SpecError if a limit could stop in the middle of new files, because the rest would never be loaded."""
-    streaming_nodes = set[Node]()  # The nodes that get the records of new files while those are being read.
-    for node in topological(root):
-        is_incremental = isinstance(node, ReadNode) and node.incremental is not None
-        if isinstance(node, KeyedNode) or (not is_incremental and streaming_nodes.isdisjoint(node.inputs)):
-            continue  # A KeyedNode groups records by key, so its input is read in full.
-        streaming_nodes.add(node)
-        if isinstance(node, LimitNode):
+    # The nodes that get the records of new files while those are being read.
+    streaming: set[Node] = {node for node in reads_of(root) if node.incremental}
+    for edge in chain.from_iterable(map(edges_of, topological(root))):
+        sorts_or_groups = edge.use.shuffles and edge.use.reads and not edge.use.is_join_side
+        if edge.source not in streaming or sorts_or_groups:
+            continue
+
+        streaming.add(edge.node)
+        if edge.use.role is InputRole.LIMITED:
             raise SpecError(
-                f"an incremental source cannot be combined with limit({node.count}), which would record files that "
+                f"an incremental source cannot be combined with {edge.node.call}, which would record files that "
                 "are not read in full; to try the job, use show() or take()"
             )
 
 
 def refuse_joins(root: Node) -> None:
-    """Raise SpecError for a join whose result would depend on how the new rows are divided among runs."""
-    urls: dict[Node, set[str]] = {}  # The URLs of the incremental sources that each node depends on.
+    """Raise SpecError for a join that would lose rows, or mistake those of earlier runs for missing ones."""
+    urls: dict[Node, set[str]] = defaultdict(set)  # The URLs of the incremental sources that each node depends on.
+    for read in reads_of(root):
+        if read.incremental:
+            table_ids = [table.table_id for table in read.incremental.tables]
+            urls[read].update(table_ids or map(canonical_url, parse_urls("input", read.source.urls)))
+
     new_row_nodes = set[Node]()  # The nodes whose rows all derive from new rows.
     output_nodes = set(topological(output_of(root)))
     for node in topological(root):
-        input_urls = [urls[source] for source in node.inputs]
-        urls[node] = set().union(*input_urls)
-        if isinstance(node, ReadNode) and node.incremental:
-            table_ids = [table.table_id for table in node.incremental.tables]
-            urls[node].update(table_ids or map(canonical_url, parse_urls("input", node.source.urls)))
-        if isinstance(node, JoinNode) and all(input_urls) and input_urls[0] != input_urls[1]:
-            raise SpecError(
-                f"join at {node.call.place}: its two sides have different incremental sources, so rows that arrive "
-                "in different runs would never meet; load the side that arrives earlier into a table first, as in "
-                'orders.write_delta("lake/orders", mode="append"), and join the other with jr.read_delta("lake/orders")'
-            )
-        preserved_inputs = node.inputs  # The inputs whose rows are kept even without a match.
-        if isinstance(node, JoinNode):
-            preserved_count = {"left": 1, "anti": 1, "outer": 2}.get(node.spec.how, 0)
-            preserved_inputs = node.inputs[:preserved_count]
-            with_opposite_urls = zip(preserved_inputs, input_urls[::-1], strict=False)
-            misses_rows = any(side not in new_row_nodes and opposite_urls for side, opposite_urls in with_opposite_urls)
-            if misses_rows and node in output_nodes:
+        urls[node].update(*(urls[source] for source in node.inputs))
+        preserved = list(node.inputs)  # The inputs whose rows are kept even without a match.
+        for edge in (edge for edge in edges_of(node) if edge.use.is_join_side):
+            other = node.inputs[1 - edge.position]
+            if urls[edge.source] and urls[other] and urls[edge.source] != urls[other]:
                 raise SpecError(
-                    f"join at {node.call.place}: how={node.spec.how!r} would treat the rows that earlier runs read "
-                    'from its incremental side as missing; read that side in full, or use how="inner"'
+                    f"join at {node.call.place}: its two sides have different incremental sources, so rows that arrive "
+                    "in different runs would never meet; load the side that arrives earlier into a table first, as in "
+                    'orders.write_delta("lake/orders", mode="append"), and join the other with '
+                    'jr.read_delta("lake/orders")'
                 )
-        if urls[node] and new_row_nodes.issuperset(preserved_inputs):
+
+            if edge.use.role is not InputRole.MISSED:
+                preserved.remove(other)
+            elif urls[edge.source] and other not in new_row_nodes and node in output_nodes:
+                raise SpecError(
+                    f"{node.call} would treat the rows that earlier runs read from its incremental side as missing; "
+                    'read that side in full, or use how="inner"'
+                )
+
+        if urls[node] and new_row_nodes.issuperset(preserved):
             new_row_nodes.add(node)
 
 
-def row_conditions(root: Node, settings: Settings) -> Mapping[Node, Expression]:
-    """Return for each node a condition that a row must meet to affect the output through any consumer."""
-    return trace_filters(root, partial(_origin, settings))
+def row_conditions(root: Node, schemas: Schemas) -> Mapping[Node, Expression]:
+    """Return for each source a condition that a row must meet to affect the output through any consumer."""
+    return trace_filters(root, _condition_on_input, schemas)
 
 
-def _origin(settings: Settings, node: Node, position: int, name: str) -> Expression:
-    """Express a node's column in terms of one input, or return UNKNOWN_COLUMN if a filter cannot be pushed there."""
-    source = pushdown_column(node, name)
-    match node:
-        case ProjectNode(projection=projection) if name in projection.computed:
-            return without_functions(projection.computed[name])
-        case SampleNode() | ShuffleNode() | UnionNode() | MapNode(method="filter"):
-            source = name
-        case JoinNode():
-            source = _joined_column(node, position, settings, name)
-    return UNKNOWN_COLUMN if source is None else Column(source)
+def _condition_on_input(edge: PlanEdge, condition: Expression) -> Expression:
+    # A load promises no particular random choice, so leaving out files does not disturb one.
+    origin_of = edge.lineage.origin if edge.use.role is InputRole.RANDOMIZED else edge.filter_origin
+    origins = {name: origin for name in columns_in(condition) if (origin := origin_of(name)) is not None}
+
+    converted = {name for name, origin in origins.items() if origin.derivation is not Derivation.SAME_ROW}
+    if converted:
+        condition = tree.rewritten(condition, partial(_if_independent_of_types, converted))
+
+    values = {name: without_functions(origin.expression) for name, origin in origins.items()}
+    return tree.substitute(condition, dict.fromkeys(columns_in(condition), UNKNOWN_COLUMN) | values)
 
 
-def _joined_column(node: JoinNode, position: int, settings: Settings, name: str) -> str | None:
-    spec = node.spec
-    if name in spec.shared_keys:
-        return name
-    if spec.how == "outer":
-        return None
-    if position == 0:
-        return name
-    for left_field, right_field in zip(spec.left.fields, spec.right.fields, strict=False):
-        if isinstance(left_field, str) and isinstance(right_field, str) and left_field == name:
-            return right_field
-    if spec.how != "inner":
-        return None
-    if spec.suffix is None:
-        return name
-    left = node.inputs[0]
-    with suppress(SpecError, KeyError):  # Without its schema, the left side may have any column.
-        left_names = resolve(left, settings).schemas[left].names
-        if name not in left_names:
-            without_suffix = name.removesuffix(spec.suffix)
-            is_renamed = without_suffix in left_names and without_suffix not in spec.shared_keys
-            return without_suffix if is_renamed else name
-    return None
+def _if_independent_of_types(names: Container[str], call: Expression) -> Expression:
+    """Replace a call by UNKNOWN_COLUMN if its result may depend on the types in which it gets the columns `names`."""
+    from jobrunner.dataset.expressions.functions import FUNCTIONS  # Lazy, because it imports pyarrow.
+
+    if not isinstance(call, tree.Call) or not any(
+        isinstance(each, Column) and each.name in names for each in call.operands
+    ):
+        return call
+
+    # A float constant is adapted to the type of the column.
+    constants = [
+        *call.options.get("other", ()),
+        *(each.value for each in call.operands if isinstance(each, tree.Literal)),
+    ]
+    function = FUNCTIONS[call.name]
+    is_test = function.tests_value or function.tests_null or call.name in ("&", "|", "~")
+    return call if is_test and not any(isinstance(value, float) for value in constants) else UNKNOWN_COLUMN

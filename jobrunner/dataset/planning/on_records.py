@@ -17,14 +17,22 @@ from msgspec.structs import asdict, replace
 from jobrunner.data.formats.lazy_imports import arrow_types, pa
 from jobrunner.data.formats.options import with_hints
 from jobrunner.data.formats.textual.jsonl import JsonLines
-from jobrunner.dataset import plan as nodes
-from jobrunner.dataset.expressions.tree import Call, Column, Expression, substitute
+from jobrunner.dataset import nodes
+from jobrunner.dataset.expressions.tree import (
+    Call,
+    Expression,
+    KnownColumn,
+    columns_in,
+    operands_of,
+    substitute,
+)
 from jobrunner.dataset.fields import FieldStep
+from jobrunner.dataset.lineage import EVERY_COLUMN
 from jobrunner.dataset.operators import Apply, Filter, FlatMap, Map, MapBatches, Operator, Store, ToTypedRows, Ungroup
-from jobrunner.dataset.plan import Node
+from jobrunner.dataset.plan import JoinSpec, Key, Node, edges_of, keeps_records
 from jobrunner.dataset.planning.branches import Branch, ShuffleOptions, Stages
 from jobrunner.dataset.planning.estimates import Estimates
-from jobrunner.dataset.planning.field_tracking import FieldTracker
+from jobrunner.dataset.planning.field_tracking import FieldTracker, field_step
 from jobrunner.dataset.planning.schemas import ResolvedPlan
 from jobrunner.dataset.records import grouping
 from jobrunner.dataset.records.columns import Explode, KeepFields, ProjectFields, Where
@@ -35,7 +43,7 @@ from jobrunner.engine.functions.total_order import TotalOrder
 from jobrunner.engine.functions.user_function import short_name
 
 Branches = Sequence[Branch]
-_WithKeys = TypeVar("_WithKeys", Operator, nodes.JoinSpec)
+_WithKeys = TypeVar("_WithKeys", Operator, JoinSpec)
 
 
 class RecordPlanner:
@@ -46,25 +54,23 @@ class RecordPlanner:
         self._stages = stages
         self._fields = FieldTracker(plan)
         self._call_counts = Counter[str]()  # The number of calls of each method so far, for `_call_name`.
+        self._call_names: dict[tuple[Node, str], str] = {}
         self._rate_limit_count = 0
 
     def compile(self, node: Node, inputs: Sequence[Branches], *, is_ordered: bool) -> Branches:
         """Return the branches of a node. With `is_ordered`, a later operation can observe the order of the result."""
-        tracked = [
-            [self._fields.before(node, position, branch) for branch in branches]
-            for position, branches in enumerate(inputs)
+        edges = self._plan.edges(node)
+        tracked = [[self._fields.before(edge, branch) for branch in inputs[edge.position]] for edge in edges]
+
+        step = field_step(node)
+        return [
+            self._fields.after(node, branch, step) for branch in self._compile(node, tracked, is_ordered=is_ordered)
         ]
-        return [self._fields.after(node, branch) for branch in self._compile(node, tracked, is_ordered=is_ordered)]
 
     def _compile(self, node: Node, inputs: Sequence[Branches], *, is_ordered: bool) -> Branches:
         match node:
             case nodes.UnionNode():
                 return [branch for branches in inputs for branch in branches]
-            case nodes.KeyedNode():
-                checked = [_with_order_check(branch, node) for branch in inputs[0]]
-                if isinstance(node, nodes.SortNode | nodes.DistinctNode):
-                    checked = self._with_vector_types(node.inputs[0], checked)
-                return [self._shuffle(node, checked, is_ordered=is_ordered)]
             case nodes.LimitNode():
                 return [first_records(self._stages, inputs[0], node)]
             case nodes.ShuffleNode():
@@ -73,18 +79,29 @@ class RecordPlanner:
                 return self.sample(node, inputs[0])
             case nodes.JoinNode():
                 return self._join(node, *map(self._with_vector_types, node.inputs, inputs), is_ordered=is_ordered)
-        return self.narrow(node, inputs[0])
+        if not node.uses[0].shuffles:
+            return self.narrow(node, inputs[0])
+
+        checked = [_with_order_check(branch, node) for branch in inputs[0]]
+        if keeps_records(node):
+            checked = self._with_vector_types(node.inputs[0], checked)
+        return [self._shuffle(node, checked, is_ordered=is_ordered)]
 
     def read(self, node: nodes.ReadNode) -> Branch:
         source = node.source
-        used = self._used_fields(node)
-        if type(source.format) is JsonLines and used is not None:
-            source = dataclasses.replace(source, format=with_hints(source.format, used_fields=tuple(used)))
-        return self._fields.after(node, Branch(source=source, read=node, calls=(node.call,)))
+        known_names: Sequence[str] = ()
+        if type(format := source.format) is JsonLines:
+            source = dataclasses.replace(source, format=with_hints(format, used_fields=self._used_fields(node)))
+            known_names = format.columns
+            if node.incremental and node.expected and not known_names:  # New files may lack expected fields.
+                known_names = sorted({*node.expected.optional, *format.types})
+
+        branch = Branch(source=source, read=node, calls=(node.call,))
+        return self._fields.after(node, branch, FieldStep(keeps_others=False, added=known_names))
 
     def _used_fields(self, node: Node) -> tuple[str, ...] | None:
         """Return the fields of a node without a schema that later nodes use, or None for whole records."""
-        if node not in self._plan.used or node in self._plan.schemas:
+        if node not in self._plan.used or self._plan.is_typed(node):
             return None
         return tuple(sorted(self._plan.used[node]))
 
@@ -98,9 +115,10 @@ class RecordPlanner:
     def narrow(self, node: Node, branches: Branches) -> Branches:
         """Append the operator of a narrow node (one that needs no shuffle) to each branch."""
         operator = self._narrow_operator(node)
+        key = Key(operator.method, tuple(sorted(edges_of(node)[0].named_columns)))
         continued = []
         for branch in branches:
-            branch = _with_read_steps(branch, nodes.Key(operator.method, nodes.named_fields(node)))
+            branch = _with_read_steps(branch, key)
             if branch.gives_batches:
                 continued.append(branch.then(_on_batches(operator), node.call))
             elif branch.gives_single_records:
@@ -112,60 +130,57 @@ class RecordPlanner:
     def _narrow_operator(self, node: Node) -> Where | ProjectFields | Explode | Apply:
         match node:
             case nodes.FilterNode():
-                return Where(self._with_float32_casts(node.condition, node.inputs[0]), self._call_name("filter"))
-            case nodes.ProjectNode():
-                computed = {
-                    name: self._with_float32_casts(expression, node.inputs[0])
-                    for name, expression in node.projection.computed.items()
-                }
-                return ProjectFields(replace(node.projection, computed=computed), self._call_name(node.call.method))
+                (condition,) = self._with_known_types([node.condition], node.inputs[0])
+                return Where(condition, self._call_name(node, "filter"))
+            case nodes.ProjectNode(projection=projection):
+                expressions = self._with_known_types(list(projection.computed.values()), node.inputs[0])
+                computed = dict(zip(projection.computed, expressions, strict=True))
+                return ProjectFields(replace(projection, computed=computed), self._call_name(node, node.call.method))
             case nodes.ExplodeNode():
-                return Explode(node.name, self._call_name("explode"))
-        assert isinstance(node, nodes.MapNode), node
+                return Explode(node.name, self._call_name(node, "explode"))
+        assert isinstance(node, nodes.MapNode), f"no operator was chosen for {node.call}"
         limits = node.limits
         if limits.rate:  # Each step of the dataset has its own rate limit.
             self._rate_limit_count += 1
             limits = replace(limits, group=self._rate_limit_count)
         policy = node.policy
         if policy is not None:
-            policy = replace(policy, name=self._call_name(short_name(node.function)))
+            policy = replace(policy, name=self._call_name(node, short_name(node.function)))
         if node.method == "map_batches":
-            return MapBatches(node.function, limits, policy, node.batch_size, node.batch_format, node.schema)
+            return MapBatches(node.function, limits, policy, node.batch_size, node.batch_format, node.declared)
         operator_classes: dict[str, type[Apply]] = {"map": Map, "flat_map": FlatMap, "filter": Filter}
         return operator_classes[node.method](node.function, limits, policy)
 
-    def _with_float32_casts(self, expression: Expression, source: Node) -> Expression:
-        """Cast the float32 fields of `source` back to float32, because Python's floats have 64 bits."""
-        schema = self._plan.schemas.get(source) or self._plan.retained.get(source)
-        if not schema or isinstance(expression, Column):
-            return expression
-        float32_fields = [field for field in schema if field.type == pa.float32()]
-        return substitute(expression, {field.name: Column(field.name).cast(field.type) for field in float32_fields})
+    def _with_known_types(self, expressions: Sequence[Expression], source: Node) -> Sequence[Expression]:
+        """Make expressions read the fields of `source` in their known types, which Python's values do not keep."""
+        # Rewriting them as one tree keeps a shared `apply` shared.
+        tree = Call("all", tuple(expressions))
+        types = self._plan.row_schemas[source].types
+        names = [name for name in columns_in(tree) if name in types]
+        columns = {name: KnownColumn(name, arrow_types.value_type(types[name])) for name in names}
+        return operands_of(substitute(tree, columns)) if columns else expressions
 
-    def _call_name(self, method: str) -> str:
-        """Return a name for one call of a method, such as "join #2".
-
-        Names must be unique, because a task that finds a field cancels all "missing field" errors with the same text.
-        """
-        self._call_counts[method] += 1
-        if self._call_counts[method] == 1:
-            return method
-        name, comma, side = method.partition(",")
-        return f"{name} #{self._call_counts[method]}{comma}{side}"
+    def _call_name(self, node: Node, method: str) -> str:
+        """Return the name that identifies a node's call of a method within the job, such as "join #2"."""
+        if (node, method) not in self._call_names:
+            self._call_counts[method] += 1
+            number = self._call_counts[method]
+            name, comma, side = method.partition(",")
+            self._call_names[node, method] = f"{name} #{number}{comma}{side}" if number > 1 else method
+        return self._call_names[node, method]
 
     def _with_numbered_keys(self, holder: _WithKeys, node: Node) -> _WithKeys:
         """Label the keys of an operator or a JoinSpec with the number of their call, as in "join #2"."""
         for name, key in asdict(holder).items():
-            if isinstance(key, nodes.Key):
+            if isinstance(key, Key):
                 source = node.inputs[1] if name == "right" else node.inputs[0]
-                fields = tuple(
-                    self._with_float32_casts(field, source) if isinstance(field, Call) else field
-                    for field in key.fields
-                )
-                holder = replace(holder, **{name: replace(key, fields=fields, method=self._call_name(key.method))})
+                typed = iter(self._with_known_types(key.expressions, source))
+                fields = tuple(next(typed) if isinstance(field, Expression) else field for field in key.fields)
+                key = replace(key, fields=fields, method=self._call_name(node, key.method))
+                holder = replace(holder, **{name: key})
         return holder
 
-    def _shuffle(self, node: nodes.KeyedNode, branches: Branches, *, is_ordered: bool) -> Branch:
+    def _shuffle(self, node: Node, branches: Branches, *, is_ordered: bool) -> Branch:
         map_side, shuffle, reduce_side = _shuffle_steps(node, is_ordered=is_ordered)
         if is_ordered and Estimates(self._plan).is_small_final_aggregate(node):
             shuffle = replace(shuffle, partition=None, tasks=1)  # A single task needs no sampling to order its keys.
@@ -173,21 +188,21 @@ class RecordPlanner:
         parents = []
         branches = self._stages.limit_fan_in(branches)
         for position, branch in enumerate(branches):
-            branch = _with_read_steps(branch, *(key for key in asdict(map_side).values() if isinstance(key, nodes.Key)))
+            branch = _with_read_steps(branch, *(key for key in asdict(map_side).values() if isinstance(key, Key)))
             last = map_side.for_branch(position)
             if not isinstance(last, grouping.Project):
                 branch = self._without_unused_fields(branch, node)
-            elif node.reads is not None and (node.expressions or not branch.gives_single_records):
+            elif EVERY_COLUMN not in node.uses[0].columns and (node.expressions or not branch.gives_single_records):
                 assert isinstance(shuffle.combine, grouping.Aggregation)
                 last = grouping.FoldChunks(last.key, last.inputs, shuffle.combine)
                 shuffle = replace(shuffle, combine=replace(shuffle.combine, gets_partials=True))
             parents.append(self._stages.close(branch.ending_with(last, node.call)))
         result = Branch(parents=tuple(parents), shuffle=shuffle).then(reduce_side, node.call)
-        return result.receiving_fields(branches) if isinstance(node, nodes.DistinctNode | nodes.SortNode) else result
+        return result.receiving_fields(branches) if keeps_records(node) else result
 
     def _with_vector_types(self, source: Node, branches: Branches) -> list[Branch]:
         """Convert batches that may have float32 vectors to rows, in a way that keeps that type."""
-        schema = self._plan.schemas.get(source)
+        schema = self._plan.arrow_schema(source)
         if schema is not None and not arrow_types.contains_type(pa.struct(schema), arrow_types.is_float32_vector):
             return list(branches)
         return [branch.then(ToTypedRows()) if branch.gives_batches else branch for branch in branches]
@@ -221,7 +236,9 @@ class RecordPlanner:
             return self._broadcast_join(node, spec, left, right)
         used_fields = self._used_fields(node)
         if used_fields is not None:
-            used_fields += tuple(name.removesuffix(spec.suffix) for name in used_fields if spec.suffix)
+            used_fields += tuple(
+                sorted(edges_of(node)[1].lineage.copied_from(set(used_fields)).difference(used_fields))
+            )
         lefts = self._close_side(left, JoinSide(spec.left, spec.how, is_left=True, used_fields=used_fields), node)
         rights = self._close_side(right, JoinSide(spec.right, spec.how, is_left=False, used_fields=used_fields), node)
         if is_ordered:  # Splitting a skewed partition would break the key order, since each piece has several keys.
@@ -236,7 +253,7 @@ class RecordPlanner:
         inputs = [_with_read_steps(branch, side.key) for branch in self._stages.limit_fan_in(branches)]
         return [self._stages.close(branch.then(replace(side, steps=branch.steps), node.call)) for branch in inputs]
 
-    def _broadcast_join(self, node: nodes.JoinNode, spec: nodes.JoinSpec, left: Branches, right: Branches) -> Branches:
+    def _broadcast_join(self, node: nodes.JoinNode, spec: JoinSpec, left: Branches, right: Branches) -> Branches:
         stages = self._stages
         right_stages = [stages.stored_records(branch).parents[0] for branch in stages.limit_fan_in(right)]
         summary_stages = []
@@ -253,14 +270,14 @@ class RecordPlanner:
         return joined
 
 
-def _with_read_steps(branch: Branch, *keys: nodes.Key) -> Branch:
+def _with_read_steps(branch: Branch, *keys: Key) -> Branch:
     """Record which fields the keys read, for the tracking of field names."""
     for key in keys if branch.tracks_fields else ():
         branch = branch.with_step(FieldStep(method=key.method, reads=key.columns or ()))
     return branch
 
 
-def _shuffle_steps(node: nodes.KeyedNode, *, is_ordered: bool) -> tuple[Operator, ShuffleOptions, Operator]:
+def _shuffle_steps(node: Node, *, is_ordered: bool) -> tuple[Operator, ShuffleOptions, Operator]:
     """Return the operator that ends the stages of a node's input, the shuffle, and the operator after it."""
     by_key = ShuffleOptions(partition=TotalOrder() if is_ordered else None)
     match node:
@@ -270,14 +287,14 @@ def _shuffle_steps(node: nodes.KeyedNode, *, is_ordered: bool) -> tuple[Operator
             by_sort_key = grouping.ByOrder(node.key, node.descending, count)
             shuffle = ShuffleOptions(tasks=1) if count else ShuffleOptions(partition=TotalOrder())
             return by_sort_key, shuffle, grouping.InOrder(node.key)
-        case nodes.MapGroupsNode(order=nodes.Key() as order):
+        case nodes.MapGroupsNode(order=Key() as order):
             by_order = grouping.ByKeyThenOrder(node.key, order, node.descending)
             return by_order, replace(by_key, sort_values=True), grouping.MapGroups(node.function, is_sorted=True)
         case nodes.MapGroupsNode():
             return grouping.ByKey(node.key), by_key, grouping.MapGroups(node.function)
     assert isinstance(node, nodes.AggregateNode), node
     map_side, aggregation, reduce_side = grouping.aggregation_operators(node.key, node.reducers)
-    if node.is_global:
+    if not node.key.names:
         return map_side, ShuffleOptions(tasks=1, combine=aggregation), reduce_side
     return map_side, replace(by_key, combine=aggregation), reduce_side
 
@@ -286,10 +303,9 @@ def _with_order_check(branch: Branch, node: Node) -> Branch:
     """Add a run-time check that the node ranks no ordered categorical, whose category order would be ignored."""
     if not branch.gives_batches:
         return branch
-    from jobrunner.dataset.planning.type_rules import ordered_fields
     from jobrunner.dataset.tables.columns import OrderCheck
 
-    fields = ordered_fields(node)
+    fields = node.uses[0].ranked
     return branch.then(OrderCheck(fields)) if fields else branch
 
 

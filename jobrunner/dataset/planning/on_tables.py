@@ -5,23 +5,34 @@ can observe the order, such as a user's function or the output, triggers the sor
 and `sort().limit()` is a top-N. An aggregate followed by a sort is sorted only once, with its keys breaking ties.
 """
 
-from collections.abc import Mapping, Sequence
-from functools import reduce
+from collections.abc import Callable, Mapping, Sequence
+from functools import partial, reduce
 from operator import and_
 
 import msgspec
 import pyarrow as pa
 from msgspec.structs import replace
 
-from jobrunner.dataset import plan as nodes
+from jobrunner.dataset import nodes
 from jobrunner.dataset.expressions.tree import Column, Expression, columns_in, functions_in, struct, when
+from jobrunner.dataset.lineage import UNKNOWN_SCHEMA, RowSchema
 from jobrunner.dataset.operators import Operator
-from jobrunner.dataset.plan import Node
+from jobrunner.dataset.plan import (
+    HIDDEN_PREFIX,
+    TOP_RECORDS_MAX,
+    CallSite,
+    Directions,
+    Key,
+    Node,
+    Projection,
+    expression_of,
+    keeps_unmatched,
+    struct_fields,
+)
 from jobrunner.dataset.planning.branches import Branch, ShuffleOptions, Stages
 from jobrunner.dataset.planning.estimates import BROADCAST_MEMORY_BYTES_MAX, Estimates
 from jobrunner.dataset.planning.on_records import RecordPlanner, first_records
 from jobrunner.dataset.planning.schemas import ResolvedPlan
-from jobrunner.dataset.planning.type_rules import key_types, type_of
 from jobrunner.dataset.records.grouping import MapGroups
 from jobrunner.dataset.tables.aggregation import FoldRows, GroupingSpec, MergeGroups, ResultColumn, plan_reducer
 from jobrunner.dataset.tables.columns import (
@@ -39,6 +50,7 @@ from jobrunner.dataset.tables.joins import BroadcastHashJoin, HashJoin, ShuffleJ
 from jobrunner.dataset.tables.key_filters import ApplyKeyFilter, BuildKeyFilter, CollectKeys
 from jobrunner.dataset.tables.keys import SortKey, is_comparable
 from jobrunner.dataset.tables.sorting import ByRange, RowGroups, SampleKeys, Sort, ThinSample, TopRows
+from jobrunner.dataset.type_rules import key_types, type_of
 from jobrunner.engine.functions.reducers import Count
 
 Types = dict[str, pa.DataType]
@@ -50,28 +62,18 @@ class TypedBranches(msgspec.Struct, frozen=True, eq=False):
     branches: Sequence[Branch]
     types: Types
     order: tuple[SortKey, ...] = ()
-    order_call: nodes.CallSite | None = None  # The call that defines `order`, such as a sort, aggregate or join.
+    order_call: CallSite | None = None  # The call that defines `order`, such as a sort, aggregate or join.
 
     @property
-    def schema(self) -> pa.Schema:
-        return pa.schema(self.types)
+    def schema(self) -> RowSchema:
+        return RowSchema(self.types, is_open=False)
 
-    def then(
-        self, operator: Operator, call: nodes.CallSite | None = None, *, types: Types | None = None
-    ) -> "TypedBranches":
+    def then(self, operator: Operator, call: CallSite | None = None, *, types: Types | None = None) -> "TypedBranches":
         branches = [branch.then(operator, call) for branch in self.branches]
         return replace(self, branches=branches, types=self.types if types is None else types)
 
-    def ordered_by(self, keys: Sequence[SortKey], call: nodes.CallSite) -> "TypedBranches":
+    def ordered_by(self, keys: Sequence[SortKey], call: CallSite) -> "TypedBranches":
         return replace(self, order=(*keys, *self.order), order_call=call)
-
-
-def types_of(schema: pa.Schema) -> Types:
-    return dict(zip(schema.names, schema.types, strict=True))
-
-
-def _key_expressions(key: nodes.Key) -> list[Expression]:
-    return [nodes.expression_of(field) for field in key.fields if field is not None]
 
 
 def _column_references(names: Sequence[str]) -> dict[str, Expression]:
@@ -95,50 +97,47 @@ class TablePlanner:
         self._hidden_count = 0  # Hidden columns hold intermediate values, and never reach the result.
         self._sides: dict[tuple[Node, int], _Side] = {}  # By join and position. `key_set` and `_join` share them.
 
-    def can_compile(self, node: Node) -> bool:
-        """Return whether a node can run on Arrow batches, given that all its inputs have a schema."""
-        match node:
-            case nodes.JoinNode():
-                return self._plan.joins_tables(node)
-            case nodes.AggregateNode() | nodes.MapGroupsNode():
-                # The result of a key function need not have an Arrow type.
-                return node.key.function is None
-            case nodes.MapNode():
-                return node.method == "filter"
-        return True
+    def step_for(self, node: Node, *, is_ordered: bool) -> Callable[..., TypedBranches | Sequence[Branch]] | None:
+        """Return the function that compiles a node from its input tables, or None if it must run on Python values.
 
-    def compile(
-        self, node: Node, inputs: Sequence[TypedBranches], *, is_ordered: bool
-    ) -> TypedBranches | Sequence[Branch]:
-        """Return the branches of a node. With `is_ordered`, a later operation can observe the order of the result."""
-        if node.functions:
-            inputs = [self.in_order(table) for table in inputs]
-        table = inputs[0]
-        if isinstance(node, nodes.JoinNode):
-            return self._join(node, *inputs, is_ordered=is_ordered)
-        if isinstance(node, nodes.UnionNode):
-            return self._concat(node, inputs)
+        With `is_ordered`, a later operation can observe the order of the result.
+        """
         match node:
-            case nodes.AggregateNode():
-                return self._aggregate(node, table, is_ordered=is_ordered)
+            case nodes.ProjectNode():
+                return partial(self._projection, node)
+            case nodes.FilterNode():
+                return partial(self._filter, node)
+            case nodes.ExplodeNode():
+                return partial(self._explode, node)
+            case nodes.MapNode(method="filter"):
+                return lambda table: replace(table, branches=self._records.narrow(node, table.branches))
+            case nodes.JoinNode() if self._plan.joins_tables(node):
+                return partial(self._join, node, is_ordered=is_ordered)
+            case nodes.UnionNode():
+                return partial(self._concat, node)
+            # The result of a key function need not have an Arrow type.
+            case nodes.AggregateNode() if node.key.function is None:
+                return partial(self._aggregate, node, is_ordered=is_ordered)
+            case nodes.MapGroupsNode() if node.key.function is None:
+                return partial(self._map_groups, node, is_ordered=is_ordered)
             case nodes.DistinctNode():
-                return self._distinct(node, table, is_ordered=is_ordered)
+                return partial(self._distinct, node, is_ordered=is_ordered)
             case nodes.SortNode():
-                return self._sort(node.key, node.descending, table, node.call)
-            case nodes.MapGroupsNode():
-                return self._map_groups(node, table, is_ordered=is_ordered)
+                return partial(self._sort, node.key, node.descending, call=node.call)
             case nodes.LimitNode():
-                return self._limit(node, table)
+                return partial(self._limit, node)
             case nodes.ShuffleNode():
-                return self._random_order(node, self.in_order(table))
+                return partial(self._random_order, node)
             case nodes.SampleNode():
-                table = self.in_order(table)
-                return replace(table, branches=self._records.sample(node, table.branches))
-        return self._narrow(node, table)
+                return partial(self._sample, node)
+        return None
 
     def table_of_scan(self, node: Node, branch: Branch) -> TypedBranches:
-        schema = self._plan.schemas[node]
-        return TypedBranches([branch], {name: schema.field(name).type for name in self._plan.columns(node)})
+        return TypedBranches([branch], self._used_types(node))
+
+    def _used_types(self, node: Node) -> Types:
+        types = self._plan.row_schemas[node].types
+        return {name: types[name] for name in self._plan.columns(node)}
 
     def to_pruned_table(self, node: Node, result: TypedBranches | Sequence[Branch]) -> TypedBranches:
         """Convert a node's result to a table if necessary, and keep only the columns that later nodes use."""
@@ -147,32 +146,34 @@ class TablePlanner:
         return self._keep(result, self._plan.columns(node))
 
     def _converted(self, node: Node, branches: Sequence[Branch]) -> TypedBranches:
-        schema = self._plan.schemas[node]
+        schema = self._plan.row_schemas[node]
         converted = []
         for branch in branches:
             if branch.gives_batches:
-                converted.append(branch.then(ConformBatches(schema, node.call.method)))
+                converted.append(branch.then(ConformBatches(schema.arrow, node.call.method)))
             else:
-                converted.append(branch.then(ToBatches(schema, node.call.method)))
-        return TypedBranches(converted, types_of(schema))
+                converted.append(branch.then(ToBatches(schema.arrow, node.call.method)))
+        return TypedBranches(converted, schema.types)
 
     # --- columns -----------------------------------------------------------------------------------------------------
 
     def _new_hidden_name(self) -> str:
         self._hidden_count += 1
-        return f"{nodes.HIDDEN_PREFIX}{self._hidden_count}"
+        return f"{HIDDEN_PREFIX}{self._hidden_count}"
 
     def _find_or_add(self, outputs: dict[str, Expression], expression: Expression) -> str:
         for name, output in outputs.items():
-            are_columns = isinstance(output, Column) and isinstance(expression, Column)
-            if output is expression or (are_columns and columns_in(output) == columns_in(expression)):
+            is_same_column = (
+                isinstance(output, Column) and isinstance(expression, Column) and output.name == expression.name
+            )
+            if output is expression or is_same_column:
                 return name
         name = self._new_hidden_name()
         outputs[name] = expression
         return name
 
     def _project(
-        self, table: TypedBranches, outputs: Mapping[str, Expression], call: nodes.CallSite | None = None
+        self, table: TypedBranches, outputs: Mapping[str, Expression], call: CallSite | None = None
     ) -> TypedBranches:
         """Project a table to `outputs`, and keep any other columns that its pending sort needs."""
         outputs = dict(outputs)
@@ -181,41 +182,69 @@ class TablePlanner:
         changed = {
             name: output for name, output in outputs.items() if not (isinstance(output, Column) and output.name == name)
         }
-        projection = nodes.Projection(outputs, keeps_others=False)
+        projection = Projection(outputs, keeps_others=False)
         if list(outputs) == list(table.types | changed):  # Project only the changed columns, which is cheaper.
             if not changed:
                 return table
-            projection = nodes.Projection(changed)
+            projection = Projection(changed)
         schema = table.schema
         types = table.types | {name: type_of(output, schema) for name, output in changed.items()}
         return table.then(ProjectColumns(projection), types={name: types[name] for name in outputs})
 
-    def _keep(self, table: TypedBranches, names: Sequence[str]) -> TypedBranches:
-        return self._project(table, _column_references(names))
+    def _keep(self, table: TypedBranches, names: list[str]) -> TypedBranches:
+        """Keep these columns in this order, and those that the pending sort needs."""
+        if names == list(table.types):
+            return table
 
-    def _widened(self, table: TypedBranches, types: Types, call: nodes.CallSite) -> TypedBranches:
+        # Name only the dropped columns if that is enough, because there may be thousands of others.
+        wanted = set(names)
+        extras = {key.name for key in table.order} - wanted
+        is_in_order = names == list(filter(wanted.__contains__, table.types))
+        if not is_in_order or not all(name.startswith(HIDDEN_PREFIX) for name in extras):
+            return self._project(table, _column_references(names))
+
+        projection = Projection(dropped=tuple(sorted(table.types.keys() - wanted - extras)))
+        if not projection.dropped:
+            return table
+        return table.then(ProjectColumns(projection), types=projection.other_columns(table.types, struct_fields))
+
+    def _widened(self, table: TypedBranches, types: Types, call: CallSite) -> TypedBranches:
         if list(types.items()) == list(table.types.items()):
             return table
         return table.then(Widen(pa.schema(types), call.method), types=types)
 
-    def _narrow(self, node: Node, table: TypedBranches) -> TypedBranches:
-        needed = self._plan.columns(node)
-        match node:
-            case nodes.ProjectNode(projection=projection):
-                outputs = projection.outputs(self._plan.schemas[node.inputs[0]])
-                return self._project(table, {name: outputs[name] for name in needed}, node.call)
-            case nodes.FilterNode(condition=condition):
-                kept_names = {*needed, *(key.name for key in table.order)}
-                types = {name: data_type for name, data_type in table.types.items() if name in kept_names}
-                return table.then(RowsWhere(condition, tuple(types)), node.call, types=types)
-            case nodes.ExplodeNode(name=name):
-                item_type = self._plan.schemas[node].field(name).type
-                return table.then(ExplodeRows(name), node.call, types=table.types | {name: item_type})
-        return replace(table, branches=self._records.narrow(node, table.branches))
+    def _projection(self, node: nodes.ProjectNode, table: TypedBranches) -> TypedBranches:
+        lineage = self._plan.edges(node)[0].lineage
+        changes_order = any(key.name in lineage.named or key.name in lineage.removed for key in table.order)
+        if lineage.others is None or node.projection.unnested or changes_order:
+            named = {name: origin.expression for name, origin in lineage.named.items()}
+            outputs = {name: named.get(name, Column(name)) for name in self._plan.columns(node)}
+            return self._project(table, outputs, node.call)
 
-    def _concat(self, node: nodes.UnionNode, inputs: Sequence[TypedBranches]) -> TypedBranches:
-        schema = self._plan.schemas[node]
-        types = {name: schema.field(name).type for name in self._plan.columns(node)}
+        # Name only the columns that change. `to_pruned_table` drops those that are no longer used.
+        result_types = self._plan.row_schemas[node].types
+        used = self._plan.used.get(node, result_types)
+        computed = {name: expression for name, expression in node.projection.computed.items() if name in used}
+        renamed = {old: new for old, new in node.projection.renamed.items() if old in table.types}
+        if not computed and not renamed:
+            return replace(table, branches=[branch.with_call(node.call) for branch in table.branches])
+
+        projection = Projection(computed, renamed=renamed)
+        types = projection.other_columns(table.types, struct_fields)
+        types.update((name, result_types[name]) for name in computed)
+        return table.then(ProjectColumns(projection), node.call, types=types)
+
+    def _filter(self, node: nodes.FilterNode, table: TypedBranches) -> TypedBranches:
+        kept_names = {*self._plan.columns(node), *(key.name for key in table.order)}
+        types = {name: data_type for name, data_type in table.types.items() if name in kept_names}
+        return table.then(RowsWhere(node.condition, tuple(types)), node.call, types=types)
+
+    def _explode(self, node: nodes.ExplodeNode, table: TypedBranches) -> TypedBranches:
+        item_type = self._plan.row_schemas[node].types[node.name]
+        return table.then(ExplodeRows(node.name), node.call, types=table.types | {node.name: item_type})
+
+    def _concat(self, node: nodes.UnionNode, *inputs: TypedBranches) -> TypedBranches:
+        types = self._used_types(node)
         widened = [self._widened(self.in_order(table), types, node.call) for table in inputs]
         return TypedBranches([branch for table in widened for branch in table.branches], types)
 
@@ -223,7 +252,7 @@ class TablePlanner:
 
     def unordered(self, table: TypedBranches) -> TypedBranches:
         """Drop a table's pending sort and hidden columns, for an operation that ignores the order of rows."""
-        visible = [name for name in table.types if not name.startswith(nodes.HIDDEN_PREFIX)]
+        visible = [name for name in table.types if not name.startswith(HIDDEN_PREFIX)]
         return self._keep(replace(table, order=(), order_call=None), visible)
 
     def in_order(self, table: TypedBranches, *, in_one_task: bool = False) -> TypedBranches:
@@ -239,7 +268,7 @@ class TablePlanner:
         return self.unordered(TypedBranches([branch.then(Sort(table.order), table.order_call)], table.types))
 
     def _by_range(
-        self, table: TypedBranches, keys: tuple[SortKey, ...], call: nodes.CallSite | None, *, breaks_ties: bool
+        self, table: TypedBranches, keys: tuple[SortKey, ...], call: CallSite | None, *, breaks_ties: bool
     ) -> Branch:
         """Partition a table by ranges of `keys`. With `breaks_ties`, rows with equal keys may span several tasks."""
         stages = self._stages
@@ -263,7 +292,7 @@ class TablePlanner:
         shuffle = ShuffleOptions(keeps_order=True, input_bytes=_known_bytes(table))
         return Branch(parents=tuple(parents), shuffle=shuffle).then(LoadBatches())
 
-    def _by_hash(self, table: TypedBranches, keys: Sequence[str], call: nodes.CallSite) -> tuple[str, ...]:
+    def _by_hash(self, table: TypedBranches, keys: Sequence[str], call: CallSite) -> tuple[str, ...]:
         return self._stages.close_all(self._stages.limit_fan_in(table.branches), ByHash(tuple(keys)), call)
 
     def _with_positions(self, table: TypedBranches) -> TypedBranches:
@@ -275,21 +304,19 @@ class TablePlanner:
             table, branches=branches, types=table.types | {name: pa.int64()}, order=(*table.order, SortKey(name))
         )
 
-    def _with_keys(self, table: TypedBranches, key: nodes.Key) -> tuple[TypedBranches, list[str]]:
+    def _with_keys(self, table: TypedBranches, key: Key) -> tuple[TypedBranches, list[str]]:
         """Return a table that has a column for each field of a key, and the names of those columns."""
         outputs = _column_references(list(table.types))
-        names = [self._find_or_add(outputs, expression) for expression in _key_expressions(key)]
+        names = [self._find_or_add(outputs, expression) for expression in key.values]
         return self._project(table, outputs), names
 
     def _with_encoded_key(
-        self, table: TypedBranches, key: nodes.Key, descending: bool | None = None
+        self, table: TypedBranches, key: Key, descending: bool | None = None
     ) -> tuple[TypedBranches, str]:
         name = self._new_hidden_name()
         return table.then(EncodeKey(name, key, descending), types=table.types | {name: pa.binary()}), name
 
-    def _sort(
-        self, key: nodes.Key, directions: nodes.Directions, table: TypedBranches, call: nodes.CallSite
-    ) -> TypedBranches:
+    def _sort(self, key: Key, directions: Directions, table: TypedBranches, call: CallSite) -> TypedBranches:
         if key.function is not None:
             table, name = self._with_encoded_key(table, key, directions is True)
             return table.ordered_by([SortKey(name)], call)
@@ -299,7 +326,12 @@ class TablePlanner:
         keys = [SortKey(name, descending, nulls_last=True) for name, descending in zip(names, directions, strict=True)]
         return table.ordered_by(keys, call)
 
+    def _sample(self, node: nodes.SampleNode, table: TypedBranches) -> TypedBranches:
+        table = self.in_order(table)
+        return replace(table, branches=self._records.sample(node, table.branches))
+
     def _random_order(self, node: nodes.ShuffleNode, table: TypedBranches) -> TypedBranches:
+        table = self.in_order(table)
         name = self._new_hidden_name()
         seed = node.draw_seed()
         merged = self._stages.limit_fan_in(table.branches)
@@ -308,7 +340,7 @@ class TablePlanner:
 
     def _limit(self, node: nodes.LimitNode, table: TypedBranches) -> TypedBranches:
         count = node.offset + node.count
-        if table.order and 0 < count <= nodes.TOP_RECORDS_MAX:
+        if table.order and 0 < count <= TOP_RECORDS_MAX:
             top = TopRows(table.order, count)
             candidates = table.then(top, table.order_call).branches
             if len(candidates) > 1 or not candidates[0].has_one_task:
@@ -338,28 +370,28 @@ class TablePlanner:
 
     def _result_columns(self, node: nodes.AggregateNode, *, inputs: dict[str, Expression]) -> list[ResultColumn]:
         """Return how to compute each reducer, and add the columns that they read to `inputs`."""
-        schema = self._plan.schemas[node.inputs[0]]
+        schema = self._plan.row_schemas[node.inputs[0]]
         results = []
         for name, reducer in node.reducers.items():
             source = None
             if reducer.field is not None:
-                source = self._find_or_add(inputs, nodes.expression_of(reducer.field))
+                source = self._find_or_add(inputs, expression_of(reducer.field))
             elif not isinstance(reducer, Count):
-                source = self._find_or_add(inputs, struct(*schema.names))
+                source = self._find_or_add(inputs, struct(*schema.types))
             source_type = type_of(reducer.field, schema)
-            field = self._plan.schemas[node].field(name)
+            field = self._plan.row_schemas[node].arrow.field(name)
             results.append(plan_reducer(reducer, source=source, source_type=source_type, result=field))
         return results
 
     def _aggregate(self, node: nodes.AggregateNode, table: TypedBranches, *, is_ordered: bool) -> TypedBranches:
-        schema = self._plan.schemas[node]
+        schema = self._plan.row_schemas[node]
         keys = node.key.names
-        inputs = dict(zip(keys, _key_expressions(node.key), strict=True))
+        inputs = dict(zip(keys, node.key.values, strict=True))
         results = self._result_columns(node, inputs=inputs)
         states = {state.name: state for result in results for state in result.states}
         merge = MergeGroups(GroupingSpec(keys, tuple(states.values())), tuple(results))
         projected = self._project(self.in_order(table), inputs)
-        return self._grouped(node, projected, merge, types_of(schema), is_ordered=is_ordered)
+        return self._grouped(node, projected, merge, schema.types, is_ordered=is_ordered)
 
     def _distinct(self, node: nodes.DistinctNode, table: TypedBranches, *, is_ordered: bool) -> TypedBranches:
         key = node.key
@@ -403,15 +435,13 @@ class TablePlanner:
         return self._stages.stored(headers.then(BuildKeyFilter(), _as_step(node.call, "filter")))
 
     def key_filter(self, node: nodes.KeyFilterNode, table: TypedBranches, filter_branch: Branch) -> TypedBranches:
-        key_set = node.inputs[1]
-        assert isinstance(key_set, nodes.KeySetNode)
         note = f"key filter: {', '.join(node.columns)} in {filter_branch.parents[0]}"
         branches = []
         for branch in table.branches:
             receiver, (edge,) = self._stages.with_broadcasts(branch, filter_branch.parents)
             prunes = all(isinstance(operator, ApplyKeyFilter) for operator in receiver.operators)
             filter_operator = ApplyKeyFilter(
-                node.columns, key_set.types, edge, prunes=prunes, precedes_groups=node.precedes_groups
+                node.columns, node.types, edge, prunes=prunes, precedes_groups=node.precedes_groups
             )
             shown_note = note
             if prunes and receiver.scan is not None:
@@ -450,17 +480,16 @@ class TablePlanner:
 
     def _projected_side(self, node: nodes.JoinNode, position: int, table: TypedBranches) -> "_Side":
         """Compute the keys of one side of a join, and give its columns the names that they have in the result."""
-        schemas = [self._plan.schemas[source] for source in node.inputs]
+        schemas = [self._plan.row_schemas[source] for source in node.inputs]
         common_types = key_types(node.spec, *schemas)
-        added = node.spec.right_names(*schemas)
-        needed = self._plan.columns(node)
-        if position == 0:
-            outputs = _column_references([name for name in needed if name not in added])
-        else:
-            outputs = {name: Column(added[name]) for name in needed if name in added}
+
+        # The key columns of both sides become one, which the left side carries.
+        copies = node.lineage(schemas)[position].copies_of(schemas[position].types)
+        needed = [name for name in self._plan.columns(node) if position == 0 or name not in schemas[0].types]
+        outputs: dict[str, Expression] = {name: Column(copies[name]) for name in needed if name in copies}
         columns = list(outputs)
         keys = []
-        for expression, data_type in zip(_key_expressions(node.keys[position]), common_types, strict=True):
+        for expression, data_type in zip(node.uses[position].key.values, common_types, strict=True):
             if node.spec.how != "outer" and type_of(expression, table.schema) == data_type:
                 keys.append(self._find_or_add(outputs, expression))
             else:
@@ -526,7 +555,7 @@ class TablePlanner:
 
     def _shuffled_side(self, node: nodes.JoinNode, position: int, side: "_Side", *, is_ordered: bool) -> "_Side":
         table = side.table
-        if not nodes.keeps_unmatched(node.spec.how, is_left=position == 0):
+        if not keeps_unmatched(node.spec.how, is_left=position == 0):
             table = table.then(RowsWhere(_all_not_null(side.keys)))
         needs_only_keys = position == 1 and node.spec.is_semi_or_anti
         if is_ordered and not needs_only_keys:
@@ -569,8 +598,9 @@ def _columns_scanned(branch: Branch, names: Sequence[str]) -> tuple[list[str], l
     for operator in reversed(branch.operators):
         match operator:
             case ProjectColumns(projection=projection) if not operator.functions:
-                computed = {name: projection.computed.get(name, Column(name)) for name in columns}
-                projection = nodes.Projection(computed, keeps_others=False)
+                named = projection.lineage(UNKNOWN_SCHEMA).named
+                computed = {name: named[name].expression if name in named else Column(name) for name in columns}
+                projection = Projection(computed, keeps_others=False)
                 operators.insert(0, replace(operator, projection=projection))
                 columns = list(projection.reads)
             case RowsWhere(condition=condition) if not functions_in(condition):
@@ -612,7 +642,7 @@ def _all_not_null(names: Sequence[str]) -> Expression:
     return condition
 
 
-def _as_step(call: nodes.CallSite | None, step: str) -> nodes.CallSite | None:
+def _as_step(call: CallSite | None, step: str) -> CallSite | None:
     """Return the call site for a preparatory stage, such as the sampling of a sort, so that it gets its own name."""
     if call is None:
         return None

@@ -7,30 +7,34 @@ of a possible failure still reaches the source as a hint (see `hints.py`).
 
 import operator
 from collections import Counter, defaultdict
-from collections.abc import Iterable, Mapping, Sequence
-from functools import cache, partial, reduce
+from collections.abc import Iterable, Sequence
+from functools import partial, reduce
 
 import msgspec
 from msgspec.structs import replace
 
-from jobrunner.data.formats.lazy_imports import pa
-from jobrunner.dataset import plan as nodes
-from jobrunner.dataset.expressions.tree import Column, Expression, conjuncts, substitute
-from jobrunner.dataset.plan import Node
-from jobrunner.dataset.planning.hints import implied_conditions, pushdown_column, reads_only, source_hints
+from jobrunner.dataset import nodes
+from jobrunner.dataset.expressions.tree import Expression, columns_in, conjuncts
+from jobrunner.dataset.lineage import Derivation
+from jobrunner.dataset.plan import CallSite, Node, PlanEdge, topological
+from jobrunner.dataset.planning.hints import (
+    MOVING_CONDITIONS_MAX,
+    implied_conditions,
+    reads_only,
+    renamed,
+    source_hints,
+)
 from jobrunner.dataset.planning.schemas import ResolvedPlan
-
-Sources = Mapping[str, str]  # Maps each column that a node copies from an input to its name in that input.
 
 
 class _Condition(msgspec.Struct, frozen=True, eq=False):
     expression: Expression
-    call: nodes.CallSite
+    call: CallSite
 
 
 def push_down_filters(plan: ResolvedPlan) -> ResolvedPlan:
     """Filter rows as early as possible, and give the sources their `hints`."""
-    all_nodes = nodes.topological(plan.root)
+    all_nodes = topological(plan.root)
     uses = Counter(source for node in all_nodes for source in node.inputs)
     incoming: dict[Node, list[_Condition]] = defaultdict(list)  # The conditions on the result of each node.
     remaining: dict[Node, list[_Condition]] = {}  # The conditions that cannot move to each node's inputs.
@@ -42,27 +46,20 @@ def push_down_filters(plan: ResolvedPlan) -> ResolvedPlan:
                 incoming[source] = conditions
             else:
                 on_shared_inputs[node, position] = conditions
-    sources_of = cache(partial(column_sources, plan))
 
-    def input_column(node: Node, position: int, name: str) -> str | None:
-        if plan.input_schemas(node) is None:
-            return None
-        _, copyable = sources_of(node)
-        return copyable[position].get(name)
-
-    hints = source_hints(plan.root, input_column)
+    hints = source_hints(plan.root, partial(input_column, plan), plan.row_schemas)
     rewritten: dict[Node, Node] = {}
     for node in all_nodes:
         inputs = tuple(
             _with_filters(plan, rewritten[source], on_shared_inputs.get((node, position), ()))
             for position, source in enumerate(node.inputs)
         )
-        if isinstance(node, nodes.ReadNode):
+        if node in hints:
             result = plan.copy(node, hints=tuple(hints[node]))
         elif _movable_condition(plan, node) is not None:
             result = inputs[0]
         else:
-            result = plan.copy(node, inputs=inputs)
+            result = plan.with_inputs(node, inputs)
         rewritten[node] = _with_filters(plan, result, remaining[node])
     return replace(plan, root=rewritten[plan.root])
 
@@ -75,7 +72,7 @@ def _with_filters(plan: ResolvedPlan, node: Node, conditions: Iterable[_Conditio
         expression = reduce(operator.and_, (condition.expression for condition in same_call))
         call = replace(same_call[0].call, arguments=str(expression))
         filtered = nodes.FilterNode(call, (node,), expression)
-        plan.schemas[filtered] = plan.schemas[node]
+        plan.row_schemas[filtered] = plan.row_schemas[node]
         node = filtered
     return node
 
@@ -87,8 +84,8 @@ def _can_fail(expression: Expression) -> bool:
 
 
 def _movable_condition(plan: ResolvedPlan, node: Node) -> Expression | None:
-    if node in plan.schemas and isinstance(node, nodes.FilterNode) and not node.functions:
-        return node.condition
+    if plan.is_typed(node) and node.inputs and not node.functions:
+        return node.uses[0].condition
     return None
 
 
@@ -104,67 +101,49 @@ def _push_through_node(
             return fallible_parts + conditions, [safe_parts]
         return [], [safe_parts + conditions]
     per_input: list[list[_Condition]] = [[] for _ in node.inputs]
-    if not (conditions and node.inputs) or node.functions or plan.input_schemas(node) is None:
+    if not (conditions and node.inputs) or node.functions or not plan.is_typed(*node.inputs):
         return conditions, per_input
     if any(map(_can_fail, node.expressions)):
         return conditions, per_input
-    movable, copyable = column_sources(plan, node)
+
+    edges = plan.edges(node)
     remaining = []
-    for condition in conditions:
-        if not _move(node, condition, movable, per_input):
+    for condition in conditions[:MOVING_CONDITIONS_MAX]:
+        names = columns_in(condition.expression)
+        for edge in edges:
+            sources = input_columns(plan, edge, names)
+            parts = implied_conditions(condition.expression, sources)
+            if reads_only(condition.expression, sources):
+                parts = [condition.expression]
+            per_input[edge.position] += [replace(condition, expression=renamed(part, sources)) for part in parts]
+
+        if not names or not is_enforced_by_inputs(plan, edges, names):
             remaining.append(condition)
-        for sources, movable_sources, target in zip(copyable, movable, per_input, strict=True):
-            if not reads_only(condition.expression, movable_sources):
-                parts = implied_conditions(condition.expression, sources)
-                target += [_renamed(condition, part, sources) for part in parts]
-    return remaining, per_input
+    return remaining + conditions[MOVING_CONDITIONS_MAX:], per_input
 
 
-def _renamed(condition: _Condition, expression: Expression, sources: Sources) -> _Condition:
-    columns = {name: Column(source) for name, source in sources.items()}
-    return replace(condition, expression=substitute(expression, columns))
+def input_column(plan: ResolvedPlan, edge: PlanEdge, name: str) -> str | None:
+    """Return the input column to which a test of a result column can be applied too. It must have the same type."""
+    origin = edge.filter_origin(name)
+    if origin is None or origin.column is None or not plan.is_typed(edge.node, edge.source):
+        return None
+
+    input_type = plan.row_schemas[edge.source].types.get(origin.column)
+    has_same_type = input_type is not None and input_type == plan.row_schemas[edge.node].types.get(name)
+    return origin.column if has_same_type else None
 
 
-def _move(node: Node, condition: _Condition, movable: Sequence[Sources], per_input: list[list[_Condition]]) -> bool:
-    """Pass a condition to the inputs that have its columns. Return whether the node's result then satisfies it."""
-    have_columns = [reads_only(condition.expression, sources) for sources in movable]
-    for has_columns, sources, target in zip(have_columns, movable, per_input, strict=True):
-        if has_columns:
-            target.append(_renamed(condition, condition.expression, sources))
-    if isinstance(node, nodes.UnionNode):
-        return all(have_columns)
-    return any(have_columns)
+def input_columns(plan: ResolvedPlan, edge: PlanEdge, names: Iterable[str]) -> dict[str, str]:
+    """Map those result columns that have an `input_column` to it."""
+    return {name: source for name in names if (source := input_column(plan, edge, name)) is not None}
 
 
-def column_sources(plan: ResolvedPlan, node: Node) -> tuple[list[Sources], list[Sources]]:
-    """Return, for each input, the columns on which a filter can be moved from the node's result to that input.
+def is_enforced_by_inputs(plan: ResolvedPlan, edges: Sequence[PlanEdge], names: Sequence[str]) -> bool:
+    """Return whether a node's result passes a test of these columns, once each input that can take it has passed."""
 
-    Also return the columns on which a filter can be copied to the input, provided that the result is still filtered.
-    """
-    schemas = [plan.schemas[source] for source in node.inputs]
-    if isinstance(node, nodes.JoinNode):
-        return _join_sources(node.spec, *schemas)
-    fields = plan.schemas[node]
-    if isinstance(node, nodes.UnionNode):
-        same: list[Sources] = [{field.name: field.name for field in schema if field in fields} for schema in schemas]
-        return same, same
-    input_names = set(schemas[0].names)
-    movable = {
-        name: source for name in fields.names if (source := pushdown_column(node, name)) and source in input_names
-    }
-    return [movable], [movable]
+    def derives(edge: PlanEdge, derivation: Derivation) -> bool:
+        origins = (edge.lineage.origin(name) if input_column(plan, edge, name) else None for name in names)
+        return all(origin is not None and origin.derivation is derivation for origin in origins)
 
-
-def _join_sources(spec: nodes.JoinSpec, left: "pa.Schema", right: "pa.Schema") -> tuple[list[Sources], list[Sources]]:
-    if spec.how == "outer":
-        return [{}, {}], [{}, {}]
-    from_left = {name: name for name in left.names}
-    from_right: dict[str, str] = {}
-    if spec.how == "inner":
-        from_right = spec.right_names(left, right)
-    right_keys = {}  # A right row whose key fails a condition can only match left rows that fail it too.
-    for left_field, right_field in zip(spec.left.fields, spec.right.fields, strict=False):
-        are_names = isinstance(left_field, str) and isinstance(right_field, str)
-        if are_names and left.field(left_field).type == right.field(right_field).type:
-            right_keys[str(left_field)] = str(right_field)
-    return [from_left, from_right], [from_left, right_keys | from_right]
+    is_from_one = any(derives(edge, Derivation.SAME_ROW) for edge in edges)
+    return is_from_one or all(derives(edge, Derivation.WIDENED) for edge in edges)

@@ -4,14 +4,15 @@ All operators except `Where` produce dicts. `method` identifies the call in erro
 missing fields, so it must be unique within a job.
 """
 
-from collections.abc import Container, Iterable, Iterator, Mapping, Sequence
-from typing import TYPE_CHECKING, Any
+from collections.abc import Callable, Container, Iterable, Iterator, Mapping, Sequence
+from functools import partial
+from typing import TYPE_CHECKING, Any, Self
 
 from msgspec.structs import replace
 
 from jobrunner.data.columns.fields import Fields, as_row
 from jobrunner.data.formats.lazy_imports import np, object_reuse, pa
-from jobrunner.dataset.expressions.tree import Expression
+from jobrunner.dataset.expressions.tree import Expression, field_path
 from jobrunner.dataset.fields import FieldReader, blame
 from jobrunner.dataset.operators import Operator
 from jobrunner.dataset.plan import Projection
@@ -21,42 +22,63 @@ from jobrunner.support.errors import Fatal
 
 if TYPE_CHECKING:
     from jobrunner.dataset.records.chunks import Chunk
+    from jobrunner.dataset.records.evaluation import ChunkEvaluator
 
 
-class ProjectFields(Operator, frozen=True):
+class Projector(Operator, frozen=True):
+    """A projection, and those that directly follow it. They run in one loop, so a stage can hold any number."""
+
     projection: Projection
-    method: str
+    method: str = ""
+    following: tuple[Self, ...] = ()
 
+    @property
+    def functions(self) -> tuple[object, ...]:
+        return self.projection.functions
+
+    def can_precede(self, other: Operator) -> bool:
+        """Return whether `other` can be one of `following`. A user's function needs batches of its own size."""
+        return type(other) is type(self) and not self.functions and not other.functions
+
+
+class ProjectFields(Projector, frozen=True):
     takes = gives = "chunks"  # The input and output items are `Chunk`s: lists of records, plus computed columns.
 
     def run(self, items: Iterator["Chunk"]) -> Iterator["Chunk"]:
+        steps = [step.prepare() for step in (self, *self.following)]
+        for chunk in items:
+            for step in steps:
+                chunk = step(chunk)
+            yield chunk
+
+    def prepare(self) -> Callable[["Chunk"], "Chunk"]:
         from jobrunner.dataset.records.evaluation import ChunkEvaluator
 
+        evaluator = ChunkEvaluator(self.method, list(self.projection.computed.values()))
+        return partial(self._project, evaluator, FieldReader(self.method, self.projection.reads))
+
+    def _project(self, evaluator: "ChunkEvaluator", fields: FieldReader, chunk: "Chunk") -> "Chunk":
         projection = self.projection
-        evaluator = ChunkEvaluator(self.method, list(projection.computed.values()))
-        fields = FieldReader(self.method, projection.reads)
-        for chunk in items:
-            if not chunk.are_dicts:
-                rows = list(_rows_of(chunk.replay(Steps()), self.method))  # `Steps` reports progress during iteration.
-                chunk = replace(chunk, records=rows, extracted={}, are_dicts=True)
-            computed = dict(zip(projection.computed, evaluator.evaluate(chunk), strict=True))
-            for name, column in computed.items():
-                if projection.copied_column(name) != name:  # Its values may belong to another column too.
-                    computed[name] = column.copied()
-            if not projection.keeps_others:
-                yield replace(chunk, records=[{}] * len(chunk), computed=computed, extracted={})
-            elif computed:
-                yield replace(chunk, computed=chunk.computed | computed)
-            else:
-                inputs = {name: chunk.column(name, fields) for name in projection.reads}
-                cache = {
-                    name: column for name, column in (chunk.extracted | chunk.computed).items() if name not in inputs
-                }
-                if projection.unnested:  # Clear the cache, because unnesting may add a field that was missing.
-                    cache = {}
-                cache |= {new: inputs[old] for old, new in projection.renamed.items()}
-                rows = list(map(self._reshaped, chunk.replay(Steps())))
-                yield replace(chunk, records=rows, computed={}, extracted=cache)
+        if not chunk.are_dicts:
+            rows = list(_rows_of(chunk.replay(Steps()), self.method))  # `Steps` reports progress during iteration.
+            chunk = replace(chunk, records=rows, extracted={}, are_dicts=True)
+
+        computed = dict(zip(projection.computed, evaluator.evaluate(chunk), strict=True))
+        for name, column in computed.items():
+            if field_path(projection.computed[name]) != (name,):  # Its values may belong to another column too.
+                computed[name] = column.copied()
+        if not projection.keeps_others:
+            return replace(chunk, records=[{}] * len(chunk), computed=computed, extracted={})
+        if computed:
+            return replace(chunk, computed=chunk.computed | computed)
+
+        inputs = {name: chunk.column(name, fields) for name in projection.reads}
+        cache = {name: column for name, column in (chunk.extracted | chunk.computed).items() if name not in inputs}
+        if projection.unnested:  # Clear the cache, because unnesting may add a field that was missing.
+            cache = {}
+        cache |= {new: inputs[old] for old, new in projection.renamed.items()}
+        rows = list(map(self._reshaped, chunk.replay(Steps())))
+        return replace(chunk, records=rows, computed={}, extracted=cache)
 
     def _reshaped(self, row: Fields) -> Fields:
         """Apply `drop`, `rename` or `unnest`. Raises Fatal."""

@@ -9,7 +9,16 @@ from jobrunner.data.columns.types import ColumnTypeError
 from jobrunner.dataset.expressions.errors import ExpressionError, RowError
 from jobrunner.dataset.expressions.evaluation import Evaluator
 from jobrunner.dataset.expressions.functions import FUNCTIONS, OperandForm
-from jobrunner.dataset.expressions.tree import Call, Column, Expression, columns_in, functions_in, rewritten, walk
+from jobrunner.dataset.expressions.tree import (
+    Call,
+    Column,
+    Expression,
+    KnownColumn,
+    columns_in,
+    functions_in,
+    rewritten,
+    walk,
+)
 from jobrunner.dataset.fields import FieldReader
 from jobrunner.dataset.records.chunks import Chunk
 from jobrunner.dataset.records.mixed_columns import MixedColumn, group_rows_by_codes  # Columns with several types.
@@ -63,6 +72,8 @@ class ChunkEvaluator:
                 name += "_"
             self._nested[parent, field] = name, FieldReader(f"{self._method}, in {parent!r}", [field])
         name, _ = self._nested[parent, field]
+        if isinstance(operands[0], KnownColumn) and pa.types.is_struct(operands[0].type):
+            return KnownColumn(name, operands[0].type.field(field).type)
         return Column(name)
 
     def evaluate(self, chunk: Chunk) -> list[MixedColumn]:

@@ -32,7 +32,8 @@ from jobrunner.dataset.expressions.tree import Column, Expression, columns_in
 from jobrunner.dataset.fields import FieldReader, blame
 from jobrunner.dataset.keys import as_shuffle_key, sort_encoder
 from jobrunner.dataset.origins import blame_batch_row, derived, task_cursor
-from jobrunner.dataset.plan import HIDDEN_PREFIX, Key, Projection
+from jobrunner.dataset.plan import HIDDEN_PREFIX, Key, Projection, struct_fields
+from jobrunner.dataset.records.columns import Projector
 from jobrunner.dataset.records.key_reader import keyed_records
 from jobrunner.dataset.tables.batches import (
     GrowingSlices,
@@ -69,14 +70,21 @@ def shown_row(batch: pa.RecordBatch, row: int) -> dict[str, object]:
     return shown
 
 
-def _evaluate(evaluator: Evaluator, batch: pa.RecordBatch) -> list[pa.Array]:
+def _evaluate(
+    evaluator: Evaluator, batch: pa.RecordBatch, columns: dict[str, pa.Array] | None = None
+) -> list[pa.Array]:
+    """Evaluate expressions on a batch, or on the `columns` that projections have made of it."""
+    operands = batch
+    if columns is not None:
+        operands = batch_of({name: columns[name] for name in evaluator.columns}, len(batch))
+
     try:
-        return evaluator.evaluate(batch)
+        return evaluator.evaluate(operands)
     except ExpressionError as error:
         raise Fatal(error.message) from None
     except RowError as error:
         failure = error.__cause__ or error
-        row = shown_row(batch, error.row)
+        row = shown_row(batch if columns is None else batch_of(columns, len(batch)), error.row)
         blame_batch_row(batch, error.row, row)
     raise blame(failure, row)  # `blame` makes the failure report show this row.
 
@@ -96,37 +104,58 @@ def _with_missing_columns(
         yield with_columns(batch, {name: pa.nulls(len(batch)) for name in names if name not in present})
 
 
-class ProjectColumns(operators.OnBatches, frozen=True):
-    projection: Projection
-    method: str = ""
+class ProjectColumns(Projector, frozen=True):
+    takes = gives = "batches"
 
     def run(self, items: Iterator[pa.RecordBatch]) -> Iterator[pa.RecordBatch]:
-        computed = {
-            name: expression
-            for name, expression in self.projection.computed.items()
-            if not isinstance(expression, Column)
-        }
-        evaluator = Evaluator(computed.values())
+        steps = [_PreparedProjection(step.projection, step.method) for step in (self, *self.following)]
+        evaluated = {name for step in steps for name in step.evaluated}
         calls_functions = bool(self.functions)
         slicer = GrowingSlices()  # Starts with small slices, so that a later limit wastes few function calls.
         if calls_functions:
             items = slicer.slices(items)
-        elif computed:
-            items = operators.slices_of(items, _COMPUTED_VALUES_MAX // len(computed))
-        for batch in _with_missing_columns(items, self.projection.reads, self.method):
-            results = dict(zip(computed, _evaluate(evaluator, batch), strict=True))
+        elif evaluated:
+            items = operators.slices_of(items, _COMPUTED_VALUES_MAX // len(evaluated))
+
+        for batch in filter(len, items):
+            columns = columns_of(batch)
+            for step in steps:
+                columns = step.apply(columns, batch)
             if calls_functions:
-                slicer.note_results(results.values(), rows=len(batch))
-            try:
-                outputs = self.projection.outputs(batch.schema)
-            except ExpressionError as error:
-                raise Fatal(f"{self.method}: {error.message}") from None
-            for name, expression in outputs.items():
-                if isinstance(expression, Column):
-                    results[name] = batch.column(expression.name)
-                elif name not in computed:  # A field that `unnest` has found in this batch.
-                    (results[name],) = _evaluate(Evaluator([expression]), batch)
-            yield from derived(batch_of({name: results[name] for name in outputs}, len(batch)), batch)
+                slicer.note_results([columns[name] for name in evaluated], rows=len(batch))
+            yield from derived(batch_of(columns, len(batch)), batch)
+
+
+class _PreparedProjection:
+    """One projection in one task. Without a `method`, the schema is known to have all columns that it reads."""
+
+    def __init__(self, projection: Projection, method: str) -> None:
+        self.evaluated = projection.evaluated
+        self._projection = projection
+        self._method = method
+        self._evaluator = Evaluator(self.evaluated.values())
+        self._uncertain_names = projection.reads if method else ()
+        self._reader = FieldReader(method, self._uncertain_names)
+
+    def apply(self, columns: dict[str, pa.Array], batch: pa.RecordBatch) -> dict[str, pa.Array]:
+        # The reader records whether a column exists, so the job can fail if it never does.
+        missing = [name for name in self._uncertain_names if self._reader.field(columns, name) is None]
+        columns.update((name, pa.nulls(len(batch))) for name in missing)
+
+        arrays = iter(_evaluate(self._evaluator, batch, columns) if self.evaluated else ())
+        try:
+            results = self._projection.other_columns(columns, _struct_columns)
+        except ExpressionError as error:
+            raise Fatal(f"{self._method}: {error.message}") from None
+
+        for name, expression in self._projection.computed.items():
+            results[name] = columns[expression.name] if isinstance(expression, Column) else next(arrays)
+        return results
+
+
+def _struct_columns(name: str, column: pa.Array) -> dict[str, pa.Array]:
+    names = struct_fields(name, column.type)
+    return dict(zip(names, column.flatten(), strict=True)) if names else {}
 
 
 class RowsWhere(operators.OnBatches, frozen=True):

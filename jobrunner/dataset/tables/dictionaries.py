@@ -5,7 +5,8 @@ from collections.abc import Iterator
 import pyarrow as pa
 
 from jobrunner.data.columns.arrow import decoded
-from jobrunner.dataset.expressions.tree import Column, columns_in
+from jobrunner.dataset.expressions.tree import columns_in
+from jobrunner.dataset.lineage import UNKNOWN_SCHEMA
 from jobrunner.dataset.operators import OnBatches, Operator
 from jobrunner.dataset.origins import derived
 from jobrunner.dataset.tables.aggregation import FoldRows
@@ -45,8 +46,8 @@ def _keeps_dictionaries(operator: Operator, names: set[str]) -> bool:
     """Return whether an operator can take these columns encoded without changing the type of any other column."""
     if isinstance(operator, ProjectColumns):
         return all(
-            (isinstance(output, Column) and output.name == name) or names.isdisjoint([name, *columns_in(output)])
-            for name, output in operator.projection.computed.items()
+            origin.column == name or names.isdisjoint([name, *columns_in(origin.expression)])
+            for name, origin in operator.projection.lineage(UNKNOWN_SCHEMA).named.items()
         )
     if isinstance(operator, FoldRows):  # A pre-aggregation may group by these columns, but not aggregate them.
         return names.isdisjoint(state.source for state in operator.grouping.states)

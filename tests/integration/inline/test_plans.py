@@ -1,6 +1,8 @@
 """What the optimizer and the compiler must leave unchanged: the rows, and the file that a function sees."""
 
+import cProfile
 import random
+from functools import reduce
 from pathlib import Path
 from typing import Any
 from unittest import mock
@@ -10,6 +12,7 @@ import pyarrow.parquet as pq
 import pytest
 
 import jobrunner as jr
+from benchmarks.components.long_plans import PLANS
 from jobrunner.dataset.planning import deferred, estimates
 from tests.integration.inline.test_dataset import collect
 
@@ -80,6 +83,28 @@ def test_long_chain_does_not_overflow_the_stack(rows: jr.Dataset[Any]) -> None:
     for _ in range(1_000):
         rows = rows.with_columns(n=c("n") + 1)
     assert collect(rows) == [{"n": 1_000}]
+
+
+@pytest.mark.parametrize("rows", [jr.from_arrow(pa.table({"n0": [0]})), jr.from_items([{"n0": 0}])])
+def test_neighbouring_projections_need_only_one_stage(rows: jr.Dataset[Any]) -> None:
+    for step in range(60):
+        rows = rows.with_columns(next=c(f"n{step}") + 1).rename({"next": f"n{step + 1}"}).drop(f"n{step}")
+
+    assert len(rows.to_job()._graph.compiled().stages) == 1
+    assert collect(rows) == [{"n60": 60}]
+
+
+@pytest.mark.parametrize("plan", ["with_columns, chained", "with_columns, no schema", "union", "union, no schema"])
+def test_calls_of_planning_grow_in_proportion_to_the_plan(plan: str) -> None:
+    def count_calls(steps: int) -> int:
+        source, extend = PLANS[plan]
+        dataset = reduce(extend, range(steps), source)
+        with cProfile.Profile() as profile:
+            dataset.explain()
+        return sum(entry.callcount for entry in profile.getstats())
+
+    count_calls(70)  # Imports modules.
+    assert count_calls(210) < 3.5 * count_calls(70)
 
 
 def test_expression_may_reuse_its_parts_many_times() -> None:

@@ -1,0 +1,484 @@
+"""The operations of a plan. Each states here all that the planner may assume about it; see `plan.Node`."""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Callable, Mapping, Sequence
+from functools import cached_property
+from typing import TYPE_CHECKING
+
+from msgspec.structs import replace
+
+from jobrunner.client.job import Input
+from jobrunner.data.formats.inputs import ExpectedColumns
+from jobrunner.data.formats.lazy_imports import pa, value_texts
+from jobrunner.data.formats.textual.jsonl import JsonLines
+from jobrunner.dataset.expressions.tree import Column, Expression, Literal, conjuncts, declared_type
+from jobrunner.dataset.lineage import (
+    NO_COLUMNS,
+    OPAQUE,
+    UNCHANGED,
+    UNKNOWN_SCHEMA,
+    ColumnOrigin,
+    Derivation,
+    Lineage,
+    RowSchema,
+)
+from jobrunner.dataset.plan import (
+    ANY_ROWS,
+    SAME_ROWS,
+    SOME_ROWS,
+    BatchFormat,
+    Directions,
+    InputRole,
+    InputUse,
+    JoinSpec,
+    JoinStrategy,
+    Key,
+    Node,
+    OrderUse,
+    Projection,
+    RowCount,
+    expression_of,
+    parse_field,
+    rewritten,
+    row_by_row,
+    topological,
+)
+from jobrunner.engine.functions import reducers
+from jobrunner.engine.functions.rate_limit import CallLimits
+from jobrunner.engine.functions.reducers import Reducer
+from jobrunner.engine.graph.limits import StepResources
+from jobrunner.engine.graph.stages import IncrementalOptions
+from jobrunner.support.spec.error_policy import ErrorPolicy
+from jobrunner.support.system.imports import LazyModule
+
+# The rules import pyarrow, which a plan without any known type does not need.
+if TYPE_CHECKING:
+    from jobrunner.dataset import type_rules
+else:
+    type_rules = LazyModule("jobrunner.dataset.type_rules")
+
+_CONDITION_SELECTIVITY = 0.2  # The fraction of rows that is assumed to pass one condition.
+_JOIN_ROLES = {
+    "inner": (InputRole.JOINED, InputRole.JOINED),
+    "left": (InputRole.JOINED, InputRole.MISSED),
+    "anti": (InputRole.JOINED, InputRole.MISSED),
+    "semi": (InputRole.JOINED, InputRole.FOUND),
+    "outer": (InputRole.MISSED, InputRole.MISSED),
+}
+
+
+def _know_nothing(inputs: Sequence[RowSchema]) -> bool:
+    return all(schema.is_open and not schema.types for schema in inputs)
+
+
+class ReadNode(Node, frozen=True, eq=False):
+    source: Input
+    # The new files of an incremental source. It is set only if the job writes a table; other jobs read all files.
+    incremental: IncrementalOptions | None = None
+    is_for_checks: bool = False  # True if only the data quality checks (`checks=`) read this source.
+    expected: ExpectedColumns | None = None  # What the output table implies about this source's columns.
+    hints: tuple[Expression, ...] = ()  # Conditions of later filters. The source may skip rows that do not meet them.
+
+    uses = ()
+    row_count = ANY_ROWS
+
+    def lineage(self, inputs: Sequence[RowSchema]) -> Sequence[Lineage]:
+        return []
+
+    def schema(self, inputs: Sequence[RowSchema]) -> RowSchema:
+        """Return what is known without opening the source. If it has a `Scan`, that knows all columns."""
+        declared = self.source.format.types if type(self.source.format) is JsonLines else {}
+
+        # These two apply to the numbers at any depth of a field, so the field itself may have another type.
+        names = [name for name in declared if declared[name] not in ("int64", "float64")]
+        return RowSchema({name: value_texts.named_type(declared[name]) for name in names}, is_open=True)
+
+
+# --- choosing and ordering rows --------------------------------------------------------------------------------------
+
+
+class RowChoiceNode(Node, frozen=True, eq=False):
+    """An operation that drops or reorders the records of its first input, and changes none of them."""
+
+    def lineage(self, inputs: Sequence[RowSchema]) -> Sequence[Lineage]:
+        return [UNCHANGED, *(NO_COLUMNS for _ in inputs[1:])]
+
+    def schema(self, inputs: Sequence[RowSchema]) -> RowSchema:
+        return inputs[0]
+
+
+class FilterNode(RowChoiceNode, frozen=True, eq=False):
+    condition: Expression
+
+    @cached_property
+    def uses(self) -> Sequence[InputUse]:
+        return [replace(row_by_row(Key("filter", (self.condition,))), condition=self.condition)]
+
+    @property
+    def row_count(self) -> RowCount:
+        return replace(SOME_ROWS, selectivity=_CONDITION_SELECTIVITY ** len(conjuncts(self.condition)))
+
+
+class DistinctNode(RowChoiceNode, frozen=True, eq=False):
+    """The first record for each key."""
+
+    key: Key
+
+    row_count = SOME_ROWS
+
+    @cached_property
+    def uses(self) -> Sequence[InputUse]:
+        # Whole records that are equal are interchangeable.
+        order = OrderUse.IGNORED if self.key.is_whole_record else OrderUse.OBSERVED
+        return [InputUse(InputRole.DEDUPLICATED, order, reads=(self.key,), shuffles=True, key=self.key)]
+
+
+class SortNode(RowChoiceNode, frozen=True, eq=False):
+    key: Key
+    descending: Directions
+    count: int = 0  # If nonzero, later nodes use only the first `count` sorted records.
+
+    @cached_property
+    def uses(self) -> Sequence[InputUse]:
+        role = InputRole.LIMITED if self.count else InputRole.EACH_ROW
+        keys = (self.key,)
+        return [InputUse(role, OrderUse.OBSERVED, reads=keys, shuffles=True, compared=keys, ranked=self.key.values)]
+
+    @property
+    def row_count(self) -> RowCount:
+        return SOME_ROWS if self.count else SAME_ROWS
+
+
+class LimitNode(RowChoiceNode, frozen=True, eq=False):
+    count: int
+    offset: int = 0
+
+    uses = (InputUse(InputRole.LIMITED, OrderUse.OBSERVED, reads=(), shuffles=False),)
+
+    @property
+    def row_count(self) -> RowCount:
+        return replace(SOME_ROWS, rows_max=self.count)
+
+
+class SampleNode(RowChoiceNode, frozen=True, eq=False):
+    fraction: float
+    seed: int
+
+    uses = (InputUse(InputRole.RANDOMIZED, OrderUse.OBSERVED, reads=(), shuffles=False),)
+
+    @property
+    def row_count(self) -> RowCount:
+        return replace(SOME_ROWS, selectivity=self.fraction)
+
+
+class ShuffleNode(RowChoiceNode, frozen=True, eq=False):
+    seed: int | None
+
+    uses = (InputUse(InputRole.RANDOMIZED, OrderUse.OBSERVED, reads=(), shuffles=True),)
+    row_count = SAME_ROWS
+
+    def draw_seed(self) -> int:
+        """Return the seed for one submission. The top bit is set so that it differs from the seed of any `sample`."""
+        return (int.from_bytes(os.urandom(8)) if self.seed is None else self.seed) | 1 << 63
+
+
+class CheckedNode(RowChoiceNode, frozen=True, eq=False):
+    """The root of a plan with checks. The inputs are the output and, for each of `names`, rows that must not exist."""
+
+    names: tuple[str, ...]
+
+    row_count = SAME_ROWS
+
+    @cached_property
+    def uses(self) -> Sequence[InputUse]:
+        check = InputUse(InputRole.CHECKED, OrderUse.KEPT, reads=(), shuffles=False)
+        return [row_by_row(), *(check for _ in self.names)]
+
+
+# --- changing rows ---------------------------------------------------------------------------------------------------
+
+
+class ProjectNode(Node, frozen=True, eq=False):
+    projection: Projection
+
+    row_count = SAME_ROWS
+
+    @cached_property
+    def uses(self) -> Sequence[InputUse]:
+        key = Key(self.call.method, (*self.projection.evaluated.values(), *self.projection.unnested))
+        return [replace(row_by_row(key), reads_on_demand=True)]
+
+    def lineage(self, inputs: Sequence[RowSchema]) -> Sequence[Lineage]:
+        return [self.projection.lineage(*inputs)]
+
+    def schema(self, inputs: Sequence[RowSchema]) -> RowSchema:
+        if _know_nothing(inputs) and all(declared_type(expression) is None for expression in self.expressions):
+            return UNKNOWN_SCHEMA
+        return type_rules.projected_schema(self.projection, *inputs)
+
+
+class ExplodeNode(Node, frozen=True, eq=False):
+    name: str
+
+    row_count = ANY_ROWS
+
+    @cached_property
+    def uses(self) -> Sequence[InputUse]:
+        return [row_by_row(Key("explode", (self.name,)))]
+
+    def lineage(self, inputs: Sequence[RowSchema]) -> Sequence[Lineage]:
+        return [replace(UNCHANGED, named={self.name: ColumnOrigin(Column(self.name), Derivation.DEPENDENT)})]
+
+    def schema(self, inputs: Sequence[RowSchema]) -> RowSchema:
+        return UNKNOWN_SCHEMA if _know_nothing(inputs) else type_rules.exploded_schema(self.name, *inputs)
+
+
+class MapNode(Node, frozen=True, eq=False):
+    """The calls of a user's function. `method` is "map", "flat_map", "filter" or "map_batches"."""
+
+    method: str
+    function: object
+    limits: CallLimits
+    declared: pa.Schema | None = None  # The schema that the user has declared for the results.
+    policy: ErrorPolicy | None = None
+    batch_size: int | None = None
+    batch_format: BatchFormat = "arrow"
+    resources: StepResources = StepResources()
+
+    @cached_property
+    def uses(self) -> Sequence[InputUse]:
+        return [row_by_row(Key(self.method, function=self.function))]
+
+    @property
+    def row_count(self) -> RowCount:
+        return replace(SOME_ROWS, selectivity=_CONDITION_SELECTIVITY) if self.method == "filter" else ANY_ROWS
+
+    def lineage(self, inputs: Sequence[RowSchema]) -> Sequence[Lineage]:
+        return [UNCHANGED if self.method == "filter" else OPAQUE]
+
+    def schema(self, inputs: Sequence[RowSchema]) -> RowSchema:
+        if self.declared is not None:
+            return type_rules.declared_schema(self.declared, is_of_batches=self.method == "map_batches")
+        return inputs[0] if self.method == "filter" else UNKNOWN_SCHEMA
+
+
+# --- groups ----------------------------------------------------------------------------------------------------------
+
+
+class AggregateNode(Node, frozen=True, eq=False):
+    key: Key
+    reducers: Mapping[str, Reducer]
+
+    @cached_property
+    def uses(self) -> Sequence[InputUse]:
+        read = Key("aggregate", tuple(parse_field(each.field) for each in self.reducers.values() if _reads(each)))
+        ranked = tuple(expression_of(each.field) for each in self.reducers.values() if _ranks(each))
+        order = OrderUse.OBSERVED if any(map(_depends_on_order, self.reducers.values())) else OrderUse.IGNORED
+        key = self.key
+        return [
+            InputUse(
+                InputRole.GROUPED, order, reads=(key, read), shuffles=True, key=key, compared=(key,), ranked=ranked
+            )
+        ]
+
+    @property
+    def row_count(self) -> RowCount:
+        return replace(SOME_ROWS, rows_max=None if self.key.names else 1)
+
+    def lineage(self, inputs: Sequence[RowSchema]) -> Sequence[Lineage]:
+        # A key function and a reducer of whole records name no column.
+        named = dict.fromkeys([*self.key.names, *self.reducers], ColumnOrigin(Literal(None), Derivation.DEPENDENT))
+        for name, value in zip(self.key.names, self.key.values, strict=False):
+            named[name] = ColumnOrigin(value, Derivation.SAME_ROW)
+
+        for name, reducer in self.reducers.items():
+            if reducer.field is not None:
+                chooses = isinstance(reducer, reducers.First | reducers.Min | reducers.Max)
+                derivation = Derivation.CHOSEN if chooses else Derivation.DEPENDENT
+                named[name] = ColumnOrigin(expression_of(reducer.field), derivation)
+        return [Lineage(named=named, others=None)]
+
+    def schema(self, inputs: Sequence[RowSchema]) -> RowSchema:
+        if _know_nothing(inputs) and all(declared_type(expression) is None for expression in self.expressions):
+            return UNKNOWN_SCHEMA
+        return type_rules.aggregated_schema(self.key, self.reducers, *inputs)
+
+
+def _reads(reducer: Reducer) -> bool:
+    return reducer.field is not None or not isinstance(reducer, reducers.Count)
+
+
+def _ranks(reducer: Reducer) -> bool:
+    ranking = (reducers.Min, reducers.Max, reducers.TopK, reducers.Quantile)
+    return reducer.field is not None and isinstance(reducer, ranking)
+
+
+def _depends_on_order(reducer: Reducer) -> bool:
+    """Return whether the order of the values matters, apart from rounding and the choice among equal values."""
+    unordered = (reducers.Count, reducers.Sum, reducers.Mean, reducers.Std, reducers.Distinct, reducers.Quantile)
+    return not (isinstance(reducer, unordered) or _ranks(reducer))
+
+
+class MapGroupsNode(Node, frozen=True, eq=False):
+    key: Key
+    function: object
+    order: Key | None
+    descending: Directions
+    declared: pa.Schema | None
+    resources: StepResources
+
+    row_count = ANY_ROWS
+
+    @cached_property
+    def uses(self) -> Sequence[InputUse]:
+        order = self.order or Key("map_groups")
+        reads = (self.key, order, Key("map_groups", function=self.function))
+        return [
+            InputUse(
+                InputRole.GROUPED,
+                OrderUse.OBSERVED,
+                reads=reads,
+                shuffles=True,
+                key=self.key,
+                compared=(self.key, order),
+                ranked=order.values,
+            )
+        ]
+
+    def lineage(self, inputs: Sequence[RowSchema]) -> Sequence[Lineage]:
+        return [OPAQUE]
+
+    def schema(self, inputs: Sequence[RowSchema]) -> RowSchema:
+        if self.declared is None:
+            return UNKNOWN_SCHEMA
+        return type_rules.declared_schema(self.declared, is_of_batches=False)
+
+
+# --- several inputs --------------------------------------------------------------------------------------------------
+
+
+class UnionNode(Node, frozen=True, eq=False):
+    """The records of all inputs, one input after the other."""
+
+    row_count = SAME_ROWS
+
+    @cached_property
+    def uses(self) -> Sequence[InputUse]:
+        return [row_by_row()] * len(self.inputs)
+
+    def lineage(self, inputs: Sequence[RowSchema]) -> Sequence[Lineage]:
+        return [Lineage(named={}, others=Derivation.WIDENED)] * len(inputs)
+
+    def schema(self, inputs: Sequence[RowSchema]) -> RowSchema:
+        return UNKNOWN_SCHEMA if _know_nothing(inputs) else type_rules.united_schema(inputs)
+
+
+class JoinNode(Node, frozen=True, eq=False):
+    """The inputs are the left side and the right side."""
+
+    spec: JoinSpec
+    broadcast: bool | None  # The `broadcast=` argument of `Dataset.join`.
+    strategy: JoinStrategy | None = None  # If set, the optimizer must use this strategy.
+    key_set: KeySetNode | None = None  # The summary of one side's keys that filters the other side.
+
+    @cached_property
+    def uses(self) -> Sequence[InputUse]:
+        spec = self.spec
+        left_role, right_role = _JOIN_ROLES[spec.how]
+        right_order = OrderUse.IGNORED if spec.is_semi_or_anti else OrderUse.KEPT
+        return [
+            InputUse(left_role, OrderUse.KEPT, reads=(spec.left,), shuffles=True, key=spec.left),
+            InputUse(right_role, right_order, reads=(spec.right,), shuffles=True, key=spec.right),
+        ]
+
+    @property
+    def row_count(self) -> RowCount:
+        return RowCount(may_drop=self.spec.how not in ("left", "outer"), may_multiply=not self.spec.is_semi_or_anti)
+
+    def lineage(self, inputs: Sequence[RowSchema]) -> Sequence[Lineage]:
+        """Return the columns of each side. No other part of the planner knows which side a name refers to."""
+        spec = self.spec
+        left, right = inputs
+        if spec.how == "outer":
+            keys = {name: ColumnOrigin(Column(name), Derivation.WIDENED) for name in spec.shared_keys}
+            from_left = Lineage(named=keys, others=Derivation.PADDED, may_clash=True)
+        else:
+            keys = {name: ColumnOrigin(Column(other), Derivation.MATCHED) for name, other in spec.named_keys}
+            from_left = replace(UNCHANGED, may_clash=True)
+        if spec.is_semi_or_anti:
+            return [UNCHANGED, Lineage(named=keys, others=None)]
+
+        # A right column gets the suffix if the left side has its name.
+        derivation = Derivation.SAME_ROW if spec.how == "inner" else Derivation.PADDED
+        taken = {} if left.is_open else left.types
+        clashes = [name for name in taken if spec.suffix and right.may_have(name) and name not in spec.shared_keys]
+        suffixed = {f"{name}{spec.suffix}": ColumnOrigin(Column(name), derivation) for name in clashes}
+        from_right = Lineage(
+            named={name: origin for name, origin in suffixed.items() if name not in taken} | keys,
+            others=derivation,
+            removed=taken.keys(),
+            may_clash=True,
+            suffix=spec.suffix if spec.suffix and left.is_open else "",
+        )
+        return [from_left, from_right]
+
+    def schema(self, inputs: Sequence[RowSchema]) -> RowSchema:
+        if _know_nothing(inputs):
+            return UNKNOWN_SCHEMA
+        return type_rules.joined_schema(self.spec, *inputs, from_right=self.lineage(inputs)[1])
+
+
+class KeySetNode(Node, frozen=True, eq=False):
+    """A summary of the keys of one side of a join, converted to `types`. Only a `KeyFilterNode` can read it."""
+
+    side: int  # 0 for the join's left side, and 1 for its right.
+    key_positions: tuple[int, ...]  # The parts of the join's key that it covers.
+    types: tuple[pa.DataType, ...]
+
+    # It reads nothing itself, because the join computes the keys.
+    uses = (InputUse(InputRole.GROUPED, OrderUse.IGNORED, reads=(), shuffles=True),)
+    row_count = SOME_ROWS
+
+    def lineage(self, inputs: Sequence[RowSchema]) -> Sequence[Lineage]:
+        return [NO_COLUMNS]
+
+    def schema(self, inputs: Sequence[RowSchema]) -> RowSchema:
+        return UNKNOWN_SCHEMA
+
+
+class KeyFilterNode(RowChoiceNode, frozen=True, eq=False):
+    """A filter that drops most rows of the first input whose `columns` are not in the second, a `KeySetNode`."""
+
+    columns: tuple[str, ...]
+    types: tuple[pa.DataType, ...]  # Those of the `KeySetNode`.
+    precedes_groups: bool  # True if an `aggregate` or a `distinct` lies between this filter and its join.
+
+    row_count = SOME_ROWS
+
+    @cached_property
+    def uses(self) -> Sequence[InputUse]:
+        keys = InputUse(InputRole.FOUND, OrderUse.IGNORED, reads=(), shuffles=False)
+        return [row_by_row(Key("join", self.columns)), keys]
+
+
+# --- finding nodes in a plan -----------------------------------------------------------------------------------------
+
+
+def output_of(root: Node) -> Node:
+    """Return a plan without its checks."""
+    return root.inputs[0] if isinstance(root, CheckedNode) else root
+
+
+def reads_of(root: Node) -> list[ReadNode]:
+    return [node for node in topological(root) if isinstance(node, ReadNode)]
+
+
+def joins_of(root: Node) -> list[JoinNode]:
+    return [node for node in topological(root) if isinstance(node, JoinNode)]
+
+
+def with_reads(root: Node, change: Callable[[ReadNode], ReadNode]) -> Node:
+    """Return a copy of a plan in which each `ReadNode` is replaced by `change(node)`."""
+    return rewritten(root, lambda node, new: change(node) if isinstance(node, ReadNode) else replace(node, inputs=new))
