@@ -42,6 +42,7 @@ _PROBE_ROWS = 64  # Arrow is slow to reject a long column, so a type is first tr
 _DECIMAL_DIGITS = {32: 9, 64: 18, 128: 38, 256: 76}  # The maximum precision of a decimal, by its width in bits.
 _DECIMAL_ALIAS = re.compile(r"decimal(?:128)?\((\d+), ?(\d+)\)")
 _ZONED_ALIAS = re.compile(r"timestamp\[(s|ms|us|ns), ?tz=([^\]]+)\]")  # The form that pyarrow prints.
+_TRAILING_ZEROS = r"(:\d\d:\d\d)(?:(\.\d*[1-9])|\.)0+($|[Z+-])"  # Groups: the time, its other digits, what follows.
 _ENCODED_PREFIX = "arrow "  # Prefix of the name of a type that has no alias.
 
 # A float64 preserves any 15 significant digits. Programs print floats with up to 17, so these are accepted too, but
@@ -159,7 +160,9 @@ def _parse_values(texts: pa.Array, data_type: pa.DataType) -> pa.Array:
         if _any_match(texts, r"^..$"):  # Arrow accepts an hour alone.
             raise ValueError("a time has no minutes")
         timestamps = pc.binary_join_element_wise(text_scalar("1970-01-01"), texts, text_scalar("T"))
-        return timestamps.cast(pa.timestamp(data_type.unit)).cast(data_type)
+        return _parse_timestamps(timestamps, pa.timestamp(data_type.unit)).cast(data_type)
+    if pa.types.is_timestamp(data_type):
+        return _parse_timestamps(texts, data_type)
     if pa.types.is_nested(data_type):
         return column_of([json.loads(text or "null") for text in python_values(texts)], data_type)
     if isinstance(data_type, pa.BaseExtensionType):
@@ -167,6 +170,15 @@ def _parse_values(texts: pa.Array, data_type: pa.DataType) -> pa.Array:
             return conform(texts, data_type)
         return pa.ExtensionArray.from_storage(data_type, _parse_values(texts, data_type.storage_type))
     return texts.cast(data_type)
+
+
+def _parse_timestamps(texts: pa.Array, data_type: pa.DataType) -> pa.Array:
+    # Arrow rejects more digits than the unit has, even if they are zeros. It is slow to do so for a long column.
+    with suppress(pa.ArrowInvalid):
+        texts[:_PROBE_ROWS].cast(data_type)
+        return texts.cast(data_type)
+
+    return pc.replace_substring_regex(texts, _TRAILING_ZEROS, r"\1\2\3").cast(data_type)
 
 
 def _parse_integers(texts: pa.Array, data_type: pa.DataType) -> pa.Array:
