@@ -10,7 +10,7 @@ from pathlib import PurePath
 from types import NoneType
 from typing import Any
 
-from jobrunner.data.columns.fields import as_row
+from jobrunner.data.columns.fields import MapDict, as_row
 from jobrunner.support.encoding.missing_values import is_missing
 
 # Values of these types are their own `canonical` form.
@@ -129,6 +129,8 @@ def as_shuffle_key(value: Any) -> object:
         return ("tuple", *map(as_shuffle_key, value))
     if isinstance(value, list):
         return ("list", *map(as_shuffle_key, value))
+    if type(value) is MapDict:  # As in a column, the order of the entries counts, and so do those with None.
+        return as_shuffle_key(list(value.items()))
     if isinstance(value, set | frozenset):
         return ("set", *sorted(map(as_shuffle_key, value), key=sort_encoder(False)))
     if hasattr(type(value), "__pydantic_fields__"):  # Also compare the fields that a model excludes from serialization.

@@ -41,8 +41,8 @@ def assert_refused(format: type[Parquet | Orc | Avro | Arrow], path: Path, colum
 def test_sparks_parquet_has_the_values_of_its_orc() -> None:
     rows = read_file("parquet", SPARK / "types.parquet")
     (batch,) = read_file("parquet", SPARK / "types.parquet", batches=True)
-    assert batch.to_pylist() == rows
-    assert [row.pop("nested") for row in rows] == [{"waits": [(WAIT, [WAIT, None])]}, None]
+    assert batch.to_pylist(maps_as_pydicts="strict") == rows
+    assert [row.pop("nested") for row in rows] == [{"waits": {WAIT: [WAIT, None]}}, None]
     assert rows == read_file("orc", SPARK / "types.orc")
     assert rows[0]["at"] == datetime(2024, 7, 1, 12, tzinfo=UTC) and rows[0]["wait"] == WAIT
 

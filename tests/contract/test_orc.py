@@ -47,7 +47,7 @@ def test_contract() -> None:
 def test_spark_types() -> None:
     first, second = read_file("orc", SPARK / "types.orc")
     assert first == {
-        "id": 1, "text": "é", "price": Decimal("1.50"), "data": b"\0\xff", "counts": [("a", 1)],
+        "id": 1, "text": "é", "price": Decimal("1.50"), "data": b"\0\xff", "counts": {"a": 1},
         "at": NOON.replace(tzinfo=UTC), "local": NOON, "locals": [NOON, None], "wait": timedelta(hours=26), "age": 14,
     }  # fmt: skip
     assert second == dict.fromkeys(first) | {"id": 2}
@@ -84,7 +84,7 @@ def test_old_dates_from_other_writers_are_not_converted(tmp_path: Path) -> None:
 def test_spark_timestamps_in_another_zone_keep_their_instant() -> None:
     """The second and third have the same wall-clock time."""
     texts = ["2024-07-01 12:00Z", "2024-11-03 05:30Z", "2024-11-03 06:30Z", "9999-12-31 00:00Z"]
-    expected = [{"at": at, "nested": [("at", at)]} for at in map(datetime.fromisoformat, texts)]
+    expected = [{"at": at, "nested": {"at": at}} for at in map(datetime.fromisoformat, texts)]
     assert read_file("orc", SPARK / "new-york.orc") == expected
 
 

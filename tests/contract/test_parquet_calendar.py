@@ -23,7 +23,7 @@ def old_rows() -> list[dict[str, Any]]:
     for day in map(date.fromisoformat, DAYS):
         local = datetime.combine(day, time(20, 17, 40, 500_000))
         at = local.replace(tzinfo=UTC)
-        rows.append({"day": day, "at": at, "nested": [{"day": day}], "local": local, "times": [(day, {"at": at})]})
+        rows.append({"day": day, "at": at, "nested": [{"day": day}], "local": local, "times": {day: {"at": at}}})
     return [*rows, dict.fromkeys(rows[0]) | {"nested": [None]}]
 
 
@@ -37,14 +37,14 @@ def test_old_dates_are_those_that_spark_was_given(name: str) -> None:
         {"times": row["times"], "local": row["local"]} for row in expected
     ]
     (batch,) = read_file("parquet", path, batches=True)
-    assert batch.to_pylist() == expected
+    assert batch.to_pylist(maps_as_pydicts="strict") == expected
     assert not any(b"legacy" in key for key in batch.schema.metadata or ())
 
 
 def test_slices_are_converted() -> None:
     source = pq.ParquetFile(SPARK / "old-legacy-micros.parquet")
     (batch,) = source.iter_batches()
-    assert ParquetCalendar(source).restore(batch.slice(1)).to_pylist() == old_rows()[1:]
+    assert ParquetCalendar(source).restore(batch.slice(1)).to_pylist(maps_as_pydicts="strict") == old_rows()[1:]
 
 
 def test_only_timestamps_before_1900_need_the_time_zone() -> None:

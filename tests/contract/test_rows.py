@@ -271,7 +271,7 @@ def test_declared_schema_is_the_schema_of_every_part(tmp_path: Path) -> None:
     output = write(tmp_path, [[], [full, {"id": 2.0, "at": datetime(2026, 1, 1)}]], jr.Parquet(schema=SCHEMA))
     assert all(pq.read_schema(output.path(part)).equals(SCHEMA) for part in output.parts)
     blank = dict.fromkeys(SCHEMA.names)
-    assert list(output) == [blank | full | {"tags": [(1, "a")]}, blank | {"id": 2, "at": datetime(2026, 1, 1)}]
+    assert list(output) == [blank | full | {"tags": {1: "a"}}, blank | {"id": 2, "at": datetime(2026, 1, 1)}]
 
 
 @pytest.mark.parametrize(

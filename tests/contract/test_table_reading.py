@@ -93,7 +93,7 @@ def iceberg(tmp_path: Path) -> Lake:
 @pytest.mark.parametrize("partition_by", [(), ("text", "day", "time", "price", "flag")])
 def test_values_and_partition_values_keep_their_types(lake: Lake, partition_by: tuple[str, ...]) -> None:
     append(lake, TYPED, partition_by)
-    assert lake.read() == in_order(TYPED.to_pylist())
+    assert lake.read() == in_order(TYPED.to_pylist(maps_as_pydicts="strict"))
     assert lake.read(columns=["flag"]) == [{"flag": False}, {"flag": True}]
     assert open_output(lake.name, format=lake.format()).arrow().schema.names == TYPED.schema.names
     with pytest.raises(SpecError, match="no column 'nope'; its columns are text, day"):
@@ -177,7 +177,7 @@ def test_delta_column_mapping(delta: Lake, mode: str) -> None:
 
 def test_delta_column_mapping_of_deltalake(delta: Lake) -> None:
     append(delta, TYPED, ("text",), configuration={"delta.columnMapping.mode": "name"})
-    assert delta.read() == in_order(TYPED.to_pylist())
+    assert delta.read() == in_order(TYPED.to_pylist(maps_as_pydicts="strict"))
 
 
 def test_delta_added_columns_are_null_in_old_files(delta: Lake) -> None:

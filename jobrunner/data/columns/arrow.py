@@ -17,7 +17,16 @@ import numpy as np
 import numpy.typing as npt
 import pyarrow as pa
 
-from jobrunner.data.columns.types import DIGITS_MAX, contains_type, is_float32_vector, is_list, is_tensor, map_children
+from jobrunner.data.columns.fields import MapDict
+from jobrunner.data.columns.types import (
+    DIGITS_MAX,
+    children,
+    contains_type,
+    is_float32_vector,
+    is_list,
+    is_tensor,
+    map_children,
+)
 
 Integers = np.ndarray[Any, np.dtype[np.signedinteger[Any]]]  # Indices, offsets, lengths or counts.
 Words = np.ndarray[Any, np.dtype[np.uint64]]
@@ -25,6 +34,8 @@ Bytes = np.ndarray[Any, np.dtype[np.uint8]]  # A flat buffer, or a matrix with o
 Mask = npt.NDArray[np.bool_]
 
 NUMPY = (np.generic, np.ndarray)  # The classes of numpy's scalars and arrays, for `isinstance`.
+# The name of the item field of a map that only holds a list of pairs from Python, and must become that list again.
+PAIR_ITEM = "__jobrunner_pair"
 
 # The maximum number of rows in an operator's output batch, chosen so that keys and row numbers fit in the CPU cache.
 BATCH_ROWS = 1 << 17
@@ -240,13 +251,47 @@ def python_values(column: pa.Array | pa.ChunkedArray) -> list[Any]:
         else:
             microsecond_column = column.cast(data_type)
         values: list[Any] = _fast_values(microsecond_column) or microsecond_column.to_pylist()
-        if data_type.num_fields and contains_type(data_type, is_tensor):
-            return [with_typed_lists(value, data_type, is_tensor) for value in values]
-        return values
     except UnicodeDecodeError:
-        return list(map(_with_surrogates, microsecond_column))
+        values = list(map(_with_surrogates, microsecond_column))
     except (pa.ArrowInvalid, OverflowError, ValueError) as error:
         raise NoPythonValue(f"{column.type}: Python has no type for a value: {error}") from error
+
+    if data_type.num_fields and contains_type(data_type, is_tensor):
+        values = [with_typed_lists(value, data_type, is_tensor) for value in values]
+    if data_type.num_fields and contains_type(data_type, pa.types.is_map):
+        values = list(map(map_converter(column.type), values))
+    return values
+
+
+def map_converter(data_type: pa.DataType) -> Callable[[Any], Any]:
+    """Return a function that turns the maps in a value, which pyarrow gives as lists of pairs, into `MapDict`s."""
+    if not contains_type(data_type, pa.types.is_map):
+        return lambda value: value
+
+    converters = {field.name: map_converter(field.type) for field in children(data_type)}
+    if pa.types.is_struct(data_type):
+        return lambda value: value and {name: converters[name](item) for name, item in value.items()}
+
+    *_, convert_item = converters.values()
+    if is_list(data_type):
+        return lambda value: value and list(map(convert_item, value))
+
+    # A dict cannot have lists or structs as keys.
+    if data_type.key_type.num_fields or data_type.item_field.name == PAIR_ITEM:
+        return lambda pairs: pairs and [(key, convert_item(item)) for key, item in pairs]
+
+    encoded_type = pa.schema({"": data_type}).serialize().to_pybytes()
+
+    def convert(pairs: list[tuple[object, object]] | None) -> MapDict | None:
+        if pairs is None:
+            return None
+
+        result = MapDict([(key, convert_item(item)) for key, item in pairs], encoded_type)
+        if len(result) < len(pairs):
+            raise NoPythonValue(f"a map has the same key twice, which a dict cannot hold: {pairs!r:.200}")
+        return result
+
+    return convert
 
 
 def _fast_values(column: pa.Array | pa.ChunkedArray) -> list[Any] | None:

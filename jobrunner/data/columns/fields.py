@@ -8,6 +8,22 @@ from typing import Any
 Fields = dict[object, object]  # A row's values by field name. If the row is a dict, the names may be of any type.
 
 
+class MapDict(dict[Any, Any]):
+    """A dict that came from a map column. It remembers the column's type, so that it is written as a map again."""
+
+    __slots__ = ("encoded_type",)
+
+    def __init__(self, items: Any = (), encoded_type: bytes = b"") -> None:
+        super().__init__(items)
+        self.encoded_type = encoded_type  # A serialized schema with one field, or empty if the type is unknown.
+
+    def __reduce__(self) -> tuple[object, ...]:
+        return MapDict, (dict(self), self.encoded_type)
+
+    def copy(self) -> "MapDict":
+        return MapDict(self, self.encoded_type)
+
+
 def as_row(record: Any) -> Fields | None:
     """Return the fields of a mapping, a dataclass or a pydantic model, or None for any other record.
 

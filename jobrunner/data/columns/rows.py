@@ -20,6 +20,7 @@ from contextlib import suppress
 from datetime import UTC, date, datetime, time, timedelta
 from decimal import Decimal
 from enum import Enum
+from functools import lru_cache, reduce
 from itertools import chain, repeat
 from operator import floordiv, is_not, itemgetter, sub
 from typing import TYPE_CHECKING, Any
@@ -30,6 +31,7 @@ import pyarrow as pa
 
 from jobrunner.data.columns import inference
 from jobrunner.data.columns.arrow import (
+    PAIR_ITEM,
     Float32List,
     array_of,
     binary_column,
@@ -41,7 +43,7 @@ from jobrunner.data.columns.arrow import (
     text_column,
 )
 from jobrunner.data.columns.conversion import conform
-from jobrunner.data.columns.fields import as_row
+from jobrunner.data.columns.fields import MapDict, as_row
 from jobrunner.data.columns.inference import UNDECODABLE_TEXT
 from jobrunner.data.columns.metadata import metadata_of, with_metadata
 from jobrunner.data.columns.object_reuse import IMMUTABLE, MIXED_RESULTS, is_pair, is_row
@@ -49,11 +51,13 @@ from jobrunner.data.columns.types import (
     DIGITS_MAX,
     ColumnTypeError,
     Family,
+    NoCommonType,
     child_path_of,
     family,
     field_error,
     is_list,
     map_children,
+    wider_type,
     with_fields,
 )
 from jobrunner.support.error_text import DROP_RECORDS
@@ -134,6 +138,8 @@ def plain_copy(value: Any) -> Any:
         return kind(map(plain_copy, value))
     if kind is dict:
         return {name: item if type(item) in _SCALARS else plain_copy(item) for name, item in value.items()}
+    if kind is MapDict:
+        return MapDict(plain_copy(dict(value)), value.encoded_type)
     if kind is np.ndarray and value.dtype.type in _NUMPY_SCALARS:
         if value.ndim:
             return np.array(value, value.dtype.type)
@@ -300,6 +306,8 @@ def column_of(values: Sequence[object], target: pa.DataType | None = None, path:
     try:
         if not kinds:
             column = pa.nulls(0, target or pa.null())
+        elif MapDict in kinds and kinds <= {MapDict, dict}:
+            column = _column_of_maps(values, _value_type(target), path)
         elif len(kinds) == 1:
             column = _column_of_class(kinds.pop(), values, _value_type(target), path)
         else:
@@ -475,6 +483,27 @@ def _struct_of_fields(
     return struct_of(columns, length)
 
 
+@lru_cache(maxsize=256)
+def map_type(encoded_type: bytes) -> pa.MapType:
+    """Return the type that a `MapDict` remembers."""
+    return pa.ipc.read_schema(pa.py_buffer(encoded_type)).field(0).type
+
+
+def _column_of_maps(values: Sequence[Any], target: pa.DataType | None, path: str) -> pa.Array:
+    """Convert dicts of which some came from a map column. Without a `target`, they get its type if they still fit."""
+    if target is not None:
+        return _column_of_class(dict, values, target, path)
+
+    encoded_types = sorted({value.encoded_type for value in values if type(value) is MapDict} - {b""})
+    if types := list(map(map_type, encoded_types)):
+        with suppress(ColumnTypeError, NoCommonType):
+            return column_of(values, reduce(wider_type, types), path)
+
+    keys = column_of(list(chain.from_iterable(values)), None, path)
+    items = column_of(list(chain.from_iterable(map(dict.values, values))), None, path)
+    return _column_of_class(dict, values, pa.map_(keys.type if len(keys) else pa.string(), items.type), path)
+
+
 def _map_column(values: Sequence[Collection[Any]], target: pa.MapType, path: str) -> pa.Array:
     pairs = list(chain.from_iterable(values))
     if not all(map(is_pair, pairs)):
@@ -483,7 +512,10 @@ def _map_column(values: Sequence[Collection[Any]], target: pa.MapType, path: str
     if keys.null_count:
         raise field_error(path, "a key of the map is None")
     items = column_of(list(map(itemgetter(1), pairs)), target.item_type, path)
-    return pa.MapArray.from_arrays(_offsets(values), keys, items)
+
+    # `conform` checks the other properties of the type, but ignores the names of a map's fields.
+    exact_type = target if target.item_field.name == PAIR_ITEM else None
+    return pa.MapArray.from_arrays(_offsets(values), keys, items, exact_type)
 
 
 def _sequence_column(kind: type, values: Sequence[Any], target: pa.DataType | None, path: str) -> pa.Array:

@@ -21,6 +21,7 @@ from typing import TYPE_CHECKING, Any, BinaryIO, ClassVar, cast
 
 import msgspec
 
+from jobrunner.data.columns.fields import MapDict
 from jobrunner.data.formats.inputs import FileInputFormat, read_whole, rows_of
 from jobrunner.data.formats.lazy_imports import (
     arrow_types,
@@ -149,9 +150,26 @@ class RowTextEncoder:
 
     def _captured_rows(self, batch: pa.RecordBatch) -> list[dict[str, Any]]:
         rows = rows_of(batch)
+        if "map<" in str(batch.schema.types):
+            rows = list(map(_with_json_maps, rows))
         if "extension<" in str(batch.schema.types):  # Extension types yield objects, such as UUIDs, to convert.
             return row_values.capture_rows(rows)
         return rows
+
+
+def _with_json_maps(value: Any) -> Any:
+    """Turn the maps whose keys are not text into lists of pairs, because a JSON object would change such keys."""
+    if isinstance(value, list):
+        return list(map(_with_json_maps, value))
+    if not isinstance(value, dict):
+        return value
+
+    pairs = [(key, _with_json_maps(item)) for key, item in value.items()]
+    if isinstance(value, MapDict):
+        key_type = row_values.map_type(value.encoded_type).key_type
+        if arrow_types.family(key_type) is not arrow_types.Family.TEXT:
+            return pairs
+    return dict(pairs)
 
 
 class StoredPart(msgspec.Struct, frozen=True):

@@ -18,6 +18,7 @@ import numpy as np
 import pyarrow as pa
 
 from jobrunner.data.columns.arrow import (
+    PAIR_ITEM,
     Integers,
     NoPythonValue,
     array_of,
@@ -26,6 +27,7 @@ from jobrunner.data.columns.arrow import (
     python_values,
     validity,
 )
+from jobrunner.data.columns.fields import MapDict
 from jobrunner.data.columns.inference import literal_arrow_type
 from jobrunner.data.columns.object_reuse import IMMUTABLE, copy_if_mutable
 from jobrunner.data.columns.rows import capture_rows, column_of
@@ -211,6 +213,8 @@ def _type_signature(value: Any) -> object:
         return value_type, *map(_type_signature, value)
     if value_type is dict:
         return value_type, tuple(value), *map(_type_signature, value.values())
+    if value_type is MapDict:
+        return value.encoded_type, *dict.fromkeys(map(_type_signature, value.values()))
     if value_type is np.ndarray:
         return str(value.dtype), value.ndim
     return value_type
@@ -228,8 +232,8 @@ def _operand_type(value: Any, name: str) -> pa.DataType:
     if value_type is not list:
         return column_of([value], None, name).type
     if value and all(type(item) is tuple and len(item) == 2 and item[0] is not None for item in value):
-        keys, entries = zip(*value, strict=True)  # Arrow's maps become such lists of pairs.
-        return pa.map_(_item_type(keys, name), _item_type(entries, name))
+        keys, entries = zip(*value, strict=True)  # As a map, each pair keeps the types of its two items.
+        return pa.map_(_item_type(keys, name), pa.field(PAIR_ITEM, _item_type(entries, name)))
     return pa.list_(_item_type(value, name))
 
 

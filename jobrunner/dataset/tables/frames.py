@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING
 import numpy as np
 import pyarrow as pa
 
-from jobrunner.data.columns.arrow import NoPythonValue, batch_of, copy_if_table, decoded, python_values
+from jobrunner.data.columns.arrow import NoPythonValue, batch_of, copy_if_table, decoded, map_converter, python_values
 from jobrunner.data.columns.conversion import conform_batch
 from jobrunner.data.columns.rows import column_of
 from jobrunner.data.columns.types import ColumnTypeError, contains_type, is_tensor, plain_schema, value_type
@@ -39,7 +39,8 @@ def to_frame(table: pa.Table) -> "pd.DataFrame":
     try:
         frame = table.to_pandas(integer_object_nulls=True, use_threads=False)
         for position, column in enumerate(table.columns):
-            if _has_nested_times(column.type) or contains_type(column.type, is_tensor):
+            has_objects = contains_type(column.type, is_tensor) or contains_type(column.type, pa.types.is_map)
+            if has_objects or _has_nested_times(column.type):
                 frame.isetitem(position, _object_array(column))
     except (ValueError, OverflowError, pa.ArrowNotImplementedError) as error:
         raise Fatal(f"pandas cannot hold a value: {error}; drop() or cast() its column first") from None
@@ -75,7 +76,8 @@ def _object_array(column: pa.Array | pa.ChunkedArray) -> np.ndarray:
     except NoPythonValue:
         if not find_spec("pandas") or contains_type(column.type, pa.time64("ns").equals):
             raise
-        values = column.to_pylist()  # This returns pandas objects, which keep nanoseconds.
+        # This returns pandas objects, which keep nanoseconds.
+        values = list(map(map_converter(column.type), column.to_pylist()))
     return np.fromiter(values, object, len(column))
 
 

@@ -88,6 +88,7 @@ def test_list_of_pairs_is_a_map() -> None:
         "[]",
         "None",
     ]
+    assert computed(jr.coalesce("x", "x"), values[:1]) == values[:1]
 
 
 def test_filter_keeps_only_true_and_leaves_records_as_they_are() -> None:

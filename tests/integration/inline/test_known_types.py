@@ -3,7 +3,9 @@
 import json
 from datetime import UTC, datetime, time
 from pathlib import Path
+from typing import Any
 
+import pyarrow as pa
 import pytest
 
 import jobrunner as jr
@@ -28,3 +30,36 @@ def test_trailing_zeros_fit_a_coarser_unit(tmp_path: Path, type: str, text: str,
     (tmp_path / "b.csv").write_text(f"at\n{text.replace('000', '010')}\n")
     with pytest.raises(jr.TaskError, match="is not a valid"):
         jr.read_csv(tmp_path / "b.csv", types={"at": type}).collect()
+
+
+@pytest.mark.parametrize(
+    "step",
+    [
+        lambda rows: rows.map(lambda row: row).sort("id"),
+        lambda rows: rows.map(lambda row: row).map_batches(lambda batch: batch),
+        lambda rows: rows.map_batches(lambda frame: frame, batch_format="pandas"),
+        lambda rows: rows.map_batches(lambda arrays: arrays, batch_format="numpy"),
+    ],
+)
+def test_map_is_a_dict_that_stays_a_map(step: Any) -> None:
+    rows = [{"id": 1, "m": {"a": 1}, "deep": [{2: 0.5}]}, {"id": 2, "m": {}, "deep": None}]
+    types = {"id": "int64", "m": pa.map_(pa.string(), pa.int8()), "deep": pa.list_(pa.map_(pa.int32(), pa.float32()))}
+    table = pa.Table.from_pylist(rows, pa.schema(types))
+
+    assert step(jr.from_arrow(table)).collect(inline=True) == rows
+    assert step(jr.from_arrow(table)).to_arrow(inline=True, reducers=2) == table
+
+
+@pytest.mark.parametrize("format", ["jsonl", "csv"])
+def test_text_output_keeps_the_keys_of_maps(tmp_path: Path, format: str) -> None:
+    rows = [{"named": {"a": b"x"}, "numbered": [(1, 2)]}, {"named": {"b": b"y"}, "numbered": [(3, 4)]}]
+    schema = pa.schema({"named": pa.map_(pa.string(), pa.binary()), "numbered": pa.map_(pa.int8(), pa.int8())})
+    jr.from_arrow(pa.Table.from_pylist(rows, schema)).write(tmp_path / "out", format, inline=True)
+    assert list(jr.open_output(tmp_path / "out")) == rows
+
+
+def test_map_with_a_repeated_key_fails_only_in_python() -> None:
+    table = pa.table({"m": pa.array([[("a", 1), ("a", 2)]], pa.map_(pa.string(), pa.int8()))})
+    assert jr.from_arrow(table).to_arrow() == table
+    with pytest.raises(jr.JobrunnerError, match="same key twice"):
+        jr.from_arrow(table).collect()

@@ -70,7 +70,8 @@ def stage_names(dataset: jr.Dataset[Any]) -> list[str]:
 
 
 def test_carried_columns_of_all_types_keep_their_types_and_values(source: Source) -> None:
-    rows = source(n=[2, 0, 1], **COLUMNS)
+    # A function cannot receive a map with a repeated key.
+    rows = source(n=[2, 0, 1], **COLUMNS).drop("repeated_keys")
     keys = source(n=[0, 1, 2, 2])
     carried = rows.filter(lambda row: True).join(keys, "n", how="left", broadcast=False).distinct("n").sort("n")
     assert carried.schema == rows.schema

@@ -12,6 +12,7 @@ import numpy as np
 import pyarrow as pa
 
 import jobrunner as jr
+from jobrunner.data.columns.fields import MapDict
 from tests.support.pipelines.expressions import TYPES
 from tests.support.pipelines.tables import Column, Row
 
@@ -163,6 +164,8 @@ def _text(value: object) -> str:
         return repr(value.to_pytimedelta())
     if isinstance(value, list | tuple):
         return f"[{', '.join(map(_text, value))}]"
+    if isinstance(value, MapDict):  # pyarrow gives a map as a list of pairs.
+        return _text(list(value.items()))
     if isinstance(value, dict):
         return f"{{{', '.join(f'{name}: {_text(item)}' for name, item in value.items())}}}"
     return repr(value)

@@ -112,7 +112,10 @@ class _AvroTypeMapper:
             return self.map_record(list(data_type), path)
         if types.is_map(data_type) and _PRIMITIVES.get(str(data_type.key_type)) == "string":
             values, convert = self._map_field(data_type.item_field, path)
-            return {"type": "map", "values": values}, lambda pairs: _dict_of(pairs, convert, path)
+            map_type: AvroType = {"type": "map", "values": values}
+            if convert is None:
+                return map_type, None
+            return map_type, lambda items: {key: convert(item) for key, item in items.items()}
         if types.is_list(data_type) or types.is_large_list(data_type) or types.is_fixed_size_list(data_type):
             items, convert = self._map_field(data_type.value_field, path)
             array: AvroType = {"type": "array", "items": items}
@@ -146,16 +149,6 @@ def _scalar_type(data_type: pa.DataType) -> Any:
     if pa.types.is_fixed_size_binary(data_type):
         return "bytes"
     return _PRIMITIVES.get(str(data_type))
-
-
-def _dict_of(pairs: list[tuple[str, object]], convert: ValueConverter, path: str) -> dict[str, object]:
-    if convert:
-        result = {key: convert(value) for key, value in pairs}
-    else:
-        result = dict(pairs)
-    if len(result) < len(pairs):
-        raise BadOutput(f"field {path!r}: a map has a key twice, which Avro cannot store")
-    return result
 
 
 def logical_type(schema: dict[str, Any]) -> str:

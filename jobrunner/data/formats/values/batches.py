@@ -18,6 +18,7 @@ import pyarrow as pa
 
 from jobrunner.data.columns.arrow import batch_of, binary_column, text_column
 from jobrunner.data.columns.conversion import first_failure
+from jobrunner.data.columns.fields import MapDict
 from jobrunner.data.columns.inference import datetime_types, type_of
 from jobrunner.data.columns.object_reuse import is_pair, is_row
 from jobrunner.data.columns.rows import as_dict, column_of, plain_copy
@@ -171,6 +172,8 @@ def _is_homogeneous(values: Sequence[Any]) -> bool:
         return type_of(non_null) == f"decimal {SCALE}"
     if kind is datetime:
         return len(datetime_types(non_null)) == 1
+    if kind is MapDict:
+        return len({value.encoded_type for value in non_null}) == 1
     if kind is dict:
         return all(map(_is_homogeneous, _columns_of_dicts(non_null).values()))
     if kind in (list, tuple):

@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING
 
 import pyarrow as pa
 
+from jobrunner.data.columns.fields import MapDict
 from jobrunner.data.columns.rows import column_of
 from jobrunner.data.columns.types import TEMPORAL, contains_type, family
 
@@ -38,6 +39,17 @@ def _convert_series(series: pd.Series, name: str, target: pa.DataType | None) ->
         with suppress(pa.ArrowException, OverflowError):
             inferred = pa.array(series)
             # pyarrow infers a temporal type from the first value, and would truncate later values to that type.
-            if not contains_type(inferred.type, lambda inner: family(inner) in TEMPORAL):
+            has_times = contains_type(inferred.type, lambda inner: family(inner) in TEMPORAL)
+            has_maps = contains_type(inferred.type, pa.types.is_struct) and any(map(_has_map, series))
+            if not has_times and not has_maps:
                 return inferred
     return column_of(series.where(series.notna(), None).tolist(), target, name)
+
+
+def _has_map(value: object) -> bool:
+    """Return whether a value holds a dict from a map column, which pyarrow would turn into a struct."""
+    if type(value) is dict:
+        return any(map(_has_map, value.values()))
+    if type(value) is list:
+        return any(map(_has_map, value))
+    return type(value) is MapDict

@@ -16,6 +16,7 @@ from types import NoneType
 from typing import Any
 
 from jobrunner.data.columns.arrow import NUMPY, from_numpy
+from jobrunner.data.columns.fields import MapDict
 from jobrunner.data.columns.inference import type_of
 from jobrunner.data.columns.types import ColumnTypeError
 from jobrunner.support.spec.column_types import ColumnType, merge_types
@@ -167,7 +168,7 @@ def restorable_type(values: Sequence[object]) -> ColumnType:
 def _recorded_type(kinds: set[type], values: Sequence[Any]) -> ColumnType | None:
     if len(kinds) == 1 and (common := _COMMON_TYPES.get(next(iter(kinds)))):
         return common
-    if kinds & {list, dict} and _round_trips_as_json(values):
+    if kinds & {list, dict, MapDict} and _round_trips_as_json(values):
         return JSON
     try:
         return type_of(values)
@@ -179,9 +180,9 @@ def _round_trips_as_json(values: Iterable[Any]) -> bool:
     """Return True if JSON preserves the types of all values, at any depth."""
     while not _JSON_TYPES.issuperset(map(type, values)):
         nested = [value for value in values if type(value) not in _JSON_TYPES]
-        if not set(map(type, nested)) <= {list, dict}:
+        if not set(map(type, nested)) <= {list, dict, MapDict}:
             return False
-        dicts = [value for value in nested if type(value) is dict]
+        dicts = [value for value in nested if isinstance(value, dict)]
         if not set(map(type, chain.from_iterable(dicts))) <= {str}:
             return False
         lists = (value for value in nested if type(value) is list)
@@ -198,7 +199,7 @@ def restorer(kind: ColumnType, converters: Mapping[str, Callable[[Any], Any]]) -
         fields = {name: restore for name, item in kind.items() if (restore := restorer(item, converters))}
         if not fields:
             return None
-        return _unless_none(lambda value: value | {name: restore(value.get(name)) for name, restore in fields.items()})
+        return _unless_none(lambda value: value | {name: fields[name](value[name]) for name in fields if name in value})
     if isinstance(kind, list):
         items = [restorer(item, converters) or unchanged for item in kind[1:]]
         if kind[0] == "list":

@@ -95,8 +95,8 @@ def test_schema_gives_typed_batches_and_rows(tmp_path: Path) -> None:
     assert format.table_schema([], ReadContext()) == SCHEMA
     (batch,) = read_file(format, path, batches=True)
     assert batch.schema.types == SCHEMA.types
-    rows = [{"n": 1, "x": 1.0, "m": [("k", 2)]}, {"n": 2, "x": None, "m": None}]
-    assert batch.to_pylist() == read_file(format, path) == rows
+    rows = [{"n": 1, "x": 1.0, "m": {"k": 2}}, {"n": 2, "x": None, "m": None}]
+    assert batch.to_pylist(maps_as_pydicts="strict") == read_file(format, path) == rows
     assert read_file(format.with_columns(pa.schema([])), path) == [{}, {}]
     row_count, size = format._table_size([stat_input(str(path))], SCHEMA, ReadContext())
     assert row_count >= 2

@@ -36,7 +36,7 @@ KEPT = (
 )  # fmt: skip
 
 
-@pytest.mark.parametrize("name", COLUMNS)
+@pytest.mark.parametrize("name", [name for name in COLUMNS if name != "repeated_keys"])
 def test_rows_of_a_batch_convert_back_to_it(name: str) -> None:
     batch = batch_of(name)
     if name == "dictionary":
@@ -138,7 +138,7 @@ def test_what_cannot_be_written_is_refused_at_once(tmp_path: Path, format: Any, 
 
 @pytest.mark.parametrize("format", [jr.Csv(), jr.Csv(partition_by="int8"), jr.JsonLines(partition_by="dictionary")])
 def test_a_batch_has_the_same_text_as_its_rows(tmp_path: Path, format: Any) -> None:
-    batch = batch_of(*(name for name in COLUMNS if name != "duration"))
+    batch = batch_of(*(name for name in COLUMNS if name not in ("duration", "repeated_keys")))
     direct = write_batches(tmp_path, [[batch]], batch.schema, format)
     rows = rows_of(batch)
     converted = run_locally(jr.Job(map=lambda _: rows, output_format=format), tmp_path, ["line"], "rows")

@@ -12,7 +12,7 @@ import pyarrow as pa
 
 from jobrunner.data.columns.arrow import NUMPY, NoPythonValue, from_numpy, python_values, text_column
 from jobrunner.data.columns.conversion import conform
-from jobrunner.data.columns.types import Family, family, field_error, is_list, is_nested
+from jobrunner.data.columns.types import Family, family, field_error, is_nested
 from jobrunner.support.system.imports import pc
 
 _SUPPORTED_DAYS = range(-719_162, 2_932_897)  # The years 1 to 9999, in days since 1970.
@@ -50,9 +50,8 @@ def json_texts(values: pa.Array, name: str) -> pa.Array:
     """Convert values to JSON. Strings are taken to be JSON already."""
     if family(values.type) is Family.TEXT:
         return conform(values, pa.string(), name)
-    kind = values.type
     try:
-        return format_each(values, lambda value: json_text(_maps_to_dicts(value, kind), name))
+        return format_each(values, lambda value: json_text(value, name))
     except NoPythonValue as error:
         raise field_error(name, str(error)) from None
 
@@ -74,20 +73,6 @@ def _json_compatible(value: object) -> object:
         return _json_compatible(from_numpy(value))
     if isinstance(value, float) and not math.isfinite(value):
         raise ValueError(f"JSON cannot represent {value}")
-    return value
-
-
-def _maps_to_dicts(value: object, data_type: pa.DataType) -> object:
-    """Convert the maps in a value, which Arrow gives as lists of pairs, to dicts."""
-    if isinstance(value, dict) and pa.types.is_struct(data_type):
-        return {field.name: _maps_to_dicts(value[field.name], field.type) for field in data_type}
-    if isinstance(value, list) and pa.types.is_map(data_type):
-        items = {key: _maps_to_dicts(item, data_type.item_type) for key, item in value}
-        if len(items) < len(value):
-            raise NoPythonValue("a map has the same key twice")
-        return items
-    if isinstance(value, list) and is_list(data_type):
-        return [_maps_to_dicts(item, data_type.value_type) for item in value]
     return value
 
 
