@@ -40,9 +40,12 @@ def blame(error: _Error, record: object) -> _Error:
 class FieldReader:
     """Reads fields by name in one task, and reports which of `names` occur. Error messages start with `method`."""
 
-    def __init__(self, method: str, names: Sequence[str]) -> None:
+    def __init__(self, method: str, names: Sequence[str], *, parents: tuple[str, ...] = ()) -> None:
+        """`parents` is the path to the records, if they are nested in others."""
+        self._parents = parents
         self.unseen = set(names)
         self._method = method
+        self._place = f"{method}, in {'.'.join(parents)!r}" if parents else method
         self._reported: set[str] = set()  # The names that this task has reported as missing.
 
     def column(self, records: Sequence[Any], name: str, *, are_dicts: bool = False) -> list[object]:
@@ -63,7 +66,7 @@ class FieldReader:
         if value is not _MISSING and (is_mapping or not callable(value)):
             if name in self.unseen:
                 self.unseen.remove(name)
-                dismiss(_missing_field_message(self._method, name))  # Cancel the error, whichever task has reported it.
+                dismiss(missing_field_key(self._method, *self._parents, name))
             return value
         if hasattr(record, "_asdict"):
             row = record._asdict()
@@ -71,20 +74,22 @@ class FieldReader:
             row = as_row(record)
         if row is None:
             problem = f"a record of type {type(record).__name__} has no field {name!r}"
-            error = Fatal(f"{self._method}: {problem}; pass a function instead of a name")
+            error = Fatal(f"{self._place}: {problem}; pass a function instead of a name")
             raise blame(error, record) from None
         if name in self.unseen and name not in self._reported:
             self._reported.add(name)
             names = ", ".join(map(repr, list(row)[:_SHOWN_FIELDS]))
             fail_provisionally(
-                _missing_field_message(self._method, name),
+                missing_field_key(self._method, *self._parents, name),
+                f"{self._place}: no record has the field {name!r}",
                 f"; one record has the fields {names:.500}" if row else "; one record has no fields at all",
             )
         return None
 
 
-def _missing_field_message(method: str, name: str) -> str:
-    return f"{method}: no record has the field {name!r}"
+def missing_field_key(method: str, *path: str) -> str:
+    """Return the key of the provisional error that no record has a field which the call `method` reads."""
+    return repr(("field", method, *map(str.__str__, path)))
 
 
 class FieldStep(msgspec.Struct, frozen=True, kw_only=True):
@@ -101,7 +106,7 @@ class FieldStep(msgspec.Struct, frozen=True, kw_only=True):
     def apply(self, fields: KnownFields) -> KnownFields:
         """Mark the fields that the operation reads as found, and return the fields of its result."""
         for name in fields.keys() & self.reads:
-            dismiss(_missing_field_message(self.method, str(name)))
+            dismiss(missing_field_key(self.method, str(name)))
         names = [name for name in fields if self.keeps_others and name not in self.dropped]
         return {self.renamed.get(name, name): fields[name] for name in names} | dict.fromkeys(self.added, True)
 

@@ -284,10 +284,7 @@ def rows_in_frame(frame: object, method: str) -> Iterator[object]:
     """Yield the rows of anything that the function of `map_batches` may return. Raises Fatal."""
     from jobrunner.dataset.tables.frames import batches_in
 
-    try:
-        yield from ToTypedRows().run(batches_in(frame, None))
-    except Fatal as error:
-        raise Fatal(str(error).replace("map_batches", method, 1)) from None
+    return ToTypedRows().run(batches_in(frame, None, method=method))
 
 
 class ToTypedRows(Operator, frozen=True):
@@ -513,7 +510,7 @@ class MapBatches(Apply, frozen=True):
             try:
                 batches = list(value_batches.batches_of(rows))
             except value_batches.BatchConversionError as error:
-                reason = error.message.partition(": read it with")[0]
+                reason = error.fields.get("reason", error.message)
                 raise Fatal(f"map_batches: {reason}; convert the records to rows with map() first") from error
             yield from batches
 

@@ -1,9 +1,10 @@
 """The sums of the counters and notes of a job's finished tasks. Masters and inline runs keep the same tally.
 
 A *provisional error* is a mistake that no single task can prove, such as a field name that none of the task's records
-has. Any task may report one. Another task *dismisses* it if its own records disprove it. That task must be in the same
-stage or in a *parallel* one: neither upstream nor downstream, like another branch of a union. Once all these stages are
-complete, a provisional error that was not dismissed fails the job. Tasks may also dismiss warnings.
+has. Any task may report one, under a key. Another task *dismisses* that key if its own records disprove the error. That
+task must be in the same stage, upstream, or in a *parallel* one: neither upstream nor downstream, like another branch
+of a union. Once all these stages are complete, a provisional error that was not dismissed fails the job. Tasks may also
+dismiss warnings.
 
 A function's error rate is also checked only once these stages are complete, because a function in the branches of a
 union runs in several parallel stages.
@@ -16,6 +17,7 @@ The tally is replicated state, so it depends only on the order of the reports.
 
 import struct
 from collections.abc import Container, Iterable, Iterator, Mapping
+from operator import itemgetter
 
 import msgspec
 from msgspec.structs import replace
@@ -79,7 +81,7 @@ class StageTally(msgspec.Struct, array_like=True):
     reruns: dict[str, int] = {}  # Tasks whose finished work could not be reused, by reason.
     phase_us: dict[str, int] = {}
     phase_bytes: dict[str, int] = {}
-    provisional_errors: dict[str, str] = {}  # Each message, with a detail to append to it.
+    provisional_errors: dict[str, str] = {}  # The message for each key.
     dismissed: dict[str, None] = {}  # An ordered set.
     functions: dict[str, FunctionTime] = {}  # By role and name.
     filtered_rows: int = 0  # Rows dropped early because their key cannot match in a join.
@@ -96,11 +98,11 @@ class StageTally(msgspec.Struct, array_like=True):
             add_counts(self.reruns, {notes.rerun_reason: 1})
 
     def add_provisional_errors(self, notes: AttemptNotes) -> None:
-        for message, detail in notes.provisional_errors.items():
+        for key, message in notes.provisional_errors.items():
             # Taking the maximum makes the error independent of which task finishes first.
-            self.provisional_errors[message] = max(detail, self.provisional_errors.get(message, ""))
-        for message in notes.dismissed:
-            self.dismissed[message] = None
+            self.provisional_errors[key] = max(message, self.provisional_errors.get(key, ""))
+        for key in notes.dismissed:
+            self.dismissed[key] = None
 
     def _add_time(self, added: FunctionTime) -> None:
         key = str(added.label)
@@ -297,10 +299,10 @@ class JobTally(msgspec.Struct, array_like=True):
         `parents` has the sources of each stage's edges, in topological order.
         """
         reporting = [name for name, stage in self.stages.items() if stage.provisional_errors]
-        for name, parallel in _complete_with_parallel(reporting, parents, complete):
-            for message, detail in sorted(self.stages[name].provisional_errors.items(), reverse=True):
-                if not any(message in self.of_stage(other).dismissed for other in parallel):
-                    return name, message + detail
+        for name, witnesses in _complete_with_parallel(reporting, parents, complete):
+            for key, message in sorted(self.stages[name].provisional_errors.items(), key=itemgetter(1), reverse=True):
+                if not any(key in self.of_stage(other).dismissed for other in witnesses):
+                    return name, message
         return None
 
     def failed_calls_error(
@@ -331,7 +333,7 @@ def _count_files(totals: dict[str, int], by_file: Mapping[str, int], *, sign: in
 def _complete_with_parallel(
     stages: list[str], parents: Mapping[str, Iterable[str]], complete: Container[str]
 ) -> Iterator[tuple[str, list[str]]]:
-    """Yield each stage and the stages parallel to it, including itself, provided that they are all complete."""
+    """Yield each stage with all that are not downstream of it, once it and the parallel ones are complete."""
     if not stages:
         return
     ancestors: dict[str, set[str]] = {}
@@ -340,7 +342,7 @@ def _complete_with_parallel(
     for name in sorted(stages, reverse=True):
         parallel = [other for other in parents if other not in ancestors[name] and name not in ancestors[other]]
         if all(other in complete for other in parallel):
-            yield name, parallel
+            yield name, [*parallel, *sorted(ancestors[name])]
 
 
 def _phases(stages: list[StageTally]) -> dict[str, PhaseTotals]:

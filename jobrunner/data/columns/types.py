@@ -27,12 +27,16 @@ class ColumnTypeError(ValueError):
     """The values cannot be stored in a column. If a batch of rows fails, `row` is the index of the first bad row."""
 
     row = 0
+    reason = ""  # The problem alone, if it concerns the values themselves and not one of their fields.
 
 
 def field_error(path: str, reason: object) -> ColumnTypeError:
-    if not path:
-        return ColumnTypeError(f"the rows have {reason}")
-    return ColumnTypeError(f"field {path!r}: {reason}")
+    if path:
+        return ColumnTypeError(f"field {path!r}: {reason}")
+
+    error = ColumnTypeError(f"the rows have {reason}")
+    error.reason = str(reason)
+    return error
 
 
 def child_path_of(path: str, name: str) -> str:

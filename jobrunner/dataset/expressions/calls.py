@@ -12,6 +12,7 @@ import pyarrow as pa
 from jobrunner.data.columns.arrow import python_values
 from jobrunner.data.columns.object_reuse import copy_if_mutable
 from jobrunner.data.columns.rows import column_of
+from jobrunner.data.columns.types import ColumnTypeError
 from jobrunner.dataset.expressions.arrays import convert_rows, repeated
 from jobrunner.dataset.expressions.errors import NoResult
 from jobrunner.engine.functions.context import OutsideTask, task
@@ -41,14 +42,20 @@ def call_for_rows(function: UserFunction, columns: Sequence[pa.Array], length: i
     except Exception as error:
         raise NoResult(len(results), f"the function raised {type(error).__name__}: {error}") from error
     try:
-        array: pa.Array = convert_rows(partial(column_of, target=data_type), results)
+        array: pa.Array = convert_rows(partial(_result_column, data_type), results)
     except NoResult as failure:
         result = results[failure.row]
         if inspect.iscoroutine(result):
             raise NoResult(failure.row, f"the function returned a coroutine: {AWAIT_HINT}, in map()") from None
-        reason = str(failure).removeprefix("the rows have ")
-        raise NoResult(failure.row, f"the result {result!r:.200} does not fit type={data_type}: {reason}") from None
+        raise NoResult(failure.row, f"the result {result!r:.200} does not fit type={data_type}: {failure}") from None
     return array
+
+
+def _result_column(data_type: pa.DataType, results: Sequence[object]) -> pa.Array:
+    try:
+        return column_of(results, data_type)
+    except ColumnTypeError as error:
+        raise ColumnTypeError(error.reason or str(error)) from None
 
 
 def _collect(calls: Iterator[object], results: list[object], length: int) -> None:

@@ -140,13 +140,14 @@ def _struct_field(invocation: Invocation, array: pa.Array, *, field: str) -> pa.
     if family(array.type) is not Family.STRUCT:
         raise Mismatch("the method needs a struct; for a map use jr.apply()")
     names = [member.name for member in array.type]
-    message = f"{invocation.call}: no value has the field {field!r}"
+    key = f"field {invocation.call}"
     if len(array):
         try:
             if field not in names:
-                fail_provisionally(message, f"; {suggest_names(field, names)}")
+                message = f"{invocation.call}: no value has the field {field!r}"
+                fail_provisionally(key, message, f"; {suggest_names(field, names)}")
                 return pa.nulls(len(array))
-            dismiss(message)  # The field exists, so cancel the error that any task reports for other batches.
+            dismiss(key)  # The field exists, so cancel the error that any task reports for other batches.
         except OutsideTask:
             pass
     if names.count(field) != 1:

@@ -5,11 +5,12 @@ are noted before each operation that may drop records, and `FieldStep`s describe
 A *branch* is a stage that is still being built, to which the planner appends operators.
 """
 
-from collections.abc import Set
+from collections.abc import Callable, Set
 
 from msgspec.structs import replace
 
-from jobrunner.dataset.fields import FieldStep
+from jobrunner.dataset.expressions.tree import field_path, walk
+from jobrunner.dataset.fields import FieldStep, missing_field_key
 from jobrunner.dataset.lineage import EVERY_COLUMN
 from jobrunner.dataset.plan import (
     Node,
@@ -18,23 +19,58 @@ from jobrunner.dataset.plan import (
     edges_of,
     is_limit,
     keeps_records,
+    topological,
     trace_back,
 )
 from jobrunner.dataset.planning.branches import Branch
 from jobrunner.dataset.planning.schemas import ResolvedPlan
-from jobrunner.dataset.records.field_notes import NoteBatchFields, NoteChunkFields, NoteFields
+from jobrunner.dataset.records.field_notes import (
+    FindNestedChunkFields,
+    FindNestedFields,
+    NoteBatchFields,
+    NoteChunkFields,
+    NoteFields,
+)
+
+_WantedField = tuple[tuple[str, ...], str]  # The path of a field, and the key of the error if no record has it.
 
 
 class FieldTracker:
     """Adds `FieldStep`s to the branches of each node whose fields a later operation refers to or joins."""
 
-    def __init__(self, plan: ResolvedPlan) -> None:
+    def __init__(self, plan: ResolvedPlan, call_name: Callable[[Node, str], str]) -> None:
+        self._call_name = call_name
         self._plan = plan
         self._needed = trace_back(plan.root, set[str](), self._needed_in_input)
         self._has_limit = any(is_limit(node) and names for node, names in self._needed.items())
-        self._after_functions = downstream(
-            plan.root, lambda node: any(edge.lineage.is_opaque for edge in edges_of(node))
-        )
+
+        edges = [edge for node in topological(plan.root) for edge in edges_of(node)]
+        opaque = {edge.node for edge in edges if edge.lineage.is_opaque}
+        unnesting = {edge.node for edge in edges if edge.lineage.spread}
+        self._after_functions = downstream(plan.root, opaque.__contains__)
+        self._after_unnesting = downstream(plan.root, unnesting.__contains__)
+        self._nested = trace_back(plan.root, set[_WantedField](), self._nested_in_input)
+
+    def _nested_in_input(self, edge: PlanEdge, later_fields: Set[_WantedField]) -> Set[_WantedField]:
+        """Return the fields of an input that are read from here on, and that are or may have been nested."""
+        wanted = set[_WantedField]()
+        if self._plan.is_typed(edge.source):
+            return wanted
+
+        for key in edge.use.reads:
+            paths = {field_path(part) for value in key.expressions for part in walk(value)}
+            paths = {path for path in paths if len(path) > 1}
+            if edge.source in self._after_unnesting:
+                paths.update((name,) for name in edge.named_columns)
+            wanted.update((path, missing_field_key(self._call_name(edge.node, key.method), *path)) for path in paths)
+
+        for (name, *inner), error_key in later_fields:
+            starts: list[tuple[str, ...]] = [(column,) for column in edge.lineage.copied_from({name})]
+            starts += [(struct, name) for struct in edge.lineage.spread]
+            if name in edge.lineage.named:
+                starts.append(field_path(edge.lineage.named[name].expression))
+            wanted.update(((*start, *inner), error_key) for start in starts if start)
+        return wanted
 
     def _needed_in_input(self, edge: PlanEdge, later_fields: Set[str]) -> Set[str]:
         if self._plan.is_typed(edge.node, edge.source):
@@ -55,10 +91,15 @@ class FieldTracker:
                 return branch.with_step(FieldStep(added=list(self._plan.row_schemas[source].types)))
             return branch
 
+        is_noted = keeps_records(source) and source.row_count.may_drop
+        may_drop = node.row_count.may_drop or edge.use.is_join_side
+        if may_drop and self._nested[node] and not is_noted and not branch.gives_batches:
+            branch = self._finding_nested(edge, branch)
+
         # A shuffle join collects the field names of its sides itself.
         is_collected = edge.use.is_join_side and (edge.position > 0 or self._plan.shuffles(node))
         may_lose_fields = node.row_count.may_drop and edge.lineage.others is not None and not is_collected
-        if self._needed[node] and may_lose_fields and not (keeps_records(source) and source.row_count.may_drop):
+        if self._needed[node] and may_lose_fields and not is_noted:
             return branch.then(self._note_operator(edge, branch)).with_step(FieldStep())
         return branch
 
@@ -70,6 +111,11 @@ class FieldTracker:
         if branch.tracks_fields or defines_all_fields:
             return replace(branch.with_step(step), tracks_fields=step.keeps_others or bool(step.added))
         return branch
+
+    def _finding_nested(self, edge: PlanEdge, branch: Branch) -> Branch:
+        wanted = tuple((path, key) for path, key in sorted(self._nested[edge.source]) if len(path) > 1)
+        operator_class = FindNestedChunkFields if self._has_chunks(edge, branch) else FindNestedFields
+        return branch.then(operator_class(wanted)) if wanted else branch
 
     def _has_chunks(self, edge: PlanEdge, branch: Branch) -> bool:
         is_expression_filter = edge.use.condition is not None and not edge.node.functions

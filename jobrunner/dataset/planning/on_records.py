@@ -10,6 +10,7 @@ Closing a branch adds its stage to the graph. `limit_fan_in` merges branches unt
 import dataclasses
 from collections import Counter
 from collections.abc import Sequence
+from functools import cached_property
 from typing import TypeVar
 
 from msgspec.structs import asdict, replace
@@ -29,7 +30,7 @@ from jobrunner.dataset.expressions.tree import (
 from jobrunner.dataset.fields import FieldStep
 from jobrunner.dataset.lineage import EVERY_COLUMN
 from jobrunner.dataset.operators import Apply, Filter, FlatMap, Map, MapBatches, Operator, Store, ToTypedRows, Ungroup
-from jobrunner.dataset.plan import JoinSpec, Key, Node, edges_of, keeps_records
+from jobrunner.dataset.plan import JoinSpec, Key, Node, edges_of, keeps_records, topological
 from jobrunner.dataset.planning.branches import Branch, ShuffleOptions, Stages
 from jobrunner.dataset.planning.estimates import Estimates
 from jobrunner.dataset.planning.field_tracking import FieldTracker, field_step
@@ -52,10 +53,18 @@ class RecordPlanner:
     def __init__(self, plan: ResolvedPlan, stages: Stages) -> None:
         self._plan = plan
         self._stages = stages
-        self._fields = FieldTracker(plan)
         self._call_counts = Counter[str]()  # The number of calls of each method so far, for `_call_name`.
         self._call_names: dict[tuple[Node, str], str] = {}
         self._rate_limit_count = 0
+
+    @cached_property
+    def _fields(self) -> FieldTracker:
+        # Number the calls in their order now, because the tracker asks for their names from last to first.
+        for node in topological(self._plan.root):
+            keys = (key for use in node.uses for key in use.reads if use.shuffles or key.function is None)
+            for key in () if self._plan.is_typed(*node.inputs) else keys:
+                self._call_name(node, key.method)
+        return FieldTracker(self._plan, self._call_name)
 
     def compile(self, node: Node, inputs: Sequence[Branches], *, is_ordered: bool) -> Branches:
         """Return the branches of a node. With `is_ordered`, a later operation can observe the order of the result."""

@@ -35,6 +35,7 @@ class ChunkEvaluator:
         self._names = list(dict.fromkeys(name for expression in expressions for name in columns_in(expression)))
         self._fields = FieldReader(method, self._names)
         self._nested: dict[tuple[str, str], tuple[str, FieldReader]] = {}  # Keyed by (struct name, field name).
+        self._paths: dict[str, tuple[str, ...]] = {}  # The path of the struct field that each added column holds.
         # A shared `apply` must run once. So rewrite one tree, and evaluate all expressions with functions together.
         tree = rewritten(Call("all", tuple(expressions)), self._flatten_struct_field)
         assert isinstance(tree, Call)
@@ -70,7 +71,10 @@ class ChunkEvaluator:
             name = f"{parent}.{field}"
             while name in taken_names:
                 name += "_"
-            self._nested[parent, field] = name, FieldReader(f"{self._method}, in {parent!r}", [field])
+
+            parents = self._paths.get(parent, (parent,))
+            self._paths[name] = (*parents, field)
+            self._nested[parent, field] = name, FieldReader(self._method, [field], parents=parents)
         name, _ = self._nested[parent, field]
         if isinstance(operands[0], KnownColumn) and pa.types.is_struct(operands[0].type):
             return KnownColumn(name, operands[0].type.field(field).type)

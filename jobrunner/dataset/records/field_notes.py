@@ -8,7 +8,7 @@ from typing import Any
 from jobrunner.data.columns.fields import as_row
 from jobrunner.dataset.fields import FieldStep, KnownFields, add_known_fields, known_fields
 from jobrunner.dataset.operators import Operator
-from jobrunner.engine.functions.context import task
+from jobrunner.engine.functions.context import dismiss, task
 
 FIELDS_MAX = 10_000
 
@@ -67,6 +67,47 @@ class NoteBatchFields(NoteFields, frozen=True):
 
     def names_in(self, item: Any, seen: set[object]) -> Collection[object]:
         return list(item.schema.names)
+
+
+class FindNestedFields(Operator, frozen=True):
+    """Pass the records through, and dismiss the errors of later calls about the nested fields that they have."""
+
+    wanted: tuple[tuple[tuple[str, ...], str], ...]  # The path of each field, and the key of its provisional error.
+
+    def run(self, items: Iterator[object]) -> Iterator[object]:
+        return chain(self._search(items), items)
+
+    def _search(self, items: Iterator[object]) -> Iterator[object]:
+        unseen = set(self.wanted)
+        for item in items:
+            records = self.records_in(item)
+            for path, key in list(unseen):
+                if _has_path(records, path):
+                    unseen.remove((path, key))
+                    dismiss(key)
+
+            yield item
+            if not unseen:
+                return
+
+    def records_in(self, item: Any) -> list[object]:
+        return [item]
+
+
+class FindNestedChunkFields(FindNestedFields, frozen=True):
+    takes = gives = "chunks"
+
+    def records_in(self, item: Any) -> list[object]:
+        return list(item.rows())
+
+
+def _has_path(value: object, path: tuple[str, ...]) -> bool:
+    """Return whether a row, or any item of a list, has a nested field."""
+    if isinstance(value, list):
+        return any(_has_path(item, path) for item in value)
+
+    row = as_row(value) or {}
+    return path[0] in row and (len(path) == 1 or _has_path(row[path[0]], path[1:]))
 
 
 class _SentFields(list[KnownFields]):

@@ -164,27 +164,27 @@ def _family_of(value: object) -> str:
     return _OTHER
 
 
-def _type_errors(spec: JoinSpec, left: set[KeyFamily], right: set[KeyFamily]) -> Iterator[tuple[str, bool]]:
-    """Yield a message for each possible mismatch of key types, and whether these left keys rule that mismatch out.
+def _type_errors(spec: JoinSpec, left: set[KeyFamily], right: set[KeyFamily]) -> Iterator[tuple[str, str, bool]]:
+    """Yield a code and a message for each possible mismatch of key types, and whether these left keys rule it out.
 
-    The messages do not depend on the left keys, of which each task of a broadcast join sees only some.
+    The codes do not depend on the left keys, of which each task of a broadcast join sees only some.
     """
     left_are_tuples = {index >= 0 for index, _ in left}
     right_are_tuples = {index >= 0 for index, _ in right}
     if left and len(right_are_tuples) == 1:
         sides = "on the right but not on the left" if True in right_are_tuples else "on the left but not on the right"
         message = f"{spec.name}: the key is a tuple {sides}, so nothing would match; a list of fields gives a tuple"
-        yield message, right_are_tuples <= left_are_tuples
+        yield "shape", message, right_are_tuples <= left_are_tuples
     for index in sorted({index for index, _ in right}):
         on_left = {family for position, family in left if position == index}
         on_right = {family for position, family in right if position == index}
         if on_left and _OTHER not in on_right:
             may_match = _OTHER in on_left or not on_left.isdisjoint(on_right)
-            yield _family_mismatch_message(spec, index, on_right), may_match
+            yield f"family {index}", _family_mismatch_message(spec, index, on_right), may_match
     # A key field must not mix strings and numbers. A task of a broadcast join may see only one of the two on the left,
     # so the types of both sides are checked together.
     for message in mixed_key_errors(spec.name, (spec.left, left), (spec.right, right)):
-        yield message, False
+        yield "mixed", message, False
 
 
 def _family_mismatch_message(spec: JoinSpec, index: int, on_right: set[str]) -> str:
@@ -409,7 +409,7 @@ class Join(Operator, frozen=True):
         for is_left, packed in summaries:
             side = left if is_left else right
             side.add_packed(packed)
-        for message, is_disproved in _type_errors(self.spec, left.key_families, right.key_families):
+        for _, message, is_disproved in _type_errors(self.spec, left.key_families, right.key_families):
             if not is_disproved:
                 raise Fatal(message)
         return left, right
@@ -677,11 +677,12 @@ class _JoinTable:
 
 def _check_types(spec: JoinSpec, left: set[KeyFamily], *, right: set[KeyFamily]) -> None:
     """Report a mismatch of key types, which fails the job unless some task has left keys that rule it out."""
-    for message, is_disproved in _type_errors(spec, left, right):
+    for code, message, is_disproved in _type_errors(spec, left, right):
+        key = f"{spec.name} {code}"
         if is_disproved:
-            dismiss(message)
+            dismiss(key)
         else:
-            fail_provisionally(message)
+            fail_provisionally(key, message)
 
 
 def _broadcast_records(edges: tuple[int, ...]) -> Iterator[Any]:

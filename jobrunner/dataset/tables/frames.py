@@ -93,7 +93,7 @@ def _loses_values(column: pa.Array) -> bool:
     return is_uuid or (pa.types.is_integer(column.type) and column.null_count > 0)
 
 
-def batches_in(result: object, schema: pa.Schema | None) -> Iterator[pa.RecordBatch]:
+def batches_in(result: object, schema: pa.Schema | None, *, method: str = "map_batches") -> Iterator[pa.RecordBatch]:
     """Yield a function's result as batches. They are copies, because the function may reuse its memory. Raises Fatal.
 
     Python objects in the result are converted to the types of a declared `schema`.
@@ -102,13 +102,13 @@ def batches_in(result: object, schema: pa.Schema | None) -> Iterator[pa.RecordBa
     try:
         batches = _as_batches(result, types)
     except (ColumnTypeError, pa.ArrowException) as error:
-        raise Fatal(
-            f"map_batches: the function returned a {type(result).__name__} that is not a table: {error}"
-        ) from None
+        raise Fatal(f"{method}: the function returned a {type(result).__name__} that is not a table: {error}") from None
+    except Fatal as error:
+        raise Fatal(f"{method}: {error.message}") from None
     for batch in batches:
         names = batch.schema.names
         if len(set(names)) < len(names):
-            raise Fatal(f"map_batches: the function returned columns with the same name: {names}; rename one")
+            raise Fatal(f"{method}: the function returned columns with the same name: {names}; rename one")
         if len(batch):
             yield copy_if_table(conform_batch(batch, plain_schema(batch.schema)))
 
@@ -128,7 +128,7 @@ def _as_batches(result: object, types: Mapping[str, pa.DataType]) -> Iterable[pa
         batches = pa.RecordBatchReader.from_stream(result)
     else:
         raise Fatal(
-            f"map_batches: the function returned a {type(result).__name__}, expected a pyarrow table or batch, a data "
+            f"the function returned a {type(result).__name__}, expected a pyarrow table or batch, a data "
             "frame, a dict of arrays, or None"
         )
     return batches
@@ -138,7 +138,7 @@ def _batch_of_arrays(arrays: Mapping[object, object], types: Mapping[str, pa.Dat
     columns = {str(name): _column(str(name), values, types.get(str(name))) for name, values in arrays.items()}
     lengths = {name: len(column) for name, column in columns.items()}
     if len(set(lengths.values())) > 1:
-        raise Fatal(f"map_batches: the function returned arrays of different lengths: {lengths}")
+        raise Fatal(f"the function returned arrays of different lengths: {lengths}")
     return batch_of(columns, max(lengths.values(), default=0))
 
 
@@ -157,6 +157,4 @@ def _column(name: str, values: object, target: pa.DataType | None = None) -> pa.
         return pa.chunked_array(values).combine_chunks()
     if isinstance(values, list | tuple) or (isinstance(values, np.ndarray) and values.ndim):
         return column_of(list(values), target, name)
-    raise Fatal(
-        f"map_batches: the function returned {values!r:.200} for the column {name!r}, expected an array or a list"
-    )
+    raise Fatal(f"the function returned {values!r:.200} for the column {name!r}, expected an array or a list")

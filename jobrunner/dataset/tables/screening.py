@@ -31,7 +31,7 @@ from jobrunner.support.spec.error_policy import BAD_ROW_FIX, ErrorPolicy
 
 T = TypeVar("T")
 
-_NO_VALUE_FITS_MESSAGE = "no value of {!r} fits the table; declare its type in read_csv with types="
+_NO_VALUE_FITS_KEY = "misfit {}"
 
 
 class RecordScreen(Operator, frozen=True):
@@ -137,13 +137,14 @@ class _RowCheck:
             try:
                 self._note_fitting(self._columns.convert_rows(row_values.capture_rows([{name: row[name]}])))
             except ColumnTypeError:
-                fail_provisionally(_NO_VALUE_FITS_MESSAGE.format(name))  # Fails the job unless a task calls `dismiss`.
+                message = f"no value of {name!r} fits the table; declare its type in read_csv with types="
+                fail_provisionally(_NO_VALUE_FITS_KEY.format(name), message)
 
     def _note_fitting(self, converted: pa.StructArray) -> None:
         for name in list(self._names_without_valid_value):
             if converted.field(name).null_count < len(converted):
                 self._names_without_valid_value.remove(name)
-                dismiss(_NO_VALUE_FITS_MESSAGE.format(name))
+                dismiss(_NO_VALUE_FITS_KEY.format(name))
 
     def records(self, records: list[object], rows: slice) -> list[object]:
         if all(isinstance(record, dict) for record in records[rows]):  # The writer refuses anything else.

@@ -371,20 +371,20 @@ def task() -> Task:
     return _current
 
 
-def fail_provisionally(message: str, detail: str = "") -> None:
-    """Fail the job with this message, unless some task calls `dismiss(message)`.
+def fail_provisionally(key: str, message: str, detail: str = "") -> None:
+    """Fail the job with this message, unless some task calls `dismiss(key)`.
 
-    That task must be in this stage, or in one that is neither upstream nor downstream of it.
+    `key` identifies the error within the job. The other task must not be downstream of this one.
     """
     current = task()
     if current.attempt_id.partition >= _TASKS_WITH_DETAIL:
         detail = ""
-    current.provisional_errors[message] = detail
+    current.provisional_errors[key] = message + detail
 
 
-def dismiss(message: str) -> None:
-    """Cancel the provisional error or the warning with this message, from any task. See protocol/tally.py."""
-    task().dismissed.add(message)
+def dismiss(key: str) -> None:
+    """Cancel the provisional error with this key, from any task. A warning is its own key. See protocol/tally.py."""
+    task().dismissed.add(key)
 
 
 def counter(name: str) -> Counter:

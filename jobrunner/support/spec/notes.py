@@ -87,7 +87,7 @@ class AttemptNotes(msgspec.Struct, frozen=True, omit_defaults=True, forbid_unkno
     warnings: tuple[str, ...] = ()  # For the submitter.
     params_read: dict[str, bool] = {}  # For each parameter of the job, whether the attempt has read it.
     params_unset: tuple[str, ...] = ()  # Parameters that the attempt asked for, but that the job does not have.
-    # Errors that fail the job unless another task dismisses them, each with a detail to append. See protocol/tally.py.
+    # Errors that fail the job unless another task dismisses them, as a message for each key. See protocol/tally.py.
     provisional_errors: dict[str, str] = {}
     dismissed: tuple[str, ...] = ()  # The provisional errors and warnings that this attempt has shown not to apply.
     bad_records: dict[str, int] = {}  # By file, for the first few files. The totals are counters.

@@ -53,6 +53,19 @@ def test_field_outlives_its_records(tmp_path: Path, drop: str, broadcast: bool) 
         paid.drop("off").select("off").collect(**RUN)
 
 
+@pytest.mark.ci_cases("top", "explode", "limit")
+@pytest.mark.parametrize("drop", DROPS)
+def test_nested_field_outlives_its_records(tmp_path: Path, drop: str) -> None:
+    first = {"id": 1, "n": 1, "paid": True, "items": [1], "off": {"by": {}}}
+    paid = DROPS[drop](read(tmp_path / "orders", first, {"id": 1, "n": 2, "paid": False, "off": {"by": {"code": 5}}}))
+    by = jr.col("off").struct.field("by")
+
+    assert paid.select(code=by.struct.field("code")).collect(**RUN) == [{"code": None}]
+    assert paid.select(x=by).unnest("x").select("code").collect(**RUN) == [{"code": None}]
+    with pytest.raises(jr.JobrunnerError, match="no record has the field 'cod'"):
+        paid.select(code=by.struct.field("cod")).collect(**RUN)
+
+
 def test_named_key_with_text_and_numbers_is_refused(tmp_path: Path) -> None:
     numbers = read(tmp_path / "old", {"id": 2, "n": 0})
     mixed = numbers.union(read(tmp_path / "new", {"id": "1", "n": 0}))

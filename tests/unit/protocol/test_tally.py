@@ -57,15 +57,15 @@ def test_only_new_names_count_as_growth() -> None:
     assert [tally.add(report(counters={"n": 1}, warnings=(text,))) for text in "aab"] == [True, False, True]
 
 
-def test_only_parallel_stage_dismisses_provisional_error() -> None:
+def test_downstream_stage_cannot_dismiss_provisional_error() -> None:
     parents = {"left": [], "right": [], "both": ["left", "right"]}
     tally = JobTally()
-    tally.add(report("left", provisional_errors={"no field": "; try x"}))
-    tally.add(report("left", provisional_errors={"no field": ""}))
-    tally.add(report("both", dismissed=("no field",)))
+    tally.add(report("left", provisional_errors={"x": "no field; try x"}))
+    tally.add(report("left", provisional_errors={"x": "no field"}))
+    tally.add(report("both", dismissed=("x",)))
     assert tally.confirmed_error(parents, {"left"}) is None
     assert tally.confirmed_error(parents, {"left", "right"}) == ("left", "no field; try x")
-    tally.add(report("right", dismissed=("no field",)))
+    tally.add(report("right", dismissed=("x",)))
     assert tally.confirmed_error(parents, {"left", "right"}) is None
 
 

@@ -85,7 +85,8 @@ def batches_of(records: Sequence[Any], *, is_strict: bool = False) -> Iterator[p
         return iter([pa.record_batch([binary_column(records)], ["record"])])
     else:
         other = next(record for record in records if not is_row(record))
-        raise BatchConversionError(f"{other!r:.200} has no columns: read it with a function that is not marked @batch")
+        reason = f"{other!r:.200} has no columns"
+        raise BatchConversionError(f"{reason}: read it with a function that is not marked @batch", reason=reason)
     return _batches_of_columns(columns, len(records), is_strict=is_strict)
 
 
