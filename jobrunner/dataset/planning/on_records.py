@@ -298,7 +298,7 @@ def _shuffle_steps(node: Node, *, is_ordered: bool) -> tuple[Operator, ShuffleOp
             return by_sort_key, shuffle, grouping.InOrder(node.key)
         case nodes.MapGroupsNode(order=Key() as order):
             by_order = grouping.ByKeyThenOrder(node.key, order, node.descending)
-            return by_order, replace(by_key, sort_values=True), grouping.MapGroups(node.function, is_sorted=True)
+            return by_order, replace(by_key, sort_values=True), grouping.MapGroups(node.function, order=order)
         case nodes.MapGroupsNode():
             return grouping.ByKey(node.key), by_key, grouping.MapGroups(node.function)
     assert isinstance(node, nodes.AggregateNode), node

@@ -21,8 +21,9 @@ from jobrunner.dataset.fields import blame
 from jobrunner.dataset.keys import CANONICAL_TYPES, as_shuffle_key, canonical, sort_encoder, with_original_zones
 from jobrunner.dataset.plan import Field, Key, parse_field
 from jobrunner.dataset.records.folds import AggregateField, Partials, empty_result, fold_of
-from jobrunner.dataset.records.joins import KeyFamily, KeyTypes, mixed_key_errors
+from jobrunner.dataset.records.joins import KeyFamily, KeyTypes, families_in, family_bits, mixed_key_errors
 from jobrunner.dataset.records.key_reader import KeyReader, keyed_records
+from jobrunner.engine.functions.context import task
 from jobrunner.engine.functions.pickling import RowPickler, load_rows
 from jobrunner.engine.functions.reducers import Collect, Count, First, Reducer, first_rejected_value
 from jobrunner.engine.functions.timing import timed_as_input
@@ -113,8 +114,7 @@ class InOrder(Keyed, frozen=True):
     def run(self, items: Iterator[operators.Group]) -> Iterator[object]:
         key, headers = next(items)
         assert key is None, key
-        for message in mixed_key_errors("sort", (self.key, set(chain.from_iterable(headers)))):
-            raise Fatal(message)
+        _check_families("sort", self.key, set(chain.from_iterable(headers)))
         return chain.from_iterable(map(itemgetter(1), items))
 
 
@@ -122,7 +122,7 @@ class InOrder(Keyed, frozen=True):
 
 
 class ByKeyThenOrder(Keyed, frozen=True):
-    """Emit (key, (sort key + position, pickled record)) pairs, for a shuffle that sorts the values of each key."""
+    """Emit (key, (sort key + position, pickled record, key families)), for a shuffle that sorts each key's values."""
 
     order: Key
     descending: bool | tuple[bool, ...] = False
@@ -139,11 +139,11 @@ class ByKeyThenOrder(Keyed, frozen=True):
         for record, position in zip(records, operators.positions(self.branch), strict=False):
             key = keys.key_of(record)
             order = orders.key_of(record)
-            yield key, (encode(order) + position, dump(record))
+            yield key, (encode(order) + position, dump(record), family_bits(order))
 
 
 class MapGroups(operators.Apply, frozen=True):
-    is_sorted: bool = False  # True if the values come from `ByKeyThenOrder`.
+    order: Key | None = None  # Set if the values come from `ByKeyThenOrder`.
 
     method = "map_groups"
 
@@ -153,8 +153,10 @@ class MapGroups(operators.Apply, frozen=True):
         steps = Steps()
         for key, records in items:
             key = with_original_zones(key)  # The shuffle has given ambiguous datetimes a fixed offset.
-            if self.is_sorted:
-                records = read_once(steps.of(timed_as_input(_unpickled(iter(records)))))
+            pickles: Iterable[bytes] = ()
+            if self.order is not None:
+                pickles = _checked_pickles(iter(records), self.order)
+                records = read_once(steps.of(timed_as_input(map(load_rows, pickles))))
                 records.key = key
             try:
                 yield from self.items_in(call(key, records))
@@ -162,6 +164,10 @@ class MapGroups(operators.Apply, frozen=True):
                 current = records.current() if isinstance(records, ValueIterator) else []
                 blame(error, ": ".join([f"in the group {key!r}", *map(repr, current)]))
                 raise
+
+            # A record that the function has not read may have belonged before the others.
+            for _ in pickles:
+                task().progress()
 
     def items_in(self, result: object) -> Iterable[object]:
         if isinstance(result, tuple):
@@ -183,9 +189,21 @@ class MapGroups(operators.Apply, frozen=True):
         return operators.rows_in_frame(result, self.method) if result else (result,)
 
 
-def _unpickled(values: Iterator[tuple[bytes, bytes]]) -> Iterator[list[object]]:
-    while data := b"".join(map(itemgetter(1), islice(values, _CHUNK_RECORDS))):
-        yield load_rows(data)
+def _checked_pickles(values: Iterator[tuple[bytes, bytes, int]], order: Key) -> Iterator[bytes]:
+    """Yield the pickled records of a group, a few at a time. Raises Fatal if their keys mix text and numbers."""
+    seen_bits = set[int]()
+    while chunk := list(islice(values, _CHUNK_RECORDS)):
+        _, pickles, bits = zip(*chunk, strict=True)
+        if not seen_bits.issuperset(bits):
+            seen_bits.update(bits)
+            if len(seen_bits) > 1:
+                _check_families("map_groups", order, families_in(seen_bits, order))
+        yield b"".join(pickles)
+
+
+def _check_families(method: str, key: Key, families: set[KeyFamily]) -> None:
+    for message in mixed_key_errors(method, (key, families)):
+        raise Fatal(message)
 
 
 # --- aggregate -------------------------------------------------------------------------------------------------------

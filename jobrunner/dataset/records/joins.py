@@ -18,8 +18,8 @@ Both joins build their results with `_Merger`: two rows are merged into one, and
 import tempfile
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from datetime import date, datetime, time, timedelta
-from functools import cached_property, partial
-from itertools import chain
+from functools import cached_property, lru_cache, partial
+from itertools import chain, product
 from numbers import Number
 from types import NoneType
 from typing import IO, Any, TypeVar, cast
@@ -164,6 +164,24 @@ def _family_of(value: object) -> str:
     return _OTHER
 
 
+def family_bits(key: object) -> int:
+    """Return two bits for each part of a key, which say whether it is text and whether it is a number."""
+    parts = key if isinstance(key, tuple) else (key,)
+    return _bits_of_classes(tuple(map(type, parts)))
+
+
+@lru_cache(maxsize=256)
+def _bits_of_classes(classes: tuple[type, ...]) -> int:
+    return sum(issubclass(kind, base) << bit for bit, (kind, base) in enumerate(product(classes, (str, Number))))
+
+
+def families_in(all_bits: set[int], key: Key) -> set[KeyFamily]:
+    """Return the families in results of `family_bits`."""
+    indexes = range(len(key.fields)) if key.is_tuple else [-1]
+    families = product(indexes, (_FAMILY_NAMES[str], _FAMILY_NAMES[Number]))
+    return {family for bit, family in enumerate(families) if any(bits >> bit & 1 for bits in all_bits)}
+
+
 def _type_errors(spec: JoinSpec, left: set[KeyFamily], right: set[KeyFamily]) -> Iterator[tuple[str, str, bool]]:
     """Yield a code and a message for each possible mismatch of key types, and whether these left keys rule it out.
 
@@ -204,11 +222,11 @@ def _family_mismatch_message(spec: JoinSpec, index: int, on_right: set[str]) -> 
 
 
 def mixed_key_errors(method: str, *sides: tuple[Key, set[KeyFamily]]) -> Iterator[str]:
-    """Yield an error message for each named field of a key that has both text and numbers."""
+    """Yield an error message for each field or expression of a key that has both text and numbers."""
     fields = {}
     for key, families in sides:
         for index, family in families:
-            if key.fields and key.is_tuple == (index >= 0) and isinstance(key.fields[index], str):
+            if key.fields and key.is_tuple == (index >= 0) and key.fields[index] is not None:
                 fields[index, family] = key.fields[index]
     for index, family in sorted(fields):
         if family == _FAMILY_NAMES[str] and (index, _FAMILY_NAMES[Number]) in fields:

@@ -117,7 +117,7 @@ def test_missing_values_of_pandas_and_numpy_are_none() -> None:
 def test_groups_can_be_sorted_in_descending_order() -> None:
     operator = ByKeyThenOrder(Key("groupby", ("k",)), Key("map_groups", ("x",)), descending=True)
     rows = [{"k": 0, "x": x} for x in (1, None, 2, 1)]
-    ranks = collect(jr.from_items([0]).flat_map(lambda _: [rank for _, (rank, _) in operator.run(iter(rows))]))
+    ranks = collect(jr.from_items([0]).flat_map(lambda _: [rank for _, (rank, *_) in operator.run(iter(rows))]))
     assert sorted(range(4), key=ranks.__getitem__) == [2, 0, 3, 1]
 
 

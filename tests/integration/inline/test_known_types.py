@@ -63,3 +63,11 @@ def test_map_with_a_repeated_key_fails_only_in_python() -> None:
     assert jr.from_arrow(table).to_arrow() == table
     with pytest.raises(jr.JobrunnerError, match="same key twice"):
         jr.from_arrow(table).collect()
+
+
+@pytest.mark.parametrize("key", ["time", ["id", "time"], c("time").fill_null(c("time"))])
+def test_sort_by_refuses_text_among_numbers_that_the_function_never_reads(key: Any) -> None:
+    numbers = jr.from_items([{"id": 1, "time": time} for time in range(5_000)])
+    events = numbers.union(jr.from_items([{"id": 1, "time": "-1"}]))
+    with pytest.raises(jr.TaskError, match="has both text and numbers"):
+        events.groupby("id").map_groups(lambda id, rows: next(rows), sort_by=key).collect(inline=True)
