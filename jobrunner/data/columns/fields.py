@@ -8,6 +8,12 @@ from typing import Any
 Fields = dict[object, object]  # A row's values by field name. If the row is a dict, the names may be of any type.
 
 
+class Float32(float):
+    """A float that came from a float32 column. It exists only between a dataset's own operators."""
+
+    __slots__ = ()
+
+
 class MapDict(dict[Any, Any]):
     """A dict that came from a map column. It remembers the column's type, so that it is written as a map again."""
 

@@ -43,7 +43,7 @@ from jobrunner.data.columns.arrow import (
     text_column,
 )
 from jobrunner.data.columns.conversion import conform
-from jobrunner.data.columns.fields import MapDict, as_row
+from jobrunner.data.columns.fields import Float32, MapDict, as_row
 from jobrunner.data.columns.inference import UNDECODABLE_TEXT
 from jobrunner.data.columns.metadata import metadata_of, with_metadata
 from jobrunner.data.columns.object_reuse import IMMUTABLE, MIXED_RESULTS, is_pair, is_row
@@ -138,6 +138,8 @@ def plain_copy(value: Any) -> Any:
         return kind(map(plain_copy, value))
     if kind is dict:
         return {name: item if type(item) in _SCALARS else plain_copy(item) for name, item in value.items()}
+    if kind is Float32:
+        return np.float32(value)
     if kind is MapDict:
         return MapDict(plain_copy(dict(value)), value.encoded_type)
     if kind is np.ndarray and value.dtype.type in _NUMPY_SCALARS:

@@ -25,6 +25,7 @@ from jobrunner.dataset.plan import Node, OrderUse, is_limit, ordered_nodes, summ
 from jobrunner.dataset.planning.branches import Branch, Stages
 from jobrunner.dataset.planning.destination import non_inferred_columns
 from jobrunner.dataset.planning.estimates import Estimates
+from jobrunner.dataset.planning.known_types import with_known_types
 from jobrunner.dataset.planning.on_records import Branches, RecordPlanner
 from jobrunner.dataset.planning.optimizer import optimize
 from jobrunner.dataset.planning.schemas import ResolvedPlan
@@ -71,7 +72,8 @@ def compile_plan(
     if schema is not None and plan.unparsed:  # Some CSV columns stay text until they are written.
         schema = pa.schema([field.with_type(plan.unparsed.get(field.name, field.type)) for field in schema])
     format = output_format(format)
-    if schema is not None and is_transactional(format):  # Tables store their own schema metadata.
+    is_table = is_transactional(format)
+    if schema is not None and is_table:  # Tables store their own schema metadata.
         schema = row_values.without_metadata(schema)
     rule = format._merge_rule()
     if rule is not None:
@@ -92,6 +94,10 @@ def compile_plan(
             schema = rule.stored_schema(schema)
         branches = [add_merge_stages(stages, branches, rule, place=plan.root.call.place)]
     for branch in branches:
+        if sink != "rows" or format.is_text:
+            branch = compiler.with_plain_values(branch)
+        elif format.row_schema() is None and not is_table:
+            branch = with_known_types(branch, plan.row_schemas[plan.root])
         stage = stages.close(branch.then(_last_operator(sink, branch)))
         stages.builder.write(stage, format=format, schema=schema)
     graph = stages.builder.build()
@@ -198,6 +204,10 @@ class Compiler:
         gathered = self.stages.gather(self.stages.limit_fan_in(findings, tasks=1), tasks=1)
         verdict = self.stages.stored(gathered.then(CheckVerdict(), root.call))
         return [self.stages.with_broadcasts(branch, verdict.parents)[0] for branch in branches]
+
+    def with_plain_values(self, branch: Branch) -> Branch:
+        """Extend a final branch for an output that stores no Arrow types."""
+        return self._record_planner.types.unmarked(output_of(self.plan.root), branch)
 
     def _unordered(self, node: Node) -> Branches:
         if node in self._tables:

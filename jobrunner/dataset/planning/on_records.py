@@ -15,7 +15,7 @@ from typing import TypeVar
 
 from msgspec.structs import asdict, replace
 
-from jobrunner.data.formats.lazy_imports import arrow_types, pa
+from jobrunner.data.formats.lazy_imports import arrow_types
 from jobrunner.data.formats.options import with_hints
 from jobrunner.data.formats.textual.jsonl import JsonLines
 from jobrunner.dataset import nodes
@@ -29,11 +29,12 @@ from jobrunner.dataset.expressions.tree import (
 )
 from jobrunner.dataset.fields import FieldStep
 from jobrunner.dataset.lineage import EVERY_COLUMN
-from jobrunner.dataset.operators import Apply, Filter, FlatMap, Map, MapBatches, Operator, Store, ToTypedRows, Ungroup
-from jobrunner.dataset.plan import JoinSpec, Key, Node, edges_of, keeps_records, topological
+from jobrunner.dataset.operators import Apply, Filter, FlatMap, Map, MapBatches, Operator, Store, Ungroup
+from jobrunner.dataset.plan import InputUse, JoinSpec, Key, Node, PlanEdge, edges_of, keeps_records, topological
 from jobrunner.dataset.planning.branches import Branch, ShuffleOptions, Stages
 from jobrunner.dataset.planning.estimates import Estimates
 from jobrunner.dataset.planning.field_tracking import FieldTracker, field_step
+from jobrunner.dataset.planning.known_types import TypeKeeper
 from jobrunner.dataset.planning.schemas import ResolvedPlan
 from jobrunner.dataset.records import grouping
 from jobrunner.dataset.records.columns import Explode, KeepFields, ProjectFields, Where
@@ -53,6 +54,7 @@ class RecordPlanner:
     def __init__(self, plan: ResolvedPlan, stages: Stages) -> None:
         self._plan = plan
         self._stages = stages
+        self.types = TypeKeeper(plan)
         self._call_counts = Counter[str]()  # The number of calls of each method so far, for `_call_name`.
         self._call_names: dict[tuple[Node, str], str] = {}
         self._rate_limit_count = 0
@@ -69,12 +71,16 @@ class RecordPlanner:
     def compile(self, node: Node, inputs: Sequence[Branches], *, is_ordered: bool) -> Branches:
         """Return the branches of a node. With `is_ordered`, a later operation can observe the order of the result."""
         edges = self._plan.edges(node)
-        tracked = [[self._fields.before(edge, branch) for branch in inputs[edge.position]] for edge in edges]
+        tracked = [[self._prepare_input(edge, branch) for branch in inputs[edge.position]] for edge in edges]
 
         step = field_step(node)
         return [
             self._fields.after(node, branch, step) for branch in self._compile(node, tracked, is_ordered=is_ordered)
         ]
+
+    def _prepare_input(self, edge: PlanEdge, branch: Branch) -> Branch:
+        checked = _with_order_check(branch, edge.use)
+        return self.types.before(edge, self._fields.before(edge, checked))
 
     def _compile(self, node: Node, inputs: Sequence[Branches], *, is_ordered: bool) -> Branches:
         match node:
@@ -83,18 +89,14 @@ class RecordPlanner:
             case nodes.LimitNode():
                 return [first_records(self._stages, inputs[0], node)]
             case nodes.ShuffleNode():
-                return [self._random_order(node, self._with_vector_types(node.inputs[0], inputs[0]))]
+                return [self._random_order(node, inputs[0])]
             case nodes.SampleNode():
                 return self.sample(node, inputs[0])
             case nodes.JoinNode():
-                return self._join(node, *map(self._with_vector_types, node.inputs, inputs), is_ordered=is_ordered)
+                return self._join(node, *inputs, is_ordered=is_ordered)
         if not node.uses[0].shuffles:
             return self.narrow(node, inputs[0])
-
-        checked = [_with_order_check(branch, node) for branch in inputs[0]]
-        if keeps_records(node):
-            checked = self._with_vector_types(node.inputs[0], checked)
-        return [self._shuffle(node, checked, is_ordered=is_ordered)]
+        return [self._shuffle(node, inputs[0], is_ordered=is_ordered)]
 
     def read(self, node: nodes.ReadNode) -> Branch:
         source = node.source
@@ -209,13 +211,6 @@ class RecordPlanner:
         result = Branch(parents=tuple(parents), shuffle=shuffle).then(reduce_side, node.call)
         return result.receiving_fields(branches) if keeps_records(node) else result
 
-    def _with_vector_types(self, source: Node, branches: Branches) -> list[Branch]:
-        """Convert batches that may have float32 vectors to rows, in a way that keeps that type."""
-        schema = self._plan.arrow_schema(source)
-        if schema is not None and not arrow_types.contains_type(pa.struct(schema), arrow_types.is_float32_vector):
-            return list(branches)
-        return [branch.then(ToTypedRows()) if branch.gives_batches else branch for branch in branches]
-
     def _random_order(self, node: nodes.ShuffleNode, branches: Branches) -> Branch:
         from jobrunner.dataset.tables.exchange import ByRandomKey
 
@@ -308,14 +303,13 @@ def _shuffle_steps(node: Node, *, is_ordered: bool) -> tuple[Operator, ShuffleOp
     return map_side, replace(by_key, combine=aggregation), reduce_side
 
 
-def _with_order_check(branch: Branch, node: Node) -> Branch:
+def _with_order_check(branch: Branch, use: InputUse) -> Branch:
     """Add a run-time check that the node ranks no ordered categorical, whose category order would be ignored."""
-    if not branch.gives_batches:
+    if not branch.gives_batches or not use.ranked:
         return branch
     from jobrunner.dataset.tables.columns import OrderCheck
 
-    fields = node.uses[0].ranked
-    return branch.then(OrderCheck(fields)) if fields else branch
+    return branch.then(OrderCheck(use.ranked))
 
 
 def first_records(stages: Stages, branches: Branches, node: nodes.LimitNode) -> Branch:

@@ -27,7 +27,7 @@ from jobrunner.data.columns.arrow import (
     python_values,
     validity,
 )
-from jobrunner.data.columns.fields import MapDict
+from jobrunner.data.columns.fields import Float32, MapDict
 from jobrunner.data.columns.inference import literal_arrow_type
 from jobrunner.data.columns.object_reuse import IMMUTABLE, copy_if_mutable
 from jobrunner.data.columns.rows import capture_rows, column_of
@@ -38,7 +38,7 @@ from jobrunner.support.errors import Fatal
 Part = tuple[Integers, pa.Array]  # Ascending row indices, and the values of those rows.
 
 _SIMPLE_TYPES = frozenset({bool, int, float, str, bytes, date})
-_PLAIN_TYPES = _SIMPLE_TYPES | {NoneType, time, timedelta, Decimal, datetime, UUID}
+_PLAIN_TYPES = _SIMPLE_TYPES | {NoneType, time, timedelta, Decimal, datetime, UUID, Float32}
 
 
 class MixedColumn:
@@ -192,6 +192,8 @@ def _parts_of(values: list[Any], name: str) -> list[Part]:
 
 
 def _plain_value(value: object, name: str) -> object:
+    if type(value) is Float32:
+        return value
     (row,) = capture_rows([{name: value}])
     if getattr(row[name], "ndim", None) == 0:  # A NumPy scalar.
         return row[name].item()

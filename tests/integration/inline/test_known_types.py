@@ -1,7 +1,8 @@
 """No step or option of ours changes a known type, or what a value means."""
 
 import json
-from datetime import UTC, datetime, time
+from datetime import UTC, date, datetime, time
+from decimal import Decimal
 from pathlib import Path
 from typing import Any
 
@@ -71,3 +72,48 @@ def test_sort_by_refuses_text_among_numbers_that_the_function_never_reads(key: A
     events = numbers.union(jr.from_items([{"id": 1, "time": "-1"}]))
     with pytest.raises(jr.TaskError, match="has both text and numbers"):
         events.groupby("id").map_groups(lambda id, rows: next(rows), sort_by=key).collect(inline=True)
+
+
+RATINGS = jr.from_arrow(pa.table({"id": [1], "rating": pa.array([4.7], pa.float32())}))
+IDS = jr.from_items([{"id": 1}])
+
+
+@pytest.mark.parametrize(
+    "rows",
+    [
+        IDS.join(RATINGS, on="id", suffix="_r"),
+        IDS.join(IDS.join(RATINGS, on="id"), on="id", suffix="_r", broadcast=True),
+        jr.from_items([{"id": 1, "rating": 0.1}]).join(RATINGS, on="id", suffix="_r").select(rating="rating_r"),
+        RATINGS.union(IDS).limit(5).groupby("rating").aggregate(n=jr.Count()),
+        RATINGS.union(IDS).aggregate(rating=jr.Max("rating")),
+        RATINGS.map_batches(lambda batch: batch).sort("id"),
+        RATINGS.select("id", s=jr.struct("rating")).join(IDS, on="id").unnest("s"),
+    ],
+)
+def test_float32_survives_rows_without_a_schema(rows: jr.Dataset[Any]) -> None:
+    (row,) = rows.filter(c("rating") >= 4.7).collect(inline=True)
+    assert type(row["rating"]) is float
+    assert rows.map(dict).filter(c("rating") >= 4.7).count(inline=True) == 0
+
+
+def test_join_without_a_schema_keeps_the_types_of_a_table() -> None:
+    types = {"id": pa.int16(), "price": pa.decimal128(5, 2), "at": pa.timestamp("ms", "+02:00"), "x": pa.float32()}
+    table = pa.Table.from_pylist([{"id": 1, "price": Decimal("1.50"), "at": 0}], pa.schema(types))
+    joined = jr.from_arrow(table).join(IDS, on="id")
+
+    assert joined.to_arrow(inline=True) == table
+    assert joined.select(x=c("x").fill_null(0).cast("string")).collect(inline=True) == [{"x": "0.0"}]
+
+
+def test_union_refuses_times_whose_zone_would_depend_on_a_schema() -> None:
+    def sales(zone: str) -> jr.Dataset[Any]:
+        return jr.from_arrow(
+            pa.table({"at": pa.array([datetime(2026, 3, 2, 3, tzinfo=UTC)], pa.timestamp("us", zone))})
+        )
+
+    values = sales("America/New_York").map(dict)
+    same, mixed = values.union(sales("America/New_York")), values.union(sales("America/Chicago"))
+    assert same.select(day=c("at").dt.date()).collect(inline=True) == [{"day": date(2026, 3, 1)}] * 2
+    assert mixed.distinct("at").count(inline=True) == 1
+    with pytest.raises(jr.TaskError, match="America/Chicago on one side, and America/New_York"):
+        mixed.select(day=c("at").dt.date()).collect(inline=True)

@@ -1,0 +1,92 @@
+"""Choosing the operators of `records/known_types.py`, where rows with known types meet rows without."""
+
+from collections.abc import Set
+from functools import cached_property
+
+from jobrunner.data.formats.lazy_imports import arrow_types, pa
+from jobrunner.dataset.expressions.tree import columns_in
+from jobrunner.dataset.lineage import Derivation, RowSchema
+from jobrunner.dataset.operators import ToTypedRows
+from jobrunner.dataset.plan import Node, PlanEdge, trace_back
+from jobrunner.dataset.planning.branches import Branch
+from jobrunner.dataset.planning.schemas import ResolvedPlan
+from jobrunner.dataset.records.known_types import CheckZones, MarkFloats, ToKnownTypes, ToMarkedRows, UnmarkFloats
+
+# The values of these types get them again without help.
+_INFERRED_TYPES = ("null", "bool", "int64", "double", "string", "binary", "date32[day]", "timestamp[us]")
+
+
+class TypeKeeper:
+    """Extends the inputs of the nodes that run on Python values. It must see the nodes in topological order."""
+
+    def __init__(self, plan: ResolvedPlan) -> None:
+        self._plan = plan
+        self._marked = set[Node]()  # The nodes whose records may have marked floats.
+
+    def before(self, edge: PlanEdge, branch: Branch) -> Branch:
+        if edge.lineage.is_opaque:
+            return self.unmarked(edge.source, branch)
+
+        schema = self._plan.row_schemas[edge.source]
+        floats = self._forgotten_floats(edge)
+        zones = self._zones_to_match(edge)
+        needs_marks = bool(floats) or edge.source in self._marked
+
+        # Batches keep their own types, until their rows move as Python values.
+        moves_rows = edge.use.shuffles and edge.lineage.others is not None
+        moves_marks = needs_marks and (edge.use.shuffles or edge.use.role is InputRole.LIMITED)
+        if not branch.gives_batches:
+            branch = branch.then(MarkFloats(floats)) if floats else branch
+        elif zones or moves_marks or (moves_rows and schema.is_open):
+            needs_marks = True
+            branch = branch.then(ToMarkedRows())
+        elif moves_rows and arrow_types.contains_type(pa.struct(schema.types), arrow_types.is_float32_vector):
+            branch = branch.then(ToTypedRows())
+
+        if needs_marks and not self._plan.is_typed(edge.node):
+            self._marked.add(edge.node)
+        return branch.then(CheckZones(zones, edge.node.call.method)) if zones else branch
+
+    def unmarked(self, node: Node, branch: Branch) -> Branch:
+        """Prepare the records of a node for the user's code."""
+        return branch.then(UnmarkFloats()) if node in self._marked and not branch.gives_batches else branch
+
+    def _forgotten_floats(self, edge: PlanEdge) -> tuple[str, ...]:
+        """Return the float32 columns of an input that reach a result whose schema cannot tell their type."""
+        if len(edge.node.inputs) == 1 or edge.lineage.others is None:
+            return ()
+
+        types = self._plan.row_schemas[edge.source].types
+        floats = [name for name in types if types[name] == pa.float32()]
+        known = edge.lineage.copied_from(self._plan.row_schemas[edge.node].types.keys())
+        return tuple(name for name in floats if edge.lineage.suffix or name not in known)
+
+    def _zones_to_match(self, edge: PlanEdge) -> tuple[tuple[str, str], ...]:
+        """Return the zones that other inputs give to the columns which this input supplies without a type."""
+        schema = self._plan.row_schemas[edge.source]
+        if len(edge.node.inputs) == 1 or not schema.is_open:
+            return ()
+
+        zones = set[tuple[str, str]]()
+        for name in edge.lineage.copies_of(self._evaluated[edge.node] - schema.types.keys(), [Derivation.WIDENED]):
+            types = (self._plan.row_schemas[other].types.get(name) for other in edge.node.inputs)
+            zones.update((name, zone) for data_type in types if (zone := getattr(data_type, "tz", None)))
+        return tuple(sorted(zones))
+
+    @cached_property
+    def _evaluated(self) -> dict[Node, set[str]]:
+        """The columns of each node that later expressions read. As keys and in outputs, times are instants."""
+
+        def step(edge: PlanEdge, names: Set[str]) -> Set[str]:
+            passed = set(names) if edge.lineage.is_opaque else edge.lineage.sources(names)
+            return passed.union(*map(columns_in, edge.node.expressions))
+
+        return trace_back(self._plan.root, set[str](), step)
+
+
+def with_known_types(branch: Branch, schema: RowSchema) -> Branch:
+    """Extend a branch of an output that stores types, so that the fields that the plan knows keep theirs."""
+    types = {name: data_type for name, data_type in schema.types.items() if str(data_type) not in _INFERRED_TYPES}
+    if branch.gives_batches or not types:
+        return branch
+    return branch.then(ToKnownTypes(pa.schema({name: arrow_types.value_type(types[name]) for name in types})))

@@ -1,0 +1,96 @@
+"""The operators that keep the types of columns while their rows are Python values.
+
+Usually the plan knows a field's type, and expressions read it as a `KnownColumn`. But after a union, a join with a
+suffix or `map_batches`, only the job finds out where a value came from. A float32 is then marked as a `Float32`.
+"""
+
+from collections.abc import Iterator, Sequence
+from contextlib import suppress
+from datetime import datetime
+from typing import Any
+
+from jobrunner.data.columns.fields import Float32, as_row
+from jobrunner.data.formats.lazy_imports import arrow, arrow_types, inference, pa, row_values, value_batches
+from jobrunner.dataset.fields import blame
+from jobrunner.dataset.operators import Operator, ToTypedRows, copied_chunks
+from jobrunner.support.errors import Fatal
+
+
+def _marked(record: Any, names: Sequence[str]) -> Any:
+    if type(record) is not dict:
+        return record
+    return record | {name: Float32(record[name]) for name in names if type(record.get(name)) is float}
+
+
+class MarkFloats(Operator, frozen=True):
+    names: tuple[str, ...]
+
+    def run(self, items: Iterator[object]) -> Iterator[object]:
+        return (_marked(record, self.names) for record in items)
+
+
+class ToMarkedRows(ToTypedRows, frozen=True):
+    """Convert batches to dicts, in which every float32 is marked."""
+
+    def _rows(self, batch: "pa.RecordBatch") -> list[dict[str, object]]:
+        rows = super()._rows(batch)
+        names = [field.name for field in batch.schema if field.type == pa.float32()]
+        return [_marked(row, names) for row in rows] if names else rows
+
+
+class UnmarkFloats(Operator, frozen=True):
+    """Make marked floats ordinary ones, for the user's code."""
+
+    def run(self, items: Iterator[object]) -> Iterator[object]:
+        for record in items:
+            if type(record) is dict and Float32 in map(type, record.values()):
+                yield {name: float(value) if type(value) is Float32 else value for name, value in record.items()}
+            else:
+                yield record
+
+
+class CheckZones(Operator, frozen=True):
+    """Refuse times in other zones than the columns that they are added to. As columns, both would move to UTC."""
+
+    zones: tuple[tuple[str, str], ...]  # The name and the zone of each column.
+    method: str
+
+    def run(self, items: Iterator[object]) -> Iterator[object]:
+        checked = set[tuple[str, str]]()
+        for record in items:
+            for name, zone in self.zones:
+                value = (as_row(record) or {}).get(name)
+                if isinstance(value, datetime) and value.tzinfo and (zone, str(value.tzinfo)) not in checked:
+                    self._check(record, name, zone, found=inference.literal_arrow_type(value).tz)
+                    checked.add((zone, str(value.tzinfo)))
+            yield record
+
+    def _check(self, record: object, name: str, zone: str, *, found: str) -> None:
+        if found != zone and {found, zone} != {"UTC", "+00:00"}:
+            problem = f"{name!r} has the time zone {zone} on one side, and {found} on a side without a schema"
+            raise blame(Fatal(f"{self.method}: {problem}; cast() both to one zone, or declare a schema"), record)
+
+
+class ToKnownTypes(Operator, frozen=True):
+    """Convert the records of an output to batches, in which the fields of `schema` have their types again."""
+
+    schema: "pa.Schema"
+
+    gives = "batches"
+
+    def run(self, items: Iterator[object]) -> Iterator["pa.RecordBatch"]:
+        for records in copied_chunks(items):
+            try:
+                fields = row_values.transpose(row_values.capture_rows(records))
+                yield arrow.batch_of({name: self._column(name, fields[name]) for name in fields}, len(records))
+            except row_values.InvalidRowError:
+                # A join gives pairs if the records of its other side are not rows.
+                yield from value_batches.batches_of(records)
+            except arrow_types.ColumnTypeError as error:
+                raise Fatal(f"write: {error}") from None
+
+    def _column(self, name: str, values: Sequence[object]) -> "pa.Array":
+        # A Python value may outgrow its type, as a sum can.
+        with suppress(KeyError, arrow_types.ColumnTypeError):
+            return row_values.column_of(values, self.schema.field(name).type, name)
+        return row_values.column_of(values, None, name)
