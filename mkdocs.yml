@@ -56,6 +56,7 @@ nav:
       - recipes/index.md
       - recipes/daily-partitions.md
       - recipes/incremental-load.md
+      - recipes/daily-totals.md
       - recipes/upserts.md
       - recipes/quality-checks.md
       - recipes/table-maintenance.md
@@ -78,6 +79,7 @@ nav:
   - Concepts:
       - concepts/how-a-job-runs.md
       - concepts/exactly-once.md
+      - concepts/incremental-loads.md
       - concepts/how-masters-agree.md
   - Reference:
       - reference/index.md

@@ -9,7 +9,7 @@ from jobrunner.support.spelling import spelled_as_flags
 _OPTION_SECTIONS = {
     "Everyday options": "--output --input --param --mode --input-format --output-format --resume --json",
     "Trying a job out": "--limit --inline",
-    "Scheduled runs": "--job-id --incremental --on-changed --max-error-rate",
+    "Scheduled runs": "--job-id --incremental --on-changed --per-run --max-error-rate",
     "Parallelism and resources": "--mappers --reducers --cpus --memory --gpus --concurrency --rate-limit",
     "Files and packages": "--file --archive --requirements --check-versions",
     "Resuming": "--checkpoint --depends-on --ignore-code-changes",

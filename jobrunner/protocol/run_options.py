@@ -215,7 +215,15 @@ _UNCHECKED = Option(OptionType(lambda name, value: value))  # Left to `Job` or `
 # --- declarations -----------------------------------------------------------------------------------------------------
 
 
-class DataOptions(TypedDict, total=False):
+class LoadOptions(TypedDict, total=False):
+    """What a write from an incremental source accepts."""
+
+    per_run: Annotated[
+        bool, Option(_FLAG, "Allow steps, such as a grouping, that see only the new rows of each run.", False)
+    ]
+
+
+class DataOptions(LoadOptions, total=False):
     """What a job reads and writes."""
 
     input: Annotated[Urls, Option(_URLS, "Files, directories, globs or URLs, unless the job has its own.", ())]
@@ -401,6 +409,7 @@ class RunOptions(SubmitOptions, LaunchOptions):
         - `input`: For a `Job`, a file, directory, glob or URL, or a list of them.
         - `items`: For a `Job`, picklable records instead of `input`.
         - `incremental`, `on_changed`: For a `Job`, as in `Input`.
+        - `per_run`: With an incremental source, allow steps such as a grouping, which then see only each run's rows.
         - `output`: For a `Job`, the directory or table to write. For `collect`, `count` and the like, a new directory
           that keeps the result. Workers on other hosts need it, unless the setting `output.temporary_url` is set.
         - `mode`: What to do if the output exists. "error" refuses it, and "overwrite" replaces it. For files, only
@@ -431,7 +440,7 @@ class CheckOptions(TypedDict, total=False):
     min_rows: Annotated[int | None, _UNCHECKED]
 
 
-class WriteOptions(CheckOptions, JobOptions, LaunchOptions, TaskOptions):
+class WriteOptions(CheckOptions, LoadOptions, JobOptions, LaunchOptions, TaskOptions):
     """The options for writing a dataset, which has its own input."""
 
 

@@ -40,7 +40,7 @@ from jobrunner.data.storage.filesystem import exists
 from jobrunner.data.storage.listing import Listing, list_inputs, refuse_inputs
 from jobrunner.data.storage.partition_columns import file_columns, path_columns
 from jobrunner.data.storage.urls import canonical_url, is_local, refuse_ray_working_directory, shown_url
-from jobrunner.engine.graph.stages import Source
+from jobrunner.engine.graph.stages import JobGraph, Source, per_run_error
 from jobrunner.engine.planner.request import JobRequest
 from jobrunner.protocol.run_options import parse_urls
 from jobrunner.protocol.run_report import RunOutcome, RunReport
@@ -117,6 +117,21 @@ def _check_request(request: JobRequest) -> None:
         # Loaded files are known by their paths, so they would all be new after each edit.
         for url in filter(is_local, urls):
             refuse_ray_working_directory("incremental source", canonical_url(_WILDCARD.split(url)[0] or "."))
+    if request.graph.logical_plan is None and not _may_depend_on_run(request, format):
+        _check_job_steps(request.graph)
+
+
+def _may_depend_on_run(request: JobRequest, format: LakehouseFormat) -> bool:
+    # An overwrite reads all files.
+    return request.options["per_run"] or format.mode == "overwrite"
+
+
+def _check_job_steps(graph: JobGraph) -> None:
+    """Raise SpecError unless a `Job`, which cannot merge, only maps new records."""
+    if graph.has_reduce:
+        raise per_run_error("the job's reduce function would see only the records of one run")
+    if not all(source.incremental for source in graph.sources):
+        raise per_run_error("the job's other inputs would be appended again in every run")
 
 
 def with_new_files(request: JobRequest, settings: Settings) -> JobRequest:
@@ -151,16 +166,16 @@ def with_new_files(request: JobRequest, settings: Settings) -> JobRequest:
     def with_files(source: Source) -> Source:
         if source.incremental is None:
             return source
+        options = replace(source.incremental, earlier_loads=loaded.loads)
         if isinstance(source.format, LakehouseFormat):
             tables = find_increments(source, loaded.tables, snapshot)  # The new data of each source table.
-            return replace(source, incremental=replace(source.incremental, tables=tables))
-        return replace(
-            source, incremental=replace(source.incremental, files=differences[_ListingArguments.of(source)].new)
-        )
+            return replace(source, incremental=replace(options, tables=tables))
+        return replace(source, incremental=replace(options, files=differences[_ListingArguments.of(source)].new))
 
     graph = graph.with_sources(with_files)
     if graph.logical_plan is not None:
-        graph = graph.logical_plan.with_wanted_files(graph, settings)
+        with_types = replace(graph, inferred_types=loaded.types)
+        graph = graph.logical_plan.with_wanted_files(with_types, settings, per_run=_may_depend_on_run(request, format))
     loaded_sources = [source for source in graph.sources if source.incremental and not source.is_for_checks]
     if not loaded_sources:  # Files that are read only for data checks are not recorded as loaded.
         return replace(request, graph=graph)

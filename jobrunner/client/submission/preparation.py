@@ -450,6 +450,9 @@ def _with_final_stages(request: JobRequest, settings: Settings) -> JobRequest:
 
         request = with_new_files(request, settings)
     graph = request.graph.compiled(output=request.output, settings=settings, reducers=request.options["reducers"])
+    if request.new_files is not None:
+        new_files = msgspec.structs.replace(request.new_files, types=graph.inferred_types)
+        request = msgspec.structs.replace(request, new_files=new_files)
     return msgspec.structs.replace(request, graph=graph, input=tuple(map(_urls_of, graph.sources)))
 
 

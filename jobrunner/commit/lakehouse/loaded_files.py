@@ -38,7 +38,7 @@ from jobrunner.data.formats.lakehouse.table import (
 from jobrunner.data.storage.urls import shown_url
 from jobrunner.support.errors import SpecError
 from jobrunner.support.ids import JobId
-from jobrunner.support.spec.plan_values import UNSIZED, InputFile, NewFiles, TablePosition
+from jobrunner.support.spec.plan_values import UNSIZED, InferredTypes, InputFile, NewFiles, TablePosition
 
 logger = logging.getLogger(__name__)
 
@@ -52,6 +52,7 @@ _RANDOM_BITS = 36
 _BLOCK_FILES = 10_000
 _GROWTH_FACTOR = 2
 _DIGEST_BYTES = 32
+_TYPED_SOURCES_MAX = 1_000  # The types of the sources that were loaded longest ago are forgotten.
 _READS_MAX = 20  # Each commit by another job may force a reader to start again.
 
 
@@ -85,6 +86,7 @@ class _Segment(msgspec.Struct, frozen=True):
     older: list[_SegmentLink]  # All other segments of the record, from the oldest.
     tables: dict[str, TablePosition]  # How far each source table was read, by id. Ignored in older segments.
     commit: tuple[JobId, int]  # The job that wrote the segment, and the base version of its commit.
+    types: InferredTypes  # Ignored in older segments.
 
     def links(self) -> list[_SegmentLink]:
         return [*self.older, _SegmentLink(number=self.number, files=self.files)]
@@ -141,6 +143,11 @@ class LoadedFiles(msgspec.Struct, frozen=True):
     blocks: Sequence[bytes] = ()
     tables: Mapping[str, TablePosition] = {}  # The version up to which each source table was read, by table id.
     commit: tuple[JobId, int] | None = None  # The job of the last load, and the table version on which it committed.
+    types: InferredTypes = {}
+
+    @property
+    def loads(self) -> int:
+        return _generation_of(self.segment or 0)
 
     def __iter__(self) -> Iterator[Mapping[str, FileVersion]]:
         """Yield the blocks one at a time. Each maps a `file_key` to the version that was loaded."""
@@ -213,6 +220,7 @@ def write_segment(
     blocks = list(new_files.blocks)
     files = new_files.count
     tables = {table_id: end for table_id, (_, end) in new_files.tables.items()}
+    types = new_files.types
     record = snapshot and _RecordFiles(snapshot)
     if record and record.id is not None and record.segment is not None:
         record_id = record.id
@@ -221,6 +229,7 @@ def write_segment(
             newest = record.read_segment(record.segment)
             older = newest.links()
             tables = newest.tables | tables
+            types = _merged_types(newest.types, types)
         while older and older[-1].files <= _GROWTH_FACTOR * files:
             absorbed = record.read_segment(older.pop().number)
             blocks = absorbed.blocks + blocks
@@ -229,10 +238,19 @@ def write_segment(
         blocks = list(_encode_blocks(entry for block in _decode_blocks(blocks) for entry in block.items()))
     number = generation << _RANDOM_BITS | secrets.randbits(_RANDOM_BITS)
     base = snapshot.version if snapshot else -1
-    segment = _Segment(number=number, files=files, blocks=blocks, older=older, tables=tables, commit=(job, base))
+    segment = _Segment(
+        number=number, files=files, blocks=blocks, older=older, tables=tables, commit=(job, base), types=types
+    )
     data = msgspec.msgpack.encode(segment)
     open_directory(location).put(f"{LOADED}/{record_id}/{number}", hashlib.sha256(data).digest() + data)
     return {_RECORD_ID_NAME: record_id, _SEGMENT_NUMBER_NAME: number}
+
+
+def _merged_types(earlier: InferredTypes, added: InferredTypes) -> InferredTypes:
+    merged = dict(earlier)
+    for source, types in added.items():
+        merged[source] = merged.pop(source, {}) | types
+    return dict(list(merged.items())[-_TYPED_SOURCES_MAX:])
 
 
 def record_positions(new_files: NewFiles, snapshot: TableSnapshot | None, mark: JobMark) -> None:
@@ -281,7 +299,7 @@ class _RecordFiles:
         newest = self.read_segment(self.segment)
         segments = [*(self.read_segment(link.number) for link in newest.older), newest]
         blocks = [block for segment in segments for block in segment.blocks]
-        return LoadedFiles(self.segment, blocks, newest.tables, newest.commit)
+        return LoadedFiles(self.segment, blocks, newest.tables, newest.commit, newest.types)
 
     def read_segment(self, number: int) -> _Segment:
         if self.id is None:

@@ -109,6 +109,10 @@ def opening_bytes(urls: Iterable[str]) -> int:
     return sum(_LOCAL_OPEN_COST_BYTES if is_local(url) else _REMOTE_OPEN_COST_BYTES for url in urls)
 
 
+# The key of a schema's metadata that lists, as JSON, the columns that are text only because no value was seen.
+BLANK_COLUMNS = b"jobrunner:blank"
+
+
 class ExpectedColumns(msgspec.Struct, frozen=True, kw_only=True):
     """What the destination table of a dataset implies about the columns of a source."""
 
@@ -117,13 +121,18 @@ class ExpectedColumns(msgspec.Struct, frozen=True, kw_only=True):
     sequences: frozenset[str] = frozenset()  # The source columns that become a merge's `sequence_by` column.
     optional: frozenset[str] = frozenset()  # The columns that are None if no file has them.
     unparsed: frozenset[str] = frozenset()  # The CSV columns that stay text until they are written.
+    recorded: Mapping[str, pa.DataType] = {}  # The types that earlier loads of this source have inferred.
+    deciding: frozenset[str] = frozenset()  # The columns that must not be absent, since they decide which rows survive.
 
     def choose_type(self, name: str, texts: pa.Array, inferred: pa.DataType, *, is_lenient: bool) -> pa.DataType:
-        """Return the destination's type if the strings fit it, and otherwise `inferred`. Raises SpecError."""
+        """Return the destination's type if the strings fit it, or the recorded one, or `inferred`. Raises SpecError."""
         kind = inferred
         if name in self.types:
             with suppress(value_texts.TextParseError):
                 kind = value_texts.parse_texts(texts, self.types[name], is_inferred=not is_lenient).type
+        elif name in self.recorded:
+            # Directory names, which are parsed leniently, never become floats.
+            kind = self.recorded[name] if is_lenient else value_texts.widened_for(texts, self.recorded[name])
         if name not in self.sequences or kind != pa.string():
             return kind
         detected = value_texts.infer_type(texts)

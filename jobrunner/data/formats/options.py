@@ -27,6 +27,7 @@ class PlannerHints(msgspec.Struct, frozen=True, omit_defaults=True):
     path_column: str | None = None  # The column that receives each file's path (the option `include_file_paths`).
     typed_columns: tuple[tuple[str, str], ...] | None = None  # CSV: the name and type of each column to read.
     table_columns: tuple[str, ...] = ()  # CSV: the output table's columns, whose error messages suggest `on_error`.
+    recorded_columns: tuple[str, ...] = ()  # CSV: the columns whose types earlier loads have settled.
     used_fields: tuple[str, ...] | None = None  # JSON: the reader may omit all other fields.
     path_types: dict[str, str] = {}  # JSON: the destination's types for partition columns.
     wants_long_lists: bool = False  # JSON: each list of records becomes a record batch, so it should be long.

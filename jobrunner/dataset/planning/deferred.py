@@ -5,6 +5,7 @@ incremental source are new, and those files determine the columns, the join stra
 """
 
 import dataclasses
+import hashlib
 import logging
 from collections.abc import Sequence
 from typing import Any
@@ -13,28 +14,32 @@ import msgspec
 from msgspec.structs import replace
 
 from jobrunner.client.job import Job, job_from_graph
-from jobrunner.data.formats.inputs import FileInputFormat
+from jobrunner.data.formats.inputs import ExpectedColumns, FileInputFormat
 from jobrunner.data.formats.lakehouse.formats import LakehouseFormat
+from jobrunner.data.formats.lazy_imports import value_texts
 from jobrunner.data.formats.options import with_hints
 from jobrunner.data.formats.outputs import OutputFormat
 from jobrunner.data.formats.registry import input_format, output_format
 from jobrunner.data.formats.textual.csv import Csv
 from jobrunner.data.formats.textual.text import Lines, Text
 from jobrunner.data.storage.partition_columns import file_columns
+from jobrunner.data.storage.urls import canonical_url
 from jobrunner.dataset import nodes
 from jobrunner.dataset.expressions.tree import Expression, columns_in
 from jobrunner.dataset.nodes import output_of, reads_of, with_reads
-from jobrunner.dataset.plan import Node, summary, topological
+from jobrunner.dataset.plan import Node, downstream, rewritten, summary, topological
 from jobrunner.dataset.planning.compiler import CompiledPlan, Sink, compile_plan
 from jobrunner.dataset.planning.destination import checked_columns, resolve_for_destination
+from jobrunner.dataset.planning.loads import refuse_dependence_on_runs
 from jobrunner.dataset.planning.new_files import refuse_joins, refuse_limits, row_conditions
-from jobrunner.dataset.planning.schemas import resolve, schemas_without_new_rows
+from jobrunner.dataset.planning.schemas import ResolvedPlan, resolve, schemas_without_new_rows
 from jobrunner.dataset.scans.interface import UnreadableSourceError, local_context
 from jobrunner.engine.functions.traits import FunctionTraits
 from jobrunner.engine.graph.stages import IncrementalOptions, JobGraph, Source, Stage, StageFunctions
+from jobrunner.protocol.run_options import parse_urls
 from jobrunner.protocol.values import MAIN_OUTPUT
 from jobrunner.support.settings.structs import Settings
-from jobrunner.support.spec.plan_values import InputFile
+from jobrunner.support.spec.plan_values import InferredTypes, InputFile
 
 logger = logging.getLogger(__name__)
 
@@ -98,13 +103,16 @@ class DeferredPlan:
             input = dataclasses.replace(node.source, urls=source.urls, format=source.format)
             return replace(node, source=input, incremental=source.incremental, is_for_checks=source.is_for_checks)
 
-        return with_reads(self._root, change)
+        root = with_reads(self._root, change)
+        return _with_recorded_types(root, graph.inferred_types) if graph.inferred_types else root
 
-    def with_wanted_files(self, graph: JobGraph, settings: Settings) -> JobGraph:
+    def with_wanted_files(self, graph: JobGraph, settings: Settings, *, per_run: bool) -> JobGraph:
         """Drop new files in partition directories that filters exclude. Raises SpecError if rows could be missed."""
         root = self._with_submitted_sources(graph)
         refuse_limits(output_of(root))  # The rest of a partly read file would never be loaded.
-        refuse_joins(root)  # Refuses only joins whose result depends on how new rows are divided among runs.
+        refuse_joins(root)
+        if not per_run:
+            refuse_dependence_on_runs(output_of(root), graph.output_format._merge_rule())
 
         # Only the directories of new files can rule them out, so without any, no other source need be opened.
         new_files = (file for source in graph.sources if source.incremental for file in source.incremental.files)
@@ -116,17 +124,17 @@ class DeferredPlan:
         def change(source: Source) -> Source:
             node = next(reads)
             if conditions_with_checks and source.incremental and source.incremental.files:
-                read_options = _with_matching_files(source, conditions_with_checks[node], settings).incremental
+                read_options = _with_matching_files(source, node, conditions_with_checks[node], settings).incremental
                 assert read_options is not None
                 source = replace(source, incremental=replace(read_options, read_files=read_options.files))
-            return source if source.is_for_checks else _with_matching_files(source, conditions[node], settings)
+            return source if source.is_for_checks else _with_matching_files(source, node, conditions[node], settings)
 
         return graph.with_sources(change)
 
     def compile(self, graph: JobGraph, *, output: str | None, settings: Settings | None, parts: int | None) -> JobGraph:
         root = self._with_submitted_sources(graph)
         if settings and graph.is_incremental:
-            root = _with_copies_for_checks(root, settings)
+            root = _with_copies_for_checks(_with_seeds_of_run(root), settings)
             root = with_reads(root, lambda node: _without_header_only_files(node, settings))
         format = graph.output_format
         if output is None:
@@ -137,10 +145,67 @@ class DeferredPlan:
         if type(format) in (Text, Lines):
             sink = "lines"
         self.compiled = compile_plan(plan, sink, format, parts=parts, counts_rows=bool(self._min_rows))
-        return self.compiled.graph
+        return replace(self.compiled.graph, inferred_types=_types_to_record(plan))
 
 
-def _with_matching_files(source: Source, condition: Expression, settings: Settings) -> Source:
+def _source_keys(root: Node) -> dict[nodes.ReadNode, list[str]]:
+    """Return the keys under which a table records the types of each incremental source.
+
+    The first stands for its URLs. The second stands for its place in the pipeline, in case each run has other URLs.
+    """
+    reads = [read for read in reads_of(output_of(root)) if read.incremental]
+    steps = _digest([(node.call.method, node.call.arguments) for node in topological(output_of(root)) if node.inputs])
+    keys = {}
+    for position, read in enumerate(reads):
+        urls = sorted(map(canonical_url, parse_urls("input", read.source.urls)))
+        keys[read] = [_digest([read.call.method, urls]), _digest([read.call.method, position, steps])]
+    return keys
+
+
+def _digest(value: object) -> str:
+    return hashlib.sha256(ascii(value).encode()).hexdigest()[:15]
+
+
+def _with_recorded_types(root: Node, recorded: InferredTypes) -> Node:
+    keys = _source_keys(root)
+
+    def change(node: nodes.ReadNode) -> nodes.ReadNode:
+        type_names = next((recorded[key] for key in keys.get(node, ()) if key in recorded), {})
+        types = {name: value_texts.named_type(type_name) for name, type_name in type_names.items()}
+        return replace(node, expected=ExpectedColumns(recorded=types)) if _infers_types(node) else node
+
+    return with_reads(root, change)
+
+
+def _types_to_record(plan: ResolvedPlan) -> InferredTypes:
+    recorded: InferredTypes = {}
+    for read, keys in _source_keys(plan.root).items():
+        if read in plan.scans and _infers_types(read):
+            type_names = {name: value_texts.type_name(each) for name, each in plan.scans[read].inferred.items()}
+            recorded |= {key: recorded.get(key, {}) | type_names for key in keys if type_names}
+    return recorded
+
+
+def _infers_types(node: nodes.ReadNode) -> bool:
+    """Return False for a source whose options decide all its types."""
+    format = node.source.format
+    return getattr(format, "infer_types", None) is not False and getattr(format, "schema", None) is None
+
+
+def _with_seeds_of_run(root: Node) -> Node:
+    """Give each sample of new rows another seed in every run, because their positions start at 0 each time."""
+    loads: dict[Node, int] = {read: read.incremental.earlier_loads for read in reads_of(root) if read.incremental}
+    reached = downstream(root, loads.get)
+
+    def rewrite(node: Node, inputs: tuple[Node, ...]) -> Node:
+        if isinstance(node, nodes.SampleNode) and node in reached:
+            return replace(node, inputs=inputs, seed=int(_digest([node.seed, max(loads.values())]), 16))
+        return replace(node, inputs=inputs)
+
+    return rewritten(root, rewrite)
+
+
+def _with_matching_files(source: Source, node: nodes.ReadNode, condition: Expression, settings: Settings) -> Source:
     incremental = source.incremental
     names = set(columns_in(condition))
     if incremental is None:
@@ -153,20 +218,21 @@ def _with_matching_files(source: Source, condition: Expression, settings: Settin
                 table.address,
                 min(filtered_columns),
             )
-    files = _matching_files(source.format, incremental.files, condition, settings)
+    files = _matching_files(node, incremental.files, condition, settings)
     return replace(source, incremental=replace(incremental, files=files))
 
 
 def _matching_files(
-    format: object, files: Sequence[InputFile], condition: Expression, settings: Settings
+    node: nodes.ReadNode, files: Sequence[InputFile], condition: Expression, settings: Settings
 ) -> Sequence[InputFile]:
     names = set(columns_in(condition))
     if all(names.isdisjoint(file_columns(file)) for file in files):
         return files
     from jobrunner.dataset.scans.directories import prune_by_directories  # Lazy, because it imports pyarrow.
 
-    assert isinstance(format, FileInputFormat)
-    return prune_by_directories(format, files, condition, local_context(settings.input))
+    assert isinstance(node.source.format, FileInputFormat)
+    context = replace(local_context(settings.input), _expected=node.expected or ExpectedColumns())
+    return prune_by_directories(node.source.format, files, condition, context)
 
 
 def _with_copies_for_checks(root: Node, settings: Settings) -> Node:
@@ -184,7 +250,7 @@ def _with_copies_for_checks(root: Node, settings: Settings) -> Node:
     def needs_check_files(node: Node) -> bool:
         conditions = row_conditions(node, schemas)
         reads = check_files.keys() & conditions.keys()
-        return any(_matching_files(read.source.format, check_files[read], conditions[read], settings) for read in reads)
+        return any(_matching_files(read, check_files[read], conditions[read], settings) for read in reads)
 
     output_nodes = set(topological(output_of(root)))
     copies: dict[Node, Node] = {}

@@ -4,7 +4,7 @@ The files of a single load may lack a column, or have only digits in a text colu
 their schema than inference. The table's columns are therefore traced back through the plan to each source:
 
 - A CSV column or a directory name takes the table's type, unless an operation could observe the difference.
-- A column that the table has may be absent from the new files of an incremental source.
+- A column that the table has may be absent from the new files of an incremental source, unless it selects rows.
 - A CSV column stays text until it is written, if the writer must handle or report the values that do not fit.
 """
 
@@ -15,6 +15,7 @@ import logging
 from collections import defaultdict
 from collections.abc import Iterable, Sequence, Set
 from contextlib import suppress
+from functools import cache, partial
 from itertools import chain, islice
 from typing import cast
 
@@ -46,9 +47,12 @@ from jobrunner.dataset.lineage import COPYING, EVERY_COLUMN, UNKNOWN_SCHEMA, Der
 from jobrunner.dataset.nodes import output_of, reads_of, with_reads
 from jobrunner.dataset.plan import InputRole, Node, PlanEdge, edges_of, topological, trace_back
 from jobrunner.dataset.planning.estimates import local_files
+from jobrunner.dataset.planning.loads import deciding_columns, handles_null, merged_columns
 from jobrunner.dataset.planning.schemas import ResolvedPlan, resolve, schemas_without_new_rows
+from jobrunner.dataset.scans.interface import absent_column_error, local_context
 from jobrunner.protocol.run_options import parse_urls
 from jobrunner.support.errors import SpecError, TaskError
+from jobrunner.support.settings.loader import checked_settings
 from jobrunner.support.settings.structs import Settings
 from jobrunner.support.spec.plan_values import InputFile
 
@@ -90,27 +94,53 @@ def _with_expected_columns(
     is_text_sequence = sequence_by in types and types[sequence_by] == pa.string()
     sequence_names = _sequence_columns(output, sequence_by, is_text=is_text_sequence)
     targets = _carried_types(output, types)
-    referenced_names = _referenced_columns(root, settings)
+    rule = table._merge_rule()
+    referenced_names = _referenced_columns(root, merged_columns(rule), settings)
     table_names = _with_earlier_names(root, set(types))  # The table's columns, also as named before any renaming.
+
+    @cache
+    def deciding(*, is_json: bool) -> dict[Node, set[str]]:
+        return deciding_columns(output, rule, is_guard=partial(handles_null, is_json=is_json))
+
+    # These may be absent if earlier loads had them, so that `fill_null` is enough to accept that.
+    selecting_names = deciding_columns(output, rule, is_guard=lambda call: False)
 
     def with_expected(node: nodes.ReadNode) -> nodes.ReadNode:
         format = node.source.format
-        if node.incremental and isinstance(format, ColumnOptions):
-            referenced_names[node].update(format.columns)
-        expected = ExpectedColumns(
+        expected = replace(
+            node.expected or ExpectedColumns(),
             types=targets[node],
             is_lenient=isinstance(table, Database),  # Accept text such as "007" as a number.
             sequences=frozenset(sequence_names.get(node, ())),
-            optional=frozenset(table_names & referenced_names[node] if node.incremental else ()),
         )
+        if node.incremental:
+            referenced = referenced_names[node].union(format.columns if isinstance(format, ColumnOptions) else ())
+            known = table_names | selecting_names[node].intersection(expected.recorded)
+            own = referenced.union(_declared_names(format))
+            expected = replace(
+                expected,
+                optional=frozenset(known & referenced),
+                deciding=frozenset(deciding(is_json=type(format) is JsonLines)[node] & own),
+            )
+
         if type(format) is JsonLines:
-            _warn_of_absent_fields(node, format, expected)
+            _check_absent_fields(node, format, expected, checked_settings(settings))
             format = _json_with_expected(node, format, expected)
-        elif type(format) is Csv and isinstance(table, LakehouseFormat) and not table._row_policy():
-            format = with_hints(format, table_columns=tuple(expected.types))  # Type errors then suggest on_error.
+        elif type(format) is Csv and isinstance(table, LakehouseFormat):
+            format = with_hints(
+                format, recorded_columns=tuple(sorted(expected.recorded.keys() - expected.types.keys()))
+            )
+            if not table._row_policy():
+                format = with_hints(format, table_columns=tuple(expected.types))  # Type errors then suggest on_error.
         return replace(node, source=dataclasses.replace(node.source, format=format), expected=expected)
 
     return with_reads(root, with_expected)
+
+
+def _declared_names(format: object) -> Iterable[str]:
+    if type(format) is JsonLines and (schema := format.table_schema((), ReadContext())) is not None:
+        return list(schema.names)
+    return format.types if isinstance(format, ColumnOptions) else ()
 
 
 def checked_columns(root: Node) -> tuple[str, ...] | None:
@@ -242,26 +272,44 @@ def _json_with_expected(node: nodes.ReadNode, format: JsonLines, expected: Expec
     return with_hints(format, path_types=path_types)
 
 
-def _warn_of_absent_fields(node: nodes.ReadNode, format: JsonLines, expected: ExpectedColumns) -> None:
-    """Warn of the expected fields that the first records of an incremental source's new files lack."""
-    if not node.incremental or not node.incremental.files or format.schema is not None:
+def _check_absent_fields(
+    node: nodes.ReadNode, format: JsonLines, expected: ExpectedColumns, settings: Settings
+) -> None:
+    """Raise SpecError if no new record has a deciding field, and warn of other fields that the first ones lack."""
+    if not node.incremental or not (files := node.incremental.files):
         return
+
+    context = replace(local_context(settings.input), skip_record=ignore_record)
     url = shown_url(parse_urls("input", node.source.urls)[0])
-    for name in _absent_fields(format, node.incremental.files, {*expected.optional, *format.types}):
+    for name in _absent_fields(format, files, set(expected.deciding), context, blocks_per_file=None):
+        raise absent_column_error(url, name)
+
+    names = {*expected.optional, *format.types} if format.schema is None else set()
+    blocks_per_file = max(1, _SEARCHED_BLOCKS_MAX // len(files))
+    for name in _absent_fields(
+        format, sample_of(files), names - expected.deciding, context, blocks_per_file=blocks_per_file
+    ):
         logger.warning("%s: the first new records lack the column %r; it is None where it is missing", url, name)
 
 
-def _absent_fields(format: JsonLines, files: Sequence[InputFile], names: set[str]) -> list[str]:
+def _absent_fields(
+    format: JsonLines, files: Sequence[InputFile], names: set[str], context: ReadContext, *, blocks_per_file: int | None
+) -> list[str]:
+    """Return the fields that the records lack, if there are any records. Stop reading once all have been seen."""
     absent = names.intersection(format.columns or names) - {format._hints.path_column}
-    context = ReadContext(skip_record=ignore_record)
     plain_format = JsonLines(encoding=format.encoding)
-    readers = (open_range(plain_format, ByteRange(file, 0, abs(file.bytes), context)) for file in sample_of(files))
-    blocks_per_file = max(1, _SEARCHED_BLOCKS_MAX // len(files))
+    readers = (open_range(plain_format, ByteRange(file, 0, abs(file.bytes), context)) for file in files)
     blocks = chain.from_iterable(islice(reader, blocks_per_file) for reader in readers)
-    with suppress(TaskError):  # The job reports the error when it reads the file.
+
+    has_records = False
+    try:
         while absent and (records := next(blocks, None)) is not None:
+            has_records |= bool(records)
             absent.difference_update(*(record for record in records if type(record) is dict))
-    return sorted(absent)
+    except TaskError:
+        # The job reports the error when it reads the file.
+        return []
+    return sorted(absent) if has_records else []
 
 
 def _with_earlier_names(root: Node, names: set[str]) -> set[str]:
@@ -270,7 +318,7 @@ def _with_earlier_names(root: Node, names: set[str]) -> set[str]:
     return names
 
 
-def _referenced_columns(root: Node, settings: Settings | None) -> dict[Node, set[str]]:
+def _referenced_columns(root: Node, written: set[str], settings: Settings | None) -> dict[Node, set[str]]:
     """Return the columns of each node that later operations name, unless those could come from somewhere else."""
     schemas = schemas_without_new_rows(root, settings)
 
@@ -285,7 +333,7 @@ def _referenced_columns(root: Node, settings: Settings | None) -> dict[Node, set
             names = {name for name in names if not may_supply(other_side, name)}
         return edge.named_columns | edge.lineage.copied_from(names)
 
-    return trace_back(root, set[str](), step, schemas)
+    return trace_back(root, written, step, schemas)
 
 
 def _sequence_columns(root: Node, name: str, *, is_text: bool) -> dict[Node, set[str]]:

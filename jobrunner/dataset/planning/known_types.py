@@ -7,7 +7,7 @@ from jobrunner.data.formats.lazy_imports import arrow_types, pa
 from jobrunner.dataset.expressions.tree import columns_in
 from jobrunner.dataset.lineage import Derivation, RowSchema
 from jobrunner.dataset.operators import ToTypedRows
-from jobrunner.dataset.plan import Node, PlanEdge, trace_back
+from jobrunner.dataset.plan import InputRole, Node, PlanEdge, trace_back
 from jobrunner.dataset.planning.branches import Branch
 from jobrunner.dataset.planning.schemas import ResolvedPlan
 from jobrunner.dataset.records.known_types import CheckZones, MarkFloats, ToKnownTypes, ToMarkedRows, UnmarkFloats

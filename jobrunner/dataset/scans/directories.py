@@ -84,7 +84,7 @@ def _declared_types(
     types = {name: value_texts.named_type(type_name) for name, type_name in type_names.items()}
     if isinstance(format, JsonLines):
         types |= {field.name: field.type for field in format.table_schema((), context) or ()}
-    return types
+    return {**context._expected.recorded, **types}
 
 
 def _schema_for(condition: Expression, types: Mapping[str, pa.DataType]) -> pa.Schema:

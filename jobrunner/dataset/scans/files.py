@@ -14,9 +14,10 @@ from jobrunner.client.job import Input
 from jobrunner.commit.reader import NoOutput, open_output
 from jobrunner.data.columns.arrow import text_column
 from jobrunner.data.columns.metadata import metadata_of
-from jobrunner.data.columns.types import plain_schema, value_type
+from jobrunner.data.columns.types import NoCommonType, plain_schema, value_type, wider_type
 from jobrunner.data.formats.column_options import ColumnOptions
 from jobrunner.data.formats.inputs import (
+    BLANK_COLUMNS,
     ByteRange,
     FileInputFormat,
     ReadContext,
@@ -46,6 +47,7 @@ from jobrunner.dataset.scans.interface import (
     PrunedSource,
     Scan,
     UnreadableSourceError,
+    absent_column_error,
     local_context,
     warn_of_absent,
 )
@@ -136,6 +138,7 @@ class _FileScan(Scan):
         self._warnings = listing.warnings
         self._files = [file for file in listing.files if file.bytes]
         self._context = context
+        self._expected = context._expected
         if not self._files and not stored.names:
             raise EmptySourceError(f"input: {shown_url(urls[0])} has no data")
         names = dict.fromkeys(name for file in self._files for name in format.partition_columns(file))
@@ -155,14 +158,31 @@ class _FileScan(Scan):
         fields = {field.name: field.type for field in plain_schema(stored)}
         self._partitions = {name: self._partition_values(name) for name in names if name not in fields}
         fields |= {name: values.type for name, values in self._partitions.items()}
-        optional = context._expected.optional  # Columns of the output table, which are None if no file has them.
+        optional = self._expected.optional  # Columns of the output table, which are None if no file has them.
         absent = [name for name in selected_names or sorted(optional.union(self._declared)) if name not in fields]
         if missing := [name for name in absent if name not in optional]:
             raise UnreadableSourceError(f"input: no file of {shown_url(urls[0])} has the column {', '.join(missing)}")
+        for name in filter(self._expected.deciding.__contains__, absent):
+            raise absent_column_error(urls[0], name)
         warn_of_absent(urls[0], absent)
         fields |= {name: self._declared.get(name, pa.null()) for name in absent}
+
+        blank_names = json.loads((stored.metadata or {}).get(BLANK_COLUMNS, "[]"))
+        self.inferred = self._inferred_types({name: fields[name] for name in fields if name not in blank_names})
+        fields |= self.inferred
         self.schema = pa.schema({name: fields[name] for name in selected_names or fields})
         self.metadata = metadata_of(stored)
+
+    def _inferred_types(self, fields: dict[str, pa.DataType]) -> dict[str, pa.DataType]:
+        """Return the types that are not declared, widened as if the files of earlier loads were read too."""
+        expected = self._expected
+        inferred = {
+            name: fields[name] for name in fields if name not in self._declared and name not in expected.unparsed
+        }
+        for name in inferred.keys() & (expected.recorded.keys() - expected.types.keys() - self._partitions.keys()):
+            with suppress(NoCommonType):
+                inferred[name] = wider_type(expected.recorded[name], inferred[name])
+        return {name: data_type for name, data_type in inferred.items() if data_type != pa.null()}
 
     def _partition_values(self, name: str) -> pa.Array:
         strings = text_column([self._format._path_texts(file).get(name) for file in self._files])
@@ -177,13 +197,14 @@ class _FileScan(Scan):
         elif isinstance(self._format, Csv) and self._format.infer_types is False:
             data_type = pa.string()
         else:
-            data_type = self._context._expected.choose_type(name, strings, directory_type(strings), is_lenient=True)
+            data_type = self._expected.choose_type(name, strings, directory_type(strings), is_lenient=True)
         try:
             return value_texts.parse_texts(strings, data_type)
         except value_texts.TextParseError as error:
             url = shown_url(self._files[error.row].url)
             raise UnreadableSourceError(
-                f"input: {url}: column {name} in its path: {error.text!r} is not a valid {data_type}"
+                f"input: {url}: column {name} in its path: {error.text!r} is not a valid {data_type}; "
+                "declare another type with types="
             ) from None
 
     def narrow(self, columns: Sequence[str], filters: Sequence[Expression]) -> PrunedSource:

@@ -87,6 +87,7 @@ class Scan:
 
     schema: pa.Schema
     metadata: Mapping[str, ColumnMetadata] = {}
+    inferred: Mapping[str, pa.DataType] = {}  # The types that depend on which files were read.
     unopened_files = 0  # Files that the hints of `open_scan` have ruled out. The schema may lack some of their columns.
 
     def narrow(self, columns: Sequence[str], filters: Sequence[Expression]) -> PrunedSource:
@@ -101,6 +102,13 @@ def local_context(section: InputSection) -> ReadContext:
         skip_record = ignore_record
     return ReadContext(
         encoding=section.encoding, errors=section.errors, line_bytes_max=section.line_bytes_max, skip_record=skip_record
+    )
+
+
+def absent_column_error(url: str, name: str) -> SpecError:
+    return SpecError(
+        f"input: the new files of {shown_url(url)} lack the column {name!r}, which decides which rows are kept; check "
+        f'its name, or if it is optional, give it a type and a default, as in col("{name}").fill_null(...)'
     )
 
 

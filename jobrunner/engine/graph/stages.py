@@ -17,7 +17,8 @@ from jobrunner.protocol.client import EdgeKind
 from jobrunner.protocol.values import MAIN_OUTPUT, ResourceRequest
 from jobrunner.support.errors import SpecError
 from jobrunner.support.settings.structs import Settings
-from jobrunner.support.spec.plan_values import BadRecordPolicy, InputFile, OnChanged
+from jobrunner.support.spec.plan_values import BadRecordPolicy, InferredTypes, InputFile, OnChanged
+from jobrunner.support.spelling import option
 
 if TYPE_CHECKING:
     from jobrunner.data.formats.lakehouse.increments import TableIncrement
@@ -33,9 +34,18 @@ class IncrementalOptions(msgspec.Struct, frozen=True):
     files: Sequence[InputFile] = ()  # The new files, once the submitter has listed them.
     tables: "Sequence[TableIncrement]" = ()  # Instead of `files`, for Delta and Iceberg.
     read_files: Sequence[InputFile] = ()  # With data quality checks: `files`, and those that only the checks read.
+    earlier_loads: int = 0  # The number of loads that the output table has recorded.
 
     def table_scans(self) -> dict[str, object]:
         return {table.location: table.scan for table in self.tables}
+
+
+def per_run_error(problem: str) -> SpecError:
+    """Return the error for a step whose result would depend on how the input is divided among runs."""
+    return SpecError(
+        f"with an incremental source, {problem}; load the rows into a table first and compute from all of that table, "
+        f"or pass {option('per_run', True)} to get a result for each run's rows alone"
+    )
 
 
 class Source(msgspec.Struct, frozen=True):
@@ -156,8 +166,11 @@ class Stage(msgspec.Struct, frozen=True):
 class LogicalPlan(Protocol):
     """The operations of a dataset, whose stages depend on its files and its output."""
 
-    def with_wanted_files(self, graph: "JobGraph", settings: Settings) -> "JobGraph":
-        """Drop new files in partitions that filters exclude. Raises SpecError if incremental runs could miss rows."""
+    def with_wanted_files(self, graph: "JobGraph", settings: Settings, *, per_run: bool) -> "JobGraph":
+        """Drop new files in partitions that filters exclude.
+
+        Raises SpecError if incremental runs could miss rows or, unless `per_run`, give another table than a single run.
+        """
         ...
 
     def compile(
@@ -193,6 +206,8 @@ class JobGraph(msgspec.Struct, frozen=True, kw_only=True):
     operations: Mapping[str, str] = {}  # For display, the dataset's operations that each stage serves.
     # Settings derived from options such as Hadoop Streaming's, as {"section.key": value}. They override all others.
     settings: Mapping[str, object] = {}
+    # Until a dataset is compiled, the types that earlier loads have recorded. Then those that this load records.
+    inferred_types: InferredTypes = {}
     logical_plan: LogicalPlan | None = None  # Set until a dataset is compiled. Until then, stages only hold sources.
 
     def compiled(
@@ -205,7 +220,14 @@ class JobGraph(msgspec.Struct, frozen=True, kw_only=True):
         if self.logical_plan is None:
             return self
         built = self.logical_plan.compile(self, output=output, settings=settings, parts=reducers or None)
-        return replace(self, stages=built.stages, schemas=built.schemas, operations=built.operations, logical_plan=None)
+        return replace(
+            self,
+            stages=built.stages,
+            schemas=built.schemas,
+            operations=built.operations,
+            inferred_types=built.inferred_types,
+            logical_plan=None,
+        )
 
     @property
     def sources(self) -> tuple[Source, ...]:

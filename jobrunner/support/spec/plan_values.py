@@ -186,6 +186,10 @@ class TablePosition(PlanValue, frozen=True):
     names: tuple[str, ...]  # A different table with one of these names counts as a replacement of this table.
 
 
+# For each incremental source, under keys that identify it, the name of the type that was inferred for each column.
+InferredTypes = dict[str, dict[str, str]]
+
+
 class NewFiles(PlanValue, frozen=True):
     """The files of a job's incremental sources, including those that no task reads, to record as loaded."""
 
@@ -194,6 +198,7 @@ class NewFiles(PlanValue, frozen=True):
     base: int | None  # The version of the output table's list of loaded files against which these files are new.
     # For each source table, by id: how far it had been read before this job, and how far after it.
     tables: dict[str, tuple[TablePosition | None, TablePosition]] = {}
+    types: InferredTypes = {}
 
 
 class OutputPlan(PlanValue, frozen=True):

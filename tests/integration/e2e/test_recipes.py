@@ -79,6 +79,12 @@ def test_failed_task_is_replayed_in_the_debugger(tmp_path: Path) -> None:
     assert not (tmp_path / "traffic").exists()
 
 
+@pytest.mark.usefixtures("either_way")
+def test_late_sale_is_added_to_its_day(tmp_path: Path) -> None:
+    read(RECIPES / "daily-totals.md", tmp_path)
+    assert delta_rows(tmp_path / "lake/daily_totals", "cents") == [(70,), (1245,)]
+
+
 @pytest.mark.extended
 def test_each_file_is_loaded_once(tmp_path: Path) -> None:
     read(RECIPES / "incremental-load.md", tmp_path)

@@ -213,7 +213,7 @@ def test_new_files_may_lack_columns(load, kind, caplog):
     new = READERS[kind]("in", incremental=True, types={"debug": "string"}).drop("debug")
     with pytest.raises(jr.JobrunnerError, match="cuopon"):
         load(new.select("id", "cuopon"))
-    joined = new.join(jr.read_csv("names.csv"), on="id").filter(c("coupon").is_null()).distinct("coupon")
+    joined = new.join(jr.read_csv("names.csv"), on="id").filter(c("coupon").fill_null("") == "").sort("coupon")
     assert load(joined.select("id", "coupon", "name"))[1] == {"id": 2, "coupon": None, "name": "b"}
     assert "lack the column 'coupon'" in caplog.text
 

@@ -381,9 +381,10 @@ def test_first_files_without_rows_wait_for_table(
 def test_limit_that_would_leave_rows_unread_is_refused(site: Site) -> None:
     site.deliver(1, 2, 3)
     with pytest.raises(SpecError, match=r"combined with limit\(1\)"):
-        site.write(site.source().map(dict).limit(1))
+        site.write(site.source().map(dict).limit(1), per_run=True)
     assert site.lake.files() == []
-    site.write(site.source().sort("n", descending=True).limit(1).union(jr.from_items([{"n": 7}, {"n": 8}]).limit(1)))
+    largest = site.source().sort("n", descending=True).limit(1)
+    site.write(largest.union(jr.from_items([{"n": 7}, {"n": 8}]).limit(1)), per_run=True)
     assert site.numbers() == [3, 7]
 
 
@@ -486,9 +487,11 @@ def test_input_of_job_may_be_incremental(site: Site, tmp_path: Path) -> None:
     (tmp_path / "always.json").write_text('{"n": 0}\n')
     inputs = [jr.Input(tmp_path / "always.json", "jsonl"), jr.Input(site.landing, "jsonl", incremental=True)]
     job = jr.Job(map=lambda row: [row], inputs=inputs, output_format=jr.Delta(mode="append"))
+    with pytest.raises(SpecError, match="appended again"):
+        job.run(output=site.lake.name, inline=True)
     for number in (1, 2):
         site.deliver(number)
-        job.run(output=site.lake.name, inline=True)
+        job.run(output=site.lake.name, inline=True, per_run=True)
     assert site.numbers() == [0, 0, 1, 2]
 
 
@@ -549,7 +552,7 @@ def test_ruled_out_partition_waits_for_later_load(site: Site, kind: str) -> None
 
 
 def recorded(site: Site, dataset: Any) -> list[int]:
-    request = make_request(dataset.to_job(site.lake.format(mode="append")), output=site.lake.name)
+    request = make_request(dataset.to_job(site.lake.format(mode="append")), output=site.lake.name, per_run=True)
     (block,) = loaded_files.LoadedFiles(1, incremental.with_new_files(request, Settings()).new_files.blocks)
     return sorted(int(Path(url).stem) for url in block)
 

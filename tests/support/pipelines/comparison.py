@@ -8,6 +8,7 @@ import tempfile
 import traceback
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, nullcontext
+from itertools import product
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
@@ -17,6 +18,7 @@ import pyarrow as pa
 
 import jobrunner as jr
 from jobrunner.dataset.planning import estimates, key_filters, optimizer
+from tests.support.pipelines.nights import compare_loads
 from tests.support.pipelines.scripts import Difference, Pipeline
 from tests.support.pipelines.steps import generate
 from tests.support.pipelines.tables import Tables
@@ -34,15 +36,15 @@ def prepare_process() -> None:
     pa.set_cpu_count(1)
 
 
-def compare_group(seeds: list[int], kept: Path | None) -> list[tuple[int, str, str]]:
+def compare_group(seeds: list[int], kept: Path | None, checks: list[str]) -> list[tuple[int, str, str]]:
     """Run pipelines that share their tables. Return the seed and outcome of each, and a report if it differs."""
     logging.getLogger("jobrunner").setLevel(logging.ERROR)  # Small tables cannot be split as often as requested.
     results = []
     with tempfile.TemporaryDirectory() as directory, _without_unrelated_work():
         tables = Tables(kept or Path(directory))
-        for seed in seeds:
+        for seed, check in product(seeds, checks):
             try:
-                results.append((seed, compare(seed, tables), ""))
+                results.append((seed, CHECKS[check](seed, tables), ""))
             except Difference as difference:
                 results.append((seed, difference.kind, f"{difference}\n{_origin(difference.__cause__)}"))
             except Exception as error:
@@ -99,6 +101,9 @@ def compare(seed: int, tables: Tables) -> str:
     if not pipeline.rows:
         return "no rows"
     return "rows"
+
+
+CHECKS = {"duckdb": compare, "nights": compare_loads}
 
 
 def _random_options(chance: random.Random) -> Options:

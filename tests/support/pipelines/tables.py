@@ -372,7 +372,7 @@ def _write(
             path = directory / f"{partition}={label}" / path.name
             path.parent.mkdir(exist_ok=True)
         table = pa.table({name: _array(values[name][start:end], types[name]) for name in names})
-        schema = _write_file(table, path, format, group_rows=chance.choice([3, 8, 1_000]))
+        schema = write_file(table, path, format, group_rows=chance.choice([3, 8, 1_000]))
         file_types |= dict(zip(schema.names, schema.types, strict=True))
     if labels:
         file_types[partition] = pa.scalar(labels[0]).type
@@ -388,7 +388,7 @@ def _write(
     return code[format], file_types
 
 
-def _write_file(table: pa.Table, path: Path, format: str, *, group_rows: int) -> pa.Schema:
+def write_file(table: pa.Table, path: Path, format: str, *, group_rows: int) -> pa.Schema:
     """Write one file, and return the schema with which it is read."""
     if format == "parquet":
         pq.write_table(table, path, row_group_size=group_rows)

@@ -415,9 +415,13 @@ class _CsvReaderBase(LineReader):
         try:
             return value_texts.parse_texts(texts, kind, is_inferred=is_inferred)
         except value_texts.TextParseError as error:
-            if is_inferred:
+            # A number that merely does not fit a recorded type is valid, so its row must never be skipped.
+            is_number = value_texts.are_numbers(texts.slice(error.row, 1)).true_count
+            if is_inferred and (is_number or name not in self.options._hints.recorded_columns):
                 raise self._inference_error(name, error, texts) from None
             reason = f"column {name}: {error.text!r:.100} is not a valid {_shown_type(kind)}"
+            if is_inferred:
+                reason += f", the type that earlier loads inferred; to accept it, pass types={{{name!r}: 'string'}}"
             if error.text in NULL_SPELLINGS and self.skip_record is None:
                 reason += f"; {self._null_advice(error.text)}"
             raise self._bad_row(error.row, reason) from None

@@ -8,6 +8,7 @@ that choose them.
 from __future__ import annotations
 
 import io
+import json
 import logging
 import shlex
 from collections.abc import Mapping, Sequence
@@ -18,7 +19,7 @@ from typing import BinaryIO
 from msgspec.structs import replace
 
 from jobrunner.data.formats.detection import HEAD_BYTES, UNBOUNDED_SIZE
-from jobrunner.data.formats.inputs import ByteRange, ReadContext, ignore_record, map_files, sample_of
+from jobrunner.data.formats.inputs import BLANK_COLUMNS, ByteRange, ReadContext, ignore_record, map_files, sample_of
 from jobrunner.data.formats.lazy_imports import arrow, np, pa, pc, value_texts
 from jobrunner.data.formats.textual.csv_options import CsvOptions
 from jobrunner.data.formats.textual.csv_reader import NULL_SPELLINGS, SAMPLE_BLOCK_BYTES, CsvBatchReader, CsvReader
@@ -96,6 +97,7 @@ def infer_schema(options: CsvOptions, files: Sequence[InputFile], context: ReadC
     types = {name: value_texts.named_type(kind) for name, kind in options.types.items()}
     # `unparsed` columns stay text until they are written, so they need no inference.
     untyped_names = [name for name in names if name not in types and name not in context._expected.unparsed]
+    blank_names = []
     if untyped_names and options.infer_types is not False:
         sampled = _sampled_files(files, required={first_files[name] for name in untyped_names if files})
         sample, has_all_rows = _sample(options, sampled, untyped_names, context)
@@ -105,10 +107,13 @@ def infer_schema(options: CsvOptions, files: Sequence[InputFile], context: ReadC
             if has_all_rows and len(sampled) == len(files) and texts.null_count == len(texts):
                 inferred = pa.null()
             types[name] = expected.choose_type(name, texts, inferred, is_lenient=expected.is_lenient)
+        blank_names = [name for name in sample if types[name] == pa.string() and value_texts.is_blank(sample[name])]
         string_columns = [name for name in sample if types[name] == pa.string() != expected.types.get(name)]
         if string_columns:
             _suggest_null_values(options, files[0], {name: sample[name] for name in string_columns})
-    return pa.schema([(name, types.get(name, pa.string())) for name in names])
+
+    metadata = {BLANK_COLUMNS: json.dumps(blank_names)} if blank_names else None
+    return pa.schema([(name, types.get(name, pa.string())) for name in names], metadata)
 
 
 # --- names -----------------------------------------------------------------------------------------------------------

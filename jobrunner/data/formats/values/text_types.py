@@ -83,6 +83,27 @@ def infer_type(texts: pa.Array) -> pa.DataType:
     return pa.string()
 
 
+def widened_for(texts: pa.Array, earlier: pa.DataType) -> pa.DataType:
+    """Return an inferred type after more values: integers may become floats, and dates timestamps, but none text."""
+    if earlier == pa.int64():
+        # Other text is a bad value either way. The added digit shows that "nan" is not a word here.
+        numbers = pa.concat_arrays([text_column(["0"]), texts.filter(are_numbers(texts))])
+        return pa.float64() if infer_type(numbers) == pa.float64() else earlier
+    if earlier == pa.date32() and infer_type(texts) == pa.timestamp("us"):
+        return pa.timestamp("us")
+    return earlier
+
+
+def are_numbers(texts: pa.Array) -> pa.Array:
+    return pc.match_substring_regex(
+        texts.view(pa.binary()), r"(?i)^\s*[-+]?((\d+\.?\d*|\.\d+)(e[-+]?\d+)?|nan|inf)\s*$"
+    )
+
+
+def is_blank(texts: pa.Array) -> bool:
+    return bool(blank_as_null(pc.ascii_trim_whitespace(texts)).null_count == len(texts))
+
+
 def parse_texts(texts: pa.Array, data_type: pa.DataType, *, is_inferred: bool = False) -> pa.Array:
     """Convert a string column to any type. Raises TextParseError for the first string that does not fit.
 
