@@ -1,6 +1,7 @@
 """Support for calling user code: progress tracking, record positions, and error reports without jobrunner's frames."""
 
 import contextlib
+import gc
 import importlib.util
 import os
 import re
@@ -263,24 +264,37 @@ def detecting_unawaited_coroutines() -> Iterator[None]:
     """Raise Fatal after the block if synchronous code in it has dropped a coroutine, which therefore never ran.
 
     This finds coroutines anywhere in a record, at no cost per record: Python warns when it deletes one. Async code is
-    exempt, because libraries drop coroutines harmlessly when a call is cancelled.
+    exempt, because libraries drop coroutines harmlessly when a call is cancelled. So is a coroutine that the garbage
+    collector finds, unless the block has created it.
     """
     thread = threading.get_ident()
     dropped: list[str] = []
     previous_hook = sys.unraisablehook
+    previous_depth = sys.get_coroutine_origin_tracking_depth()
+    is_collecting = False
+
+    def on_collection(phase: str, details: object) -> None:
+        nonlocal is_collecting
+        is_collecting = phase == "start"
 
     def on_unraisable(unraisable: "sys.UnraisableHookArgs") -> None:
-        is_unawaited = isinstance(unraisable.object, CoroutineType) and unraisable.exc_type is RuntimeWarning
+        coroutine = unraisable.object
+        is_ours = isinstance(coroutine, CoroutineType) and (coroutine.cr_origin is not None or not is_collecting)
+        is_unawaited = is_ours and unraisable.exc_type is RuntimeWarning
         if not is_unawaited or threading.get_ident() != thread or _is_in_event_loop():
             previous_hook(unraisable)
         elif not dropped:
-            dropped.append(str(unraisable.exc_value))
+            dropped.append(str(unraisable.exc_value).splitlines()[0])
 
     warnings.filters.insert(0, _UNAWAITED_FILTER)  # type: ignore[attr-defined]
     sys.unraisablehook = on_unraisable
+    sys.set_coroutine_origin_tracking_depth(1)
+    gc.callbacks.append(on_collection)
     try:
         yield
     finally:
+        gc.callbacks.remove(on_collection)
+        sys.set_coroutine_origin_tracking_depth(previous_depth)
         sys.unraisablehook = previous_hook
         with contextlib.suppress(ValueError):  # User code has reset the filters.
             warnings.filters.remove(_UNAWAITED_FILTER)  # type: ignore[attr-defined]

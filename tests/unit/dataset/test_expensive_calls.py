@@ -1,5 +1,7 @@
 """The batches and tasks that a model gets, and the calls that a limit saves."""
 
+import asyncio
+import gc
 from functools import partial
 from pathlib import Path
 
@@ -72,3 +74,21 @@ def test_slow_constructor_is_reported(tmp_path: Path) -> None:
         function = replace(stage.functions[0], seconds=10.0, setup_seconds=setup_s)
         warnings = handle.job_warnings(replace(status, stages=[replace(stage, functions=(function,))]))
         assert any("Constructed" in line and "setup_slot()" in line for line in warnings) == is_reported
+
+
+def drop_coroutine_in_cycle(record: object = None) -> None:
+    cycle: list[object] = [asyncio.sleep(0)]
+    cycle.append(cycle)
+
+
+@pytest.mark.filterwarnings("ignore::pytest.PytestUnraisableExceptionWarning")
+def test_only_the_jobs_own_unawaited_coroutines_fail_it() -> None:
+    numbers = jr.from_items([1])
+    gc.disable()
+    try:
+        drop_coroutine_in_cycle()
+        assert numbers.map(lambda _: gc.collect()).count(inline=True) == 1
+        with pytest.raises(jr.TaskError, match="never awaited, so"):
+            numbers.map(drop_coroutine_in_cycle).map(lambda _: gc.collect()).count(inline=True)
+    finally:
+        gc.enable()
