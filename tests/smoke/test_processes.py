@@ -143,3 +143,25 @@ def test_command_imports_the_job_with_the_hash_seed_of_its_tasks(tmp_path: Path)
     environment = {name: value for name, value in os.environ.items() if name != "PYTHONHASHSEED"}
     result = subprocess.run(command, cwd=tmp_path, env=environment, capture_output=True, text=True, check=False)
     assert "randomized: 0" in result.stderr
+
+
+NATIVE_THREAD = """
+import ctypes, sys
+import jobrunner as jr
+
+if __name__ == "__main__":
+    libc = ctypes.CDLL(None)
+    libc.pthread_create(ctypes.byref(ctypes.c_ulong()), None, libc.sleep, ctypes.c_void_p(3600))
+    sys.has_pool = True
+    print(jr.from_items([1]).map(lambda number: (hash(number), hasattr(sys, "has_pool"))).collect(masters=1))
+"""
+
+
+@pytest.mark.long
+def test_tasks_are_not_forks_of_a_program_with_an_unnamed_thread(tmp_path: Path) -> None:
+    (tmp_path / "main.py").write_text(NATIVE_THREAD)
+    environment = {**os.environ, "PYTHONHASHSEED": "random"}
+    command = [sys.executable, "main.py"]
+    result = subprocess.run(command, cwd=tmp_path, env=environment, capture_output=True, text=True, check=True)
+    assert result.stdout == "[(1, False)]\n"
+    assert result.stderr.count("PYTHONHASHSEED=0") == 1

@@ -16,6 +16,7 @@ import os
 import re
 import signal
 import sys
+import threading
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager, ExitStack, contextmanager, nullcontext
 from functools import cache, partial
@@ -47,7 +48,7 @@ from jobrunner.support.settings.structs import Settings
 from jobrunner.support.system.gc_pause import freeze_objects
 from jobrunner.support.system.hash_seed import has_hash_seed
 from jobrunner.support.system.imports import fast_imports
-from jobrunner.support.system.portability import has_open_output
+from jobrunner.support.system.portability import can_fork, has_open_output
 from jobrunner.support.system.signals import signal_handler
 
 if TYPE_CHECKING:
@@ -257,9 +258,11 @@ def _run_inline(launch: Launch, progress: Progress) -> Outcome:
 def _run_on_ray(launch: Launch, options: LaunchOptions, progress: Progress) -> Outcome:
     from jobrunner.cluster.ray.job import join_ray
     from jobrunner.cluster.ray.placement import with_limits
+    from jobrunner.engine.shipping.packing.hash_calls import warn_of_other_hash_seed
 
     limited = with_limits(launch.load_settings(), workers=launch.options.get("workers"), slots=options["slots"])
     request = launch.load_job()  # The job's module may call `ray.init()`.
+    warn_of_other_hash_seed(request.graph)
     with planning_lock():  # Threads must not connect at the same time.
         settings = join_ray(_ray_address(options) or "", limited)
     launch = msgspec.structs.replace(
@@ -344,13 +347,24 @@ def _embedded_cluster(launch: Launch, options: LaunchOptions) -> "Iterator[tuple
 
 
 def _tasks_need_this_hash_seed(job: "JobGraph") -> bool:
-    """Return whether tasks must be forks of this program, so that `hash()` returns the same values in both.
+    """Return whether tasks should be forks of this program, so that `hash()` returns the same values in both.
 
     Otherwise they start from a fresh interpreter, as on any cluster, so that their work can be resumed.
     """
-    from jobrunner.engine.shipping.packing.hash_calls import calls_hash
+    from jobrunner.cluster.idle_cluster import cluster_cache
+    from jobrunner.engine.shipping.packing.hash_calls import calls_hash, warn_of_other_hash_seed
 
-    return not has_hash_seed() and calls_hash(job)
+    if has_hash_seed() or not calls_hash(job):
+        return False
+
+    # An idle cluster has threads here, which the kernel may still list just after they have been joined.
+    python_threads = [thread.native_id for thread in threading.enumerate()]
+    cluster_cache.stop()
+    if can_fork(known_threads=python_threads):
+        return True
+
+    warn_of_other_hash_seed(job)
+    return False
 
 
 @contextmanager

@@ -17,6 +17,7 @@ from jobrunner.client.submission.preparation import prepare, sentinel
 from jobrunner.client.submission.repeats import locate_output, unless_repeated
 from jobrunner.data.storage.blobs import catalog
 from jobrunner.engine.planner.request import JobRequest
+from jobrunner.engine.shipping.packing.hash_calls import warn_of_other_hash_seed
 from jobrunner.protocol.client import (
     GetJob,
     HaveBlobs,
@@ -72,6 +73,7 @@ def submit(cluster: Destination, request: JobRequest) -> JobHandle:
     if cluster.grant is not None:
         cluster.grant.require(AccessRole.SUBMIT)  # The masters check this too, but only after the planning.
         request = msgspec.structs.replace(request, user=request.options["user"] or cluster.grant.user)
+    warn_of_other_hash_seed(request.graph)
     one_host = all(is_loopback(address.rpartition(":")[0]) for address in cluster.addresses)
     if running := _find_running(cluster, request):
         return running

@@ -27,7 +27,7 @@ import stat
 import subprocess
 import sys
 import time
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Container, Iterable, Iterator
 from functools import cache, lru_cache, partial
 from itertools import takewhile
 from pathlib import Path
@@ -108,19 +108,26 @@ def restart_process(main: Callable[[], None]) -> None:
     os.execve(sys.executable, _python_command(main), environment_with_hash_seed())
 
 
-def can_fork() -> bool:
+def can_fork(*, known_threads: Container[int | None] | None = None) -> bool:
     """Return whether this process can fork safely. In the child, the locks of other threads are never released.
 
     The thread pools of NumPy and Arrow, whose threads are unnamed, reset themselves after a fork, as does Arrow's
     allocator. The runtimes of Rust libraries, gRPC and the AWS SDK name their threads, and do not survive a fork.
+    An unnamed thread may also belong to a model's pool, so a fork for user code passes the ids of its `known_threads`.
     """
     if not LINUX or len(sys._current_frames()) > 1:
         return False
-    names = set()
+    names = {}
     for thread in os.listdir("/proc/self/task"):
         with contextlib.suppress(OSError):  # The thread has just exited.
-            names.add(Path(f"/proc/self/task/{thread}/comm").read_bytes())
-    return len(names - {b"jemalloc_bg_thd\n"}) == 1  # Unnamed threads inherit the main thread's name.
+            names[int(thread)] = Path(f"/proc/self/task/{thread}/comm").read_bytes()
+
+    names = {id: name for id, name in names.items() if name != b"jemalloc_bg_thd\n"}
+    if known_threads is not None:
+        return all(id in known_threads for id in names)
+
+    # Unnamed threads inherit the main thread's name.
+    return len(set(names.values())) == 1
 
 
 def _python_command(main: Callable[[], None]) -> list[str]:

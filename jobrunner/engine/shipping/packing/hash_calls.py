@@ -1,13 +1,26 @@
 """The search for calls of `hash()` in the code that a job's functions can reach."""
 
+import logging
 from typing import Any
 
 from jobrunner.engine.graph.stages import JobGraph
 from jobrunner.engine.shipping.loading.fingerprint import global_names
 from jobrunner.engine.shipping.packing.pickling import shipped_functions
 from jobrunner.engine.shipping.packing.snapshot import JobSnapshot
+from jobrunner.support.system.hash_seed import has_hash_seed
+
+logger = logging.getLogger(__name__)
 
 _ITEMS_MAX = 1_000  # A larger collection holds data, which would take long to search.
+
+
+def warn_of_other_hash_seed(job: JobGraph) -> None:
+    """Warn if `hash()` matters to a job whose tasks are not forks of this program, and the seeds differ."""
+    if not has_hash_seed() and calls_hash(job):
+        logger.warning(
+            "the job's functions call hash(), whose result for text differs between tasks and this program; "
+            "start the program with PYTHONHASHSEED=0, or use a stable hash such as zlib.crc32"
+        )
 
 
 def calls_hash(job: JobGraph) -> bool:
