@@ -199,7 +199,6 @@ class Fingerprint(PlanValue, frozen=True):
     stage: str
     source: int
     parts: dict[str, str]  # The hash of each component, by the name that error messages give it.
-    variables: tuple[str, ...] = ()  # The environment variables that the stage or its ancestors may read.
     invariants: str = ""  # A hash of what must be unchanged even with `ignore_code_changes`.
     files: tuple[str, ...] = ()  # The data files that the code names, which a native library may read.
 
@@ -232,10 +231,6 @@ class ResumePlan(PlanValue, frozen=True, omit_defaults=True):
         if attempt.stage in self.reusable:
             return self.reusable[attempt.stage][attempt.partition]
         return None
-
-    @property
-    def variables(self) -> tuple[str, ...]:
-        return tuple(dict.fromkeys(name for fingerprint in self.fingerprints for name in fingerprint.variables))
 
 
 class JobPlan(CommitPlan, frozen=True):

@@ -50,7 +50,7 @@ class RunRecord(JournalRecord, frozen=True):
 
 
 class Environment(JournalRecord, frozen=True):
-    """The Python version, hash seed, installed packages and hashed environment variables with which tasks ran."""
+    """The Python version, hash seed, installed packages and hashed time zone with which tasks ran."""
 
     id: str
     values: dict[str, str]
@@ -68,7 +68,7 @@ class FinishedTask(JournalRecord, frozen=True):
     input: str = ""  # A hash of the ordered digests of the map output that it read.
     reads: tuple[str, ...] = ()  # The keys of `RunRecord.values` that it depends on, or POSITION or TASK_COUNT.
     schemas: dict[str, str] = {}  # The schemas that it was given, by output.
-    opened: tuple[tuple[str, str], ...] = ()  # The path and version of each file that its functions have opened.
+    opened: tuple[tuple[str, str], ...] = ()  # The path and version of each file or variable that it has read.
     reuse_blocker: str = ""  # If `opened` could not be observed, the reason. No other run may then reuse the task.
     stage_tasks: int = 0  # The number of tasks of its stage, after small partitions were merged.
 

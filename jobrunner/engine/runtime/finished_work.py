@@ -48,7 +48,6 @@ from jobrunner.support.system.files import make_directories, open_with_named_err
 
 AttemptResult = MapResult | OutputResult
 
-_VARIABLE_PREFIX = "environment variable "
 _HASH_SEED = "the hash seed (PYTHONHASHSEED)"
 _PARAMS_READ_MAX = 100  # A task that asks for more parameters depends on all of them.
 _TASKS_WITH_FILE_NAMES_MAX = 100  # The masters store each distinct rerun reason, so larger stages omit file names.
@@ -105,7 +104,7 @@ class _RecordedAttempt(OutputObserver):
         self._checkpoint: WorkStore | None = None
         if resume.checkpoint:
             self._checkpoint = checkpoint_store(resume.checkpoint, resume.checkpoint_key)
-        self._environment = environment_of(resume.variables)
+        self._environment = process_environment()
         self._writers: list[tuple[str, OutputWriter]] = []  # The output's name and the writer of each file.
         self._files: dict[str, str | _LocalCopy] = {}  # The local path or the copy of each output file, by name.
         stage = plan.stage(run.start.attempt.stage)
@@ -189,14 +188,14 @@ class _RecordedAttempt(OutputObserver):
             record = records.decode_record(store.read(f"{resume.lineage}/{name}", offset, length))
         if not isinstance(record, FinishedTask):
             raise _ReuseError("their record is damaged")
-        variables = {_VARIABLE_PREFIX + name for fingerprint in self._fingerprints for name in fingerprint.variables}
         for name, value in resume.environments[record.environment].items():
-            is_used = name in variables or not name.startswith(_VARIABLE_PREFIX)
-            if is_used and self._environment.values.get(name) != value:
+            if self._environment.values.get(name) != value:
                 raise _ReuseError(f"{name} changed")
         for path, version in (*record.opened, *resume.opened.get(stage, ())):
-            versions = {opened_files.file_version(copy) for copy in ray_packages.current_copies(path)}
+            versions = {opened_files.observer.version_of(copy) for copy in ray_packages.current_copies(path)}
             if (versions or {""}) != {version}:
+                if path.startswith(opened_files.VARIABLE_PREFIX):
+                    raise _ReuseError(f"{path} changed")
                 if len(resume.reusable[stage]) > _TASKS_WITH_FILE_NAMES_MAX:
                     raise _ReuseError("a file that the code opens changed")
                 raise _ReuseError(f"the file {path!r} changed")
@@ -501,12 +500,12 @@ def _values_read(result: AttemptResult, *, has_side_partitions: bool) -> tuple[s
 
 
 @cache
-def environment_of(variables: tuple[str, ...]) -> Environment:
-    """Describe this process's interpreter, hash seed, packages and given variables, once the job's code is loaded."""
+def process_environment() -> Environment:
+    """Describe this process's interpreter, hash seed, packages and time zone, once the job's code is loaded."""
     values = {"the version of Python": sys.version.partition(" ")[0], "package jobrunner": jobrunner.__version__}
     values[_HASH_SEED] = digest(hash("jobrunner"))  # Python does not reveal a random seed, so compare its effect.
     values["the format of the shuffle"] = str(ROWS_VERSION)
     for name, distribution in installed_distributions().items():
         values.setdefault(f"package {name}", distribution.version)
-    values |= {_VARIABLE_PREFIX + name: digest(os.environb.get(os.fsencode(name))) for name in variables}
+    values[f"{opened_files.VARIABLE_PREFIX}TZ"] = digest(os.environb.get(b"TZ"))
     return Environment(digest(values), values)

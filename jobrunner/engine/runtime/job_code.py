@@ -24,7 +24,7 @@ from jobrunner.engine.graph.stages import StageFunctions
 from jobrunner.engine.planner.plan import JobPlan, StagePlan, decode_plan, with_whole_listing
 from jobrunner.engine.resume.task import opened_files
 from jobrunner.engine.runtime import ipc
-from jobrunner.engine.runtime.finished_work import environment_of, run_or_reuse
+from jobrunner.engine.runtime.finished_work import process_environment, run_or_reuse
 from jobrunner.engine.runtime.map_task import run_map
 from jobrunner.engine.runtime.reduce_task import run_reduce
 from jobrunner.engine.runtime.user_code import detecting_unawaited_coroutines
@@ -143,7 +143,7 @@ def load_code(code_file: str, plan_file: str) -> JobCode:
     if side_files_directory:  # A module may have changed directory, but tasks expect their side files here.
         os.chdir(side_files_directory)
     if plan.resume is not None:
-        environment_of(plan.resume.variables)  # Cached before slots are forked, and before tasks change variables.
+        process_environment()  # Cached before slots are forked, and before tasks change variables.
     if bundle.reuse_processes:
         stateful = range(0)
     else:

@@ -1160,3 +1160,26 @@ def test_longer_timeout_keeps_the_tasks_that_did_not_reach_it(project: Project) 
     fail_in_reduce(project, "reduce=total", "reduce=total, timeout=100")
     project.edit("timeout=100", "timeout=200")
     assert project.resume().reused == ALL_MAPS
+
+
+@pytest.mark.parametrize(
+    ("use", "is_compared"),
+    [
+        ("len(os.getenv('flow_add'.upper(), ''))", True),
+        ("len(os.path.expandvars('$FLOW_ADD'))", True),
+        ("(b'FLOW_ADD' in os.environb)", True),
+        ("all([dict(os.environ), os.environ.copy(), {**os.environ}, [pair for pair in os.environ.items()]])", False),
+        ("0 * len(os.getenv('CUDA_VISIBLE_DEVICES', ''))", False),
+    ],
+)
+def test_only_variables_that_were_looked_up_are_compared(
+    project: Project, monkeypatch: pytest.MonkeyPatch, use: str, is_compared: bool
+) -> None:
+    monkeypatch.setenv("UNRELATED", "1")
+    fail_in_reduce(project, "int(number)", f"int(number) + {use}")
+    for name in ("FLOW_ADD", "UNRELATED", "CUDA_VISIBLE_DEVICES"):
+        monkeypatch.setenv(name, "hunter2")
+
+    assert project.resume().reused == (NO_MAPS if is_compared else ALL_MAPS)
+    journals = list(project.home.rglob(f"*{records.JOURNAL}"))
+    assert journals and not any(b"hunter2" in journal.read_bytes() for journal in journals)

@@ -25,7 +25,7 @@ from jobrunner.engine.planner.plan import JobPlan, decode_plan
 from jobrunner.engine.resume.stores import DirectoryStore
 from jobrunner.engine.resume.submitter.resumption import ClusterStores
 from jobrunner.engine.resume.task import opened_files
-from jobrunner.engine.runtime.finished_work import environment_of
+from jobrunner.engine.runtime.finished_work import process_environment
 from jobrunner.engine.runtime.job_code import JobCode
 from jobrunner.engine.runtime.replay import LocalAttempts
 from jobrunner.engine.shipping.packing.pickling import snapshot_of
@@ -102,7 +102,7 @@ class Project:
                 del sys.modules[name]
         importlib.invalidate_caches()
         linecache.clearcache()
-        environment_of.cache_clear()
+        process_environment.cache_clear()
         params.names_read.clear()
         opened_files.observer.reset()
         random_numbers._generators.clear()

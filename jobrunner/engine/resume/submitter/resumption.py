@@ -371,16 +371,10 @@ class JobCodeFingerprints:
             invariant_code = self._invariants.get((name, source))
             if stage.is_side:  # The only user code of a side stage is its output formats.
                 invariant_code = code
-            variables = set(code.variables)
-            parents = {edge.source for edge in stage.edges}
-            for earlier in fingerprints:
-                if earlier.stage in parents:
-                    variables.update(earlier.variables)
             fingerprint = Fingerprint(
                 stage=name,
                 source=source,
                 parts=_limit_parts(code.parts) | dict.fromkeys(code.reuse_blockers, run) | settings,
-                variables=tuple(sorted(variables)),
                 invariants=_invariant_hash(settings, code, invariant_code, run),
                 files=self.fingerprinter.named_files(code, plan.params),
             )

@@ -19,7 +19,7 @@ import typing
 from collections import Counter
 from collections.abc import Callable, Iterable, Iterator
 from functools import lru_cache
-from itertools import islice, pairwise
+from itertools import pairwise
 from pathlib import PurePath
 from types import BuiltinFunctionType, CodeType, FunctionType, MethodType, ModuleType
 from typing import Any
@@ -39,7 +39,7 @@ from jobrunner.engine.shipping.loading.fingerprint import (
     nested_code,
 )
 from jobrunner.engine.shipping.loading.importing import is_main_guard, parse_module
-from jobrunner.engine.shipping.loading.process_settings import ENVIRONMENT_READERS, read_settings, variables_read_by
+from jobrunner.engine.shipping.loading.process_settings import read_settings
 from jobrunner.engine.shipping.loading.restore import Place
 from jobrunner.engine.shipping.packing.local_modules import code_of_unimported, imported_names
 from jobrunner.engine.shipping.packing.snapshot import READS_ANY_ATTRIBUTE, JobSnapshot, ReachedValue, annotations_of
@@ -66,7 +66,6 @@ class CodeFingerprint(msgspec.Struct, frozen=True):
 
     parts: dict[str, str]
     reuse_blockers: list[str]
-    variables: tuple[str, ...]  # The environment variables that the functions may read.
     texts: frozenset[str] = frozenset()  # Reachable strings, which may name files that native code reads unobserved.
 
 
@@ -89,7 +88,7 @@ class JobFingerprinter:
             return _StageSnapshot(self, functions, others).result()
         except Exception as error:  # Inspecting an object can run user code, which must not fail the submission.
             reuse_blocker = f"the code cannot be inspected ({type(error).__name__})"
-            return CodeFingerprint(parts={}, reuse_blockers=[reuse_blocker], variables=())
+            return CodeFingerprint(parts={}, reuse_blockers=[reuse_blocker])
 
     def class_names(self) -> list[str]:
         """Return a name for each of the snapshot's classes that identifies it in other runs of the job.
@@ -276,7 +275,7 @@ class _StageSnapshot(JobSnapshot):
         self._labels: dict[int, str] = {}  # Class names, by id.
         self._included: dict[_Statement, str] = {}  # The top-level statements to hash, each with its module.
         self._reuse_blockers: list[str] = []
-        self._texts: set[str] = set()  # The strings reached, which may name data files or environment variables.
+        self._texts: set[str] = set()  # The strings reached, which may name data files.
         # A class often has both the map and the reduce function as methods.
         self._other_stage_functions = _function_ids(others) - _function_ids(functions.values())
         self._skipped_methods: list[tuple[Any, Place]] = []
@@ -516,14 +515,12 @@ class _StageSnapshot(JobSnapshot):
         parts |= self._module_parts()
         if not {"import_module", "__import__"}.isdisjoint(self.names):
             self._reuse_blockers.append("the code imports modules by computed names")
-        variables = self._variables()
-        parts["the environment variables that the code reads"] = digest(variables)
         documented = (*self._functions.values(), *self.classes)
         docstrings = {owner.__doc__ for owner in documented if isinstance(owner.__doc__, str)}
         strings: frozenset[str] = frozenset()
         if may_read_unaudited(self._packages, self.names):  # The code may open files without a Python audit event.
             strings = frozenset(self._texts - docstrings)
-        return CodeFingerprint(parts=parts, reuse_blockers=self._reuse_blockers, variables=variables, texts=strings)
+        return CodeFingerprint(parts=parts, reuse_blockers=self._reuse_blockers, texts=strings)
 
     def _is_created_by_import(self, place: Place) -> bool:
         module, name = self._global_of(place)
@@ -544,31 +541,3 @@ class _StageSnapshot(JobSnapshot):
         for name in (decimal.__name__, *sorted({"locale", "numpy"} & self._packages & settings.keys())):
             parts[f"a setting of {name}"] = digest(settings[name])
         return parts
-
-    def _variables(self) -> tuple[str, ...]:
-        """Return the names of the environment variables that the stage may read.
-
-        Names may be computed, so any string in the code is a candidate. A string such as "APP_" is treated as a prefix.
-        """
-        if ENVIRONMENT_READERS.isdisjoint(self.names) and not self._packages & {"os", "posixpath"}:
-            return ("TZ",)
-        codes = set(self.codes)
-        variables = {name for function in self.functions() for name in variables_read_by(function)}
-        words = self._words_in_strings(codes)
-        prefixes = tuple(word for word in words if word.endswith("_") and word.strip("_"))
-        named = [name for name in os.environ if name in words or name.startswith(prefixes)]
-        return tuple(sorted({"TZ", *filter(None, variables), *named} - {"_"}))
-
-    def _words_in_strings(self, codes: set[CodeType]) -> set[str]:
-        """Return the words in the strings that the stage reaches, or that are constants of its code."""
-        unimported = [code for name in self._imported - sys.modules.keys() for code in code_of_unimported(name)[0]]
-        values: list[Any] = [reached.value for reached in self._values.values()]
-        values += self._texts  # Includes those in closures, defaults and attributes.
-        for code in (*codes, *unimported):
-            values += code.co_consts
-        for statement in self._included:
-            values += [node.value for node in ast.walk(statement.node) if isinstance(node, ast.Constant)]
-        collections = [value for value in values if type(value) in (tuple, list, set, frozenset, dict)]
-        for collection in collections:
-            values += islice(collection, 1_000)
-        return {word for text in values if type(text) is str for word in re.findall(r"\w+", text[:1_000])}

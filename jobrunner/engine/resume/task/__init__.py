@@ -1,1 +1,1 @@
-"""An attempt's side of finished work: the files that it opens, and map output in a checkpoint."""
+"""An attempt's side of finished work: the files and variables that it reads, and map output in a checkpoint."""

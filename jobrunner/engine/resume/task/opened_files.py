@@ -6,6 +6,7 @@ Python raises an audit event whenever it opens a file, lists a directory or conn
 for it. A task depends on its own reads, on those made while importing the job, and on those of earlier tasks that may
 have left state in its process. If some reads cannot be known, the record gives the reason instead, and is never reused.
 
+An environment variable is recorded like a file, with a digest of its value as the version.
 Native code raises no events. `resume/submitter/named_files.py` and `Job.depends_on` cover what it reads.
 """
 
@@ -20,7 +21,7 @@ import shutil
 import stat
 import sys
 import threading
-from collections.abc import Callable, Collection, Iterable, Iterator
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
 from functools import cache, lru_cache
 from types import FrameType
 from typing import Any
@@ -30,17 +31,19 @@ import msgspec
 
 from jobrunner.data.formats.detection import escape_surrogates
 from jobrunner.data.storage.traffic import REQUEST_THREAD
+from jobrunner.engine.resume.task import variable_lookups
 from jobrunner.engine.shipping.loading import audit
 from jobrunner.engine.shipping.loading.importing import JOBRUNNER_DIRECTORY, is_installed, package_copy
 from jobrunner.support.system import portability
 
 FILES_MAX = 1_000  # Each record lists its files, so their number must be limited.
+VARIABLE_PREFIX = "environment variable "  # With the name of a variable, this takes the place of a path.
 _HASHED_BYTES_MAX = 1 << 16
 _SPECIAL = "special"  # The version of a device, a pipe or a socket.
 
 # Reasons that prevent reuse. Each completes the sentence "the tasks run because ...".
 _TOO_MANY_FILES = f"they read more than {FILES_MAX} files, which should be the input instead, with Files()"
-_CHILD_READ = "a child process read files"
+_CHILD_READ = "a child process read files or environment variables"
 _CHILD_STARTED = "they started another Python interpreter, whose reads cannot be observed"
 _OPENED_DIRECTORY = "they opened a directory with os.open, and reads relative to it cannot be observed"
 _READ_TABLE = "they read a table or a remote output with open_output, which should be an input instead"
@@ -134,6 +137,7 @@ class ReadObserver:
     def reset(self) -> None:
         """Forget everything, and observe nothing until the next `observing`."""
         self._import_reads = ReadSet()
+        self._variables: Mapping[str, str] = os.environ  # As the import has left them, since tasks may change them.
         self._task_reads: set[tuple[str, str]] = set()  # (path, version) of the files read since `forget_tasks`.
         self._last_input: set[tuple[str, str]] = set()  # The input files that the last task opened.
         self._reuse_blocker = ""
@@ -196,6 +200,13 @@ class ReadObserver:
             return ReadSet(reuse_blocker=reuse_blocker)
         return ReadSet(tuple(sorted(files)))
 
+    def version_of(self, path: str) -> str:
+        """Return the current version of an entry of a ReadSet: a file or a variable."""
+        if not path.startswith(VARIABLE_PREFIX):
+            return file_version(path)
+        value = self._variables.get(path.removeprefix(VARIABLE_PREFIX))
+        return _hash(ascii((path, value)).encode())
+
     def arguments(self) -> dict[str, Any]:
         """Return the arguments of `observing` for a child that runs a function of this task, in a picklable form."""
         files = frozenset(self._input_paths())
@@ -209,6 +220,12 @@ class ReadObserver:
     def end_import(self, reuse_blocker: str = "") -> None:
         """Make all tasks depend on what has been observed so far. A `reuse_blocker` applies to all of them."""
         self._reuse_blocker = self._reuse_blocker or reuse_blocker
+        self._variables = dict(os.environ)
+        # A later run can compare variables only after its own import, which may have set them.
+        self._task_reads = {
+            (path, self.version_of(path) if path.startswith(VARIABLE_PREFIX) else version)
+            for path, version in self._task_reads
+        }
         self._import_reads = self.reads
         self.forget_tasks()
 
@@ -307,6 +324,16 @@ class ReadObserver:
         if _is_caused_by_job() and _starts_python(command):
             self._add_reuse_blocker(_CHILD_STARTED)
 
+    def _on_variable(self, name: str) -> None:
+        path = VARIABLE_PREFIX + name
+        entry = (escape_surrogates(path), self.version_of(path))
+        if entry in self._task_reads or entry in self._import_reads.files or len(self._task_reads) > FILES_MAX:
+            return
+
+        self._task_reads.add(entry)
+        if os.getpid() != self._pid:
+            self._add_reuse_blocker(_CHILD_READ)
+
     def _on_table(self, url: str) -> None:
         self._add_reuse_blocker(_READ_TABLE)
 
@@ -374,6 +401,7 @@ _HANDLERS: dict[str, Callable[..., None]] = {
     "os.posix_spawn": ReadObserver._on_program,
     "os.system": ReadObserver._on_program,
     "jobrunner.unobserved_output": ReadObserver._on_table,
+    "jobrunner.variable": ReadObserver._on_variable,
 }
 
 observer = ReadObserver()
@@ -382,6 +410,7 @@ observer = ReadObserver()
 @cache
 def _start_listening() -> None:
     audit.listen(_HANDLERS, observer.on_event)
+    variable_lookups.listen(lambda name: observer.on_event("jobrunner.variable", (name,)))
 
 
 def _absolute(path: str) -> str:

@@ -21,7 +21,7 @@ logger = logging.getLogger(__name__)
 
 _DECIMAL_ATTRIBUTES = ("prec", "rounding", "Emin", "Emax", "capitals", "clamp")
 _LOCALE_CATEGORIES = ("LC_COLLATE", "LC_MONETARY", "LC_NUMERIC", "LC_TIME")
-ENVIRONMENT_READERS = frozenset({"environ", "getenv", "expandvars"})
+_ENVIRONMENT_READERS = frozenset({"environ", "getenv", "expandvars"})
 
 
 def _read_decimal(decimal: ModuleType) -> tuple[object, ...]:
@@ -95,7 +95,7 @@ def read_variables(functions: Iterable[FunctionType]) -> dict[bytes, bytes]:
 
     Inherited variables, which often hold credentials, are never returned.
     """
-    lookups = {name for function in functions for name in variables_read_by(function)}
+    lookups = {name for function in functions for name in _variables_read_by(function)}
     if not lookups and "TZ" not in os.environ:
         return {}
     inherited = portability.initial_environment()
@@ -126,16 +126,16 @@ def apply_variables(variables: Mapping[bytes, bytes]) -> None:
         time.tzset()
 
 
-def variables_read_by(function: FunctionType) -> Iterator[str | None]:
+def _variables_read_by(function: FunctionType) -> Iterator[str | None]:
     """Yield the name in each lookup such as `os.getenv("NAME")`, or None if the name is computed."""
     for code in nested_code(function.__code__):
-        if ENVIRONMENT_READERS.isdisjoint(code.co_names):
+        if _ENVIRONMENT_READERS.isdisjoint(code.co_names):
             continue
         loads = [
             step for step in dis.get_instructions(code) if step.opname.startswith("LOAD_") and step.argval != "get"
         ]
         for load, argument in zip(loads, [*loads[1:], None], strict=True):
-            if load.opcode in dis.hasname and load.argval in ENVIRONMENT_READERS:
+            if load.opcode in dis.hasname and load.argval in _ENVIRONMENT_READERS:
                 yield _variable_name(function, load, argument)
 
 

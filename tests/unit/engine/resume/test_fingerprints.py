@@ -302,7 +302,7 @@ def test_attribute_of_the_reducer_does_not_tie_it_to_the_map(project: Project) -
 
 
 @pytest.mark.parametrize("use", ["environ['APP_MODE']", "environ[f'APP_{line}']"])
-def test_only_variables_that_the_code_may_read_count(
+def test_inherited_variables_are_neither_fingerprinted_nor_shipped(
     project: Project,  # noqa: F811
     monkeypatch: pytest.MonkeyPatch,
     use: str,
@@ -314,7 +314,6 @@ def test_only_variables_that_the_code_may_read_count(
     monkeypatch.setenv("SECRET", "hunter2")
     job, plan = project.plan()
     assert plan.resume is not None and plan.resume.fingerprints[0].parts == before
-    assert "APP_MODE" in plan.resume.variables and "SECRET" not in plan.resume.variables
     assert b"hunter2" not in zlib.decompress(pack_job(job))
 
 
