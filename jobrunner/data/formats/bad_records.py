@@ -3,11 +3,12 @@
 readers, failed calls ──► BadRecords ──► counts for the job's report, the attempt's log, and rows if the job keeps them
 """
 
+import math
 import sys
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from contextlib import suppress
-from itertools import groupby, repeat
-from typing import TYPE_CHECKING, BinaryIO
+from itertools import groupby, islice, repeat
+from typing import TYPE_CHECKING, Any, BinaryIO
 
 import msgspec
 
@@ -30,6 +31,7 @@ if TYPE_CHECKING:
 _LOGGED_MAX = 10  # Bad records logged per attempt.
 _BUFFER_BYTES_MAX = 16 << 20  # Each flush scans the file for line numbers, so flushes should be rare.
 _ENTRY_OVERHEAD_BYTES = 300  # The memory overhead of a kept record, excluding its content and reason.
+_FIELDS_MAX = 2_000  # A row that must be shortened keeps at most this many fields.
 _NO_POSITION = RecordPosition("", -1)
 _SCANNED_BYTES_MAX = 1 << 32  # Line numbers require a scan from the start, so they are omitted past this offset.
 
@@ -146,18 +148,55 @@ def _describe_position(position: RecordPosition | None) -> str:
 
 
 def _encode_record(record: object) -> tuple[bytes, bool]:
-    """Return a record as JSON, and whether it was truncated. A record that JSON cannot hold becomes text."""
-    with suppress(Exception):  # Lone surrogates raise ValueError, and the conversion of an object may be user code.
-        encoded = msgspec.json.encode(record, enc_hook=lambda value: as_row(value) or repr(value))
-        if len(encoded) <= SKIPPED_CHARS_MAX or len(encoded.decode()) <= SKIPPED_CHARS_MAX:
-            return encoded, False
-    shown = f"an object of type {type(record).__name__}"
-    if isinstance(record, str):
-        shown = record
-    else:
+    """Return a record as JSON, and whether any of it was shortened or replaced by its `repr`."""
+    encoded, is_cut = _encode_value(record, SKIPPED_CHARS_MAX)
+    if is_cut:
+        # Reading the fields of an object may run user code.
         with suppress(Exception):
-            shown = repr(record)
-    return msgspec.json.encode(escape_surrogates(shown[:SKIPPED_CHARS_MAX])), len(shown) > SKIPPED_CHARS_MAX
+            if row := as_row(record):
+                return _encode_fields(row), True
+    return encoded, is_cut
+
+
+def _encode_fields(row: Mapping[object, object]) -> bytes:
+    """Encode a row whose small fields stay whole, while the others share the remaining space."""
+    sizes = {name: len(_encode_value(row[name], SKIPPED_CHARS_MAX)[0]) for name in islice(row, _FIELDS_MAX)}
+    fields: dict[object, msgspec.Raw] = {}
+    chars_left = SKIPPED_CHARS_MAX
+    for name in sorted(sizes, key=sizes.__getitem__):
+        share = chars_left // (len(sizes) - len(fields))
+        encoded, _ = _encode_value(row[name], share)
+        fields[name] = msgspec.Raw(encoded)
+        chars_left -= min(share, len(encoded))
+    return msgspec.json.encode({name: fields[name] for name in sizes})
+
+
+def _encode_value(value: object, chars_max: int) -> tuple[bytes, bool]:
+    """Like `_encode_record`, but a value that is too long, or that JSON cannot hold, becomes text as a whole."""
+    has_repr = False
+
+    def convert(part: Any) -> object:
+        nonlocal has_repr
+        if row := as_row(part):
+            return row
+        # An array or scalar of NumPy or PyTorch. NumPy would turn some times into integers.
+        is_array = hasattr(part, "tolist") and hasattr(part, "dtype") and "time" not in str(part.dtype)
+        if is_array and math.prod(part.shape) <= chars_max:
+            return part.tolist()
+        has_repr = True
+        return repr(part)
+
+    # Lone surrogates raise ValueError, and the conversion of an object may be user code.
+    with suppress(Exception):
+        encoded = msgspec.json.encode(value, enc_hook=convert)
+        if len(encoded) <= chars_max or len(encoded.decode()) <= chars_max:
+            return encoded, has_repr
+
+    shown = f"an object of type {type(value).__name__}"
+    with suppress(Exception):
+        shown = value if isinstance(value, str) else repr(value)
+    is_cut = len(shown) > chars_max or not isinstance(value, str)
+    return msgspec.json.encode(escape_surrogates(shown[:chars_max])), is_cut
 
 
 def _as_json(entry: _KeptRecord, line: int | None) -> str:

@@ -5,6 +5,7 @@ import gc
 from functools import partial
 from pathlib import Path
 
+import numpy as np
 import pyarrow as pa
 import pytest
 from msgspec.structs import replace
@@ -92,3 +93,14 @@ def test_only_the_jobs_own_unawaited_coroutines_fail_it() -> None:
             numbers.map(drop_coroutine_in_cycle).map(lambda _: gc.collect()).count(inline=True)
     finally:
         gc.enable()
+
+
+def test_kept_row_keeps_its_small_fields(tmp_path: Path) -> None:
+    values = [None, np.arange(1536.0), b"page" * 20_000, range(3)]
+    rows = jr.from_items([{"value": value, "id": np.int64(id)} for id, value in enumerate(values)])
+    rows.map(lambda row: {"id": [0][row["id"]]}, on_error="keep").write_json(tmp_path / "out", inline=True, mappers=1)
+
+    kept = list(jr.open_output(tmp_path / "out", name="bad_records"))
+    assert [(bad["record"]["id"], bad["is_cut"]) for bad in kept] == [(1, False), (2, True), (3, True)]
+    assert kept[0]["record"]["value"] == list(range(1536))
+    assert len(kept[1]["record"]["value"]) < 65_536

@@ -172,7 +172,7 @@ def test_non_json_record_is_kept_as_repr() -> None:
     for number, record in enumerate([{"a": "\udcff"}, "\udcff", {"a": 1 << 70, "b": {1, 2}}]):
         bad.failed(ErrorPolicy("keep"), RecordPosition("a.parquet", number), record, "ValueError: no")
     records = [row["record"] for row in flushed(bad)]
-    assert records[0] == "{'a': '\\udcff'}" and records[1] == "\\udcff" and "1180591620717411303424" in str(records[2])
+    assert records[0] == {"a": "\\udcff"} and records[1] == "\\udcff" and "1180591620717411303424" in str(records[2])
 
 
 def test_truncated_record_is_flagged(tmp_path: Path) -> None:
