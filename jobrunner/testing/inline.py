@@ -21,8 +21,7 @@ from jobrunner.data.formats.inputs import InputFormat, InputSplit, ReadContext
 from jobrunner.data.storage.urls import canonical_url
 from jobrunner.engine.functions.context import is_built_in
 from jobrunner.engine.functions.keys import UnsupportedKey, encode_key
-from jobrunner.engine.functions.random_numbers import adopting_generators, advance_generators
-from jobrunner.engine.functions.slot_state import preserve_random_state
+from jobrunner.engine.functions.random_numbers import adopting_generators, advance_generators, preserve_random_state
 from jobrunner.engine.graph.stages import JobGraph, Source
 from jobrunner.engine.planner.plan import JobPlan
 from jobrunner.engine.planner.request import JobRequest

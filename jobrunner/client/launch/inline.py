@@ -24,8 +24,8 @@ from jobrunner.commit.manifest import record_of, report_of
 from jobrunner.commit.registry import committer_for
 from jobrunner.data.storage.traffic import traffic
 from jobrunner.engine.functions.pickling import register_classes
-from jobrunner.engine.functions.random_numbers import adopting_generators
-from jobrunner.engine.functions.slot_state import new_slot, preserve_random_state
+from jobrunner.engine.functions.random_numbers import adopting_generators, preserve_random_state
+from jobrunner.engine.functions.slot_state import new_slot
 from jobrunner.engine.graph.stages import JobGraph
 from jobrunner.engine.planner.build import BuiltJob
 from jobrunner.engine.planner.plan import JobPlan

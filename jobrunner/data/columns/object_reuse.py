@@ -9,7 +9,10 @@ advances the iterator.
 """
 
 import copy
+import copyreg
+import io
 import pickle
+import sys
 from collections.abc import Mapping
 from contextlib import suppress
 from datetime import date, datetime, time, timedelta
@@ -20,6 +23,7 @@ from typing import Any
 
 import numpy as np
 
+from jobrunner.data.columns.torch_tensors import tensor_reducers
 from jobrunner.support.errors import TaskError
 
 SIZE_CHECK_PAIRS = 100  # Buffers call `is_large` only once for this many pairs.
@@ -88,10 +92,21 @@ def copy_if_mutable(value: Any) -> Any:
     if is_immutable(value) or isinstance(value, str | bytes):  # Copying would call a subclass's constructor again.
         return value
     with suppress(Exception):
-        return pickle.loads(pickle.dumps(value, protocol=5))  # Several times faster than deepcopy.
+        return pickle.loads(_pickled(value))  # Several times faster than deepcopy.
     with suppress(Exception):
         return copy.deepcopy(value)
     return value
+
+
+def _pickled(value: object) -> bytes:
+    if "torch" not in sys.modules:
+        return pickle.dumps(value, protocol=5)
+
+    file = io.BytesIO()
+    pickler = pickle.Pickler(file, protocol=5)
+    pickler.dispatch_table = tensor_reducers() | copyreg.dispatch_table
+    pickler.dump(value)
+    return file.getvalue()
 
 
 def defensive_copy(record: Any) -> Any:

@@ -11,6 +11,7 @@ import pyarrow as pa
 from jobrunner.data.columns.arrow import NoPythonValue, batch_of, copy_if_table, decoded, map_converter, python_values
 from jobrunner.data.columns.conversion import conform_batch
 from jobrunner.data.columns.rows import column_of
+from jobrunner.data.columns.torch_tensors import as_array_if_tensor
 from jobrunner.data.columns.types import ColumnTypeError, contains_type, is_tensor, plain_schema, value_type
 from jobrunner.data.formats.values.data_frames import table_of_frame
 from jobrunner.dataset.tables.batches import columns_of
@@ -143,6 +144,7 @@ def _batch_of_arrays(arrays: Mapping[object, object], types: Mapping[str, pa.Dat
 
 
 def _column(name: str, values: object, target: pa.DataType | None = None) -> pa.Array:
+    values = as_array_if_tensor(values)
     if isinstance(values, pa.Array):
         return values
     if isinstance(values, np.ndarray) and values.ndim > 1:

@@ -36,6 +36,7 @@ from types import BuiltinFunctionType, FunctionType, MemberDescriptorType, Simpl
 from typing import Any, NamedTuple, NoReturn
 from zoneinfo import ZoneInfo
 
+from jobrunner.data.columns.torch_tensors import tensor_reducers
 from jobrunner.engine.functions.reducers import BadValue
 
 _COMMON_OBJECTS = (set, frozenset, Decimal, date, datetime, timedelta, timezone, UTC, ZoneInfo)
@@ -284,7 +285,7 @@ def _new_instance(base: Any, cls: type, *arguments: object) -> object:
 def _dispatch_table() -> dict[Any, Any]:
     table: dict[Any, Any] = {cls: cls.__reduce__ for cls in (Decimal, date, timedelta, timezone)}  # For speed only.
     table |= {datetime: _KEEP_FOLD, time: _KEEP_FOLD, ZoneInfo: _reduce_zone}
-    table |= {**_subclass_reducers(), **copyreg.dispatch_table}
+    table |= {**_subclass_reducers(), **tensor_reducers(), **copyreg.dispatch_table}
     if dateutil_zone := getattr(sys.modules.get("dateutil.tz"), "tzfile", None):
         table[dateutil_zone] = _reduce_dateutil_zone
     if interval := getattr(sys.modules.get("pyarrow"), "MonthDayNano", None):
@@ -301,8 +302,14 @@ class RowPickler:
         self._file = SimpleNamespace(write=self._written.append)
         self._pickler = pickle.Pickler(self._file, 3, fix_imports=False)
         self._pickler.dispatch_table = _dispatch_table()
+        self._knows_tensors = False
 
     def dump(self, value: object) -> bytes:
+        # A function may import PyTorch during any call.
+        if not self._knows_tensors and "torch" in sys.modules:
+            self._pickler.dispatch_table = _dispatch_table()
+            self._knows_tensors = bool(tensor_reducers())
+
         pickler = self._pickler
         if _is_by_value:
             pickler = _TreePickler(self._file, 3, fix_imports=False)

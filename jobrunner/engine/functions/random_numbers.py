@@ -22,47 +22,81 @@ from typing import Any
 from jobrunner.support.ids import TaskId
 
 _NUMPY = "numpy.random"
+_TORCH = "torch"
+_MODULES = ("random", _NUMPY, _TORCH)  # Those with a global generator, in the order of a job's seeds.
 _WORD_AFTER_SEEDING = 0x80000000  # The first state word of numpy's Mersenne Twister, until the first draw.
 _task: TaskId | None = None  # The most recently seeded task.
-_seed = 0  # That task's seed for `random`.
+_seeds: dict[str, int] = {}  # That task's seeds, by module.
 _used_in_children: set[str] = set()  # The global RNGs from which that task's child processes have drawn.
 _reference_generator = random.Random(0)  # Gets the task's seed, to detect whether the task has drawn a number.
 _generators: dict[int, tuple[Any, bytes]] = {}  # The job's RNGs and their initial states, by id.
 
 
-def draw_seeds() -> tuple[int, int]:
-    """Draw a job's seeds from the global generators of `random` and `numpy.random`."""
-    python_seed = random.getrandbits(63)
-    numpy_random: Any = sys.modules.get(_NUMPY)
-    if numpy_random is None:
-        return python_seed, python_seed
-    return python_seed, int.from_bytes(numpy_random.bytes(7))
+def draw_seeds() -> tuple[int, ...]:
+    """Draw a job's seeds from the global generators of `random`, `numpy.random` and PyTorch."""
+    seeds = dict.fromkeys(_MODULES, random.getrandbits(63))
+    if numpy_random := sys.modules.get(_NUMPY):
+        seeds[_NUMPY] = int.from_bytes(numpy_random.bytes(7))
+    if torch := sys.modules.get(_TORCH):
+        seeds[_TORCH] = _draw_from_torch(torch.default_generator)
+    return tuple(seeds.values())
 
 
 def seed_task(task: TaskId, seeds: Sequence[int]) -> None:
     """Seed the global generators, and those from `adopt_generators`, for a task. `seeds` come from `draw_seeds`."""
-    global _task, _seed
+    global _task
     _task = task
     _used_in_children.clear()
-    random_seed, numpy_seed = seeds or (task.job, task.job)  # There are no seeds while the input is sampled.
-    _seed = _derive_seed(random_seed)
-    random.seed(_seed)
-    _numpy_import_hook.seed = struct.unpack("4I", _derive_seed(f"numpy {numpy_seed}").to_bytes(16))
-    numpy_random: Any = sys.modules.get(_NUMPY)
-    if numpy_random is not None:
-        numpy_random.seed(_numpy_import_hook.seed)
-    elif _numpy_import_hook not in sys.meta_path:  # Importing it now would slow down jobs that never use it.
-        sys.meta_path.insert(0, _numpy_import_hook)
+
+    # There are no seeds while the input is sampled.
+    job_seeds: dict[str, object] = dict(zip(_MODULES, seeds, strict=False))
+    for name in _MODULES:
+        _seeds[name] = _derive_seed(f"{name} {job_seeds.get(name, task.job)}")
+        _seed_if_imported(name)
+
+    # Importing the libraries now would slow down jobs that never use them.
+    if _import_hook not in sys.meta_path:
+        sys.meta_path.insert(0, _import_hook)
+
     for generator, state in _generators.values():
         _reseed(generator, state)
 
 
-def used_generators() -> tuple[bool, bool, bool]:
-    """Return whether the task may have drawn from `random`, from `numpy.random`, and from the job's own RNGs.
+def _seed_if_imported(name: str) -> None:
+    module = sys.modules.get(name)
+    if module is None or _task is None:
+        return
+    if name == _TORCH:
+        module.manual_seed(_torch_seed(_seeds[name]))
+    elif name == _NUMPY:
+        module.seed(struct.unpack("4I", _seeds[name].to_bytes(16)))
+    else:
+        module.seed(_seeds[name])
+
+
+@contextmanager
+def preserve_random_state() -> Iterator[None]:
+    """Undo the block's use of the global generators. If it imports PyTorch, leave that with the task's seed."""
+    generators = [global_generator("random"), global_generator(_NUMPY)]
+    torch = sys.modules.get(_TORCH)
+    if torch is not None:
+        generators += [torch.default_generator, *torch.cuda.default_generators]
+    copies = copy.deepcopy(generators)
+    try:
+        yield
+    finally:
+        # This also covers the generators of devices that the block has initialized.
+        _seed_if_imported(_TORCH)
+        for before, generator in zip(copies, generators, strict=True):
+            _copy_state(before, generator)
+
+
+def used_generators() -> tuple[bool, ...]:
+    """Return whether the task may have drawn from `random`, `numpy.random`, PyTorch, and from the job's own RNGs.
 
     Call this once, after the task, because it draws a number itself.
     """
-    _reference_generator.seed(_seed)  # Cheaper than reading the state.
+    _reference_generator.seed(_seeds.get("random"))  # Cheaper than reading the state.
     numpy_random: Any = sys.modules.get(_NUMPY)
     used_numpy = False
     if numpy_random is not None:
@@ -70,10 +104,17 @@ def used_generators() -> tuple[bool, bool, bool]:
         words = state.get("key", [0])  # Only a Mersenne Twister has this entry.
         used_numpy = bool(words[0] != _WORD_AFTER_SEEDING)
     used_random = random.getrandbits(64) != _reference_generator.getrandbits(64)
-    return used_random or "random" in _used_in_children, used_numpy or "numpy" in _used_in_children, bool(_generators)
+
+    used_torch = False
+    if torch := sys.modules.get(_TORCH):
+        unused = torch.Generator().manual_seed(_torch_seed(_seeds.get(_TORCH, 0)))
+        used_torch = torch.cuda.is_initialized() or not torch.equal(torch.get_rng_state(), unused.get_state())
+
+    used = _used_in_children.union(compress(_MODULES, (used_random, used_numpy, used_torch)))
+    return *(name in used for name in _MODULES), bool(_generators)
 
 
-def peek_used_generators() -> tuple[bool, bool, bool]:
+def peek_used_generators() -> tuple[bool, ...]:
     """Like `used_generators`, but leave the generators' state unchanged, so that the task can continue."""
     state = random.getstate()
     used_flags = used_generators()
@@ -83,7 +124,7 @@ def peek_used_generators() -> tuple[bool, bool, bool]:
 
 def note_used_generators(used_flags: Sequence[bool]) -> None:
     """Record which generators a child process has used, given the result of its `peek_used_generators()`."""
-    _used_in_children.update(compress(("random", "numpy"), used_flags))
+    _used_in_children.update(compress(_MODULES, used_flags))
 
 
 def advance_generators(values: Iterable[object]) -> None:
@@ -91,6 +132,8 @@ def advance_generators(values: Iterable[object]) -> None:
     for generator in _non_global_generators(values):
         if isinstance(generator, random.Random):
             generator.random()
+        elif _is_torch_generator(generator):
+            _draw_from_torch(generator)
         else:
             getattr(generator, "_bit_generator", generator).random_raw()
 
@@ -98,9 +141,9 @@ def advance_generators(values: Iterable[object]) -> None:
 @contextmanager
 def importing_in_task(module: ModuleType) -> Iterator[None]:
     """Reseed after an import inside a task, so that the module's seeds and generators differ between tasks."""
-    before = {name: _state(global_generator(name)) for name in ("random", _NUMPY) if name in sys.modules}
+    before = {name: _state(global_generator(name)) for name in _MODULES if name in sys.modules}
     yield
-    for name in ("random", _NUMPY):
+    for name in _MODULES:
         if _task is None or name not in sys.modules:
             continue
         generator = global_generator(name)
@@ -152,6 +195,8 @@ def adopting_generators(values: Iterable[object]) -> Iterator[None]:
 
 def is_random_generator(value: object) -> bool:
     """Return whether the value holds the state of a generator. A numpy Generator has it in its bit generator."""
+    if _is_torch_generator(value):
+        return True
     numpy_random = sys.modules.get(_NUMPY)
     classes = (random.Random, *(getattr(numpy_random, name, ()) for name in ("RandomState", "BitGenerator")))
     return issubclass(type(value), classes) and not issubclass(type(value), random.SystemRandom)
@@ -163,7 +208,7 @@ def global_generator_name(value: object) -> str:
     `from random import random` imports a bound method of such a generator.
     """
     if is_random_generator(value):
-        for name in ("random", _NUMPY):
+        for name in _MODULES:
             if name in sys.modules and value is global_generator(name):
                 return name
     return ""
@@ -173,7 +218,21 @@ def global_generator(module: str) -> Any:
     imported = importlib.import_module(module)
     if module == _NUMPY:
         return imported.mtrand._rand
+    if module == _TORCH:
+        return imported.default_generator
     return imported._inst
+
+
+def _is_torch_generator(value: object) -> bool:
+    return type(value) is getattr(sys.modules.get(_TORCH), "Generator", None)
+
+
+def _torch_seed(seed: int) -> int:
+    return seed % (1 << 63)
+
+
+def _draw_from_torch(generator: Any) -> int:
+    return int(sys.modules[_TORCH].randint(1 << 62, (), generator=generator, device=generator.device))
 
 
 def _derive_seed(base: object) -> int:
@@ -185,6 +244,8 @@ def _derive_seed(base: object) -> int:
 def _state(generator: Any) -> object:
     if isinstance(generator, random.Random):
         return generator.getstate()
+    if _is_torch_generator(generator):
+        return _draw_from_torch(copy.deepcopy(generator))
     return copy.deepcopy(getattr(generator, "_bit_generator", generator)).random_raw(4).tolist()
 
 
@@ -193,6 +254,8 @@ def _reseed(generator: Any, state: bytes) -> None:
     cls = type(generator)
     if isinstance(generator, random.Random):
         generator.seed(seed)
+    elif _is_torch_generator(generator):
+        generator.manual_seed(_torch_seed(seed))
     elif hasattr(generator, "set_state"):
         bit_generator = type(generator._bit_generator)(seed)
         _copy_state(cls(bit_generator), generator)
@@ -203,6 +266,8 @@ def _reseed(generator: Any, state: bytes) -> None:
 def _copy_state(source: Any, target: Any) -> None:
     if isinstance(source, random.Random):
         target.setstate(source.getstate())
+    elif _is_torch_generator(source):
+        target.set_state(source.get_state())
     elif hasattr(source, "set_state"):  # RandomState also caches a Gaussian value.
         target.set_state(source.get_state(legacy=False))
     else:
@@ -210,27 +275,27 @@ def _copy_state(source: Any, target: Any) -> None:
 
 
 class _SeededImport:
-    """An import hook that seeds numpy.random when it is loaded."""
-
-    seed: Sequence[int] = ()
+    """An import hook that seeds numpy.random and PyTorch when they are loaded."""
 
     def find_spec(
         self, fullname: str, path: Sequence[str] | None, target: ModuleType | None = None
     ) -> ModuleSpec | None:
-        if fullname != _NUMPY:
+        if fullname not in (_NUMPY, _TORCH):
             return None
-        sys.meta_path.remove(self)
-        spec = importlib.util.find_spec(fullname)
+
+        # The hook stays installed, because a library may look for a module without importing it.
+        later_finders = sys.meta_path[sys.meta_path.index(self) + 1 :]
+        spec = next(filter(None, (finder.find_spec(fullname, path, target) for finder in later_finders)), None)
         if spec is not None and spec.loader is not None:
             loader: Any = spec.loader
             load = loader.exec_module
 
             def exec_module(module: ModuleType) -> None:
                 load(module)
-                module.seed(self.seed)
+                _seed_if_imported(fullname)
 
             loader.exec_module = exec_module
         return spec
 
 
-_numpy_import_hook = _SeededImport()
+_import_hook = _SeededImport()

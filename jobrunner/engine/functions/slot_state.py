@@ -6,7 +6,6 @@ The state belongs to one job and one process. That process is a *slot*, which ru
 
 import hashlib
 import inspect
-import random
 import time
 from collections.abc import AsyncIterator, Callable, Iterator
 from contextlib import contextmanager, suppress
@@ -17,6 +16,7 @@ from typing import TYPE_CHECKING, Any
 import cloudpickle
 
 from jobrunner.engine.functions.context import task
+from jobrunner.engine.functions.random_numbers import preserve_random_state
 from jobrunner.engine.functions.rate_limit import CallLimits, CallSchedule, RateLimiter, Reservation
 
 if TYPE_CHECKING:
@@ -149,19 +149,6 @@ def _discard_state() -> None:
     _state = None
     if state is not None:
         state.close()
-
-
-@contextmanager
-def preserve_random_state() -> Iterator[None]:
-    import numpy.random
-
-    python_state = random.getstate()
-    numpy_state = numpy.random.get_state(legacy=False)
-    try:
-        yield
-    finally:
-        random.setstate(python_state)
-        numpy.random.set_state(numpy_state)
 
 
 def _attributes(instance: object) -> dict[str, object]:

@@ -20,7 +20,11 @@ JOURNAL = ".jsonl"
 # The names of the values that only some tasks depend on. Users see these names in messages.
 ALL_PARAMETERS = "the parameters"
 BAD_RECORD_POLICY = "the policy for bad records"
-SEEDS = ("the seed of `random`", "the seed of `numpy.random`")  # In the order of `JobPlan.seeds`.
+SEEDS = (
+    "the seed of `random`",
+    "the seed of `numpy.random`",
+    "the seed of PyTorch",
+)  # In the order of `JobPlan.seeds`.
 POSITION = "the task's number"
 TASK_COUNT = "the number of tasks"
 

@@ -76,7 +76,7 @@ class _Dependencies(msgspec.Struct, frozen=True):
 
     files: ReadSet
     params_read: set[str]
-    used_generators: tuple[bool, bool, bool]  # Whether each of the global random number generators was used.
+    used_generators: tuple[bool, ...]  # Whether each of the global random number generators was used.
 
 
 class _ChildResponse(msgspec.Struct):

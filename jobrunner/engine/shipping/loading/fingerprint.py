@@ -23,6 +23,7 @@ from pickle import PickleBuffer
 from types import CellType, CodeType, FunctionType, ModuleType
 from typing import Any
 
+from jobrunner.data.columns.torch_tensors import tensor_reducers
 from jobrunner.engine.functions.random_numbers import global_generator_name, is_random_generator
 from jobrunner.engine.shipping.bundle import MAIN_ALIAS, REDUCERS, CachedFunction, reduce_validated_call
 
@@ -217,7 +218,8 @@ class Fingerprinter:
         """Return the components that pickle would save."""
         if type(value) is CachedFunction and not self.is_library_object(value):  # A functools.cache wrapper.
             return [value.__wrapped__, value.cache_parameters()]
-        reduced = _reduce_like_pickler(value)
+        reduce_tensor = tensor_reducers().get(type(value))
+        reduced = reduce_tensor(value) if reduce_tensor else _reduce_like_pickler(value)
         if isinstance(reduced, str):  # The name of a global.
             module = getattr(value, "__module__", None)
             self.visit(sys.modules.get(module or ""))
