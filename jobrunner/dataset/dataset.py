@@ -711,7 +711,7 @@ class Dataset(NoPublicConstructor, Generic[T]):
     def limit(self, n: int, offset: int = 0) -> "Dataset[T]":
         """Return a dataset of at most `n` records, after skipping the first `offset` records of the whole dataset.
 
-        The steps that follow run in a single task, up to the next shuffle.
+        The steps that follow run in a single task, up to the next shuffle, unless one has an expensive function.
 
         Raises:
             SpecError: `n` or `offset` is not a non-negative integer.

@@ -35,7 +35,7 @@ from jobrunner.dataset.plan import BatchFormat, Key, Projection
 from jobrunner.engine.functions.context import OutsideTask, SplitInfo, UnknownSplit, task
 from jobrunner.engine.functions.pickling import RowPickler, class_order
 from jobrunner.engine.functions.rate_limit import CallLimits
-from jobrunner.engine.functions.traits import FunctionTraits, Gives, Takes
+from jobrunner.engine.functions.traits import FunctionTraits, Gives, Takes, is_expensive
 from jobrunner.engine.functions.user_function import (
     AWAIT_HINT,
     TimedCalls,
@@ -58,7 +58,6 @@ _BATCH_BYTES = 8 << 20  # A batch of large records ends at about this size.
 _SIZE_SAMPLE_INTERVAL = 16  # The size is estimated from one record in this many.
 _LIST_ROWS = 1_024  # The number of rows converted to dicts at once: few enough to stay in the CPU cache until used.
 _POSITION = struct.Struct(">HIQ")  # Branch, task, and a number within the task. It sorts in the order of the dataset.
-_RUN_RECORDS = 64  # The number of consecutive records that share a key in `ByPosition`.
 _ASYNC_RESULT_TYPES = frozenset({CoroutineType, AsyncGeneratorType})
 
 
@@ -97,6 +96,10 @@ class Operator(msgspec.Struct, frozen=True):
         return tuple(
             policy for argument in self._arguments() if isinstance(argument, Operator) for policy in argument.policies
         )
+
+    @property
+    def has_expensive_calls(self) -> bool:
+        return any(isinstance(argument, Operator) and argument.has_expensive_calls for argument in self._arguments())
 
     def for_branch(self, branch: int) -> Self:
         """Return the operator for one branch. Operators that key records by position need the branch's index."""
@@ -137,6 +140,7 @@ class Fused(msgspec.Struct, frozen=True):
             is_stage_function=True,
             functions=tuple(function for operator in self.operators for function in operator.functions),
             policies=tuple(policy for operator in self.operators for policy in operator.policies),
+            has_expensive_calls=any(operator.has_expensive_calls for operator in self.operators),
             stops_early=any(operator.stops_early for operator in self.operators),
             takes_headers=self.operators[0].has_headers,
         )
@@ -327,6 +331,10 @@ class Apply(Operator, frozen=True):
         if self.policy is None:
             return ()
         return (self.policy,)
+
+    @property
+    def has_expensive_calls(self) -> bool:
+        return is_expensive(self.function, self.limits, self.policy)
 
     def start(self, items: Iterator[Any], hook_calls: list[Iterator[object]]) -> Iterator[object]:
         prepare = partial(prepare_callable, role=self.method)
@@ -641,9 +649,10 @@ class ByPosition(Operator, frozen=True):
     """Key each record by its position, so that the keys sort in the order of the dataset."""
 
     branch: int = 0
+    run_records: int = 64  # This many consecutive records share a key, and so go to the same task.
 
     def run(self, items: Iterator[object]) -> Iterator[tuple[bytes, object]]:
-        return zip(run_positions(self.branch, _RUN_RECORDS), items, strict=False)
+        return zip(run_positions(self.branch, self.run_records), items, strict=False)
 
 
 # --- to the output ---------------------------------------------------------------------------------------------------

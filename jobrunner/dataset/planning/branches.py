@@ -310,10 +310,14 @@ class Stages:
             ]
         return branches
 
-    def gather(self, branches: Sequence[Branch], *, tasks: int = 0) -> Branch:
-        """Concatenate branches into one, in order. Unless `tasks` is given, it has one task per reducer."""
+    def gather(self, branches: Sequence[Branch], *, tasks: int = 0, is_even: bool = False) -> Branch:
+        """Concatenate branches into one, in order. Unless `tasks` is given, it has one task per reducer.
+
+        With `is_even`, even a few records are spread over all tasks.
+        """
         if not all(branch.gives_batches for branch in branches):
-            parents = self.close_all(branches, Store() if tasks == 1 else ByPosition())
+            by_position = ByPosition(run_records=1) if is_even else ByPosition()
+            parents = self.close_all(branches, Store() if tasks == 1 else by_position)
             shuffle = ShuffleOptions(partition=None if tasks else TotalOrder(), tasks=tasks)
             return Branch(parents=parents, shuffle=shuffle).then(Ungroup()).receiving_fields(branches)
         from jobrunner.dataset.tables.exchange import EvenRanges, LoadBatches, StoreBatches

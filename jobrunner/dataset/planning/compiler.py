@@ -30,6 +30,7 @@ from jobrunner.dataset.planning.on_records import Branches, RecordPlanner
 from jobrunner.dataset.planning.optimizer import optimize
 from jobrunner.dataset.planning.schemas import ResolvedPlan
 from jobrunner.dataset.scans.interface import PrunedSource
+from jobrunner.engine.functions.traits import is_expensive
 from jobrunner.engine.graph.limits import StepResources
 from jobrunner.engine.graph.stages import JobGraph
 from jobrunner.engine.shipping.loop_variables import check_loop_variables
@@ -173,6 +174,7 @@ class Compiler:
         # A KeySetNode is not a separate consumer: its keys are collected while its input is stored for the join.
         uses = Counter(source for node in all_nodes if node not in self._joins for source in node.inputs)
         before_limits = _nodes_before_limits(all_nodes)
+        limits_to_spread = _limits_before_expensive_calls(all_nodes) - before_limits
         function_inputs = {source for node in all_nodes if node.functions for source in node.inputs}
         for node in all_nodes:
             if node is self.plan.root and node is not output:  # `after_checks` compiles the root of a plan with checks.
@@ -181,6 +183,8 @@ class Compiler:
                 self._compile_with_resources(node, is_before_limit=node in before_limits)
             else:
                 self._compile(node)
+            if node in limits_to_spread:
+                self._set_branches(node, [self.stages.gather(self._branches_of(node), is_even=True)])
             branches = self._branches_of(node)
             if uses[node] > 1 or any(branch.depth > FUSED_OPERATORS_MAX for branch in branches):
                 # Store the records for later stages. User functions on a source must still see their `task().split`.
@@ -307,6 +311,20 @@ def _nodes_before_limits(all_nodes: Sequence[Node]) -> set[Node]:
         if is_limit(node) or node in upstream:
             upstream.update(source for source in node.inputs if not any(use.shuffles for use in source.uses))
     return upstream
+
+
+def _limits_before_expensive_calls(all_nodes: Sequence[Node]) -> set[Node]:
+    """Return the limits whose single task may also make the calls of an expensive function."""
+    upstream = set[Node]()
+    for node in reversed(all_nodes):
+        has_expensive_calls = any(map(is_expensive, node.functions))
+        if isinstance(node, nodes.MapNode):
+            has_gpus = bool(node.resources.milli_gpus)
+            has_expensive_calls = has_gpus or is_expensive(node.function, node.limits, node.policy)
+        moves_records = isinstance(node, nodes.KeyedNode | nodes.ShuffleNode | nodes.LimitNode)
+        if (has_expensive_calls or node in upstream) and not moves_records:
+            upstream.update(node.inputs)
+    return {node for node in upstream if isinstance(node, nodes.LimitNode)}
 
 
 def _scan_notes(

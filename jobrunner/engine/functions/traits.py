@@ -13,6 +13,7 @@ import msgspec
 from msgspec.structs import replace
 
 if TYPE_CHECKING:
+    from jobrunner.engine.functions.rate_limit import CallLimits
     from jobrunner.support.spec.error_policy import ErrorPolicy
 
 _TRAITS = "__jobrunner__"
@@ -43,6 +44,7 @@ class FunctionTraits(msgspec.Struct, frozen=True):
     runs_program: bool = False
     functions: tuple[Any, ...] | None = None  # For a fused chain of dataset operators, the user's functions in it.
     policies: "tuple[ErrorPolicy, ...]" = ()  # The error policies of `functions`.
+    has_expensive_calls: bool = False  # Whether `is_expensive` holds for one of `functions`, given its options.
     stops_early: bool = False  # It stops reading once it has enough results, as a dataset's `limit` does.
     takes_headers: bool = False  # The values of the key None go to every task of this reduce function, and come first.
 
@@ -99,3 +101,10 @@ def is_async(function: object) -> bool:
 
 def has_slot_setup(function: object) -> bool:
     return callable(getattr(function, "setup_slot", None))
+
+
+def is_expensive(function: object, limits: "CallLimits | None" = None, policy: "ErrorPolicy | None" = None) -> bool:
+    """Return whether a user's function or its options show that its calls are slow, paid for or unreliable."""
+    is_limited = limits is not None and bool(limits.concurrency or limits.rate)
+    is_unreliable = policy is not None and bool(policy.retries or policy.timeout_s)
+    return is_limited or is_unreliable or is_async(function) or has_slot_setup(function)

@@ -25,8 +25,8 @@ from jobrunner.engine.planner.packing import Split
 from jobrunner.engine.planner.plan import AttemptPlan, JobPlan, Splits, StagePlan, blob_hash, encode_plan, group_inputs
 from jobrunner.engine.planner.request import JobRequest
 from jobrunner.engine.planner.splits import InputDivision
-from jobrunner.engine.planner.task_goals import tasks_for_slot_setup
-from jobrunner.engine.planner.workloads import shuffles_before_slot_setup, workloads_of
+from jobrunner.engine.planner.task_goals import small_task_count
+from jobrunner.engine.planner.workloads import shuffles_before_expensive_calls, workloads_of
 from jobrunner.protocol.client import Edge, EdgeKind, HostRules, LargeBlob, SubmitJob, WorkRetention, check_graph
 from jobrunner.protocol.secret_masking import mask_params
 from jobrunner.protocol.status import limit_note
@@ -258,11 +258,11 @@ class _StagePlanner:
             self._spare_bytes = min(_SPARE_BYTES_MAX, max(0, least_bytes - _WORKING_BYTES) // 2)
         reducers = [stage for stage in self._graph.stages if stage.edge_kind is EdgeKind.SHUFFLE]
         self._reducer_of = {parent: stage for stage in reducers for parent in stage.parents}
-        self._slot_setup_tasks: dict[str, int] = {}  # Minimum task counts of stages that run or feed `setup_slot()`.
+        self._tasks_min: dict[str, int] = {}  # For the stages that run or feed an expensive function.
         if not self._has_given_reducers:
             slots = min(shuffling.slots, request.options["slots_max"] or shuffling.slots) or 1
-            tasks = min(request.options["mappers"] or tasks_for_slot_setup(slots), settings.limits.tasks_max)
-            self._slot_setup_tasks = dict.fromkeys(shuffles_before_slot_setup(self._graph), tasks)
+            tasks = min(request.options["mappers"] or small_task_count(slots), settings.limits.tasks_max)
+            self._tasks_min = dict.fromkeys(shuffles_before_expensive_calls(self._graph), tasks)
         self._tasks = self._count_tasks(split_counts)
         is_small = 0 <= division.data_bytes <= settings.output.regroup_bytes
         self._is_small_and_remote = is_small and not is_local(request.output) and not request.options["mappers"]
@@ -278,8 +278,8 @@ class _StagePlanner:
             buffer_bytes=self._buffer_bytes,
             slots=self._shuffling.slots,
         )
-        for name in rules.keys() & self._slot_setup_tasks.keys():  # Do not coalesce below the minimum task count.
-            rules[name] = replace(rules[name], slots=self._slot_setup_tasks[name])
+        for name in rules.keys() & self._tasks_min.keys():  # Do not coalesce below the minimum task count.
+            rules[name] = replace(rules[name], slots=self._tasks_min[name])
         with_headers = stages_with_headers(specs, rules)
         return [
             replace(spec, balancing=rules.get(spec.name), header_partitions=int(spec.name in with_headers))
@@ -291,7 +291,7 @@ class _StagePlanner:
         counts = dict[str, int]()
         for stage in self._graph.stages:
             if stage.is_reduce:
-                tasks = max(self._reduce_tasks(stage), self._slot_setup_tasks.get(stage.name, 0))
+                tasks = max(self._reduce_tasks(stage), self._tasks_min.get(stage.name, 0))
             elif stage.parents:
                 tasks = counts[stage.parents[0]]
             else:

@@ -1,8 +1,8 @@
 """How many map tasks each input of a job gets. The first row that matches applies.
 
 `mappers` is given                    RequiredTasks   that many tasks, shared by the inputs
-a class with `setup_slot()`           RequiredTasks   ten for each slot, so that an interruption loses little work
-`items=`, Files(), an async function  RequiredTasks   a multiple of the slot count, even for a small input
+an expensive function                 RequiredTasks   ten for each slot, so that an interruption loses little work
+`items=` or Files()                   RequiredTasks   a multiple of the slot count, even for a small input
 a dataset's Parquet files             PreferredTasks  a multiple of the slot count, if each task has enough to read
 less than one split for each slot     PreferredTasks  one for each slot, if each task has enough to read
 otherwise                             SplitBySize     one for each `input.split_bytes` (see `counts.py`)
@@ -81,7 +81,7 @@ class SplitRequest(msgspec.Struct, frozen=True, kw_only=True):
         if not workload.fills_slots:  # Only a slow workload needs all slots even for a small input.
             return None
         if workload.prefers_small_splits:
-            return tasks_for_slot_setup(self.usable_slots(), input_bytes)
+            return small_task_count(self.usable_slots(), input_bytes)
         return self.usable_slots()
 
     def scan_tasks(self, input_bytes: int, work: ScanWork, *, calls_python: bool = False) -> int:
@@ -150,8 +150,8 @@ class GoalChooser:
         return PreferredTasks(tasks)
 
 
-def tasks_for_slot_setup(slots: int, input_bytes: int | None = None) -> int:
-    """Return the number of tasks for a class with `setup_slot()`, which is a multiple of `slots`."""
+def small_task_count(slots: int, input_bytes: int | None = None) -> int:
+    """Return the number of tasks for an expensive function, which is a multiple of `slots`."""
     tasks_max = _SMALL_SPLITS_MAX
     if input_bytes is not None:
         tasks_max = min(tasks_max, input_bytes // _SMALL_SPLIT_BYTES_MIN)

@@ -7,15 +7,16 @@ import msgspec
 from jobrunner.data.formats.inputs import InputFormat, ScanWork
 from jobrunner.engine.functions.reducers import BuiltinReducer
 from jobrunner.engine.functions.traits import (
-    has_slot_setup,
-    is_async,
     is_batch,
+    is_expensive,
     is_fused,
     is_stage_function,
     traits_of,
     user_functions,
 )
-from jobrunner.engine.graph.stages import JobGraph, StageFunctions
+from jobrunner.engine.graph.limits import stage_request
+from jobrunner.engine.graph.stages import JobGraph, Stage, StageFunctions
+from jobrunner.support.spec.error_policy import ErrorPolicy
 
 
 class Workload(msgspec.Struct, frozen=True, kw_only=True):
@@ -33,9 +34,9 @@ class Workload(msgspec.Struct, frozen=True, kw_only=True):
 
 
 def workloads_of(graph: JobGraph) -> list[Workload]:
-    before_expensive = _upstream_stages(graph, _is_expensive)
-    before_slot_setup = _upstream_stages(graph, _benefits_from_small_tasks)
-    before_python = _upstream_stages(graph, _calls_python)
+    before_expensive = _upstream_stages(graph, lambda stage: _is_expensive(stage.function))
+    before_small_tasks = _upstream_stages(graph, lambda stage: _needs_small_tasks(graph, stage, stage.function))
+    before_python = _upstream_stages(graph, lambda stage: _calls_python(stage.function))
     # Each map task may write a file to every partition directory, so fewer tasks write fewer files.
     writes_partitions = len(graph.stages) == 1 and bool(graph.output_format.partitioning())
     workloads = []
@@ -52,10 +53,12 @@ def workloads_of(graph: JobGraph) -> list[Workload]:
                 user_functions(source.map) or stage.name in before_expensive | before_python
             )
             is_per_record = not (is_batch(source.map) or is_stage_function(source.map))
+            needs_small_tasks = stage.name in before_small_tasks or _needs_small_tasks(graph, stage, source.map)
+            is_slow = needs_small_tasks or stage.name in before_expensive or _is_expensive(source.map)
             workload = Workload(
                 format=format,
-                fills_slots=has_unsized_work or stage.name in before_expensive or _is_expensive(source.map),
-                prefers_small_splits=stage.name in before_slot_setup or _benefits_from_small_tasks(source.map),
+                fills_slots=has_unsized_work or is_slow,
+                prefers_small_splits=needs_small_tasks,
                 prefers_large_splits=combines_batches or writes_partitions,
                 shuffles_every_pair=is_per_record and _reduces_without_combiner(stage.functions),
                 needs_whole_files=needs_whole_files and not is_fused(source.map),
@@ -67,11 +70,13 @@ def workloads_of(graph: JobGraph) -> list[Workload]:
     return workloads
 
 
-def shuffles_before_slot_setup(graph: JobGraph) -> set[str]:
-    """Return the reduce stages that decide how many tasks a class with `setup_slot()` gets."""
-    upstream = _upstream_stages(graph, _benefits_from_small_tasks)
+def shuffles_before_expensive_calls(graph: JobGraph) -> set[str]:
+    """Return the reduce stages that decide how many tasks an expensive function gets."""
+    upstream = _upstream_stages(graph, lambda stage: _needs_small_tasks(graph, stage, stage.function))
     resizable = [stage for stage in graph.stages if stage.is_reduce and not stage.tasks and not stage.samples_input]
-    return {stage.name for stage in resizable if stage.name in upstream or _benefits_from_small_tasks(stage.function)}
+    return {
+        stage.name for stage in resizable if stage.name in upstream or _needs_small_tasks(graph, stage, stage.function)
+    }
 
 
 def _reduces_without_combiner(functions: StageFunctions) -> bool:
@@ -80,11 +85,11 @@ def _reduces_without_combiner(functions: StageFunctions) -> bool:
     return functions.combine is None
 
 
-def _upstream_stages(graph: JobGraph, predicate: Callable[[object], bool]) -> set[str]:
-    """Return the stages that decide the task count of a later map stage whose function satisfies `predicate`."""
+def _upstream_stages(graph: JobGraph, predicate: Callable[[Stage], bool]) -> set[str]:
+    """Return the stages that decide the task count of a later map stage that satisfies `predicate`."""
     upstream = set[str]()
     for stage in reversed(graph.stages):
-        if not stage.is_reduce and (stage.name in upstream or predicate(stage.functions.map)):
+        if not stage.is_reduce and (stage.name in upstream or predicate(stage)):
             upstream.update(stage.parents)
     return upstream
 
@@ -95,12 +100,26 @@ def _calls_python(function: object) -> bool:
 
 
 def _is_expensive(function: object) -> bool:
-    return any(is_async(called) or has_slot_setup(called) for called in user_functions(function))
+    return any(map(is_expensive, user_functions(function)))
 
 
-def _benefits_from_small_tasks(function: object) -> bool:
-    """Return True for a class with `setup_slot()`, whose calls are slow but whose extra tasks are cheap.
+def _needs_small_tasks(graph: JobGraph, stage: Stage, function: object) -> bool:
+    """Return whether repeating the calls of a stage's function would cost much more than starting extra tasks.
 
     If `limit()` follows, extra tasks are not cheap, because each computes as many records as the limit allows.
     """
-    return any(map(has_slot_setup, user_functions(function))) and not traits_of(function).stops_early
+    traits = traits_of(function)
+    if traits.stops_early or not user_functions(function):
+        return False
+    if traits.has_expensive_calls or _is_expensive(function):
+        return True
+
+    has_gpus = stage_request(stage.resources, graph.resources).milli_gpus > 0
+    if is_fused(function):
+        return has_gpus
+
+    # The options of a Job describe the calls of its map functions.
+    if stage.is_reduce or stage.is_inserted or traits.is_stage_function:
+        return False
+    policy = ErrorPolicy(retries=graph.retries, timeout_s=graph.timeout_s)
+    return has_gpus or is_expensive(function, stage.functions.limits, policy)

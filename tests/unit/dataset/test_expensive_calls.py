@@ -104,3 +104,22 @@ def test_kept_row_keeps_its_small_fields(tmp_path: Path) -> None:
     assert [(bad["record"]["id"], bad["is_cut"]) for bad in kept] == [(1, False), (2, True), (3, True)]
     assert kept[0]["record"]["value"] == list(range(1536))
     assert len(kept[1]["record"]["value"]) < 65_536
+
+
+@pytest.mark.parametrize("option", ["concurrency", "rate_limit", "retries", "timeout", "gpus"])
+def test_options_of_expensive_calls_give_small_tasks(option: str, tmp_path: Path) -> None:
+    options = {option: 1e6 if option == "rate_limit" else 1}
+    from_dataset = jr.from_items(range(40)).map(lambda id: {"id": id}, **options).to_job("jsonl")
+    plain = jr.Job(inputs=[jr.Input.from_items(range(40), map=lambda id: [(id, 1)])], **options)
+    for job in (from_dataset, plain):
+        result = job.run(output=tmp_path / "out", mode="overwrite", inline=True, slots=1)
+        assert result.status.stages[0].tasks == 10
+
+
+@pytest.mark.parametrize("rows", [jr.from_arrow(NUMBERS), jr.from_items(NUMBERS.to_pylist())])
+def test_expensive_calls_after_a_limit_are_spread_in_order(rows: jr.Dataset) -> None:
+    placed = rows.limit(40).select("id").map(lambda row: (row["id"], jr.task().partition), retries=1)
+    ids, tasks = zip(*placed.collect(inline=True, slots=1), strict=True)
+    assert ids == tuple(range(40))
+    assert len(set(tasks)) == 10
+    assert placed.take(9, inline=True) == [(id, 0) for id in range(9)]

@@ -137,8 +137,9 @@ def test_dataset_divides_a_small_file_evenly_for_its_functions(name: str) -> Non
     assert (len(sizes), sum(sizes)) == (20, 1_000) and max(sizes) <= 52
 
 
-def test_only_a_class_with_setup_slot_gets_small_tasks() -> None:
-    assert len(tasks_of(Job(map=fetch), items=ROWS)) == len(tasks_of(Job(map=plain), items=ROWS)) == 8
+def test_only_an_expensive_function_gets_small_tasks() -> None:
+    assert len(tasks_of(Job(map=fetch), items=ROWS)) == 80
+    assert len(tasks_of(Job(map=plain), items=ROWS)) == 8
     assert len(tasks_of(Job(map=Model), items=ROWS, mappers=3)) == 3
     assert len(tasks_of(from_items(ROWS).map(Model).to_job("jsonl"))) == 80
     assert len(tasks_of(from_items(ROWS).map(Model).limit(5).to_job("jsonl"))) == 8
