@@ -164,7 +164,7 @@ class Runs:
     def first_rows(self, node: LimitNode, options: CollectOptions) -> pa.Table | list[object]:
         """Return the records of a limit, as a table if they have a schema. A simple scan needs no cluster."""
         plan = resolve(node, options.get("settings"))
-        is_local = _is_scan(node) and options.keys() <= {"settings"}
+        is_local = _is_scan(node) and options.keys() <= {"settings", "progress"}
         if plan.is_typed(node):
             if is_local:
                 return _scan_in_process(plan, node)

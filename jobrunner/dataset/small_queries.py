@@ -33,7 +33,7 @@ _OBJECT_OPEN_BYTES = 32 << 10  # The same for an object store, whose requests ta
 _COMPRESSION_RATIO = 4  # The assumed factor by which a compressed file expands.
 _TABLE_SPEEDUP = 12  # Columnar data is faster to process, so its size is divided by this factor.
 _ROW_BYTES = 4  # Each row counts as at least this many bytes, however well it is compressed.
-_LOCAL_OPTIONS = {"settings", "mappers", "reducers", "limit", "params", "max_error_rate", "name"}
+_LOCAL_OPTIONS = {"settings", "mappers", "reducers", "limit", "params", "max_error_rate", "name", "progress"}
 _CLUSTER_SECTIONS = ("cluster", "worker", "attempt", "web", "notify")  # Sections of the settings.
 
 

@@ -358,6 +358,7 @@ class LaunchOptions(TypedDict, total=False):
         ),
     ]
     settings: Annotated[Settings | Mapping[str, object] | None, Option(OptionType(_parse_settings))]
+    progress: Annotated[bool, Option(OptionType(_FLAG.parse), default=True)]
 
 
 class SubmitOptions(DataOptions, JobOptions):
@@ -380,6 +381,7 @@ class RunOptions(SubmitOptions, LaunchOptions):
         - `slots_max`: The most slots that the job uses at once. By default there is no limit.
         - `checkpoint`: Shared storage that keeps finished work, so that it outlives workers and the cluster.
         - `settings`: A dict such as {"input.split_bytes": 1_000_000}. conf/local.toml lists all keys.
+        - `progress`: False hides the progress that a notebook shows, as does a terminal after two seconds.
 
     Tasks:
         A `Job` takes these in its constructor, which describes them in full.

@@ -10,18 +10,12 @@ import time
 from collections.abc import Callable
 from itertools import groupby
 from pathlib import Path
-from typing import TYPE_CHECKING, Self
 
 from jobrunner.cli.output.stdio import redirect_to_devnull, unescaped_stderr
-from jobrunner.client.launch.progress_lines import PlainDisplay, stage_notes, waiting_text
+from jobrunner.client.launch.progress_bars import LiveDisplay, can_draw
+from jobrunner.client.launch.progress_lines import PlainDisplay
 from jobrunner.data.formats.outputs import OutputFormat
-from jobrunner.protocol.operations import by_operation
-from jobrunner.protocol.status import JobStatus
-from jobrunner.support.encoding.terminal import escape_controls
 from jobrunner.support.errors import JobrunnerError, SpecError
-
-if TYPE_CHECKING:
-    from rich.progress import TaskID
 
 _LOG_POLL_S = 0.5
 _SHOWN_BYTES_MAX = 1 << 20  # Output from the job's functions is truncated after this.
@@ -30,71 +24,9 @@ _READ_BYTES = 1 << 16
 
 def make_display() -> "contextlib.AbstractContextManager[LiveDisplay | PlainDisplay]":
     """Return a display of a job's progress on stderr. Leaving the context restores the terminal."""
-    can_draw = sys.stderr.isatty() and os.environ.get("TERM") not in ("dumb", "unknown")
-    if can_draw:
-        return LiveDisplay()
+    if can_draw():
+        return LiveDisplay(unescaped_stderr())
     return contextlib.nullcontext(PlainDisplay(sys.stderr))
-
-
-class LiveDisplay:
-    """A display with a progress bar per stage and the job's wait reason."""
-
-    def __init__(self) -> None:
-        from rich.console import Console
-        from rich.file_proxy import FileProxy
-        from rich.progress import BarColumn, MofNCompleteColumn, Progress, TextColumn, TimeElapsedColumn
-
-        class ConsoleProxy(FileProxy):
-            def write(self, text: str) -> int:
-                return super().write(escape_controls(text))
-
-        console = Console(file=unescaped_stderr())  # Rich draws with control characters.
-        self._redirected = contextlib.redirect_stderr(ConsoleProxy(console, sys.stderr))
-        self._progress = Progress(
-            TextColumn("{task.description:<10}", markup=False),
-            BarColumn(bar_width=30),
-            MofNCompleteColumn(),
-            TimeElapsedColumn(),
-            TextColumn("{task.fields[note]}", markup=False),
-            console=console,
-            redirect_stderr=False,
-            transient=True,
-        )
-        self._bars: dict[str, TaskID] = {}
-
-    def show(self, status: JobStatus) -> None:
-        status = by_operation(status)  # For a dataset, merge the stages of each operation into one bar.
-        for index, stage in enumerate(status.stages):
-            if stage.name not in self._bars:
-                if index == 0:
-                    self.write(f"job {status.id} ({status.name}) -> {status.output}")
-                self._bars[stage.name] = self._progress.add_task(stage.name, total=stage.tasks, start=False, note="")
-            bar = self._bars[stage.name]
-            if stage.attempts.get("started") and not self._progress.tasks[bar].started:
-                self._progress.start_task(bar)
-            note = escape_controls(_note(status, index))
-            self._progress.update(bar, completed=stage.done, total=stage.tasks, note=note)
-            if stage.done == stage.tasks and self._progress.tasks[bar].started:
-                self._progress.stop_task(bar)
-
-    def write(self, text: str) -> None:
-        self._progress.console.print(escape_controls(text), markup=False, highlight=False, soft_wrap=True)
-
-    def __enter__(self) -> Self:
-        self._progress.start()
-        self._redirected.__enter__()
-        return self
-
-    def __exit__(self, *exception: object) -> None:
-        self._redirected.__exit__(None, None, None)
-        self._progress.stop()
-
-
-def _note(status: JobStatus, index: int) -> str:
-    notes = stage_notes(status.stages[index])
-    if index == len(status.stages) - 1 and (waiting := waiting_text(status)):
-        notes.append(f"waiting for {waiting}")
-    return ", ".join(notes)
 
 
 class UserOutput:

@@ -2,6 +2,7 @@
 
 run            `run_job`, which Python and the command line both call
 progress       what a run reports to its caller; `progress_lines` formats the progress as text
+progress_bars  the display in a terminal
 job_cluster    runs a job on an embedded cluster: one that this process has started for the job
 inline         runs one task at a time in this process
 replay_files   finds or downloads the plan and code of a failed job

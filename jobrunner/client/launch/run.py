@@ -113,7 +113,7 @@ def run_from_python(job: "JobDefinition", run_options: RunOptions) -> "JobResult
     """Run a job with options that already include the defaults of `configure`."""
     urls = [source.urls for source in job._graph.sources]
     with expecting_run(run_options, urls=urls):
-        return _result(run_job(_python_launch(job, run_options), _python_progress))
+        return _result(run_job(_python_launch(job, run_options), partial(_python_progress, run_options)))
 
 
 def run_query(
@@ -134,7 +134,7 @@ def run_query(
     if built.plan.is_small_query:
         return _result(Outcome(run_planned_inline(built, settings)))
     launch = msgspec.structs.replace(launch, load_job=lambda: request)
-    return _result(_run_embedded(launch, options, _python_progress, built))
+    return _result(_run_embedded(launch, options, partial(_python_progress, run_options), built))
 
 
 @contextmanager
@@ -195,14 +195,25 @@ def _python_launch(job: "JobDefinition", options: RunOptions) -> Launch:
     )
 
 
-def _python_progress(started: RunStart) -> AbstractContextManager[OnStatus | None]:
+def _python_progress(options: RunOptions, started: RunStart) -> AbstractContextManager[OnStatus | None]:
     from jobrunner.client.remote.notebook import notebook_progress
 
-    show = notebook_progress()
-    if show is None and started.cluster is not None and started.cluster.ray_workers is not None:
-        display = PlainDisplay(sys.stderr)  # A job on Ray may wait a long time, and a log is often its only display.
+    if options.get("progress") is False or options.get("inline"):
+        return nullcontext()
+    if show := notebook_progress():
+        return nullcontext(show)
+
+    # A job on Ray may wait a long time, and a log is often its only display.
+    if started.cluster is not None and started.cluster.ray_workers is not None:
+        display = PlainDisplay(sys.stderr)
         display.write(started.cluster.web_ui_line())
         show = display.show
+
+    # A program may have replaced stderr with any object that has `write`.
+    if hasattr(sys.stderr, "isatty") and sys.stderr.isatty():
+        from jobrunner.client.launch.progress_bars import delayed_display
+
+        return delayed_display()
     return nullcontext(show)
 
 

@@ -10,6 +10,7 @@ import pytest
 from jobrunner.cli.output.display import LiveDisplay, PlainDisplay
 from jobrunner.cli.output.formatting import cluster_object, cluster_text, job_summary_line, jobs_text, to_json
 from jobrunner.cli.output.formatting import status_text as text_of
+from jobrunner.client.launch.progress_bars import throughput_text
 from jobrunner.client.launch.progress_lines import progress_line
 from jobrunner.master.config import consensus_info
 from jobrunner.protocol.client import JobState
@@ -221,7 +222,7 @@ def test_plain_display_rate_limits_progress_lines() -> None:
 
 def test_live_display_renders_every_state() -> None:
     """It is only used on a terminal, so other tests do not exercise it."""
-    with LiveDisplay() as display:
+    with LiveDisplay(sys.stderr) as display:
         for state in (JobState.QUEUED, JobState.RUNNING, JobState.COMMITTING, JobState.COMMITTED):
             display.show(changed(status_of(state), done=3 if state is JobState.COMMITTED else 1))
 
@@ -233,6 +234,12 @@ def test_status_shows_requested_resources() -> None:
 
 
 def test_live_display_escapes_what_others_write_to_stderr(capfd: pytest.CaptureFixture[str]) -> None:
-    with LiveDisplay():
+    with LiveDisplay(sys.stderr):
         print("a\x1b[7m", file=sys.stderr)
     assert r"a\x1b[7m" in capfd.readouterr().err
+
+
+def test_rate_and_time_left_ignore_reused_tasks() -> None:
+    status = msgspec.structs.replace(status_of(JobState.RUNNING), counters={"input.bad_records": 2})
+    stage = msgspec.structs.replace(status.stages[-1], tasks=20, done=12, reused=8, running=2, input_rows=1200)
+    assert throughput_text(status, stage, 10) == "1,200 records, 40.0/s, 2 bad records, about 20 s left"

@@ -13,7 +13,7 @@ import pytest
 
 from jobrunner.cli.output.display import LiveDisplay, make_display
 from jobrunner.cli.output.formatting import to_json
-from jobrunner.cli.output.stdio import guard_streams, print_outcome
+from jobrunner.cli.output.stdio import guard_streams, print_outcome, unescaped_stderr
 from jobrunner.protocol.client import JobState
 from tests.support.fakes.cli import status_of
 
@@ -78,7 +78,7 @@ def test_dumb_terminal_gets_plain_progress_lines(monkeypatch: pytest.MonkeyPatch
     os.close(ours)
 
 
-@pytest.mark.parametrize("make", [make_display, LiveDisplay])
+@pytest.mark.parametrize("make", [make_display, lambda: LiveDisplay(unescaped_stderr())])
 def test_job_survives_broken_progress_pipe(make: Callable[[], Any], unread: TextIO) -> None:
     """`jobrunner run ... 2>&1 | head` must not stop the cluster mid-job, and neither must a closed terminal."""
     with unread, redirect_stderr(unread), redirect_stdout(unread):

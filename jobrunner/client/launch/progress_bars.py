@@ -1,0 +1,177 @@
+"""A job's progress in a terminal, for the command line and for scripts."""
+
+import contextlib
+import os
+import sys
+import threading
+import time
+from collections.abc import Iterator
+from typing import TYPE_CHECKING, Self, TextIO
+
+from jobrunner.client.launch.progress import OnStatus
+from jobrunner.client.launch.progress_lines import PlainDisplay, format_age, stage_notes, waiting_text
+from jobrunner.protocol.operations import by_operation
+from jobrunner.protocol.status import JobStatus, StageStatus
+from jobrunner.support.encoding.terminal import escape_controls
+from jobrunner.support.error_text import counted
+from jobrunner.support.spec.file_counts import BAD_RECORDS
+
+if TYPE_CHECKING:
+    from rich.progress import TaskID
+
+_QUIET_S = 2.0  # A script shows nothing for a run that is shorter than this.
+_terminal = threading.Lock()  # Of the concurrent runs of a script, only one may draw.
+
+
+def can_draw() -> bool:
+    return sys.stderr.isatty() and os.environ.get("TERM") not in ("dumb", "unknown")
+
+
+@contextlib.contextmanager
+def delayed_display() -> Iterator[OnStatus]:
+    """Yield a callback that shows a job's status on stderr, once the run has turned out to be long."""
+    lock = threading.Lock()
+    opened = contextlib.ExitStack()
+    display: LiveDisplay | PlainDisplay | None = None
+    latest: JobStatus | None = None
+    started_at: dict[str, float] = {}
+
+    def show(status: JobStatus) -> None:
+        nonlocal latest
+        with lock:
+            latest = status
+            _note_starts(by_operation(status), started_at)
+            if display is not None:
+                display.show(status)
+
+    def begin() -> None:
+        nonlocal display
+        if not _terminal.acquire(blocking=False):
+            return
+        opened.callback(_terminal.release)
+        with lock:
+            if can_draw():
+                display = opened.enter_context(LiveDisplay(sys.stderr, started_at))
+            else:
+                display = PlainDisplay(sys.stderr)
+            if latest is not None:
+                display.show(latest)
+
+    # The status may not change for a long time, so `show` cannot start the display itself.
+    timer = threading.Timer(_QUIET_S, begin)
+    with opened:
+        timer.start()
+        try:
+            yield show
+        finally:
+            timer.cancel()
+            timer.join()
+
+
+class LiveDisplay:
+    """A display with a progress bar per stage, and below them the job's throughput and wait reason.
+
+    `stream` must pass control characters. `started_at` has the monotonic start times of stages that have already begun.
+    """
+
+    def __init__(self, stream: TextIO, started_at: dict[str, float] | None = None) -> None:
+        from rich.console import Console, Group
+        from rich.file_proxy import FileProxy
+        from rich.live import Live
+        from rich.progress import BarColumn, MofNCompleteColumn, Progress, TextColumn, TimeElapsedColumn
+        from rich.table import Column
+        from rich.text import Text
+
+        class ConsoleProxy(FileProxy):
+            def write(self, text: str) -> int:
+                return super().write(escape_controls(text))
+
+        console = Console(file=stream)
+        self._redirected = contextlib.redirect_stderr(ConsoleProxy(console, sys.stderr))
+        self._progress = Progress(
+            TextColumn(
+                "{task.description:<10}", markup=False, table_column=Column(no_wrap=True, max_width=console.width // 2)
+            ),
+            BarColumn(bar_width=30),
+            MofNCompleteColumn(),
+            TimeElapsedColumn(),
+            TextColumn("{task.fields[note]}", markup=False),
+            console=console,
+        )
+        self._throughput = ""
+        self._summary = Text()
+        self._live = Live(
+            Group(self._progress, self._summary),
+            console=console,
+            redirect_stdout=sys.stdout is not None and sys.stdout.isatty(),
+            redirect_stderr=False,
+            transient=True,
+        )
+        self._started_at = dict(started_at or {})
+        self._bars: dict[str, TaskID] = {}
+
+    def show(self, status: JobStatus) -> None:
+        status = by_operation(status)  # For a dataset, merge the stages of each operation into one bar.
+        _note_starts(status, self._started_at)
+        for index, stage in enumerate(status.stages):
+            if stage.name not in self._bars:
+                if index == 0:
+                    self.write(f"job {status.id} ({status.name}) -> {status.output}")
+                self._bars[stage.name] = self._progress.add_task(stage.name, total=stage.tasks, start=False, note="")
+            bar = self._bars[stage.name]
+            self._progress.tasks[bar].start_time = self._started_at.get(stage.name)
+            note = ", ".join(stage_notes(stage))
+            self._progress.update(bar, completed=stage.done, total=stage.tasks, note=note)
+            if stage.done == stage.tasks and self._progress.tasks[bar].started:
+                self._progress.stop_task(bar)
+
+        # While no task is running, the last figures stay.
+        if running := [stage for stage in status.stages if stage.running and stage.name in self._started_at]:
+            elapsed_s = time.monotonic() - self._started_at[running[0].name]
+            self._throughput = throughput_text(status, running[0], elapsed_s)
+
+        lines = [self._throughput]
+        if waiting := waiting_text(status):
+            lines.append(escape_controls(f"waiting for {waiting}"))
+        self._summary.plain = "\n".join(filter(None, lines))
+
+    def write(self, text: str) -> None:
+        self._progress.console.print(escape_controls(text), markup=False, highlight=False, soft_wrap=True)
+
+    def __enter__(self) -> Self:
+        self._live.start()
+        self._redirected.__enter__()
+        return self
+
+    def __exit__(self, *exception: object) -> None:
+        self._redirected.__exit__(None, None, None)
+        self._live.stop()
+
+
+def _note_starts(status: JobStatus, started_at: dict[str, float]) -> None:
+    for stage in status.stages:
+        if stage.attempts.get("started"):
+            started_at.setdefault(stage.name, time.monotonic())
+
+
+def throughput_text(status: JobStatus, stage: StageStatus, elapsed_s: float) -> str:
+    """Describe the finished tasks of a running stage: `900 records, 45.0/s, 2 bad records, about 20 s left`."""
+    records = stage.input_rows or stage.rows or 0
+    parts = [f"{records:,} record{'s' * (records != 1)}"]
+
+    # Tasks that were reused have taken no time, and say nothing about the others.
+    computed = stage.done - stage.reused
+    has_rate = computed > 0 and elapsed_s >= 1
+    if has_rate:
+        rate = records * computed / stage.done / elapsed_s
+        parts.append(f"{rate:,.1f}/s" if rate < 100 else f"{rate:,.0f}/s")
+
+    parts.append(counted(status.counters.get(BAD_RECORDS, 0), "bad record"))
+
+    if has_rate and stage.done < stage.tasks:
+        # Until several tasks have finished, those that run beside them are at least half done.
+        progress = computed + max(0, stage.running - computed) / 2
+        left_s = elapsed_s * (stage.tasks - stage.reused - progress) / progress
+        scope = "" if stage.name == status.stages[-1].name else " in this step"
+        parts.append(f"about {format_age(round(1000 * max(1, left_s)))} left{scope}")
+    return ", ".join(parts)
