@@ -80,6 +80,7 @@ nav:
       - concepts/how-a-job-runs.md
       - concepts/exactly-once.md
       - concepts/incremental-loads.md
+      - concepts/expensive-calls.md
       - concepts/how-masters-agree.md
   - Reference:
       - reference/index.md

@@ -46,7 +46,8 @@ class Step:
 
     Each function may also be a callable object, or a class with `setup`, `__call__` and `close` methods, all three of
     which may yield pairs. Its `setup_slot` method runs once in each process, and the attributes that it assigns are set
-    on the object of every task. `map` may be async; its results keep the order of the input.
+    on the object of every task, until `close_slot` releases them. `map` may be async; its results keep
+    the order of the input.
 
     The job's last function may yield rows instead of pairs: dicts, dataclasses or pydantic models.
 

@@ -193,8 +193,8 @@ class Dataset(NoPublicConstructor, Generic[T]):
         """Return a dataset with `fn(record)` in place of each record.
 
         Args:
-            fn: A function, which may be async, or a class or object with `__call__`. Its optional method `setup_slot`
-                runs once in each process, which suits loading a model. `setup` and `close` run once in each task.
+            fn: A function, which may be async, or a class or object with `__call__`. Its optional methods `setup_slot`
+                and `close_slot` run once in each process, as for a model. `setup` and `close` run once in each task.
             schema: The columns of the results, as a `pyarrow.Schema` or a dict of types. Later steps are then checked
                 before the job starts, and run on columns. A result that does not fit fails the job.
             on_error: What happens to a record whose call raises, times out or crashes its process twice. "fail" fails

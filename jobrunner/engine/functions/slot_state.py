@@ -7,24 +7,50 @@ The state belongs to one job and one process. That process is a *slot*, which ru
 import hashlib
 import inspect
 import time
+import traceback
 from collections.abc import AsyncIterator, Callable, Iterator
-from contextlib import contextmanager, suppress
+from contextlib import ExitStack, contextmanager, suppress
 from functools import lru_cache, partial
 from types import MemberDescriptorType, SimpleNamespace
 from typing import TYPE_CHECKING, Any
 
 import cloudpickle
+import msgspec
 
-from jobrunner.engine.functions.context import task
+from jobrunner.engine.functions.context import OutsideTask, running, task
 from jobrunner.engine.functions.random_numbers import preserve_random_state
 from jobrunner.engine.functions.rate_limit import CallLimits, CallSchedule, RateLimiter, Reservation
+from jobrunner.engine.functions.traits import has_slot_close
 
 if TYPE_CHECKING:
     from jobrunner.engine.functions.event_loop import LoopThread
 
 Reserve = Callable[[CallLimits, int], Reservation]  # Requests permits for this many rate-limited calls.
+CallHook = Callable[[Callable[[], object]], object]  # Calls a method of the user's class, and awaits it if necessary.
 
 _END = object()
+
+
+class _SlotSetup(msgspec.Struct):
+    """What `setup_slot()` has done for one of the user's classes."""
+
+    function: object  # Storing it keeps its id unique.
+    attributes: dict[str, object]
+    instance: Any  # That of the latest task.
+    call: CallHook
+
+    def share_with(self, instance: object) -> None:
+        self.instance = instance
+        for name, value in self.attributes.items():
+            object.__setattr__(instance, name, value)
+
+    def close(self) -> None:
+        """Run `close_slot()`. Its errors are only logged, since the slot's tasks may have been committed."""
+        if has_slot_close(self.instance):
+            try:
+                self.call(self.instance.close_slot)
+            except Exception:
+                traceback.print_exc()
 
 
 class JobSlotState:
@@ -33,29 +59,28 @@ class JobSlotState:
     def __init__(self, job: str, reserve: Reserve | None) -> None:
         self.job = job
         self._reserve = reserve or self._reserve_locally
-        # The attributes that `setup_slot()` has set, by `id(function)`. Storing the function keeps its id unique.
-        self._attributes: dict[int, tuple[object, dict[str, object]]] = {}
+        self._first_task = task()
+        self._setups: dict[int, _SlotSetup] = {}  # By `id(function)`.
         self._limiters: dict[int, RateLimiter] = {}  # By group: the functions that share one rate limit.
         self._schedules: dict[int, CallSchedule] = {}
         self._loop: LoopThread | None = None
 
-    def set_up(self, function: object, instance: Any, call: Callable[[Callable[[], object]], object]) -> None:
+    def set_up(self, function: object, instance: Any, call: CallHook) -> None:
         """Run `setup_slot()` through `call` on the first instance of a user's class. Later ones get its attributes."""
-        if id(function) in self._attributes:
-            _, attributes = self._attributes[id(function)]
-            for name, value in attributes.items():
-                object.__setattr__(instance, name, value)
+        if id(function) in self._setups:
+            self._setups[id(function)].share_with(instance)
             return
+
         before = _attributes(instance)
         digests = {name: _digest(value) for name, value in before.items()}
         with preserve_random_state():  # A task must draw the same numbers even if it is the first in its slot.
-            call(instance.setup_slot)
+            call(getattr(instance, "setup_slot", lambda: None))
         changed = {
             name: value
             for name, value in _attributes(instance).items()
             if name not in before or before[name] is not value or digests[name] != _digest(value)
         }
-        self._attributes[id(function)] = function, changed
+        self._setups[id(function)] = _SlotSetup(function, changed, instance, call)
 
     def limiter(self, limits: CallLimits) -> RateLimiter:
         if limits.group not in self._limiters:
@@ -102,7 +127,16 @@ class JobSlotState:
             yield item
 
     def close(self) -> None:
-        self._attributes.clear()
+        with ExitStack() as stack:
+            # `close_slot()` may read parameters, although no task is running any more.
+            try:
+                task()
+            except OutsideTask:
+                stack.enter_context(running(self._first_task))
+            while self._setups:
+                _, setup = self._setups.popitem()
+                setup.close()
+
         if self._loop is not None:
             self._loop.close()
 
@@ -115,7 +149,7 @@ def slot_state() -> JobSlotState:
     """Return the state of the current task's job. Raises OutsideTask."""
     global _state
     if _state is None or _state.job != task().job:
-        _discard_state()
+        close_slot_state()
         _state = JobSlotState(task().job, _reserve)
     return _state
 
@@ -135,20 +169,22 @@ def set_permit_source(reserve: Reserve) -> None:
 @contextmanager
 def new_slot() -> Iterator[None]:
     """Run the tasks in this block as one new slot, and release its state afterwards."""
-    _discard_state()
+    close_slot_state()
     try:
         yield
     finally:
         stage_cache.cache_clear()
-        _discard_state()
+        close_slot_state()
 
 
-def _discard_state() -> None:
+def close_slot_state() -> None:
+    """Run each `close_slot()`, and release the state of this process's job."""
     global _state
-    state = _state
-    _state = None
-    if state is not None:
-        state.close()
+    try:
+        if _state is not None:
+            _state.close()
+    finally:
+        _state = None
 
 
 def _attributes(instance: object) -> dict[str, object]:

@@ -100,7 +100,12 @@ def is_async(function: object) -> bool:
 
 
 def has_slot_setup(function: object) -> bool:
-    return callable(getattr(function, "setup_slot", None))
+    """Return whether a class or object has state that lasts as long as a slot."""
+    return callable(getattr(function, "setup_slot", None)) or has_slot_close(function)
+
+
+def has_slot_close(function: object) -> bool:
+    return callable(getattr(function, "close_slot", None))
 
 
 def is_expensive(function: object, limits: "CallLimits | None" = None, policy: "ErrorPolicy | None" = None) -> bool:

@@ -286,6 +286,9 @@ def prepare_function(function: Any, role: str, *, allows_bare_keys: bool = False
         instance = set_up(function)
     else:
         instance = set_up(partial(copy.deepcopy, function))
+    close_slot = getattr(instance, "close_slot", None)
+    if inspect.isgeneratorfunction(close_slot) or inspect.isasyncgenfunction(close_slot):
+        raise BadResult(f"{function_name(function)}: close_slot() cannot yield; emit records from close() instead")
     if has_slot_setup(instance):
         slot_state().set_up(function, instance, lambda method: _check_slot_setup(set_up(method), function))
 

@@ -92,6 +92,10 @@ class StageFunctions(msgspec.Struct, frozen=True):
             return replace(self, map=self.maps[source])
         return self
 
+    def user_functions(self) -> list[object]:
+        """Return the functions of all roles. A fused chain of a dataset gives the functions that it calls."""
+        return [called for _, function in self.by_role() for called in user_functions(function)]
+
     def by_role(self) -> Iterator[tuple[str, Any]]:
         """Yield each function with the name of the argument of Job that takes it."""
         for role in ROLES:
@@ -289,8 +293,7 @@ class JobGraph(msgspec.Struct, frozen=True, kw_only=True):
     def user_functions(self) -> Iterator[Any]:
         """Yield the functions of all stages. A fused chain of a dataset yields the functions that it calls."""
         for stage in self.stages:
-            for _, function in stage.functions.by_role():
-                yield from user_functions(function)
+            yield from stage.functions.user_functions()
 
     @property
     def keeps_processes(self) -> bool:

@@ -233,6 +233,7 @@ class AttemptFinished(IpcMessage, frozen=True):
     kind: TaskKind
     run_us: int = 0
     needs_new_process: bool = False
+    needs_closing: bool = False  # The slot has a `close_slot()` to run, so it should be asked to exit, not killed.
 
 
 ToForkServer = AgentHello | StartForkServer | ImportModules | ForkSlot | KillChild | WarnChild

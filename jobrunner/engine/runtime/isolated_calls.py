@@ -29,8 +29,8 @@ from jobrunner.data.columns.arrow import copy_if_table
 from jobrunner.engine.functions import pickling, random_numbers
 from jobrunner.engine.functions.context import PROGRESS_S, SplitInfo, Task, UnknownSplit, named_output, running, task
 from jobrunner.engine.functions.reducers import BadValue
+from jobrunner.engine.functions.slot_state import close_slot_state
 from jobrunner.engine.functions.timing import FunctionTimer
-from jobrunner.engine.functions.traits import user_functions
 from jobrunner.engine.functions.user_function import UserFunction, call_and_await, function_label, until_exhausted
 from jobrunner.engine.resume.task.opened_files import ReadSet, observer
 from jobrunner.engine.runtime.job_code import JobCode
@@ -99,7 +99,7 @@ class _ProcessEndedError(Exception):
 
 def _functions_of(code: JobCode) -> list[object]:
     stages = code.functions.stages.values()
-    return [function for stage in stages for _, fused in stage.by_role() for function in user_functions(fused)]
+    return [function for stage in stages for function in stage.user_functions()]
 
 
 def _dump(pickler: pickling.RowPickler, value: object) -> bytes:
@@ -147,6 +147,13 @@ class FunctionProcesses:
         self._prepared_positions = []
         self._has_crashed = has_crashed
         self._resize_pools = resize_pools
+
+    def close(self) -> None:
+        """Let each child run `close_slot()`, and wait for it."""
+        for _, connection in self.children.values():
+            with contextlib.suppress(EOFError, OSError):
+                connection.send(None)
+                connection.recv()
 
     def prepare(
         self, function: object, role: str, prepare: Callable[[Any], UserFunction], timeout_s: float
@@ -315,8 +322,8 @@ class _FunctionServer:
 
     def serve(self) -> None:
         faulthandler.enable(file=2, all_threads=False)  # The attempt's log then shows the line that has crashed.
-        while True:
-            request: _ChildRequest = self._connection.recv()
+        request: _ChildRequest | None
+        while (request := self._connection.recv()) is not None:
             if isinstance(request.method, _BeginTask):
                 self._enter_task(request.method)
             task().split = request.split
@@ -330,6 +337,9 @@ class _FunctionServer:
                 )
             self._add_effects(response)
             self._send(response)
+
+        close_slot_state()
+        self._connection.send(None)
 
     def _send(self, response: _ChildResponse | None = None) -> None:
         with self._send_lock:

@@ -85,7 +85,7 @@ from jobrunner.worker.directory import (
 )
 from jobrunner.worker.logs import AttemptLog, LogArchive, keep_for_replay, log_directory, replay_blobs, replay_file
 from jobrunner.worker.process.forkserver import ForkServerHandle
-from jobrunner.worker.process.pool import ImportFailure, Pool
+from jobrunner.worker.process.pool import CLOSE_POLL_S, ImportFailure, Pool
 from jobrunner.worker.process.thread_pools import missing_thread_variables
 from jobrunner.worker.resources import MemoryWatch, WatchedAttempt, memory_message, memory_share
 
@@ -415,7 +415,10 @@ class Agent:
             return False
         if start.kind in USER_KINDS and not self._pool.has_imported(plan.job):
             return False
-        return self._artifacts.cached_outputs(start) is not None
+        return self._artifacts.cached_outputs(start) is not None and not self._waits_for_closing(start)
+
+    def _waits_for_closing(self, start: Start) -> bool:
+        return start.kind in _FINAL_TASK_KINDS and self._pool.is_closing(start.attempt.job)
 
     def _on_prepared(self, start: Start, plan: JobPlan) -> None:
         timeout_s = plan.attempt.timeout_ms / 1000
@@ -425,6 +428,10 @@ class Agent:
 
     async def _fetch_artifacts(self, start: Start) -> None:
         """Fetch the attempt's plan, code and input locations, retrying transient errors. Other errors fail it."""
+        while self._waits_for_closing(start):
+            self._core.delayed(start.token, "close_slot() to return", seconds=2 * _TICK_S)
+            await asyncio.sleep(CLOSE_POLL_S)
+
         refusals = 0
         failing_since = 0.0
         while True:

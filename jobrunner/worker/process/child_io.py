@@ -122,6 +122,10 @@ class AttemptSocket:
     def send(self, run: ipc.ExecuteAttempt) -> None:
         self._agent_end.send(ipc.encode(run))
 
+    def finish(self) -> None:
+        """Tell the slot that no attempt follows."""
+        self._agent_end.send(b"")
+
     def discard_unread(self) -> bool:
         """Discard the pending attempt if the slot has not read it. Return whether an attempt was discarded."""
         try:

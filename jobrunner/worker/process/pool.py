@@ -30,6 +30,8 @@ from jobrunner.worker.process.forkserver import ForkServerHandle
 
 logger = logging.getLogger(__name__)
 
+CLOSE_POLL_S = 0.005
+_CLOSE_TIMEOUT_S = 30.0  # A slot whose `close_slot()` takes longer is killed.
 _SPARE_DELAY_S = 0.05  # Delay before forking a new spare server, to leave the CPU to the job that just started.
 
 
@@ -69,8 +71,13 @@ class _SlotChild(msgspec.Struct, eq=False):
     number: int  # The agent's slot number.
     pid: int | None = None  # None until the fork server reports it.
     exited: bool = False
+    owner: JobId | None = None
+    needs_closing: bool = False  # It is idle, and has a `close_slot()` to run.
+    close_timer: asyncio.TimerHandle | None = None  # Set while it runs `close_slot()`.
 
     def close(self) -> None:
+        if self.close_timer is not None:
+            self.close_timer.cancel()
         self.link.close()
         self.attempts.close()
         self.output.close()
@@ -135,6 +142,22 @@ class Pool:
         code = self._job_code.pop(owner, None)
         if code is None:
             return
+
+        for slot in self._slots.values():
+            if slot.owner == owner and slot.needs_closing:
+                self.kill_slot(slot.number)
+        self._stop_fork_server(code)
+
+    def is_closing(self, owner: JobId) -> bool:
+        """Return whether a slot of the job is running `close_slot()`."""
+        return any(slot.owner == owner and slot.close_timer is not None for slot in self._slots.values())
+
+    def _stop_fork_server(self, code: _LoadedCode) -> None:
+        # Slots die with their fork server.
+        if self.is_closing(code.owner):
+            asyncio.get_running_loop().call_later(CLOSE_POLL_S, self._stop_fork_server, code)
+            return
+
         server = code.fork_server
         if server is not None and server.state is ForkServerState.IMPORTING:
             self._base.send(ipc.KillChild(server.child))
@@ -258,6 +281,7 @@ class Pool:
         else:
             self._import_in_fork_server(code, code.log.tail_only)  # Later slots may be able to fork from it.
             slot = self._fork_slot(number, self._base, imports=code.request)
+        slot.owner = owner
         self._slots[number] = slot
         if not slot.parent.open:
             loop = asyncio.get_running_loop()
@@ -266,6 +290,7 @@ class Pool:
     def run(self, number: int, run: ipc.ExecuteAttempt, make_log: MakeLog) -> None:
         """Send an attempt to an idle slot."""
         slot = self._slots[number]
+        slot.needs_closing = False
         slot.output.switch_log(make_log)
         slot.attempts.send(run)
 
@@ -289,9 +314,17 @@ class Pool:
         return self._slots[number].pid
 
     def kill_slot(self, number: int) -> None:
+        """Kill a slot. An idle one first gets some time for `close_slot()`."""
         slot = self._slots.get(number)
-        if slot is not None:
-            slot.parent.send(ipc.KillChild(slot.child))
+        if slot is None or slot.close_timer is not None:
+            return
+
+        kill = ipc.KillChild(slot.child)
+        if slot.needs_closing:
+            slot.attempts.finish()
+            slot.close_timer = asyncio.get_running_loop().call_later(_CLOSE_TIMEOUT_S, slot.parent.send, kill)
+        else:
+            slot.parent.send(kill)
 
     def warn_slot(self, number: int) -> None:
         """Signal a slot that its attempt has exceeded its memory limit."""
@@ -301,6 +334,7 @@ class Pool:
 
     def _on_slot_message(self, slot: _SlotChild, message: ipc.AttemptEvent) -> None:
         if isinstance(message, ipc.AttemptFinished):
+            slot.needs_closing = message.needs_closing
             slot.output.drain()
         self._events.on_attempt_event(slot.number, message)
 

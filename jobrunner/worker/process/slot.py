@@ -23,7 +23,8 @@ from jobrunner.data.storage.retries import report_delays_to
 from jobrunner.data.storage.traffic import traffic
 from jobrunner.engine.functions.context import PROGRESS_S, task
 from jobrunner.engine.functions.rate_limit import CallLimits, Reservation
-from jobrunner.engine.functions.slot_state import set_permit_source
+from jobrunner.engine.functions.slot_state import close_slot_state, set_permit_source
+from jobrunner.engine.functions.traits import has_slot_close
 from jobrunner.engine.functions.user_function import set_isolation
 from jobrunner.engine.planner.plan import JobPlan, with_own_split
 from jobrunner.engine.runtime import ipc
@@ -84,6 +85,7 @@ class SlotProcess:
         self._resize_pools: Callable[[], None] | None = None
         self._function_processes: FunctionProcesses | None = None
         self._needs_new_process = False  # The attempt may have left state in this process, which must not be reused.
+        self._needs_closing = False
         self._returned_memory_at = -GRACE_S
         self._ticker: ProgressTicker | None = None
         self._plan: JobPlan | None = None  # The current attempt's plan, once loaded.
@@ -91,7 +93,7 @@ class SlotProcess:
         self._last_check_at = 0.0
 
     def serve(self) -> None:
-        """Run attempts until the agent closes its end. If one fails or may leave state behind, wait to be killed."""
+        """Run attempts until the agent ends the slot, as it does if one fails or may leave state behind."""
         signal.signal(MEMORY_SIGNAL, self._on_memory_signal)
         set_permit_source(self._reserve_calls)
         decode = msgspec.msgpack.Decoder(ipc.ExecuteAttempt).decode
@@ -104,11 +106,16 @@ class SlotProcess:
                 report = msgspec.structs.replace(ended.report, traffic=attempt_traffic)
                 ended = msgspec.structs.replace(ended, report=report)
             flush_stdio()
-            self._agent.send(ended)
-            if isinstance(ended.report, AttemptFailure) or ended.needs_new_process:
+            self._agent.send(msgspec.structs.replace(ended, needs_closing=self._needs_closing))
+            is_last = isinstance(ended.report, AttemptFailure) or ended.needs_new_process
+            if is_last and not self._needs_closing:
                 while self._agent.receive() is not None:  # Discard late rate limit grants for cancelled calls.
                     pass
                 return
+
+        close_slot_state()
+        if self._function_processes is not None:
+            self._function_processes.close()
 
     def _report_delay(self, token: Token, reason: str, seconds: float) -> None:
         self._agent.send(ipc.StoreDelayed(token, reason[:TEXT_CHARS_MAX], seconds))
@@ -210,6 +217,8 @@ class SlotProcess:
             return refusal
         stage = self._stages[start.attempt.stage]
         self._needs_new_process = stage.stateful or start.is_isolated
+        if stage.reuse_processes:
+            self._needs_closing |= any(map(has_slot_close, stage.functions.user_functions()))
         threads = max(1, self._plan.stage(start.attempt.stage).resources.milli_cpus // 1000)
         if threads != self._threads:
             self._threads = threads

@@ -245,3 +245,31 @@ def test_what_would_be_lost_between_the_processes_fails_the_job(options) -> None
         rows.map(lambda row: row["n"] or Unloadable(), timeout=60, on_error="skip").count(**options)
     with pytest.raises(jr.TaskError, match="changes to its row would be lost"):
         rows.filter(lambda row: row["n"] or row.setdefault("seen", True), timeout=60, on_error="skip").count(**options)
+
+
+class Buffered:
+    def setup_slot(self) -> None:
+        self.seen: list[int] = []
+
+    def __call__(self, number: int) -> int:
+        self.seen.append(number)
+        if number < 0:
+            raise jr.Fatal("negative")
+        return number
+
+    async def close_slot(self) -> None:
+        with open(jr.param("log"), "a") as log:
+            print(*self.seen, file=log)
+
+
+@pytest.mark.parametrize("timeout", [None, 60])
+def test_each_slot_is_closed_once(timeout: int | None, cluster: LocalCluster, tmp_path: Path) -> None:
+    log = tmp_path / "log"
+    options = {"cluster": cluster.client, "params": {"log": log}}
+    jr.from_items(range(20)).map(Buffered, timeout=timeout).count(**options)
+    assert sorted(map(int, log.read_text().split())) == list(range(20))
+    assert len(log.read_text().splitlines()) <= 2
+
+    with pytest.raises(jr.TaskError, match="negative"):
+        jr.from_items([-1]).map(Buffered, timeout=timeout).count(**options)
+    wait_until(lambda: "-1" in log.read_text(), what="the failed slot to be closed")
