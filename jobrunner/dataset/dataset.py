@@ -345,6 +345,7 @@ class Dataset(NoPublicConstructor, Generic[T]):
         schema: SchemaLike = None,
         concurrency: int | None = None,
         rate_limit: float | None = None,
+        on_error: BadRecordPolicy = "fail",
         retries: int = 0,
         retry_delay: float | None = None,
         timeout: float | None = None,
@@ -355,8 +356,7 @@ class Dataset(NoPublicConstructor, Generic[T]):
     ) -> "Dataset[Row]":
         """Pass the records to `fn` in batches, and return a dataset of the rows that it returns or yields.
 
-        A batch has a column for each field; lines of text are in the column `line`. A batch that still fails after its
-        retries fails the job.
+        A batch has a column for each field; lines of text are in the column `line`.
 
         Args:
             fn: A function, a class, or an object such as `Model(path)`. A `setup_slot` method runs once per process.
@@ -364,6 +364,8 @@ class Dataset(NoPublicConstructor, Generic[T]):
             batch_size: The number of rows per batch. A task's last batch, or a batch of very large rows, may have
                 fewer. By default, as many as the input delivers at once.
             batch_format: "arrow" for a `pyarrow.RecordBatch`, "pandas" for a frame, or "numpy" for a dict of arrays.
+            on_error: "fail" fails the job if a call fails. With "skip" and "keep", the batch is halved until its bad
+                rows are alone. They are dropped, and "keep" stores them for `open_output(url, name="bad_records")`.
             schema: The columns of the results, as a `pyarrow.Schema` or a dict of types. Later steps are then checked
                 before the job starts, and run on columns. A result that does not fit fails the job.
             concurrency: Calls in flight in each task. The default is 16 if `fn` is async, and otherwise 1.
@@ -396,7 +398,7 @@ class Dataset(NoPublicConstructor, Generic[T]):
         if batch_format == "pandas":
             _check_pandas("map_batches")
         options: dict[str, Any] = {"batch_size": batch_size, "batch_format": batch_format}
-        options["policy"] = error_policy("fail", retries, timeout)
+        options["policy"] = error_policy(on_error, retries, timeout)
         options["retry_delay_s"] = read_retry_delay(retry_delay, retries=retries)
         resources = StepResources.read(cpus=cpus, memory=memory, gpus=gpus, labels=labels)
         return self._apply("map_batches", fn, concurrency, rate_limit, schema=schema, resources=resources, **options)

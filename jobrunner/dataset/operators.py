@@ -20,17 +20,17 @@ from functools import partial
 from itertools import chain, count, islice, repeat, starmap
 from operator import itemgetter
 from types import AsyncGeneratorType, CoroutineType, GeneratorType
-from typing import Any, ClassVar, Literal, Self
+from typing import TYPE_CHECKING, Any, ClassVar, Literal, Self
 
 import msgspec
 
 from jobrunner.data.columns.fields import as_row
-from jobrunner.data.formats.inputs import RowConversionError, rows_of
+from jobrunner.data.formats.inputs import RecordReader, RowConversionError, rows_of
 from jobrunner.data.formats.lazy_imports import arrow, arrow_types, object_reuse, pa, value_batches, value_types
 from jobrunner.data.formats.textual.text import WHOLE_LINE
 from jobrunner.dataset.expressions.tree import Expression, functions_in
 from jobrunner.dataset.fields import FieldStep, blame, known_fields
-from jobrunner.dataset.origins import slice_with_origin, task_cursor, yield_buffered
+from jobrunner.dataset.origins import slice_with_origin, task_cursor, with_joined_origins, yield_buffered
 from jobrunner.dataset.plan import BatchFormat, Key, Projection
 from jobrunner.engine.functions.context import OutsideTask, SplitInfo, UnknownSplit, task
 from jobrunner.engine.functions.pickling import RowPickler, class_order
@@ -45,10 +45,13 @@ from jobrunner.engine.functions.user_function import (
     prepare_with_isolation,
     with_limits,
 )
-from jobrunner.engine.runtime.user_code import RecordCursor, Steps, with_progress
+from jobrunner.engine.runtime.user_code import CursorMark, RecordCursor, Steps, TracedBatch, with_progress
 from jobrunner.support.error_text import DROP_RECORDS
 from jobrunner.support.errors import Fatal
 from jobrunner.support.spec.error_policy import ErrorPolicy
+
+if TYPE_CHECKING:
+    from jobrunner.engine.runtime.record_errors import ErrorGuard
 
 Pair = tuple[object, object]
 Group = tuple[Any, Iterator[Any]]  # A key and its values, whose types depend on the operator before the shuffle.
@@ -344,8 +347,7 @@ class Apply(Operator, frozen=True):
         if function.is_concurrent:
             results = self._apply_async(function, items)
         elif self.policy is not None:
-            apply_guarded = partial(self._apply_guarded, policy=self.policy, limits=function.limits)
-            results = chain.from_iterable(starmap(apply_guarded, calls.runs(items)))
+            results = chain.from_iterable(self._apply_guarded(function, calls, items))
         elif self.takes == "batches":
             results = self.apply(calls.call, items)
         else:
@@ -362,6 +364,10 @@ class Apply(Operator, frozen=True):
     def apply(self, call: Callable[..., Any], items: Iterator[Any]) -> Iterator[object]:
         raise NotImplementedError
 
+    def argument_for(self, item: Any) -> object:
+        """Return what the function receives for an item of the input."""
+        return item
+
     def items_in(self, result: object) -> Iterable[object]:
         """Return the output items for a result that may contain many, such as the result of setup() or close()."""
         return records_of(result, self.method)
@@ -374,13 +380,18 @@ class Apply(Operator, frozen=True):
         if method is not None:
             yield from self.items_in(method())
 
-    def _apply_guarded(
-        self, call: Callable[..., Any], items: Iterator[object], policy: ErrorPolicy, limits: CallLimits
-    ) -> Iterator[object]:
-        from jobrunner.data.columns.arrow import copy_if_table
+    def _guard(self, function: UserFunction) -> "ErrorGuard":
         from jobrunner.engine.runtime.record_errors import ErrorGuard  # Lazy: it imports pyarrow.
 
-        def results_of(record: object) -> Iterator[object]:
+        assert self.policy is not None
+        return ErrorGuard(self.policy, function.limits, dropped=self.dropped, set_up_again=function.set_up_again)
+
+    def _apply_guarded(
+        self, function: UserFunction, calls: TimedCalls, items: Iterator[object]
+    ) -> Iterator[Iterable[object]]:
+        from jobrunner.data.columns.arrow import copy_if_table
+
+        def results_of(call: Callable[..., Any], record: object) -> Iterator[object]:
             results = self.apply(call, iter((record,)))
             if self.takes == "batches":
                 return map(copy_if_table, results)
@@ -388,27 +399,29 @@ class Apply(Operator, frozen=True):
                 return map(object_reuse.defensive_copy, results)
             return results
 
-        return chain.from_iterable(ErrorGuard(policy, limits, dropped=self.dropped).each(results_of, items))
+        guard = self._guard(function)
+        for call, records in calls.runs(items):
+            yield from guard.each(partial(results_of, call), records)
+        yield from guard.finish()
 
     def _apply_async(self, function: UserFunction, items: Iterator[object]) -> Iterator[object]:
         from jobrunner.engine.runtime.async_calls import AsyncCalls  # Lazy: asyncio is slow to import.
-        from jobrunner.engine.runtime.record_errors import ErrorGuard
 
         takes_batches = self.takes == "batches"
         copy = value_types.unchanged if takes_batches else object_reuse.copy_if_mutable
 
         async def call(record: object) -> Iterable[object]:
-            return self.items_of_concurrent_call(record, await function.call(record))
+            return self.items_of_concurrent_call(record, await function.call(self.argument_for(record)))
 
         def call_blocking(record: object) -> Iterable[object]:
-            return self.items_of_concurrent_call(record, function.call(record))
+            return self.items_of_concurrent_call(record, function.call(self.argument_for(record)))
 
         def yielded(item: object) -> Iterable[object]:
             if takes_batches:
                 return self.items_in(item)
             return (copy(item),)
 
-        adapted_function = function
+        adapted_function = msgspec.structs.replace(function, call=lambda item: function.call(self.argument_for(item)))
         if not function.is_async:
             adapted_function = msgspec.structs.replace(function, call=call_blocking)
         elif not inspect.isasyncgenfunction(function.call):
@@ -418,8 +431,8 @@ class Apply(Operator, frozen=True):
             convert_result=lambda results: map(copy, results),
             convert_item=yielded,
             batches=takes_batches,
-            guard=ErrorGuard(self.policy, function.limits, dropped=self.dropped) if self.policy else None,
-            reports_argument=not takes_batches,
+            guard=self._guard(function) if self.policy else None,
+            reports_argument=True,
         )
         for results in calls.run(map(copy, items)):
             yield from results
@@ -498,10 +511,9 @@ class MapBatches(Apply, frozen=True):
     takes = "batches"
     gives = "batches"
 
-    def batches_of(self, items: Iterator[Any], *, are_batches: bool) -> Iterator[object]:
-        """Regroup the input into batches of the size and format that the function expects."""
+    def batches_of(self, items: Iterator[Any], *, are_batches: bool) -> Iterator[TracedBatch]:
+        """Regroup the input into batches of the size that the function expects."""
         from jobrunner.dataset.tables.batches import GrowingSlices, full_batches
-        from jobrunner.dataset.tables.frames import to_batch_format
 
         if not are_batches:
             batches = self._records_to_batches(items)
@@ -511,20 +523,47 @@ class MapBatches(Apply, frozen=True):
             batches = GrowingSlices().slices(items)
         else:
             batches = slices_of(items, None)
-        return (to_batch_format(batch, self.batch_format) for batch in batches)
+
+        rows_before = 0
+        for batch in batches:
+            origin = task_cursor().origins.get(id(batch))
+            yield TracedBatch(batch, rows_before, origin.positions(len(batch)) if origin else RecordReader())
+            rows_before += len(batch)
+
+    def argument_for(self, item: TracedBatch) -> object:
+        from jobrunner.dataset.tables.frames import to_batch_format
+
+        return to_batch_format(item.rows, self.batch_format)
 
     def _records_to_batches(self, records: Iterator[object]) -> Iterator["pa.RecordBatch"]:
-        for rows in copied_chunks(records, self.batch_size, starts_small=self.starts_small):
+        marks: list[CursorMark] = []
+
+        def marked_records() -> Iterator[object]:
+            mark = task_cursor().mark
+            for record in records:
+                current = mark()
+                # Without a record, the cursor knows only the batch from which this one derives.
+                marks.append(
+                    CursorMark() if current.record is msgspec.UNSET else CursorMark(current.source, current.index)
+                )
+                yield record
+
+        for rows in copied_chunks(marked_records(), self.batch_size, starts_small=self.starts_small):
             try:
                 batches = list(value_batches.batches_of(rows))
             except value_batches.BatchConversionError as error:
                 reason = error.fields.get("reason", error.message)
                 raise Fatal(f"map_batches: {reason}; convert the records to rows with map() first") from error
-            yield from batches
+            yield from with_joined_origins(batches, marks.copy(), range(len(marks)))
+            marks.clear()
 
-    def apply(self, call: Callable[..., object], items: Iterator[object]) -> Iterator["pa.RecordBatch"]:
+    def apply(self, call: Callable[..., object], items: Iterator[TracedBatch]) -> Iterator["pa.RecordBatch"]:
         for batch in items:
-            yield from self.items_in(call(batch))
+            try:
+                yield from self.items_in(call(self.argument_for(batch)))
+            except Exception as error:
+                blame(error, batch)
+                raise
             task().progress()
 
     def items_in(self, result: object) -> Iterable["pa.RecordBatch"]:

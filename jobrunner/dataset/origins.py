@@ -9,7 +9,8 @@ Nothing is looked up unless a row fails. For a batch without a recorded origin, 
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from bisect import bisect_right
+from collections.abc import Iterable, Iterator, Sequence
 from typing import TYPE_CHECKING, TypeVar
 
 from jobrunner.data.formats.inputs import KnownPositions, RecordReader
@@ -37,6 +38,42 @@ class _SelectedPositions(RecordReader):
 
     def positions(self, count: int) -> RecordReader:
         return _SelectedPositions(self._source.positions(count), self._rows)
+
+
+class _JoinedPositions(RecordReader):
+    def __init__(self, marks: Sequence[CursorMark], starts: Sequence[int]) -> None:
+        self._marks = marks
+        self._starts = starts
+
+    def position(self, record: int) -> RecordPosition | None:
+        piece = bisect_right(self._starts, record) - 1
+        mark = self._marks[piece]
+        return CursorMark(mark.source, mark.index + record - self._starts[piece]).position()
+
+    def positions(self, count: int) -> RecordReader:
+        return self
+
+
+def with_joined_origins(
+    batches: Iterable[pa.RecordBatch], marks: Sequence[CursorMark], starts: Sequence[int]
+) -> Iterator[pa.RecordBatch]:
+    """Yield batches that were joined from pieces. Each piece has a durable mark for its first row, and its index."""
+    origins = task_cursor().origins
+    joined = _JoinedPositions(marks, starts)
+    start = 0
+    for batch in batches:
+        origins[id(batch)] = _SelectedPositions(joined, range(start, start + len(batch)))
+        try:
+            yield batch
+        finally:
+            del origins[id(batch)]
+        start += len(batch)
+
+
+def mark_of_row(batch: pa.RecordBatch, row: int) -> CursorMark:
+    """Return a durable mark for a row of a batch that is in use."""
+    origin = task_cursor().origins.get(id(batch))
+    return CursorMark(origin and origin.positions(len(batch)), row)
 
 
 def yield_buffered(rows: T) -> Iterator[T]:

@@ -764,6 +764,11 @@ class _RecordRangeReader(RecordReader):
     def position(self, record: int) -> RecordPosition | None:
         return self._reader.position(self._skipped + record)
 
+    def positions(self, count: int) -> RecordReader:
+        snapshot = copy(self)
+        snapshot._reader = self._reader.positions(self._skipped + count)
+        return snapshot
+
     def _read(self, iterate: Callable[[RecordReader], Iterator[Any]]) -> Iterator[Any]:
         byte_range = self._range
         count = sum(map(len, iterate(self._open(is_reporting=byte_range.start == 0))))

@@ -5,6 +5,7 @@ Errors report a row's origin, its position in the input. `derived` and `slice_wi
 """
 
 from collections.abc import Iterable, Iterator, Mapping, Sequence
+from itertools import accumulate
 
 import numpy as np
 import pyarrow as pa
@@ -22,8 +23,9 @@ from jobrunner.data.columns.arrow import (
 from jobrunner.data.columns.conversion import as_list, conform
 from jobrunner.data.columns.types import contains_type, without_dictionaries
 from jobrunner.data.formats.values.spool import TableSpool, WriterContext
-from jobrunner.dataset.origins import derived, slice_with_origin, yield_buffered
+from jobrunner.dataset.origins import derived, mark_of_row, slice_with_origin, with_joined_origins, yield_buffered
 from jobrunner.engine.functions.context import StoredBatches, task
+from jobrunner.engine.runtime.user_code import CursorMark
 from jobrunner.support.system.imports import pc
 
 Columns = dict[str, pa.Array]
@@ -194,6 +196,7 @@ def _cut_to_size(batches: Iterable[pa.RecordBatch], bytes_max: int) -> Iterator[
 def full_batches(batches: Iterable[pa.RecordBatch], size: int) -> Iterator[pa.RecordBatch]:
     """Regroup rows into batches of `size` rows. The last batch, or a batch of very large rows, may have fewer."""
     buffered: list[pa.RecordBatch] = []
+    marks: list[CursorMark] = []
     buffered_rows = buffered_bytes = 0
     for batch in batches:
         start = 0
@@ -203,18 +206,20 @@ def full_batches(batches: Iterable[pa.RecordBatch], size: int) -> Iterator[pa.Re
                 yield from slice_with_origin(batch, start, length)
             else:
                 buffered.append(copy_if_table(batch.slice(start, length)))
+                marks.append(mark_of_row(batch, start))
                 buffered_rows += length
                 buffered_bytes += buffered[-1].nbytes
             start += length
             if buffered_rows == size or buffered_bytes >= 2 * task().buffer_bytes:
-                yield from _concatenate_if_compatible(buffered)
+                yield from _concatenate_if_compatible(buffered, marks)
                 buffered = []
+                marks = []
                 buffered_rows = buffered_bytes = 0
     if buffered:
-        yield from _concatenate_if_compatible(buffered)
+        yield from _concatenate_if_compatible(buffered, marks)
 
 
-def _concatenate_if_compatible(batches: list[pa.RecordBatch]) -> Iterator[pa.RecordBatch]:
+def _concatenate_if_compatible(batches: list[pa.RecordBatch], marks: list[CursorMark]) -> Iterator[pa.RecordBatch]:
     if all(batch.schema == batches[0].schema for batch in batches):
         combined = [concatenated(batches)]
     else:  # Batches from a function may differ, because a column of only None has the null type.
@@ -223,7 +228,8 @@ def _concatenate_if_compatible(batches: list[pa.RecordBatch]) -> Iterator[pa.Rec
             combined = pa.concat_tables(tables, promote_options="default").combine_chunks().to_batches()
         except pa.ArrowException:
             combined = batches
-    for batch in combined:
+    starts = list(accumulate(map(len, batches), initial=0))
+    for batch in with_joined_origins(combined, marks, starts):
         yield from yield_buffered(batch)
 
 

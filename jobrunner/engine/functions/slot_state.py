@@ -4,14 +4,16 @@ The state belongs to one job and one process. That process is a *slot*, which ru
 `run_inline` and `replay` also act as slots.
 """
 
+import gc
 import hashlib
 import inspect
 import time
 import traceback
-from collections.abc import AsyncIterator, Callable, Iterator
+from collections import deque
+from collections.abc import AsyncIterator, Callable, Iterable, Iterator
 from contextlib import ExitStack, contextmanager, suppress
 from functools import lru_cache, partial
-from types import MemberDescriptorType, SimpleNamespace
+from types import MemberDescriptorType, ModuleType, SimpleNamespace
 from typing import TYPE_CHECKING, Any
 
 import cloudpickle
@@ -29,6 +31,7 @@ Reserve = Callable[[CallLimits, int], Reservation]  # Requests permits for this 
 CallHook = Callable[[Callable[[], object]], object]  # Calls a method of the user's class, and awaits it if necessary.
 
 _END = object()
+_REFERENCE_DEPTH_MAX = 4
 
 
 class _SlotSetup(msgspec.Struct):
@@ -61,6 +64,8 @@ class JobSlotState:
         self._reserve = reserve or self._reserve_locally
         self._first_task = task()
         self._setups: dict[int, _SlotSetup] = {}  # By `id(function)`.
+        # By function name, how many times in a row setting it up again has saved no record.
+        self.futile_setups: dict[str, int] = {}
         self._limiters: dict[int, RateLimiter] = {}  # By group: the functions that share one rate limit.
         self._schedules: dict[int, CallSchedule] = {}
         self._loop: LoopThread | None = None
@@ -81,6 +86,31 @@ class JobSlotState:
             if name not in before or before[name] is not value or digests[name] != _digest(value)
         }
         self._setups[id(function)] = _SlotSetup(function, changed, instance, call)
+
+    def set_up_again(self, function: object, instance: object, create: Callable[[], Any], call: CallHook) -> None:
+        """Replace what `setup_slot()` has given `instance`, which keeps the state of its task.
+
+        What `setup()` has derived from that, such as a connection's cursor, is replaced too.
+        """
+        old = self._setups.pop(id(function))
+        own = {name: value for name, value in _attributes(instance).items() if name not in old.attributes}
+        derived = [name for name, value in own.items() if _refers_to(value, old.attributes.values())]
+        old.close()
+
+        # Two models may not fit in memory.
+        old.attributes = dict.fromkeys(old.attributes)
+        old.share_with(instance)
+
+        fresh = create()
+        self.set_up(function, fresh, old.call)
+        self._setups[id(function)].share_with(instance)
+
+        if derived and hasattr(fresh, "setup"):
+            emitted = call(fresh.setup)
+            if inspect.isgenerator(emitted):
+                deque(emitted, maxlen=0)
+            for name in _attributes(fresh).keys() & derived:
+                object.__setattr__(instance, name, getattr(fresh, name))
 
     def limiter(self, limits: CallLimits) -> RateLimiter:
         if limits.group not in self._limiters:
@@ -143,6 +173,8 @@ class JobSlotState:
 
 _state: JobSlotState | None = None
 _reserve: Reserve | None = None
+# By function name, the records that have failed in a row in this slot. A worker passes them on to the next process.
+consecutive_failures: dict[str, int] = {}
 
 
 def slot_state() -> JobSlotState:
@@ -170,6 +202,7 @@ def set_permit_source(reserve: Reserve) -> None:
 def new_slot() -> Iterator[None]:
     """Run the tasks in this block as one new slot, and release its state afterwards."""
     close_slot_state()
+    consecutive_failures.clear()
     try:
         yield
     finally:
@@ -196,6 +229,18 @@ def _attributes(instance: object) -> dict[str, object]:
                 with suppress(AttributeError):  # It has no value.
                     attributes[name] = member.__get__(instance)
     return attributes
+
+
+def _refers_to(value: object, targets: Iterable[object]) -> bool:
+    """Return whether a value is a handle that depends on one of the targets, as a cursor does on its connection."""
+    target_ids = {id(target) for target in targets if gc.is_tracked(target)}
+    level = [value]
+    for _ in range(_REFERENCE_DEPTH_MAX):
+        if not target_ids.isdisjoint(map(id, level)):
+            # Anything that can be pickled is data, which may hold the task's results.
+            return id(value) in target_ids or not _digest(value)
+        level = gc.get_referents(*(part for part in level if not isinstance(part, type | ModuleType)))
+    return False
 
 
 def _digest(value: object) -> bytes:

@@ -67,6 +67,7 @@ class UserFunction(msgspec.Struct, frozen=True):
     limits: CallLimits = CallLimits()  # Rate and concurrency. `call` enforces the rate, unless `is_concurrent`.
     label: FunctionLabel | None = None  # The name under which its time is reported. None for jobrunner's own functions.
     is_isolated: bool = False  # `call` waits for a child process, even if the function is async.
+    set_up_again: Callable[[], None] | None = None  # Repeats `setup_slot()`. No call may be running.
 
     @property
     def is_concurrent(self) -> bool:
@@ -282,14 +283,15 @@ def prepare_function(function: Any, role: str, *, allows_bare_keys: bool = False
         call = slot_state().call_in_loop
     label = function_label(function, role)
     set_up = partial(FunctionTimer(label, is_setup=True).call, call)
-    if isinstance(function, type):
-        instance = set_up(function)
-    else:
-        instance = set_up(partial(copy.deepcopy, function))
+    create = partial(set_up, function if isinstance(function, type) else partial(copy.deepcopy, function))
+    instance = create()
+
     close_slot = getattr(instance, "close_slot", None)
     if inspect.isgeneratorfunction(close_slot) or inspect.isasyncgenfunction(close_slot):
         raise BadResult(f"{function_name(function)}: close_slot() cannot yield; emit records from close() instead")
+    set_up_again = None
     if has_slot_setup(instance):
+        set_up_again = partial(slot_state().set_up_again, function, instance, create, set_up)
         slot_state().set_up(function, instance, lambda method: _check_slot_setup(set_up(method), function))
 
     def hook(name: str) -> Callable[[], Any] | None:
@@ -313,6 +315,7 @@ def prepare_function(function: Any, role: str, *, allows_bare_keys: bool = False
         allows_bare_keys=allows_bare_keys,
         is_async=is_async(instance),
         label=label,
+        set_up_again=set_up_again,
     )
 
 

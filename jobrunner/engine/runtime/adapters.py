@@ -132,7 +132,9 @@ def _result_groups(function: UserFunction, reader: InputReader, policy: ErrorPol
         call = TimedCalls(function.call, function.label, returns_iterable=False).call
         yield from (function.items(call(batch)) for batch in reader.read(function.traits))
     elif policy is not None:
-        yield from _call_per_record_guarded(function, reader, ErrorGuard(policy, function.limits))
+        yield from _call_per_record_guarded(
+            function, reader, ErrorGuard(policy, function.limits, set_up_again=function.set_up_again)
+        )
     else:
         yield from _call_per_record(function, reader)
     reader.leave()
@@ -162,6 +164,7 @@ def _call_per_record_guarded(function: UserFunction, reader: InputReader, guard:
     calls = TimedCalls(function.call, function.label, returns_iterable=True)
     for call, records in calls.runs(chain.from_iterable(reader.steps())):
         yield from guard.each(partial(pairs_of, call), records)
+    yield from guard.finish()
 
 
 def _call_concurrently(function: UserFunction, reader: InputReader, policy: ErrorPolicy | None) -> _ResultGroups:
@@ -174,7 +177,7 @@ def _call_concurrently(function: UserFunction, reader: InputReader, policy: Erro
             function,
             convert_result=lambda result: map(copy_pair_if_mutable, function.items(result)),
             convert_item=lambda pair: (copy_pair_if_mutable(pair),),
-            guard=ErrorGuard(policy, function.limits) if policy else None,
+            guard=ErrorGuard(policy, function.limits, set_up_again=function.set_up_again) if policy else None,
         )
         arguments = chain.from_iterable(reader.steps())
     else:

@@ -13,6 +13,7 @@ attributes that just one of them assigns.
 import asyncio
 import inspect
 import threading
+import time
 from collections import deque
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import aclosing
@@ -20,34 +21,21 @@ from functools import partial
 from itertools import count
 from typing import Any, TypeVar
 
-import msgspec
-
-from jobrunner.data.columns.object_reuse import defensive_copy, is_large
-from jobrunner.engine.functions.context import PROGRESS_S, CallContext, SplitInfo, UnknownSplit, current_call, task
+from jobrunner.data.columns.object_reuse import is_large
+from jobrunner.engine.functions.context import PROGRESS_S, CallContext, current_call, task
 from jobrunner.engine.functions.event_loop import in_thread
 from jobrunner.engine.functions.rate_limit import RateLimiter
 from jobrunner.engine.functions.slot_state import slot_state
 from jobrunner.engine.functions.timing import FunctionTimer
 from jobrunner.engine.functions.user_function import UserFunction
-from jobrunner.engine.runtime.record_errors import ErrorGuard
-from jobrunner.engine.runtime.user_code import CursorMark, RecordCursor, blame_record
+from jobrunner.engine.runtime.record_errors import ErrorGuard, RecordCall
+from jobrunner.engine.runtime.user_code import RecordCursor, blame_record
 
 CONCURRENCY = 16  # The default number of calls in flight.
 WINDOW_FACTOR = 16  # A slow call blocks new calls only when the window holds this many times `concurrency` calls.
 ITEMS_MAX = 256  # An async generator is paused while this many of its items are waiting.
 
 Item = TypeVar("Item")
-
-
-class _PendingCall(msgspec.Struct, eq=False):
-    record: object  # The argument, or a copy of it if a retry or `on_error="keep"` may need it unmodified.
-    split: SplitInfo | UnknownSplit | None
-    mark: CursorMark | None  # The input record from which the argument comes.
-    items: deque[Any] = msgspec.field(default_factory=deque)
-    named_rows: deque[tuple[str, Any]] = msgspec.field(default_factory=deque)  # (output name, row) pairs to write.
-    error: BaseException | None = None
-    is_done: bool = False
-    consumed: "asyncio.Future[None] | None" = None  # A paused generator waits for this.
 
 
 class AsyncCalls:
@@ -76,6 +64,9 @@ class AsyncCalls:
         self._convert_result = convert_result
         self._convert_item = convert_item
         self._guard = guard
+        if guard is not None:
+            guard.make_call = self._make_call
+            guard.wait_for_calls = partial(self._wait_until, lambda: not self._in_flight)
         self._skips_failures = guard is not None and guard.policy.on_error != "fail"
         self._reports_argument = reports_argument
         self._is_stage_function = function.traits.is_stage_function
@@ -93,12 +84,13 @@ class AsyncCalls:
             self._window_max = self._concurrency * WINDOW_FACTOR
             self._items_max = ITEMS_MAX
         self._changed = threading.Event()  # A call has finished, or has produced items.
-        self._unstarted: deque[tuple[_PendingCall, object]] = deque()  # Calls on their way to the loop, with arguments.
+        self._unstarted: deque[tuple[RecordCall, object]] = deque()  # Calls on their way to the loop, with arguments.
         # Owned by the task's thread.
-        self._window: deque[_PendingCall] = deque()
+        self._window: deque[RecordCall] = deque()
         self._started_count = 0
         # Owned by the event loop.
-        self._running: dict[_PendingCall, asyncio.Task[None]] = {}  # In the order of the input.
+        self._running: dict[RecordCall, asyncio.Task[None]] = {}  # In the order of the input.
+        self._paused: dict[RecordCall, asyncio.Future[None]] = {}  # Generators that wait for the consumer.
         self._finished_count = 0
         self._is_stopped = False  # No further call may start.
         self._permit_lock = asyncio.Lock()  # Makes calls take their rate-limit permits in order.
@@ -121,65 +113,76 @@ class AsyncCalls:
                 elif window and self._is_ready(window[0]):
                     yield from self._consume(window[0])
                 else:
-                    self._timer.call(self._changed.wait)
-                    self._changed.clear()  # Before the conditions are checked again, so that no change is missed.
+                    self._wait_for_change()
+            if self._guard is not None:
+                yield from self._guard.finish()
         finally:
-            if window:
+            if window or self._in_flight:
                 self._loop.cancel(self._stop)
+
+    def _wait_for_change(self) -> None:
+        self._timer.call(self._changed.wait)
+        self._changed.clear()  # Before the conditions are checked again, so that no change is missed.
+
+    def _wait_until(self, condition: Callable[[], object]) -> None:
+        while not condition():
+            self._wait_for_change()
+
+    @property
+    def _in_flight(self) -> int:
+        return self._started_count - self._finished_count
 
     @property
     def _has_capacity(self) -> bool:
-        in_flight = self._started_count - self._finished_count
-        return in_flight < self._concurrency and len(self._window) < self._window_max and not self._is_stopped
+        return self._in_flight < self._concurrency and len(self._window) < self._window_max and not self._is_stopped
 
-    def _is_ready(self, call: _PendingCall) -> bool:
-        return call.is_done or (bool(call.items) and self._guard is None)
+    def _is_ready(self, call: RecordCall) -> bool:
+        return bool(call.ended_at) or (bool(call.items) and self._guard is None)
 
     def _start_next(self, unread: Iterator[object]) -> bool:
         """Start a call for the next argument. Return False if there is none."""
         for argument in unread:
             mark = None if self._is_stage_function else self._cursor.mark()
-            call = _PendingCall(argument, self._task.split, mark)
+            call = RecordCall(argument, self._task.split, mark)
             if self._guard is not None:
                 call.record = self._guard.original(argument)
+                call.retries = self._guard.policy.retries
             self._window.append(call)
-            self._started_count += 1
-            self._unstarted.append((call, argument))
-            if len(self._unstarted) == 1:  # Otherwise a wake-up, which is expensive, is already pending.
-                self._loop.call_soon(self._start_calls)
+            self._start(call, argument)
             return True
         return False
 
-    def _consume(self, call: _PendingCall) -> Iterator[Iterable[Any]]:
-        is_done = call.is_done  # Read before taking the items, or the call's last items could be missed.
-        items = _take_all(call.items)
-        error = None
+    def _start(self, call: RecordCall, argument: object) -> None:
+        self._started_count += 1
+        self._unstarted.append((call, argument))
+        if len(self._unstarted) == 1:  # Otherwise a wake-up, which is expensive, is already pending.
+            self._loop.call_soon(self._start_calls)
+
+    def _make_call(self, call: RecordCall, argument: object) -> None:
+        """Make a call outside the window, and wait for its end."""
+        self._wait_until(lambda: self._in_flight < self._concurrency)
+        self._start(call, argument)
+        self._wait_until(lambda: call.ended_at)
+
+    def _consume(self, call: RecordCall) -> Iterator[Iterable[Any]]:
+        is_done = bool(call.ended_at)  # Read before taking the items, or the call's last items could be missed.
         if is_done:
             self._window.popleft()
-            error = call.error
+
+        if self._guard is not None:
+            yield from self._guard.settle(call)
+        elif self._is_stage_function:  # The function itself moves the cursor.
+            yield self._take_items(call, is_done=is_done)
         else:
-            self._loop.call_soon(partial(_resume, call))
-        if self._is_stage_function:  # The function itself moves the cursor.
-            yield self._outcome(call, items, error)
-        else:
-            split_before = self._task.split
-            pinned_before = self._cursor.pinned
-            self._task.split = call.split
-            self._cursor.pinned = call.mark  # Overrides the record that was read last.
-            for name, row in _take_all(call.named_rows):
-                self._task.write_named(name, row)
-            yield self._outcome(call, items, error)
-            self._task.split = split_before
-            self._cursor.pinned = pinned_before
+            yield from call.deliver(self._cursor, partial(self._take_items, call, is_done=is_done))
         self._task.progress()
 
-    def _outcome(self, call: _PendingCall, items: list[Any], error: BaseException | None) -> Iterable[Any]:
-        if error is not None and self._reports_argument:
-            blame_record(error, call.record)
-        if self._guard is not None:
-            return self._guard.finish_record(call.record, items, error)
-        if error is not None:
-            raise error
+    def _take_items(self, call: RecordCall, *, is_done: bool) -> list[Any]:
+        items = _take_all(call.items)
+        if not is_done:
+            self._loop.call_soon(partial(self._resume, call))
+        elif call.error is not None:
+            raise call.error
         return items
 
     # --- in the event loop ---
@@ -194,7 +197,7 @@ class AsyncCalls:
         self._is_stopped = True
         return list(self._running.values())
 
-    async def _call(self, call: _PendingCall, argument: object) -> None:
+    async def _call(self, call: RecordCall, argument: object) -> None:
         context = CallContext(call.split, call.named_rows)
         if not self._is_stage_function:
             current_call.set(context)
@@ -204,15 +207,17 @@ class AsyncCalls:
             else:
                 await self._call_with_retries(call, argument, self._guard)
         except BaseException as error:  # Includes SystemExit, and a CancelledError that user code lets escape.
+            if self._reports_argument:
+                blame_record(error, call.record)
             call.error = error
             self._cancel_after(call)
         context.named_rows = None  # The call has returned, so later rows are written directly.
         del self._running[call]
         self._finished_count += 1
-        call.is_done = True
+        call.ended_at = time.monotonic()
         self._notify()
 
-    async def _call_once(self, call: _PendingCall, argument: object) -> None:
+    async def _call_once(self, call: RecordCall, argument: object) -> None:
         if self._limiter is not None:
             await self._take_permit(self._limiter)
         if self._is_blocking:
@@ -221,7 +226,7 @@ class AsyncCalls:
             await self._call_in_loop(call, argument)
         self._task.progress()
 
-    async def _call_in_loop(self, call: _PendingCall, argument: object) -> None:
+    async def _call_in_loop(self, call: RecordCall, argument: object) -> None:
         result = self._function(argument)
         if inspect.isasyncgen(result):
             async with aclosing(result):
@@ -230,17 +235,17 @@ class AsyncCalls:
         else:
             call.items.extend(self._convert_result(await result))
 
-    async def _call_with_retries(self, call: _PendingCall, argument: object, guard: ErrorGuard) -> None:
+    async def _call_with_retries(self, call: RecordCall, argument: object, guard: ErrorGuard) -> None:
         for tries in count(1):
             try:
                 await self._call_once(call, argument)
                 return
             except Exception as error:
-                if not guard.is_retried(error, tries):
+                if not call.is_retried(error, tries):
                     raise
             call.items.clear()
             call.named_rows.clear()
-            argument = defensive_copy(call.record)
+            argument = guard.original(call.record)
             for pause_s in guard.pauses(tries):
                 await asyncio.sleep(pause_s)
 
@@ -248,7 +253,7 @@ class AsyncCalls:
         if not self._changed.is_set():
             self._changed.set()
 
-    async def _add(self, call: _PendingCall, item: object) -> None:
+    async def _add(self, call: RecordCall, item: object) -> None:
         call.items.extend(self._convert_item(item))
         self._task.progress()
         if self._guard is not None:
@@ -256,10 +261,15 @@ class AsyncCalls:
         self._notify()
         if len(call.items) >= self._items_max or is_large(item):
             while call.items:
-                call.consumed = asyncio.get_running_loop().create_future()
-                await call.consumed
+                self._paused[call] = asyncio.get_running_loop().create_future()
+                await self._paused[call]
 
-    def _cancel_after(self, failed: _PendingCall) -> None:
+    def _resume(self, call: RecordCall) -> None:
+        consumed = self._paused.pop(call, None)
+        if consumed is not None and not consumed.done():
+            consumed.set_result(None)
+
+    def _cancel_after(self, failed: RecordCall) -> None:
         """Stop the calls after a failed one. Earlier ones continue, so every attempt reports the same record."""
         if self._skips_failures or self._is_stopped:
             return
@@ -298,8 +308,3 @@ class AsyncCalls:
 def _take_all(shared: deque[Item]) -> list[Item]:
     """Remove and return the items of a deque, to which another thread may be appending."""
     return [shared.popleft() for _ in range(len(shared))]
-
-
-def _resume(call: _PendingCall) -> None:
-    if call.consumed is not None and not call.consumed.done():
-        call.consumed.set_result(None)

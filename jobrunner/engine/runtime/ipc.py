@@ -156,6 +156,7 @@ class ExecuteAttempt(IpcMessage, frozen=True):
     thread_variables: tuple[str, ...] = ()  # Variables such as OMP_NUM_THREADS, to be set to the task's CPUs.
     finished: tuple[str, ...] = ()  # The directories in which to keep finished work. See AgentConfig.
     split: str = ""  # Path of the attempt's TaskSplit, if the list of input files is stored outside the plan.
+    consecutive_failures: dict[str, int] = {}  # From the AttemptFinished of the attempt whose place this one takes.
 
     @property
     def block_file(self) -> str:
@@ -234,6 +235,7 @@ class AttemptFinished(IpcMessage, frozen=True):
     run_us: int = 0
     needs_new_process: bool = False
     needs_closing: bool = False  # The slot has a `close_slot()` to run, so it should be asked to exit, not killed.
+    consecutive_failures: dict[str, int] = {}  # By function, the records that have failed since its last success.
 
 
 ToForkServer = AgentHello | StartForkServer | ImportModules | ForkSlot | KillChild | WarnChild

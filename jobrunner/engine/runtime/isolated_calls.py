@@ -48,12 +48,13 @@ from jobrunner.support.system.forker import Forker
 from jobrunner.support.system.signals import EXTERNAL_SIGNALS, signal_name
 
 _CRASHES_MAX = 2  # A first crash may be the delayed effect of an earlier record, so the call is repeated once.
+_HOOKS = ("setup", "close", "set_up_again")
 _EXIT_POLL_S = 0.002
 _MUST_PICKLE = "its records and results must be picklable; merge the functions that exchange this value"
 
 
 class _BeginTask(msgspec.Struct, frozen=True):
-    """A request to prepare a function. The response is a UserFunction whose `setup` and `close` are True or None."""
+    """A request to prepare a function. The response is a UserFunction whose _HOOKS are True or None."""
 
     attempt: AttemptId
     scratch: str
@@ -66,7 +67,7 @@ class _BeginTask(msgspec.Struct, frozen=True):
 
 
 class _ChildRequest(msgspec.Struct, frozen=True):
-    method: _BeginTask | str  # "call", "setup" or "close".
+    method: _BeginTask | str  # "call", or one of _HOOKS.
     argument: bytes
     split: SplitInfo | UnknownSplit | None
 
@@ -189,7 +190,7 @@ class _FunctionProxy:
 
     def prepare(self) -> UserFunction:
         self._function = self._start(is_restart=False)
-        hooks = {name: partial(self._call_hook, name) for name in ("setup", "close") if getattr(self._function, name)}
+        hooks = {name: partial(self._call_hook, name) for name in _HOOKS if getattr(self._function, name)}
         return replace(self._function, call=self._call, is_isolated=True, **hooks)
 
     def _start(self, *, is_restart: bool) -> UserFunction:
@@ -209,6 +210,10 @@ class _FunctionProxy:
         return function
 
     def _call_hook(self, method: _BeginTask | str, *, is_restart: bool = False) -> Any:
+        # The child has been killed, and the next call sets up a new one.
+        if self._key not in self._processes.children:
+            return None
+
         try:
             response = self._exchange(_ChildRequest(method, b"", self._task.split), timeout_s=0)
         except _ProcessEndedError as ended:
@@ -369,7 +374,7 @@ class _FunctionServer:
             if begin.resize_pools is not None:
                 begin.resize_pools()
             function = self._function = begin.prepare(_functions_of(self._code)[begin.function])
-            return replace(function, call=None, setup=function.setup and True, close=function.close and True)
+            return replace(function, call=None, **{name: getattr(function, name) and True for name in _HOOKS})
         method = getattr(self._function, request.method)
         if request.argument:
             method = partial(method, _load(request.argument))

@@ -6,55 +6,122 @@
 
 A guard holds the results of a call until it has succeeded, so a failed call emits no partial results. Neither the code
 that produces the record nor the code that consumes the results runs in a guard, so their errors are not caught.
+
+A record is set aside only for its own fault. A failed batch is therefore halved until its bad rows are alone. If the
+function has `setup_slot()`, a failure is *suspended* until a later call succeeds, which shows that the slot still
+works. If none does, the function is set up again, and the suspended records get another try.
 """
 
 import random
 import time
 from collections import deque
 from collections.abc import Callable, Iterable, Iterator
+from functools import partial
 from typing import Any
 
 import msgspec
+from msgspec.structs import replace
 
 from jobrunner.data.columns.arrow import copy_if_table
-from jobrunner.data.columns.object_reuse import defensive_copy
+from jobrunner.data.columns.object_reuse import defensive_copy, item_bytes
 from jobrunner.data.formats.bad_records import BadRecords
-from jobrunner.engine.functions.context import PROGRESS_S, CallContext, current_call, task
+from jobrunner.data.formats.inputs import RowConversionError, rows_of
+from jobrunner.engine.functions.context import PROGRESS_S, CallContext, SplitInfo, UnknownSplit, current_call, task
 from jobrunner.engine.functions.rate_limit import RETRY_DELAY_MAX_S, CallLimits
-from jobrunner.engine.runtime.user_code import IsolatedError, RecordCursor, original_error, summary
+from jobrunner.engine.functions.slot_state import consecutive_failures, slot_state
+from jobrunner.engine.runtime.user_code import (
+    CursorMark,
+    IsolatedError,
+    RecordCursor,
+    TracedBatch,
+    original_error,
+    summary,
+)
 from jobrunner.support.backoff import Backoff
-from jobrunner.support.errors import JobrunnerError
+from jobrunner.support.errors import Fatal, JobrunnerError
 from jobrunner.support.spec.error_policy import ErrorPolicy
 
+_SUSPENDED_MIN = 3  # This many failures cause a setup. The number doubles with each setup that saves no record.
+_SUSPENDED_MAX = 1_000
+_SUSPENDED_BYTES_MAX = 128 << 20
 _JITTER = 0.25  # The fraction by which a pause may be shortened, so that concurrent calls do not retry together.
 
 _jitter = random.SystemRandom()  # The global generator belongs to the user's functions, whose results depend on it.
 
 Results = Callable[[Any], Iterable[Any]]  # Calls the function for a record, perhaps lazily.
+ResultGroups = Iterator[Iterable[Any]]  # The results of each call, in the order of the input.
+
+
+class RecordCall(msgspec.Struct, eq=False):
+    """The call of a function for one record or batch, including its retries."""
+
+    record: object  # The argument, or a copy of it if it may be needed again unmodified.
+    split: SplitInfo | UnknownSplit | None
+    mark: CursorMark | None  # The input record from which the argument comes. None means the cursor's current record.
+    retries: int = 0
+    items: deque[Any] = msgspec.field(default_factory=deque)
+    named_rows: deque[tuple[str, Any]] = msgspec.field(default_factory=deque)  # (output name, row) pairs to write.
+    error: BaseException | None = None
+    began_at: float = msgspec.field(default_factory=time.monotonic)
+    ended_at: float = 0.0  # 0 while it runs.
+
+    def is_retried(self, error: BaseException, tries: int) -> bool:
+        """Return whether to try again after `tries` failures."""
+        return tries <= self.retries and may_be_caused_by_record(error)
+
+    def deliver(self, cursor: RecordCursor, results: Callable[[], Iterable[Any]]) -> ResultGroups:
+        """Write the named rows, and yield the results. Meanwhile, `task().split` and the cursor are the argument's."""
+        current = task()
+        split_before = current.split
+        pinned_before = cursor.pinned
+        current.split = self.split
+        cursor.pinned = self.mark or pinned_before
+
+        while self.named_rows:
+            current.write_named(*self.named_rows.popleft())
+        yield results()
+
+        current.split = split_before
+        cursor.pinned = pinned_before
 
 
 class ErrorGuard:
-    """Applies the error policy of one function in one task. `dropped` is emitted in place of a skipped record."""
+    """Applies the error policy of one function in one task. `dropped` is emitted in place of a skipped record.
 
-    def __init__(self, policy: ErrorPolicy, limits: CallLimits, *, dropped: tuple[object, ...] = ()) -> None:
+    Pass all records to `each`, or all finished calls to `settle`, and then call `finish`.
+    """
+
+    def __init__(
+        self,
+        policy: ErrorPolicy,
+        limits: CallLimits,
+        *,
+        dropped: tuple[object, ...] = (),
+        set_up_again: Callable[[], None] | None = None,
+    ) -> None:
         self.policy = policy
+        # Whoever makes the calls sets these. The first makes one with the given argument, and waits for its end.
+        self.make_call: Callable[[RecordCall, object], None]
+        self.wait_for_calls: Callable[[], None] = lambda: None
+
         self._backoff = Backoff(first_s=limits.retry_delay_s, max_s=RETRY_DELAY_MAX_S)
         self._dropped = dropped
         self._task = task()
         self._bad_records: BadRecords = self._task.bad_records
         self._cursor: RecordCursor = self._task.cursor or RecordCursor()
         self._counts = self._bad_records.calls_of(policy)
-        self._needs_original = policy.retries > 0 or policy.on_error == "keep"
+
+        self._set_up_again = None if policy.on_error == "fail" else set_up_again
+        self._set_up_at = 0.0
+        self._suspended = deque[RecordCall]()  # Starts with a failure. Concurrent calls may add successes.
+        self._repeats_calls = policy.retries > 0 or self._set_up_again is not None
+        self._needs_original = self._repeats_calls or policy.on_error == "keep"
 
     def original(self, record: object) -> object:
         """Return a copy of the record if it may be retried or kept, because the function may modify its argument."""
-        if self._needs_original:
+        if self._needs_original and type(record) is not TracedBatch:
             return defensive_copy(copy_if_table(record))  # The pickle of a slice would include the whole table.
         return record
-
-    def is_retried(self, error: BaseException, tries: int) -> bool:
-        """Return whether to retry a call that has failed `tries` times."""
-        return tries <= self.policy.retries and may_be_caused_by_record(error)
 
     def pauses(self, tries: int) -> Iterator[float]:
         """Yield the backoff after `tries` failures as short sleeps, in seconds, and report progress after each."""
@@ -64,10 +131,101 @@ class ErrorGuard:
             left_s -= PROGRESS_S
             self._task.progress()
 
-    def finish_record(self, original: object, results: Iterable[Any], error: BaseException | None) -> Iterable[Any]:
+    def each(self, results_of: Results, records: Iterable[object]) -> ResultGroups:
+        """Call a function that is not async for each record."""
+        self.make_call = partial(self._call_with_retries, results_of)
+        for record in records:
+            original = self.original(record)
+            if not self._repeats_calls and type(record) is not TracedBatch:
+                yield self._finish_record(original, *self._call_once(results_of, record))
+                continue
+
+            call = RecordCall(original, self._task.split, None, self.policy.retries)
+            self.make_call(call, record)
+            if call.error is not None:
+                call.mark = self._cursor.mark()
+            yield from self.settle(call)
+
+    def settle(self, call: RecordCall) -> ResultGroups:
+        """Take the next finished call, and yield the results that are now final. Raises errors that are not skipped."""
+        suspended = self._suspended
+        if call.error is None:
+            suspended.append(call)
+            while suspended and (suspended[0].error is None or suspended[0].ended_at <= call.began_at):
+                yield from self._deliver(suspended.popleft())
+        elif self.policy.on_error == "fail" or not may_be_caused_by_record(call.error):
+            yield from self._deliver(call)
+        elif isinstance(call.record, TracedBatch) and len(call.record.rows) > 1:
+            for half in call.record.halves():
+                # Pausing at every level would multiply the time that one bad row takes.
+                retries = self.policy.retries if len(half.rows) == 1 else 0
+                yield from self.settle(self._repeat(replace(call, record=half), retries=retries))
+        elif self._set_up_again is None:
+            yield from self._deliver(call)
+        elif call.began_at < self._set_up_at:
+            yield from self.settle(self._repeat(call))
+        else:
+            # The frames of the traceback would keep the old model alive.
+            call.error.__traceback__ = None
+            suspended.append(call)
+            if self._is_setup_due():
+                yield from self.finish()
+
+    def finish(self) -> ResultGroups:
+        """Give the suspended records their last try, and yield all remaining results."""
+        if self._suspended:
+            self._retry_suspended()
+        while self._suspended:
+            yield from self._deliver(self._suspended.popleft())
+
+    def _is_setup_due(self) -> bool:
+        records = [call.record for call in self._suspended if call.error is not None]
+        until_setup = _SUSPENDED_MIN << slot_state().futile_setups.get(self.policy.name, 0)
+        until_outage = self._bad_records.plan.consecutive_failures_max - consecutive_failures.get(self.policy.name, 0)
+        if len(records) >= min(until_setup, until_outage, _SUSPENDED_MAX):
+            return True
+
+        last = records[-1]
+        last_bytes: int = last.rows.nbytes if isinstance(last, TracedBatch) else item_bytes(last)
+        return len(records) * last_bytes >= _SUSPENDED_BYTES_MAX
+
+    def _retry_suspended(self) -> None:
+        """Set the function up again, and repeat the failed calls. The first is last, as it may have done the damage."""
+        assert self._set_up_again is not None
+        self.wait_for_calls()
+        needs_setup = True
+        setups = 0
+        saved = 0
+        for index, failed in reversed(list(enumerate(self._suspended))):
+            if failed.error is None:
+                continue
+            if needs_setup and setups < _SUSPENDED_MIN + saved:
+                self._set_up_again()
+                self._set_up_at = time.monotonic()
+                setups += 1
+
+            repeated = self._suspended[index] = self._repeat(failed)
+            saved += repeated.error is None
+            # A new error shows that the slot was broken, and this record may have broken it again.
+            needs_setup = repeated.error is not None and summary(repeated.error) != summary(failed.error)
+
+        futile_setups = slot_state().futile_setups
+        futile_setups[self.policy.name] = 0 if saved else futile_setups.get(self.policy.name, 0) + 1
+
+    def _repeat(self, earlier: RecordCall, *, retries: int = 0) -> RecordCall:
+        call = RecordCall(earlier.record, earlier.split, earlier.mark, retries)
+        self.make_call(call, self.original(call.record))
+        self._task.progress()
+        return call
+
+    def _deliver(self, call: RecordCall) -> ResultGroups:
+        return call.deliver(self._cursor, lambda: self._finish_record(call.record, call.items, call.error))
+
+    def _finish_record(self, original: object, results: Iterable[Any], error: BaseException | None) -> Iterable[Any]:
         """Count the current record after its last try, and return its results. Raises `error` unless it is skipped."""
-        self._counts.records += 1
+        self._counts.records += len(original.rows) if type(original) is TracedBatch else 1
         if error is None:
+            consecutive_failures.pop(self.policy.name, None)
             return results
         if not may_be_caused_by_record(error):
             raise error
@@ -75,42 +233,48 @@ class ErrorGuard:
             if self.policy.retries:
                 original_error(error).add_note(f"(the last of {self.policy.retries + 1} tries)")
             raise error
-        reason = summary(original_error(error))
-        mark = self._cursor.mark(is_durable=False)  # The input record that the task is processing.
-        position = None if mark.record is msgspec.UNSET else mark.position()  # A batch has no exact position.
-        self._bad_records.failed(self.policy, position, original, reason)
+
+        self._set_aside(original, summary(original_error(error)))
         return self._dropped
 
-    def each(self, results_of: Results, records: Iterable[object]) -> Iterator[Iterable[Any]]:
-        """Call a function that is not async for each record, and yield the results of each."""
-        for record in records:
-            if self.policy.retries:
-                yield self._call_with_retries(results_of, record)
-            else:
-                original = self.original(record)
-                yield self.finish_record(original, *self._call_once(results_of, record))
+    def _set_aside(self, record: object, reason: str) -> None:
+        if isinstance(record, TracedBatch):
+            position = record.position()
+            record = _only_row(record)
+        else:
+            mark = self._cursor.mark(is_durable=False)  # The input record that the task is processing.
+            position = None if mark.record is msgspec.UNSET else mark.position()  # A batch has no exact position.
+        self._bad_records.failed(self.policy, position, record, reason)
 
-    def _call_with_retries(self, results_of: Results, record: object) -> Iterable[Any]:
+        name = self.policy.name
+        failures = consecutive_failures[name] = consecutive_failures.get(name, 0) + 1
+        if failures >= self._bad_records.plan.consecutive_failures_max:
+            raise Fatal(
+                f"{name} failed for {failures} records in a row, last with {reason}; if this is an outage, resume the "
+                "job once it is over, and otherwise raise input.consecutive_failures_max",
+                has_too_many_bad_records=True,
+            )
+
+    def _call_with_retries(self, results_of: Results, call: RecordCall, argument: object) -> None:
         """Call until a try succeeds or none is left. Only the last try writes to named outputs."""
-        original = self.original(record)
-        named_rows = deque[tuple[str, object]]()
-        context = CallContext(self._task.split, named_rows)
+        context = CallContext(call.split, call.named_rows)
         token = current_call.set(context)
         try:
-            results, error = self._call_once(results_of, record)
+            results, error = self._call_once(results_of, argument)
             tries = 1
-            while error is not None and self.is_retried(error, tries):
+            while error is not None and call.is_retried(error, tries):
                 for pause_s in self.pauses(tries):
                     time.sleep(pause_s)
-                named_rows.clear()
-                results, error = self._call_once(results_of, defensive_copy(original))
+                call.named_rows.clear()
+                results, error = self._call_once(results_of, self.original(call.record))
                 tries += 1
         finally:
             current_call.reset(token)
             context.named_rows = None
-        for name, row in named_rows:
-            self._task.write_named(name, row)
-        return self.finish_record(original, results, error)
+
+        call.items.extend(results)
+        call.error = error
+        call.ended_at = time.monotonic()
 
     def _call_once(self, results_of: Results, record: object) -> tuple[list[Any], Exception | None]:
         results = []
@@ -121,6 +285,17 @@ class ErrorGuard:
         except Exception as error:
             return [], error
         return results, None
+
+
+def _only_row(batch: TracedBatch) -> dict[str, object]:
+    """Return the row of a batch of one. A value that Python cannot hold stays an Arrow array."""
+    row: dict[str, object] = {}
+    for index, name in enumerate(batch.rows.schema.names):
+        try:
+            row |= rows_of(batch.rows.select([index]))[0]
+        except RowConversionError:
+            row[name] = batch.rows.column(index)
+    return row
 
 
 def may_be_caused_by_record(error: BaseException) -> bool:

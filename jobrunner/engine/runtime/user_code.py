@@ -16,7 +16,7 @@ from contextlib import contextmanager
 from itertools import chain, compress, repeat
 from operator import length_hint
 from types import CoroutineType, TracebackType
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 import msgspec
 
@@ -24,11 +24,15 @@ import jobrunner
 from jobrunner.data.formats.detection import escape_surrogates
 from jobrunner.data.formats.inputs import BadRecord, RecordReader
 from jobrunner.data.storage.filesystem import InputChanged
+from jobrunner.data.storage.urls import shown_url
 from jobrunner.engine.functions.context import Task, task
 from jobrunner.engine.functions.user_function import AWAIT_HINT
 from jobrunner.protocol.values import EndCause
 from jobrunner.support.errors import BadInput, CorruptData, Fatal, Refused, StorageFailed, TaskError
 from jobrunner.support.ids import RecordPosition
+
+if TYPE_CHECKING:
+    import pyarrow as pa
 
 _PACKAGE_PATH = os.path.dirname(os.path.abspath(jobrunner.__file__)) + os.sep
 _INTERNAL_PATHS = (_PACKAGE_PATH, "<frozen ", contextlib.__file__)  # Code through which jobrunner calls user code.
@@ -52,6 +56,7 @@ _NO_MODULE_HINT = (
 _SKIP_HINT = '(on_error="skip" in the source, or --set input.bad_records=skip, drops such records; "keep" stores them)'
 _STORAGE_ERRORS = (OSError, StorageFailed, CorruptData, Refused)
 _RECORD_ATTRIBUTE = "__jobrunner_record__"
+_BATCH_ATTRIBUTE = "__jobrunner_batch__"
 _UNAWAITED_FILTER = ("error", re.compile("coroutine .* was never awaited"), RuntimeWarning, None, 0)
 _FAST_STEP_S = 0.001  # A faster step (the records between two progress reports) doubles the step size.
 _SLOW_STEP_S = 0.05  # A slower step resets the step size to 1.
@@ -141,6 +146,35 @@ class BatchPositions(RecordReader):
         if self._saved is None:
             self._saved = self._source.positions(self._rows)
         return self._saved
+
+
+class TracedBatch(msgspec.Struct, frozen=True):
+    """The argument of a `map_batches` function, and where its rows come from."""
+
+    rows: "pa.RecordBatch"
+    rows_before: int  # The rows in the function's earlier batches in this task.
+    origin: RecordReader  # The input positions of the rows, from the index `start` on.
+    start: int = 0
+
+    def halves(self) -> "tuple[TracedBatch, TracedBatch]":
+        middle = len(self.rows) // 2
+        first = TracedBatch(self.rows.slice(0, middle), self.rows_before, self.origin, self.start)
+        second = TracedBatch(self.rows.slice(middle), self.rows_before + middle, self.origin, self.start + middle)
+        return first, second
+
+    def position(self, row: int = 0) -> RecordPosition | None:
+        return self.origin.position(self.start + row)
+
+    def describe(self) -> str:
+        first = self.position()
+        last = self.position(len(self.rows) - 1)
+        if first and last and first.url == last.url and first.row and last.row:
+            return f"rows {first.row} to {last.row} of the file"
+
+        numbers = f"rows {self.rows_before + 1} to {self.rows_before + len(self.rows)} of this task"
+        if first and last:
+            return f"{numbers}, from {shown_url(str(first))} to {shown_url(str(last))}"
+        return numbers
 
 
 class RecordCursor:
@@ -322,7 +356,10 @@ def original_error(error: BaseException) -> BaseException:
 
 def blame_record(error: BaseException, record: object) -> None:
     """Make the failure report show `record`, the failed call's argument, instead of the stage's input record."""
-    error.__dict__.setdefault(_RECORD_ATTRIBUTE, _shown_record(record))
+    if isinstance(record, TracedBatch):
+        error.__dict__.setdefault(_BATCH_ATTRIBUTE, record)
+    else:
+        error.__dict__.setdefault(_RECORD_ATTRIBUTE, _shown_record(record))
 
 
 def describe_failure(error: BaseException) -> FailureReport:
@@ -339,6 +376,9 @@ def describe_failure(error: BaseException) -> FailureReport:
             error.add_note(_SKIP_HINT)
     error = original_error(error)
     record = error.__dict__.get(_RECORD_ATTRIBUTE, record)
+    if batch := error.__dict__.pop(_BATCH_ATTRIBUTE, None):
+        error.add_note(f"(in the batch of {batch.describe()})")
+        position = batch.position() or (position and RecordPosition(position.url, -1))
     if isinstance(error, IsolatedError):
         return msgspec.structs.replace(error.report, message=summary(error), position=position, record=record)
     if isinstance(error, ModuleNotFoundError):

@@ -221,6 +221,11 @@ class InputSection(Section):
         description="records that may be skipped before the job fails, including those for which a function raised; "
         "the option max_error_rate replaces it",
     )
+    consecutive_failures_max: int = Field(
+        default=1_000,
+        ge=1,
+        description="the job fails once a function has failed for this many records in a row in one slot",
+    )
 
 
 class OutputSection(Section):

@@ -76,6 +76,7 @@ class InputSection(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fie
     line_bytes_max: int = 268_435_456
     bad_records: Literal["fail", "skip", "keep"] = "fail"
     bad_records_max: int = 1_000
+    consecutive_failures_max: int = 1_000
 
 
 class OutputSection(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):

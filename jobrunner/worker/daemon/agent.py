@@ -124,6 +124,8 @@ class Agent:
         self._stopping: asyncio.Future[int] = asyncio.get_running_loop().create_future()
         self._was_terminated = False
         self._tasks: set[asyncio.Task[None]] = set()
+        # By job, what finished attempts pass on to the next ones, which may run in new processes.
+        self._consecutive_failures: dict[JobId, list[dict[str, int]]] = {}
         self._scratch: dict[int, str] = {}  # Scratch directory of each slot that has run an attempt.
         self._importing: dict[Token, JobId] = {}  # Attempts that wait for the import of their job's modules.
         self._preparing: dict[Token, asyncio.Task[None]] = {}
@@ -520,6 +522,7 @@ class Agent:
         split = ""
         if plan.listing is not None and plan.reads_split(start.attempt):
             split = split_file(self._directory, start.attempt)
+        passed_on = self._consecutive_failures.get(start.attempt.job)
         run = ipc.ExecuteAttempt(
             start,
             plan=self._directory.below("blobs", start.plan),
@@ -534,6 +537,7 @@ class Agent:
             thread_variables=self._thread_variables,
             finished=self._finished_work_roots,
             split=split,
+            consecutive_failures=passed_on.pop() if passed_on else {},
         )
         self._pool.run(slot, run, lambda: self._log(start, limits))
 
@@ -557,6 +561,8 @@ class Agent:
             self._spawn(self._reserve_calls(slot, message.request))
             return
         report = message.report
+        if isinstance(report, MapResult | OutputResult) and self._core.running_on(slot) is not None:
+            self._consecutive_failures.setdefault(report.attempt.job, []).append(message.consecutive_failures)
         if isinstance(report, AttemptFailure):
             start = self._core.running_on(slot)
             report = msgspec.structs.replace(report, tail=self._pool.tail(slot))
@@ -682,6 +688,7 @@ class Agent:
 
     def _forget(self, job: JobId, *, is_resumable: bool = True) -> None:
         self._pool.forget(job)
+        self._consecutive_failures.pop(job, None)
         plan = self._artifacts.plan_of(job)
         if plan is not None and plan.resume is not None:
             self._janitor.job_ended(plan.resume.lineage, is_resumable=is_resumable)

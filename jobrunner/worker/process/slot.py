@@ -23,7 +23,7 @@ from jobrunner.data.storage.retries import report_delays_to
 from jobrunner.data.storage.traffic import traffic
 from jobrunner.engine.functions.context import PROGRESS_S, task
 from jobrunner.engine.functions.rate_limit import CallLimits, Reservation
-from jobrunner.engine.functions.slot_state import close_slot_state, set_permit_source
+from jobrunner.engine.functions.slot_state import close_slot_state, consecutive_failures, set_permit_source
 from jobrunner.engine.functions.traits import has_slot_close
 from jobrunner.engine.functions.user_function import set_isolation
 from jobrunner.engine.planner.plan import JobPlan, with_own_split
@@ -162,6 +162,8 @@ class SlotProcess:
 
     def _execute(self, run: ipc.ExecuteAttempt) -> ipc.AttemptFinished:
         self._waited_s = 0.0
+        consecutive_failures.clear()
+        consecutive_failures.update(run.consecutive_failures)
         started = time.perf_counter()
         try:
             if run.gpus:  # CUDA reads this on first use of a GPU.
@@ -177,7 +179,11 @@ class SlotProcess:
             run_us = int((time.perf_counter() - started) * 1_000_000)
             work_us = run_us - int(self._waited_s * 1_000_000)  # The leader uses this time to find stragglers.
             return ipc.AttemptFinished(
-                _with_measurements(report, run_us), run.start.kind, max(work_us, 0), self._needs_new_process
+                _with_measurements(report, run_us),
+                run.start.kind,
+                max(work_us, 0),
+                self._needs_new_process,
+                consecutive_failures=consecutive_failures,
             )
         except LostOutput as error:
             failure = AttemptFailure(run.start.attempt, run.start.token, EndCause.LOST_INPUT, str(error))

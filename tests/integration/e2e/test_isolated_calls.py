@@ -273,3 +273,32 @@ def test_each_slot_is_closed_once(timeout: int | None, cluster: LocalCluster, tm
     with pytest.raises(jr.TaskError, match="negative"):
         jr.from_items([-1]).map(Buffered, timeout=timeout).count(**options)
     wait_until(lambda: "-1" in log.read_text(), what="the failed slot to be closed")
+
+
+class Dropping:
+    def setup_slot(self) -> None:
+        self.is_connected = True
+
+    def __call__(self, number: int) -> int:
+        self.is_connected &= not (number == 20 and is_first_time(Path(jr.param("marker"))))
+        assert self.is_connected
+        return number
+
+
+def test_function_with_a_timeout_is_set_up_again(options, tmp_path: Path) -> None:
+    numbers = jr.from_items(range(50)).map(Dropping, timeout=60, on_error="skip")
+    assert numbers.collect(params={"marker": tmp_path / "marker"}, **options) == list(range(50))
+
+
+def ask(outage: Path, number: int) -> dict[str, int]:
+    if number >= 25 and os.access(outage, os.F_OK):
+        raise ConnectionError("unavailable")
+    return {"id": number}
+
+
+def test_outage_is_noticed_across_processes(cluster: LocalCluster, tmp_path: Path) -> None:
+    answers = jr.from_items(range(200)).map(partial(ask, tmp_path / "outage"), on_error="keep")
+    options = {"cluster": cluster.directory, "mappers": 20, "max_error_rate": 1}
+    (tmp_path / "outage").touch()
+    with pytest.raises(jr.TaskError, match=r"30 records in a row.*input\.consecutive_failures_max"):
+        answers.write_json(tmp_path / "out", settings={"input.consecutive_failures_max": 30}, **options)

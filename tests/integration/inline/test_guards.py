@@ -52,7 +52,7 @@ def check(row: Row) -> Row:
 class Flaky:
     """A function that fails twice for each even number, and always for those in BAD."""
 
-    def setup_slot(self) -> None:
+    def setup(self) -> None:
         self.tries = Counter[int]()
 
     def __call__(self, row: Row) -> Any:
@@ -293,7 +293,8 @@ def test_rate_also_limits_records_that_cannot_be_parsed() -> None:
 def test_kept_records_beyond_the_buffer_are_all_written(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(bad_records, "_BUFFER_BYTES_MAX", 100_000)
     Path("in.csv").write_text("n\n" + "3\n" * 2000 + "1\n")
-    jr.read_csv("in.csv").map(check, on_error="keep").sort("n").write_json("out", max_error_rate=1, **HERE)
+    rows = jr.read_csv("in.csv").map(check, on_error="keep").sort("n")
+    rows.write_json("out", max_error_rate=1, settings={"input.consecutive_failures_max": 2001}, **HERE)
     assert sorted(one["line"] for one in kept()) == list(range(2, 2002))
 
 

@@ -59,9 +59,9 @@ def test_unsubmittable_job_is_rejected() -> None:
 
 def test_bad_record_limit_applies_across_tasks() -> None:
     job = Job(map=lambda line: [(int(line), 1)], on_error="skip")
-    assert run_inline(job, ["x"] * 1000 + ["1"]) == [(1, 1)]
+    assert run_inline(job, ["x", "1"] + ["x"] * 999) == [(1, 1)]
     with pytest.raises(Fatal, match="1001 bad records"):
-        run_inline(job, ["x"] * 1001)
+        run_inline(job, ["x", "x", "1"] + ["x"] * 999)
 
 
 def test_function_that_mutates_its_record_gets_a_copy() -> None:

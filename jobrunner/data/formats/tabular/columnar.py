@@ -5,6 +5,7 @@ from __future__ import annotations
 import io
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager
+from copy import copy
 from typing import Any, BinaryIO, ClassVar, cast
 
 import msgspec
@@ -239,6 +240,9 @@ class ColumnarReader(RecordReader):
         if self._rows_before is None:
             return RecordPosition(self.url, self._offset)
         return RecordPosition(self.url, self._offset, row=self._rows_before + record + 1)
+
+    def positions(self, count: int) -> RecordReader:
+        return copy(self)
 
     def _read(self, rows: int) -> Iterator[pa.RecordBatch]:
         """Yield the record batches of the byte range, with at most `rows` rows each."""

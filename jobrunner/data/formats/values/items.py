@@ -10,6 +10,7 @@ by their index in the list `shared`.
 import io
 import pickle
 from collections.abc import Iterable, Iterator, Mapping, Sequence
+from copy import copy
 from itertools import pairwise
 from types import FunctionType, ModuleType
 from typing import Any
@@ -144,3 +145,6 @@ class _ItemReader(RecordReader):
 
     def position(self, record: int) -> RecordPosition:
         return RecordPosition(f"items[{self._first_index + record}]", -1)  # An item has no byte offset.
+
+    def positions(self, count: int) -> RecordReader:
+        return copy(self)

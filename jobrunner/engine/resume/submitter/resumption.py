@@ -79,7 +79,7 @@ _STAGE_IGNORED = {
 }  # fmt: skip
 _INPUT_IGNORED = {
     "format", "split_bytes", "split_files_max", "directory_checks", "bad_records", "bad_records_max",
-    "on_error", "retries", "timeout_s", "max_error_rate",
+    "on_error", "retries", "timeout_s", "max_error_rate", "consecutive_failures_max",
 }  # fmt: skip
 
 
