@@ -91,7 +91,9 @@ class BadRecords:
             print(f"skipped: {_describe_position(position)}: {reason}", file=sys.stderr)
         if 0 < self.plan.count_max < count:
             problem = f"more than input.bad_records_max = {self.plan.count_max} bad records"
-            raise Fatal(f"{problem}; the last one is {_describe_position(position)}: {reason}")
+            raise Fatal(
+                f"{problem}; the last one is {_describe_position(position)}: {reason}", has_too_many_bad_records=True
+            )
 
     def _keep(self, position: RecordPosition, record: object, *, function: str, reason: str) -> None:
         encoded, is_cut = _encode_record(record)

@@ -30,6 +30,7 @@ from jobrunner.engine.resume.records import (
     JOURNAL,
     POSITION,
     TASK_COUNT,
+    BadRecordsFailure,
     Environment,
     FinishedTask,
     RunRecord,
@@ -39,6 +40,7 @@ from jobrunner.engine.resume.records import (
 )
 from jobrunner.engine.resume.stores import WORKER, WorkStore
 from jobrunner.protocol.client import EdgeKind
+from jobrunner.protocol.tally import JobTally
 from jobrunner.protocol.values import OutputFile, TaskKind
 from jobrunner.protocol.worker import OutputResult
 from jobrunner.support.error_text import first_few
@@ -78,6 +80,7 @@ class History(msgspec.Struct):
     runs: dict[str, RunRecord] = {}
     environments: dict[str, dict[str, str]] = {}
     tasks: list[StoredTask] = []
+    failed_by_tasks: set[str] = set()  # The runs with a BadRecordsFailure.
     damaged: int = 0  # The number of unreadable journal lines.
 
     @property
@@ -113,8 +116,25 @@ class History(msgspec.Struct):
                         is_complete=names.issuperset(record.files),
                     )
                     self.tasks.append(task)
+                case BadRecordsFailure():
+                    self.failed_by_tasks.add(record.run)
                 case None:
                     self.damaged += 1
+
+    def last_with_too_many_bad_records(self, current: RunRecord) -> str:
+        """Return the last run whose bad records exceeded its own limits or those of the `current` run, or ""."""
+        reports = {(run.run, task.record.report.attempt.task): task.record.report for run, task in self.known_tasks()}
+        tallies = {id: JobTally() for id in self.runs}
+        for (id, _), report in reports.items():
+            tallies[id].add(report)
+
+        failed = set(self.failed_by_tasks)
+        for id, tally in tallies.items():
+            for limits in (self.runs[id], current):
+                exceeds_rate = any(counts._must_fail_job(limits.max_error_rate) for counts in tally.calls.values())
+                if exceeds_rate or tally.bad_records_error(limits.bad_records_max):
+                    failed.add(id)
+        return max(failed, default="")
 
     def known_tasks(self) -> Iterator[tuple[RunRecord, StoredTask]]:
         """Yield the tasks whose run and environment are known, each with its run."""
@@ -224,6 +244,7 @@ class _Matcher:
         self._run = run
         self._history = history
         self._ignores_code = ignores_code
+        self._last_failed_run = history.last_with_too_many_bad_records(run)
         self._exact_keys = task_keys(run)
         self._exact_earlier_keys = {id: task_keys(earlier) for id, earlier in history.runs.items()}
         self._keys = self._exact_keys
@@ -344,8 +365,12 @@ class _Matcher:
         name = record.report.attempt.stage
         if TASK_COUNT in record.reads and _task_count(earlier, name) != _task_count(self._run, name):
             return "they depend on the number of tasks, which changed"
-        if any(counts._must_fail_job(self._run.max_error_rate) for counts in record.report.notes.calls.values()):
-            return "too many of their calls failed"  # Reusing the failures would fail the job again.
+        calls = record.report.notes.calls.values()
+        if any(counts._must_fail_job(self._run.max_error_rate) for counts in calls):
+            return "too many of their calls failed"
+        # The failed run may have reused the tasks of earlier ones.
+        if record.run <= self._last_failed_run and any(counts.failed for counts in calls):
+            return "their calls failed in a run with too many bad records"
         if self._may_have_other_bad_records(name):
             return "they store bad records, which may differ between runs"
         if task.is_complete:

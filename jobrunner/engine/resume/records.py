@@ -51,6 +51,13 @@ class RunRecord(JournalRecord, frozen=True):
     reducers: int  # The default number of reducers, or 0 if the run uses none.
     earlier_code: tuple[EarlierCode, ...] = ()  # The reused tasks that ran with an earlier version of the code.
     max_error_rate: float | None = None
+    bad_records_max: int = 0  # 0 means no limit.
+
+
+class BadRecordsFailure(JournalRecord, frozen=True):
+    """A task has failed its run because of bad records. Unlike the run's totals, no FinishedTask shows that."""
+
+    run: str
 
 
 class Environment(JournalRecord, frozen=True):
@@ -84,7 +91,7 @@ class FinishedTask(JournalRecord, frozen=True):
 
 
 _encode = msgspec.json.Encoder().encode
-_decode = msgspec.json.Decoder(RunRecord | Environment | FinishedTask).decode
+_decode = msgspec.json.Decoder(RunRecord | Environment | FinishedTask | BadRecordsFailure).decode
 _encode_sorted = msgspec.msgpack.Encoder(order="deterministic").encode
 
 
@@ -125,6 +132,7 @@ def run_of(plan: JobPlan) -> RunRecord:
         reducers=resume.reducers,
         earlier_code=plan.output.earlier_code,
         max_error_rate=plan.input.max_error_rate,
+        bad_records_max=plan.input.count_max,
     )
 
 
@@ -142,13 +150,13 @@ def encode_records(*records: JournalRecord) -> bytes:
     return b"".join([b"\n%08x %b" % (crc32(data), data) for data in map(_encode, records)])
 
 
-def decode_record(line: bytes) -> RunRecord | Environment | FinishedTask | None:
+def decode_record(line: bytes) -> RunRecord | Environment | FinishedTask | BadRecordsFailure | None:
     """Return the record of one line, or None if it is damaged or from an incompatible version."""
     data = line[9:]  # After the checksum's 8 hexadecimal digits and a space.
     if line[:9] != b"%08x " % crc32(data):
         return None
     try:
-        record: RunRecord | Environment | FinishedTask = _decode(data)
+        record: RunRecord | Environment | FinishedTask | BadRecordsFailure = _decode(data)
     except msgspec.MsgspecError:
         return None
     return record

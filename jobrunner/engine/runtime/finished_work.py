@@ -33,6 +33,7 @@ from jobrunner.engine.resume.stores import WORKER, WorkStore, checkpoint_store, 
 from jobrunner.engine.resume.task import opened_files, ray_packages
 from jobrunner.engine.runtime import ipc
 from jobrunner.engine.runtime.outputs import OutputObserver, open_files
+from jobrunner.engine.runtime.user_code import original_error
 from jobrunner.engine.shipping.distributions import installed_distributions
 from jobrunner.engine.shuffle.files.blocks import ROWS_VERSION, adopt_block
 from jobrunner.engine.shuffle.reduce_side.fetch import LostOutput
@@ -74,6 +75,10 @@ def run_or_reuse(
     except (OSError, StorageFailed) as error:
         for root in run.finished:
             _free_disk(root, error)
+        raise
+    except Exception as error:
+        if getattr(original_error(error), "has_too_many_bad_records", False):
+            attempt.record_bad_records_failure()
         raise
     finally:
         attempt.close()
@@ -363,6 +368,14 @@ class _RecordedAttempt(OutputObserver):
             self._upload(self._checkpoint, with_existing_files, [])
         else:
             self._upload(self._checkpoint, with_new_files, paths)
+
+    def record_bad_records_failure(self) -> None:
+        resume = self._resume
+        name = f"{resume.lineage}/{resume.run}.{self._start.token}{records.JOURNAL}"
+        for store in filter(None, [*map(self._open, self._local_stores[:1]), self._checkpoint]):
+            with contextlib.suppress(OSError):
+                store.create(resume.lineage)
+                store.write(name, [encode_records(records.BadRecordsFailure(resume.run))])
 
     def _path_of(self, writer: OutputWriter) -> str:
         """Return the local path of an output file or of its complete copy, or ""."""

@@ -302,3 +302,21 @@ def test_outage_is_noticed_across_processes(cluster: LocalCluster, tmp_path: Pat
     (tmp_path / "outage").touch()
     with pytest.raises(jr.TaskError, match=r"30 records in a row.*input\.consecutive_failures_max"):
         answers.write_json(tmp_path / "out", settings={"input.consecutive_failures_max": 30}, **options)
+
+    (tmp_path / "outage").unlink()
+    result = answers.write_json(tmp_path / "out", resume=True, **options)
+    assert [row["id"] for row in jr.open_output(tmp_path / "out")] == list(range(200))
+    assert result.status.stages[0].reused > 0
+
+
+@pytest.mark.parametrize("limit", [{"max_error_rate": 0.2}, {"settings": {"input.bad_records_max": 12}}])
+def test_resume_repeats_the_calls_that_failed_the_run(limit, cluster: LocalCluster, tmp_path: Path) -> None:
+    answers = jr.from_items(range(40)).map(partial(ask, tmp_path / "outage"), on_error="keep")
+    options = {"cluster": cluster.directory, "mappers": 4, "slots_max": 1}
+    (tmp_path / "outage").touch()
+    with pytest.raises(jr.TaskError, match="more than"):
+        answers.write_json(tmp_path / "out", **options, **limit)
+
+    (tmp_path / "outage").unlink()
+    result = answers.write_json(tmp_path / "out", resume=True, **options)
+    assert (len(list(jr.open_output(tmp_path / "out"))), result.status.stages[0].reused) == (40, 2)
