@@ -342,7 +342,8 @@ class Apply(Operator, frozen=True):
     def start(self, items: Iterator[Any], hook_calls: list[Iterator[object]]) -> Iterator[object]:
         prepare = partial(prepare_callable, role=self.method)
         timeout_s = self.policy.timeout_s if self.policy else 0.0  # A timeout isolates calls in a child process.
-        function = with_limits(prepare_with_isolation(self.function, self.method, prepare, timeout_s), self.limits)
+        prepared = prepare_with_isolation(self.function, self.method, prepare, timeout_s, self.limits)
+        function = with_limits(prepared, self.limits)
         calls = TimedCalls(function.call, function.label, returns_iterable=self.may_yield)
         if function.is_concurrent:
             results = self._apply_async(function, items)

@@ -1,7 +1,7 @@
 """Base classes of messages, and types shared by several protocols."""
 
 import re
-from enum import StrEnum
+from enum import IntEnum, StrEnum
 from typing import Annotated
 
 import msgspec
@@ -123,6 +123,14 @@ class AttemptSize(Value, frozen=True, omit_defaults=True):
     slots: int = 1
     memory_bytes: int = 0
     milli_gpus: int = 0
+
+
+class IsolationLevel(IntEnum):
+    """Which functions of an attempt run in child processes, besides those with a timeout."""
+
+    NONE = 0
+    SEQUENTIAL = 1  # Those that make one call at a time anyway, or the stage's only function.
+    ALL = 2
 
 
 class EndCause(StrEnum):

@@ -12,6 +12,7 @@ from jobrunner.protocol.values import (
     DenialKind,
     EndCause,
     HostInfo,
+    IsolationLevel,
     Message,
     OutputFile,
     PartitionShare,
@@ -377,7 +378,7 @@ class Start(Value, tag=True, frozen=True, omit_defaults=True):
     schemas: dict[str, str] = msgspec.field(default_factory=dict)  # Like `schema`, for the rows of other outputs.
     earlier: EarlierAttempt | None = None  # If set, copy that attempt's output or fail with LOST_INPUT.
     stage_tasks: int = 0  # The number of tasks of its stage. Lower than in the plan if partitions were coalesced.
-    is_isolated: bool = False  # An earlier attempt has crashed, so the functions run in child processes.
+    isolation: IsolationLevel = IsolationLevel.NONE  # Raised if an earlier attempt has crashed.
 
     @property
     def schema_bytes(self) -> int:

@@ -412,8 +412,8 @@ def combiner_of(stage: "StageFunctions") -> Any:
     return stage.combine
 
 
-# Prepares a function to run in a child process if necessary. The arguments are (function, role, prepare, timeout_s).
-Isolation = Callable[[object, str, Callable[[Any], UserFunction], float], UserFunction]
+# Prepares a function to run in a child process if necessary. It takes the arguments of `prepare_with_isolation`.
+Isolation = Callable[[object, str, Callable[[Any], UserFunction], float, CallLimits], UserFunction]
 _isolation: Isolation | None = None
 
 
@@ -424,19 +424,19 @@ def set_isolation(isolation: Isolation) -> None:
 
 
 def prepare_with_isolation(
-    function: object, role: str, prepare: Callable[[Any], UserFunction], timeout_s: float
+    function: object, role: str, prepare: Callable[[Any], UserFunction], timeout_s: float, limits: CallLimits | None
 ) -> UserFunction:
     """Return `prepare(function)`. It runs in a child process if it has a timeout, or if its task has crashed."""
     if _isolation is None or function is forward or is_stage_function(function):
         return prepare(function)
-    return _isolation(function, role, prepare, timeout_s)
+    return _isolation(function, role, prepare, timeout_s, limits or CallLimits())
 
 
 def prepare_map(stage: "StageFunctions", timeout_s: float = 0.0) -> UserFunction:
     """Prepare a stage's map function. It may emit bare keys if they are only counted."""
     prepare = partial(prepare_function, role="map", allows_bare_keys=isinstance(combiner_of(stage), Count))
     if traits_of(stage.map).takes == "records":
-        function = prepare_with_isolation(stage.map, "map", prepare, timeout_s)
+        function = prepare_with_isolation(stage.map, "map", prepare, timeout_s, stage.limits)
     else:
         function = prepare(stage.map)
     return with_limits(function, stage.limits)

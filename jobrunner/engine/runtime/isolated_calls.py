@@ -28,12 +28,14 @@ from msgspec.structs import replace
 from jobrunner.data.columns.arrow import copy_if_table
 from jobrunner.engine.functions import pickling, random_numbers
 from jobrunner.engine.functions.context import PROGRESS_S, SplitInfo, Task, UnknownSplit, named_output, running, task
+from jobrunner.engine.functions.rate_limit import CallLimits
 from jobrunner.engine.functions.reducers import BadValue
 from jobrunner.engine.functions.slot_state import close_slot_state
 from jobrunner.engine.functions.timing import FunctionTimer
+from jobrunner.engine.functions.traits import is_async, user_functions
 from jobrunner.engine.functions.user_function import UserFunction, call_and_await, function_label, until_exhausted
 from jobrunner.engine.resume.task.opened_files import ReadSet, observer
-from jobrunner.engine.runtime.job_code import JobCode
+from jobrunner.engine.runtime.job_code import JobCode, StageCode
 from jobrunner.engine.runtime.record_errors import may_be_caused_by_record
 from jobrunner.engine.runtime.user_code import (
     FailureReport,
@@ -41,7 +43,7 @@ from jobrunner.engine.runtime.user_code import (
     describe_failure,
     detecting_unawaited_coroutines,
 )
-from jobrunner.protocol.values import EndCause
+from jobrunner.protocol.values import EndCause, IsolationLevel
 from jobrunner.support.ids import AttemptId
 from jobrunner.support.spec import params
 from jobrunner.support.system.forker import Forker
@@ -140,13 +142,17 @@ class FunctionProcesses:
         self.next_stream = 0  # Part of the random seed of the current task's next child.
         self._load_code = load_code
         self._prepared_positions: list[int] = []
-        self._has_crashed = False
+        self._level = IsolationLevel.NONE
         self._resize_pools: Callable[[], None] | None = None
 
-    def begin_attempt(self, *, has_crashed: bool, resize_pools: Callable[[], None] | None) -> None:
+    def begin_attempt(
+        self, stage: StageCode, level: IsolationLevel, *, resize_pools: Callable[[], None] | None
+    ) -> None:
         self.next_stream = 0
         self._prepared_positions = []
-        self._has_crashed = has_crashed
+        self._level = level
+        if level and len(user_functions(stage.function)) == 1:
+            self._level = IsolationLevel.ALL
         self._resize_pools = resize_pools
 
     def close(self) -> None:
@@ -157,11 +163,14 @@ class FunctionProcesses:
                 connection.recv()
 
     def prepare(
-        self, function: object, role: str, prepare: Callable[[Any], UserFunction], timeout_s: float
+        self, function: object, role: str, prepare: Callable[[Any], UserFunction], timeout_s: float, limits: CallLimits
     ) -> UserFunction:
         """Return `prepare(function)`, or a proxy for it if the function must be isolated."""
-        if not timeout_s and not self._has_crashed:
+        is_concurrent = limits.in_threads or (is_async(function) and limits.concurrency != 1)
+        needed_level = IsolationLevel.ALL if is_concurrent else IsolationLevel.SEQUENTIAL
+        if not timeout_s and self._level < needed_level:
             return prepare(function)
+
         position = [id(other) for other in _functions_of(self._load_code())].index(id(function))
         self._prepared_positions.append(position)
         begin = _BeginTask(

@@ -55,6 +55,11 @@ class StageCode(msgspec.Struct, frozen=True):
     stateful: bool = False
     reuse_processes: bool = False
 
+    @property
+    def function(self) -> object:
+        """The function that turns the stage's input into its output."""
+        return self.functions.reduce if self.functions.map is None else self.functions.map
+
     def run_attempt(
         self, run: ipc.ExecuteAttempt, progress: Callable[[], None], tracker: OutputTracker | None
     ) -> MapResult | OutputResult:

@@ -11,7 +11,15 @@ from jobrunner.master.state.model import MasterState
 from jobrunner.master.state.resources import grow_memory
 from jobrunner.master.state.tasks import COMMIT_KINDS, StageRecord, estimate_start_ms
 from jobrunner.protocol.client import AttemptInfo, JobError
-from jobrunner.protocol.values import COUNTS_AS_FAILURE, FAILS_JOB, OUTPUT_PATH, DenialKind, EndCause, TaskKind
+from jobrunner.protocol.values import (
+    COUNTS_AS_FAILURE,
+    FAILS_JOB,
+    OUTPUT_PATH,
+    DenialKind,
+    EndCause,
+    IsolationLevel,
+    TaskKind,
+)
 from jobrunner.protocol.worker import AttemptFailure, Denial, Verdict
 from jobrunner.support.ids import SessionId
 
@@ -55,8 +63,7 @@ def fail_attempt(
     if failure.cause == EndCause.LOST_INPUT and partition in stage.moving:  # A copy from a draining worker failed.
         lost_output.copy_failed(state, job, stage, partition)
     if failure.is_crash and running.kind not in COMMIT_KINDS and not stage.attempts_of(partition):
-        # The crash may not recur, so only every other attempt is isolated: it runs its functions in child processes.
-        stage.isolated[partition] = not stage.isolated.get(partition)
+        stage.isolated[partition] = _next_isolation(stage.isolated.get(partition, IsolationLevel.NONE), failure)
     if failure.cause not in COUNTS_AS_FAILURE:
         return Verdict.ACCEPTED
     if failure.cause == EndCause.MEMORY and grow_memory(stage, running, session, state.assigned.shapes):
@@ -77,6 +84,13 @@ def fail_attempt(
             denial = Denial(OUTPUT_PATH, DenialKind.TEMPORARY, failure.message)
             access.deny(state, job, stage, failure.attempt, session, [denial])
     return Verdict.ACCEPTED
+
+
+def _next_isolation(level: IsolationLevel, crash: AttemptFailure) -> IsolationLevel:
+    """Isolate more after each crash. If that is impossible, run normally again, since the crash may not recur."""
+    if level is IsolationLevel.ALL or crash.cause == EndCause.EXCEPTION:
+        return IsolationLevel.NONE
+    return IsolationLevel(level + 1)
 
 
 def _is_repeated_failure(

@@ -20,7 +20,7 @@ from jobrunner.master.state.jobs import JobRecord
 from jobrunner.master.state.model import MasterState
 from jobrunner.master.state.tasks import AssignedAttempt
 from jobrunner.protocol.client import EdgeKind, JobState
-from jobrunner.protocol.values import EndCause
+from jobrunner.protocol.values import EndCause, IsolationLevel
 from jobrunner.protocol.worker import (
     EdgeInput,
     Ended,
@@ -233,7 +233,7 @@ def _start_instruction(state: MasterState, running: AssignedAttempt, *, is_first
         schemas=job.other_schemas(stage),
         earlier=earlier_attempt(state, stage, running.attempt.partition),  # Output to copy from a draining worker.
         stage_tasks=stage.spec.tasks,
-        is_isolated=stage.isolated.get(running.attempt.partition, False),  # After a crash, use child processes.
+        isolation=stage.isolated.get(running.attempt.partition, IsolationLevel.NONE),
     )
 
 

@@ -34,7 +34,7 @@ from jobrunner.protocol.client import AttemptInfo, JobError, OutputTotals, Stage
 from jobrunner.protocol.locks import ForcedRelease, KeyChange, KeyValue
 from jobrunner.protocol.run_report import RunReport
 from jobrunner.protocol.tally import JobTally
-from jobrunner.protocol.values import Place
+from jobrunner.protocol.values import IsolationLevel, Place
 from jobrunner.support.encoding.big_integers import BigIntegerEncoder
 from jobrunner.support.encoding.integers import from_little_endian, little_endian_view
 from jobrunner.support.errors import CorruptData, LogTooNew
@@ -78,7 +78,7 @@ class _StageImage(_Image, frozen=True):
     is_balanced: bool
     slices: list[Slice]
     moving: dict[int, None]
-    isolated: dict[int, bool]
+    isolated: dict[int, IsolationLevel]
 
 
 class _JobImage(_Image, frozen=True):

@@ -25,7 +25,7 @@ import msgspec
 
 from jobrunner.protocol.balancing import PartitionSizes, Slice
 from jobrunner.protocol.client import StageSpec, check_graph
-from jobrunner.protocol.values import AttemptSize, EndCause, Place, TaskKind
+from jobrunner.protocol.values import AttemptSize, EndCause, IsolationLevel, Place, TaskKind
 from jobrunner.support.errors import SpecError
 from jobrunner.support.ids import AttemptId, SessionId, Token
 
@@ -151,8 +151,8 @@ class StageRecord(msgspec.Struct):
     run_ms: int = 0  # Sum of their run times.
     # Tasks that were reopened only to copy their output from a draining worker. They need no input and no slot.
     moving: dict[int, None] = msgspec.field(default_factory=dict)
-    # For each task that has crashed, whether its next attempt runs the user's functions in child processes.
-    isolated: dict[int, bool] = msgspec.field(default_factory=dict)
+    # For each task that has crashed, which functions its next attempt runs in child processes.
+    isolated: dict[int, IsolationLevel] = msgspec.field(default_factory=dict)
     index: OutputIndex = msgspec.field(default_factory=OutputIndex)
 
     @property

@@ -222,7 +222,7 @@ class SlotProcess:
         if refusal := self._check_access(start, self._plan):
             return refusal
         stage = self._stages[start.attempt.stage]
-        self._needs_new_process = stage.stateful or start.is_isolated
+        self._needs_new_process = stage.stateful or bool(start.isolation)
         if stage.reuse_processes:
             self._needs_closing |= any(map(has_slot_close, stage.functions.user_functions()))
         threads = max(1, self._plan.stage(start.attempt.stage).resources.milli_cpus // 1000)
@@ -231,7 +231,7 @@ class SlotProcess:
             self._resize_pools = partial(resize_thread_pools, run.thread_variables, threads)
             self._resize_pools()
         if self._function_processes is not None:
-            self._function_processes.begin_attempt(has_crashed=start.is_isolated, resize_pools=self._resize_pools)
+            self._function_processes.begin_attempt(stage, start.isolation, resize_pools=self._resize_pools)
         if run.split:  # The plan omits its splits, so the agent has fetched this task's split to a file.
             with open(run.split, "rb") as file:
                 self._plan = with_own_split(stage.plan, file.read())
@@ -250,7 +250,7 @@ class SlotProcess:
     def _prepare_isolation(self, run: ipc.ExecuteAttempt) -> None:
         """Set up child processes for user code, if needed. Call this before the job's imports make forking unsafe."""
         plan = load_plan(run.plan) if self._code is None else self._code.plan
-        if run.start.is_isolated or plan.has_timeouts:  # `is_isolated`: an earlier attempt of the task has crashed.
+        if run.start.isolation or plan.has_timeouts:  # `isolation`: an earlier attempt of the task has crashed.
             from jobrunner.engine.runtime.isolated_calls import FunctionProcesses  # Lazy: most jobs need none.
 
             slot_sockets = [self._agent.socket, self._attempts]

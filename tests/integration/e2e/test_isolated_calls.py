@@ -1,5 +1,6 @@
 """Records that end or block their process, on a real cluster."""
 
+import asyncio
 import os
 import random
 import re
@@ -320,3 +321,16 @@ def test_resume_repeats_the_calls_that_failed_the_run(limit, cluster: LocalClust
     (tmp_path / "outage").unlink()
     result = answers.write_json(tmp_path / "out", resume=True, **options)
     assert (len(list(jr.open_output(tmp_path / "out"))), result.status.stages[0].reused) == (40, 2)
+
+
+class Overlapping:
+    def setup(self) -> None:
+        self.both = asyncio.Barrier(2)
+
+    async def __call__(self, row: dict[str, int]) -> int:
+        await asyncio.wait_for(self.both.wait(), 30)
+        return row["id"]
+
+
+def test_crash_of_a_parser_leaves_the_next_function_concurrent(options) -> None:
+    assert jr.from_items([2, 3, 4]).map(parse, on_error="skip").map(Overlapping).collect(**options) == [2, 4]
