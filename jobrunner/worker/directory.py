@@ -4,6 +4,7 @@
     worker-N/blobs/<hash>            plans, code and large blobs, verified against their hash
     worker-N/responses/<job>/...     long lists of map output locations and of winning attempts, for slots to read
     worker-N/scratch/<job>/slot-1/   per slot; emptied after each attempt, deleted after the slot exits
+    worker-N/tmp/1/                  per slot; TMPDIR of its isolated functions, deleted after the slot exits
     worker-N/blocks/<job>/...        block files (map output)
     worker-N/finished/...            finished work: task output kept for resuming a job; see `engine/resume`
     worker-N/trash/                  pending deletion
@@ -66,7 +67,7 @@ def open_directory(path: str, cluster_id: str) -> Directory:
 
     Raises SpecError if it is in use or belongs to another cluster, or CorruptData if it cannot be read.
     """
-    for name in ("", "blobs", "responses", "scratch", "blocks", "trash"):
+    for name in ("", "blobs", "responses", "scratch", "tmp", "blocks", "trash"):
         try:
             os.mkdir(os.path.join(path, name), mode=0o700)
         except FileExistsError:
@@ -218,7 +219,7 @@ def delete_leftovers(directory: Directory) -> None:
 
     Blobs are deleted too, because this agent does not know their jobs and could never evict them.
     """
-    for folder in ("responses", "blobs", "scratch", "trash"):
+    for folder in ("responses", "blobs", "scratch", "tmp", "trash"):
         empty_directory(directory.below(folder))  # Keep the folder: recreating it could fail on a full disk.
         make_directories(directory.below(folder), levels=1)
 

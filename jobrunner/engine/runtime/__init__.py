@@ -7,6 +7,7 @@
     results          writes results to outputs or to block files
     user_code        progress tracking and error reports
     record_errors    `on_error` and `retries` for the calls of a function. The masters retry whole tasks
+    isolated_calls   calls in a child process, for `timeout` and after a crash; `temporary_files` cleans up after them
     finished_work    reuses an earlier result if there is one, and stores the attempt's result for later reuse
     ipc              messages between the agent, fork servers and slots
     replay           in-process execution of attempts

@@ -157,6 +157,7 @@ class ExecuteAttempt(IpcMessage, frozen=True):
     finished: tuple[str, ...] = ()  # The directories in which to keep finished work. See AgentConfig.
     split: str = ""  # Path of the attempt's TaskSplit, if the list of input files is stored outside the plan.
     consecutive_failures: dict[str, int] = {}  # From the AttemptFinished of the attempt whose place this one takes.
+    temporary: str = ""  # A directory that lasts as long as the slot. Its path is short enough for Unix sockets.
 
     @property
     def block_file(self) -> str:

@@ -37,6 +37,7 @@ from jobrunner.engine.functions.user_function import UserFunction, call_and_awai
 from jobrunner.engine.resume.task.opened_files import ReadSet, observer
 from jobrunner.engine.runtime.job_code import JobCode, StageCode
 from jobrunner.engine.runtime.record_errors import may_be_caused_by_record
+from jobrunner.engine.runtime.temporary_files import TemporaryFiles, use_temporary_directory
 from jobrunner.engine.runtime.user_code import (
     FailureReport,
     IsolatedError,
@@ -72,6 +73,7 @@ class _ChildRequest(msgspec.Struct, frozen=True):
     method: _BeginTask | str  # "call", or one of _HOOKS.
     argument: bytes
     split: SplitInfo | UnknownSplit | None
+    temporary_directory: str = ""
 
 
 class _Dependencies(msgspec.Struct, frozen=True):
@@ -134,9 +136,10 @@ def _cannot_isolate(requirement: str) -> IsolatedError:
 class FunctionProcesses:
     """The child processes of one slot. Create this object before the slot runs its first task."""
 
-    def __init__(self, load_code: Callable[[], JobCode], private: Iterable[socket.socket]) -> None:
+    def __init__(self, load_code: Callable[[], JobCode], private: Iterable[socket.socket], temporary: str) -> None:
         """`private` are the slot's own sockets, which the children must not inherit."""
         self.forker = Forker(lambda connection: _FunctionServer(connection, load_code()).serve(), private)
+        self.temporary_files = TemporaryFiles(temporary)
         # The pid and connection of each child, by the function's position and its occurrence number within a task.
         self.children: dict[tuple[int, int], tuple[int, Connection]] = {}
         self.next_stream = 0  # Part of the random seed of the current task's next child.
@@ -259,8 +262,11 @@ class _FunctionProxy:
         """Send a request and wait for the response. Raises _ProcessEndedError if the child exits or times out."""
         forker = self._processes.forker
         pid, connection = self._processes.children[self._key]
+        temporary_files = self._processes.temporary_files
+        temporary_files.begin_call()
         with contextlib.suppress(ConnectionError):
-            connection.send(request)
+            connection.send(replace(request, temporary_directory=temporary_files.directory))
+
         waited_s = 0.0
         status = None
         while status is None and (not timeout_s or waited_s < timeout_s):
@@ -280,6 +286,9 @@ class _FunctionProxy:
         del self._processes.children[self._key]
         if status is None:
             forker.kill(pid)
+        temporary_files.delete_files_of_call()
+
+        if status is None:
             raise _ProcessEndedError(f"took longer than timeout={timeout_s:g} s", is_timeout=True)
         if -status in EXTERNAL_SIGNALS:  # No record is to blame, so the attempt ends as it would without a child.
             os.kill(os.getpid(), signal.SIGKILL)
@@ -341,6 +350,7 @@ class _FunctionServer:
             if isinstance(request.method, _BeginTask):
                 self._enter_task(request.method)
             task().split = request.split
+            use_temporary_directory(request.temporary_directory)
             self._is_calling = True
             try:
                 with observer.observing(**self._observer_arguments), detecting_unawaited_coroutines():

@@ -16,7 +16,7 @@ from jobrunner.support.system import portability
 class Forker:
     """A fork server cloned from this process. Its children run `main`, and are killed when this process exits.
 
-    The children do not inherit the `private` sockets.
+    The children do not inherit the `private` sockets. On Linux, a child's descendants end with it even if it crashes.
     """
 
     def __init__(self, main: Callable[[Connection], None], private: Iterable[socket.socket]) -> None:
@@ -49,14 +49,28 @@ class Forker:
 
 
 def _serve(control: Connection, main: Callable[[Connection], None]) -> None:
+    children = set[int]()
     while True:
         request = control.recv()
         if request is None:
             with Connection(recv_handle(control)) as connection:
-                control.send(_fork(lambda: main(connection), to_close=[control]))
+                pid = _fork(lambda: main(connection), to_close=[control])
+            children.add(pid)
+            control.send(pid)
         else:
             pid, status = os.waitpid(*request)
+            children.discard(pid)
+            if pid:
+                _kill_orphans(children)
             control.send(os.waitstatus_to_exitcode(status) if pid else None)
+
+
+def _kill_orphans(children: set[int]) -> None:
+    """Kill what dead children have left behind. The living ones adopt their own orphans."""
+    while orphans := set(portability.children()) - children:
+        portability.send_signal(orphans, signal.SIGKILL)
+        for pid in orphans:
+            os.waitpid(pid, 0)
 
 
 def _fork(main: Callable[[], None], to_close: Iterable[Connection | socket.socket]) -> int:
@@ -65,6 +79,7 @@ def _fork(main: Callable[[], None], to_close: Iterable[Connection | socket.socke
         return pid
     try:
         die_with_parent()
+        portability.adopt_orphans()
         for connection in to_close:
             connection.close()
         with contextlib.suppress(EOFError, ConnectionError):  # The other end has exited.

@@ -537,6 +537,7 @@ class Agent:
             thread_variables=self._thread_variables,
             finished=self._finished_work_roots,
             split=split,
+            temporary=self._directory.below("tmp", str(slot)),
             consecutive_failures=passed_on.pop() if passed_on else {},
         )
         self._pool.run(slot, run, lambda: self._log(start, limits))
@@ -605,7 +606,7 @@ class Agent:
         self._keep_for_replay(start)
         scratch = self._scratch.pop(slot, None)
         if scratch is not None:
-            self._janitor.delete([scratch])
+            self._janitor.delete([scratch, self._directory.below("tmp", str(slot))])
         tail = self._pool.tail(slot)
         self.perform(self._core.slot_exited(slot, cause, message, tail, has_begun=has_begun, is_crash=is_crash))
 

@@ -254,7 +254,9 @@ class SlotProcess:
             from jobrunner.engine.runtime.isolated_calls import FunctionProcesses  # Lazy: most jobs need none.
 
             slot_sockets = [self._agent.socket, self._attempts]
-            self._function_processes = FunctionProcesses(partial(self._loaded_code, run.plan), slot_sockets)
+            self._function_processes = FunctionProcesses(
+                partial(self._loaded_code, run.plan), slot_sockets, run.temporary
+            )
             set_isolation(self._function_processes.prepare)
 
     def _check_access(self, start: Start, plan: JobPlan) -> AttemptFailure | None:

@@ -5,6 +5,8 @@ import os
 import random
 import re
 import signal
+import subprocess
+import tempfile
 import threading
 import time
 from collections.abc import Iterator
@@ -15,6 +17,7 @@ from pathlib import Path
 import pytest
 
 import jobrunner as jr
+from jobrunner.support.system.portability import process_alive
 from jobrunner.testing import LocalCluster
 from jobrunner.testing.local import wait_until
 from tests.support.clusters.crash_cluster import LONG_LEASES
@@ -334,3 +337,21 @@ class Overlapping:
 
 def test_crash_of_a_parser_leaves_the_next_function_concurrent(options) -> None:
     assert jr.from_items([2, 3, 4]).map(parse, on_error="skip").map(Overlapping).collect(**options) == [2, 4]
+
+
+def convert(log: Path, ending: str) -> list[tuple[bool, bool]]:
+    if ending == "look":
+        entries = [line.split() for line in log.read_text().splitlines()]
+        return [(process_alive(int(pid)), os.path.exists(path)) for pid, path in entries]
+
+    helper = subprocess.Popen(["sleep", "600"], start_new_session=True)
+    with log.open("a") as file:
+        print(helper.pid, tempfile.mkdtemp(), file=file)
+    {"return": list, "hang": block, "crash": os.abort}[ending]()
+    return []
+
+
+def test_killed_call_leaves_no_process_or_file_but_earlier_files_stay(options, tmp_path: Path) -> None:
+    endings = jr.from_items(["return", "hang", "crash", "look"])
+    left = endings.flat_map(partial(convert, tmp_path / "log"), timeout=TIMEOUT_S, on_error="skip").collect(**options)
+    assert left == [(False, True), *[(False, False)] * 3]

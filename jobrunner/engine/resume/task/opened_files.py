@@ -54,6 +54,7 @@ _JOBRUNNER_IO_PATHS = (
     "commit/",
     "engine/resume/",
     "engine/runtime/finished_work.py",
+    "engine/runtime/temporary_files.py",
     "engine/shuffle/files/",
     "support/system/files.py",
     "support/system/portability.py",

@@ -1,0 +1,46 @@
+"""The temporary directory of a slot's child processes, from which the files of a killed call are deleted.
+
+The files of other calls stay until the slot exits, because a later function may still need them.
+"""
+
+import os
+import tempfile
+
+from jobrunner.support.system.files import make_directories, remove_tree
+
+_LISTED_MAX = 200  # A directory with more entries is replaced, so that listing it stays cheap.
+
+
+class TemporaryFiles:
+    """The slot's view of the directories below `root`."""
+
+    def __init__(self, root: str) -> None:
+        self._root = root
+        self._number = 0
+        self._earlier: list[str] = []
+
+    @property
+    def directory(self) -> str:
+        return f"{self._root}/{self._number}"
+
+    def begin_call(self) -> None:
+        if len(self._earlier) > _LISTED_MAX:
+            self._number += 1
+        self._earlier = self._names()
+
+    def delete_files_of_call(self) -> None:
+        for name in set(self._names()).difference(self._earlier):
+            remove_tree(f"{self.directory}/{name}")
+
+    def _names(self) -> list[str]:
+        try:
+            return os.listdir(self.directory)
+        except FileNotFoundError:
+            make_directories(self.directory, levels=3)
+            return []
+
+
+def use_temporary_directory(directory: str) -> None:
+    """Make this process, its libraries and its subprocesses create their temporary files in `directory`."""
+    if tempfile.tempdir != directory:
+        tempfile.tempdir = os.environ["TMPDIR"] = directory
