@@ -95,14 +95,14 @@ class Operator(msgspec.Struct, frozen=True):
         return tuple(functions)
 
     @property
-    def policies(self) -> tuple[ErrorPolicy, ...]:
-        return tuple(
-            policy for argument in self._arguments() if isinstance(argument, Operator) for policy in argument.policies
-        )
+    def applications(self) -> "tuple[Apply, ...]":
+        """The operators that apply a function with its options: this one, or those in its fields."""
+        inner = (argument for argument in self._arguments() if isinstance(argument, Operator))
+        return tuple(application for operator in inner for application in operator.applications)
 
     @property
-    def has_expensive_calls(self) -> bool:
-        return any(isinstance(argument, Operator) and argument.has_expensive_calls for argument in self._arguments())
+    def policies(self) -> tuple[ErrorPolicy, ...]:
+        return tuple(application.policy for application in self.applications if application.policy)
 
     def for_branch(self, branch: int) -> Self:
         """Return the operator for one branch. Operators that key records by position need the branch's index."""
@@ -137,13 +137,15 @@ class Fused(msgspec.Struct, frozen=True):
 
     @property
     def __jobrunner__(self) -> FunctionTraits:
+        steps = [application for operator in self.operators for application in operator.applications]
         return FunctionTraits(
             takes=self.takes,
             gives=self.gives,
             is_stage_function=True,
             functions=tuple(function for operator in self.operators for function in operator.functions),
             policies=tuple(policy for operator in self.operators for policy in operator.policies),
-            has_expensive_calls=any(operator.has_expensive_calls for operator in self.operators),
+            with_timeout=tuple(step.function for step in steps if step.policy and step.policy.timeout_s),
+            has_expensive_calls=any(is_expensive(step.function, step.limits, step.policy) for step in steps),
             stops_early=any(operator.stops_early for operator in self.operators),
             takes_headers=self.operators[0].has_headers,
         )
@@ -330,14 +332,8 @@ class Apply(Operator, frozen=True):
         return (self.function,)
 
     @property
-    def policies(self) -> tuple[ErrorPolicy, ...]:
-        if self.policy is None:
-            return ()
-        return (self.policy,)
-
-    @property
-    def has_expensive_calls(self) -> bool:
-        return is_expensive(self.function, self.limits, self.policy)
+    def applications(self) -> "tuple[Apply, ...]":
+        return (self,)
 
     def start(self, items: Iterator[Any], hook_calls: list[Iterator[object]]) -> Iterator[object]:
         prepare = partial(prepare_callable, role=self.method)

@@ -294,9 +294,13 @@ def _dispatch_table() -> dict[Any, Any]:
 
 
 class RowPickler:
-    """A converter of values to rows. Its methods raise BadValue for a value that cannot be pickled."""
+    """A converter of values to rows. Its methods raise BadValue for a value that cannot be pickled.
 
-    def __init__(self) -> None:
+    Rows that are `transient` are never stored or compared, so they need not be pickled by value.
+    """
+
+    def __init__(self, *, transient: bool = False) -> None:
+        self._is_transient = transient
         self._written: list[bytes] = []
         self._memo = _initial_memo()
         self._file = SimpleNamespace(write=self._written.append)
@@ -311,7 +315,7 @@ class RowPickler:
             self._knows_tensors = bool(tensor_reducers())
 
         pickler = self._pickler
-        if _is_by_value:
+        if _is_by_value and not self._is_transient:
             pickler = _TreePickler(self._file, 3, fix_imports=False)
             pickler.dispatch_table = self._pickler.dispatch_table
             pickler.fast = True

@@ -44,6 +44,7 @@ class FunctionTraits(msgspec.Struct, frozen=True):
     runs_program: bool = False
     functions: tuple[Any, ...] | None = None  # For a fused chain of dataset operators, the user's functions in it.
     policies: "tuple[ErrorPolicy, ...]" = ()  # The error policies of `functions`.
+    with_timeout: tuple[object, ...] = ()  # Those of `functions` that have a timeout.
     has_expensive_calls: bool = False  # Whether `is_expensive` holds for one of `functions`, given its options.
     stops_early: bool = False  # It stops reading once it has enough results, as a dataset's `limit` does.
     takes_headers: bool = False  # The values of the key None go to every task of this reduce function, and come first.

@@ -145,12 +145,20 @@ class FunctionProcesses:
         self.next_stream = 0  # Part of the random seed of the current task's next child.
         self._load_code = load_code
         self._prepared_positions: list[int] = []
+        self._stage_function: object = None
         self._level = IsolationLevel.NONE
         self._resize_pools: Callable[[], None] | None = None
 
     def begin_attempt(
         self, stage: StageCode, level: IsolationLevel, *, resize_pools: Callable[[], None] | None
     ) -> None:
+        # The children of another stage would only take memory from this one.
+        if stage.function is not self._stage_function and not stage.reuse_processes:
+            while self.children:
+                _, (pid, _) = self.children.popitem()
+                self.forker.kill(pid)
+
+        self._stage_function = stage.function
         self.next_stream = 0
         self._prepared_positions = []
         self._level = level
@@ -198,7 +206,7 @@ class _FunctionProxy:
         self._begin = begin
         self._timeout_s = timeout_s
         self._task = task()
-        self._pickler = pickling.RowPickler()
+        self._pickler = pickling.RowPickler(transient=True)
 
     def prepare(self) -> UserFunction:
         self._function = self._start(is_restart=False)

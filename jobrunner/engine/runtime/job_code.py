@@ -14,6 +14,8 @@ from pathlib import Path
 import msgspec
 
 from jobrunner.data.formats.registry import is_built_in, load_format, require_extras
+from jobrunner.data.formats.values.arrow_data import ArrowData
+from jobrunner.data.formats.values.items import Items
 from jobrunner.data.storage.blobs import catalog
 from jobrunner.data.storage.filesystem import preload, use_config_dir
 from jobrunner.engine.functions.pickling import set_pickling_by_value
@@ -66,7 +68,8 @@ class StageCode(msgspec.Struct, frozen=True):
         """Run an attempt. Raises LostOutput and propagates errors from user code and I/O."""
         if not self.plan.is_small_query:
             seed_task(run.start.attempt.task, self.plan.seeds)
-        set_pickling_by_value(is_on=self.reuse_processes)  # Pickles must then not depend on object identity.
+        # Caches that outlive a task decide which objects are identical, so pickles must not depend on that.
+        set_pickling_by_value(is_on=self.reuse_processes or self.plan.has_timeouts)
         if self.plan.resume is None:
             return self._compute(run, progress, tracker)
         try:
@@ -215,23 +218,27 @@ def _functions_of(stage: StagePlan, functions: JobFunctions) -> StageFunctions:
     return functions.stages[stage.name]
 
 
-def _is_built_in_scan(format: object) -> bool:
-    """Return True for the wrapper with which a dataset reads some columns of a built-in format."""
+def _is_stateless_format(format: object) -> bool:
+    """Return True for plain values from memory, and for a dataset's wrapper around a built-in format."""
     underlying = getattr(format, "_underlying", format)
-    return underlying is not format and is_built_in(underlying)
+    if type(underlying) is Items:
+        return not may_leave_state(underlying.shared_code)
+    return type(underlying) is ArrowData or (underlying is not format and is_built_in(underlying))
 
 
 def _stateful_stages(plan: JobPlan, functions: JobFunctions) -> range:
     """Return the positions of the first stateful stage and all later stages, which may call methods on its values."""
     # A custom format is an object with attributes, and any stage may read or write with it.
-    if not all(map(_is_built_in_scan, functions.formats.values())):
+    if not all(map(_is_stateless_format, functions.formats.values())):
         return range(len(plan.stages))
     for position, stage in enumerate(plan.stages):
         code = _functions_of(stage, functions)
         if stage.kind is TaskKind.MAP:
-            is_stateful = may_leave_state((code.map, *code.maps, code.combine, code.partition))
+            maps = (code.map, *code.maps)
+            with_timeout = maps if plan.input.timeout_s else traits_of(code.map).with_timeout
+            is_stateful = may_leave_state((*maps, code.combine, code.partition), with_timeout=with_timeout)
         else:
-            is_stateful = may_leave_state((code.reduce,))
+            is_stateful = may_leave_state((code.reduce,), with_timeout=traits_of(code.reduce).with_timeout)
         if is_stateful:
             return range(position, len(plan.stages))
     return range(0)

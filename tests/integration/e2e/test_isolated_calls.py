@@ -355,3 +355,44 @@ def test_killed_call_leaves_no_process_or_file_but_earlier_files_stay(options, t
     endings = jr.from_items(["return", "hang", "crash", "look"])
     left = endings.flat_map(partial(convert, tmp_path / "log"), timeout=TIMEOUT_S, on_error="skip").collect(**options)
     assert left == [(False, True), *[(False, False)] * 3]
+
+
+SEEN: list[int] = []
+
+
+def use_library(number: int) -> int:
+    import xml.etree.ElementTree
+
+    xml.etree.ElementTree.fromstring(f"<p>{Word(str(number))}</p>")
+    return os.getpid()
+
+
+def change_global(number: int) -> int:
+    SEEN.append(number)
+    return os.getpid()
+
+
+class Configured:
+    def __init__(self) -> None:
+        self.parse = use_library
+
+    def __call__(self, number: int) -> int:
+        return self.parse(number)
+
+
+class Closing(Configured):
+    def close(self) -> None:
+        pass
+
+
+class Counting(Configured):
+    count = 0
+
+    def setup(self) -> None:
+        type(self).count += 1
+
+
+@pytest.mark.parametrize("function", [use_library, Configured, Configured(), change_global, Closing, Counting])
+def test_process_stays_warm_unless_the_function_may_keep_state(function, cluster: LocalCluster) -> None:
+    pids = set(jr.from_items(range(4)).map(function, timeout=60).collect(cluster=cluster.client, mappers=4))
+    assert len(pids) in ([4] if function in (change_global, Closing, Counting) else [1, 2])

@@ -56,6 +56,11 @@ class Items(InputFormat):
     def __reduce__(self) -> tuple[object, ...]:
         return Items, ((), self._shared)  # Tasks get the items through their splits.
 
+    @property
+    def shared_code(self) -> Sequence[object]:
+        """The classes, functions and modules to which the items refer."""
+        return self._shared
+
     def splits(self, urls: Sequence[str], context: ReadContext) -> Iterator[InputSplit]:
         """Yield `context.tasks` splits with equal item counts, or more if they would exceed `context.split_bytes`."""
         count = len(self.items)

@@ -7,27 +7,35 @@ Reuse is safe if the functions are stateless: they assign only to local variable
 
 Anything else, such as a list, a user-defined class or another library, is treated as state. A false positive costs only
 one fork per task, which `Job(reuse_processes=True)` avoids.
+
+A function with `timeout=` has small tasks, which must be cheap. Only the user's own state counts for it: the caches of
+installed libraries are what makes a process warm.
 """
 
 import builtins
 import contextlib
 import datetime
+import dis
+import logging
 import os
 import re
 import struct
 import sys
-from collections.abc import Iterable
+from collections.abc import Collection, Iterable
 from decimal import Decimal
 from fractions import Fraction
 from functools import partial
+from importlib.util import find_spec
+from itertools import pairwise
 from pathlib import PosixPath, PurePosixPath
-from types import BuiltinFunctionType, FunctionType, MethodDescriptorType, MethodType, ModuleType
+from types import BuiltinFunctionType, CodeType, FunctionType, MethodDescriptorType, MethodType, ModuleType
 from typing import Any
 
 from jobrunner.engine.functions import reducers
 from jobrunner.engine.functions.random_numbers import global_generator_name
 from jobrunner.engine.functions.traits import FunctionTraits, user_functions
-from jobrunner.engine.shipping.loading.fingerprint import ATOMS, global_names, look_up, operations
+from jobrunner.engine.shipping.loading.fingerprint import ATOMS, global_names, look_up, nested_code, operations
+from jobrunner.engine.shipping.loading.importing import is_installed
 from jobrunner.engine.shuffle import repartition
 
 _IMMUTABLE = ATOMS | {  # ATOMS are the built-in scalar types, such as int and str.
@@ -45,24 +53,48 @@ _STATELESS_MODULES = frozenset(  # Includes submodules. The global RNGs are rese
 _STATELESS_FUNCTIONS = (open, os.getpid, os.getenv)
 _UNSAFE_NAMES = re.compile(  # Reflection, and functions that change a setting of a stateless module.
     r"__(?!name__)\w+__|(get|set|del)attr|attrgetter|methodcaller|globals|vars|eval|exec|(f|gi|tb)_(globals|frame)"
-    r"|set_\w+|seterr\w*|setbufsize|register\w*|tzset|update_wrapper|wraps|keywords"
+    r"|set_\w+|seterr\w*|setbufsize|register\w*|tzset|update_wrapper|wraps|keywords|modules"
 )
 _ASSIGNMENTS = frozenset({"STORE_GLOBAL", "DELETE_GLOBAL", "STORE_ATTR", "DELETE_ATTR"})
 
 
-def may_leave_state(functions: Iterable[object]) -> bool:
+def may_leave_state(functions: Iterable[object], *, with_timeout: Collection[object] = ()) -> bool:
     """Return False only if calling these functions cannot affect a later task in the same process."""
-    pending = [called for function in functions for called in user_functions(function) if not _is_built_in(called)]
+    timed_ids = set(map(id, with_timeout))
+    called = [called for function in functions for called in user_functions(function) if not _is_built_in(called)]
+    if _reaches_state([function for function in called if id(function) not in timed_ids], set()):
+        return True
+
+    has_close = any(hasattr(function, "close") for function in with_timeout)
+    return has_close or _reaches_state(_shared_parts(with_timeout), set(), trusts_libraries=True)
+
+
+def _shared_parts(functions: Iterable[object]) -> list[object]:
+    """Replace each of the user's callable objects, which tasks copy, with its class and attributes."""
+    parts: list[object] = []
+    for function in functions:
+        has_library_class = _is_library_code(sys.modules.get(type(function).__module__))
+        if has_library_class or isinstance(function, type) or not hasattr(function, "__dict__"):
+            parts.append(function)
+        else:
+            parts += [type(function), *vars(function).values()]
+    return parts
+
+
+def _reaches_state(pending: list[object], names: set[str], *, trusts_libraries: bool = False) -> bool:
+    """Search all that `pending` refers to, and add the names that its code uses to `names`."""
+    referents = _user_referents if trusts_libraries else _referents
     seen: dict[int, object] = {}
-    names: set[str] = set()
     modules: list[ModuleType] = []
     while pending:
         value = pending.pop()
         if id(value) not in seen:
             seen[id(value)] = value
+            if trusts_libraries and _is_library_code(value):
+                value = None
             if type(value) is ModuleType:
                 modules.append(value)
-            elif (parts := _referents(value, names)) is None:
+            elif (parts := referents(value, names)) is None:
                 return True
             else:
                 pending += parts
@@ -97,10 +129,65 @@ def _referents(value: Any, names: set[str]) -> Iterable[object] | None:
     return None
 
 
-def _function_referents(function: FunctionType, names: set[str]) -> list[object] | None:
+def _user_referents(value: Any, names: set[str]) -> Iterable[object] | None:
+    """Like `_referents`, but allow the user's classes, whose instances do not outlive a task, and any library."""
+    if type(value) is FunctionType:
+        return _function_referents(value, names, trusts_libraries=True)
+    if isinstance(value, staticmethod | classmethod):
+        return [value.__func__]
+    if isinstance(value, property):
+        return [value.fget, value.fset]
+    if not isinstance(value, type):
+        return _referents(value, names)
+
+    parts: list[object] = list(value.__bases__)
+    for name, member in vars(value).items():
+        # Python and dataclasses generate special attributes.
+        is_special = name.startswith("__")
+        if not is_special or (hasattr(member, "__code__") and not _is_generated(member.__code__)):
+            parts.append(member)
+    return parts
+
+
+def _is_generated(code: CodeType) -> bool:
+    return is_installed(code.co_filename) or code.co_qualname.startswith("__create_fn__")
+
+
+def _is_library_code(value: object) -> bool:
+    """Return whether this is an installed module, one of its functions or classes, or a logger."""
+    if isinstance(value, ModuleType):
+        return value.__name__ in sys.builtin_module_names or is_installed(vars(value).get("__file__") or "")
+    if not callable(value):
+        return isinstance(value, logging.Logger)
+    module = sys.modules.get(getattr(value, "__module__", ""))
+    return _is_library_code(module) and look_up(module, getattr(value, "__qualname__", "")) is value
+
+
+def _is_library_name(module: str) -> bool:
+    package = module.partition(".")[0]
+    if package in sys.modules:
+        return _is_library_code(sys.modules[package])
+    spec = find_spec(package) if package else None
+    return spec is not None and is_installed(spec.origin or "")
+
+
+def _assigns_only_to_self(code: CodeType) -> bool:
+    """Return whether each assignment to an attribute has the form `self.name = value`."""
+    pairs = (pair for nested in nested_code(code) for pair in pairwise(dis.get_instructions(nested)))
+    targets = (target for target, step in pairs if step.opname == "STORE_ATTR")
+    return all(target.opname.startswith("LOAD_FAST") and target.argrepr.split()[-1] == "self" for target in targets)
+
+
+def _function_referents(
+    function: FunctionType, names: set[str], *, trusts_libraries: bool = False
+) -> list[object] | None:
     code = function.__code__
     parts = [*(function.__defaults__ or ()), *(function.__kwdefaults__ or {}).values(), *vars(function).values()]
     for operation, name in operations(code):  # The bytecode instructions that use a name.
+        if trusts_libraries and operation == "STORE_ATTR" and _assigns_only_to_self(code):
+            continue
+        if trusts_libraries and operation == "IMPORT_NAME" and _is_library_name(name):
+            continue
         assigns_closure = operation in ("STORE_DEREF", "DELETE_DEREF") and name in code.co_freevars
         if operation in _ASSIGNMENTS or assigns_closure or _UNSAFE_NAMES.fullmatch(name):
             return None

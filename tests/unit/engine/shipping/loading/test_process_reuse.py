@@ -174,3 +174,24 @@ def test_stateful_functions_are_detected(function: Any) -> None:
 def test_built_in_method_has_the_state_of_its_object() -> None:
     assert may_leave_state([LISTS["a"].append])
     assert not may_leave_state([", ".join, np.add])
+
+
+@pytest.mark.parametrize(
+    ("source", "is_stateful"),
+    [
+        ("import csv, os\nf = lambda line: os.path.basename(next(csv.reader([line]))[0])", False),
+        ("from html import unescape as f", False),
+        ("seen = []\nf = lambda line: seen.append(line)", True),
+        ("def f(line, seen=set()): seen.add(line)", True),
+        ("def f(line): f.last = line", True),
+        ("def g(line):\n global last; last = line\nf = lambda line: g(line)", True),
+        ("import io\nf = io.StringIO().write", True),
+        ("import functools\nf = functools.partial(lambda seen, line: seen.append(line), [])", True),
+        ("class f:\n seen = []\n def __call__(self, line): self.seen.append(line)", True),
+        ("class C:\n def call(self, line): self.last = line\nf = C().call", True),
+    ],
+)
+def test_only_the_users_state_counts_with_a_timeout(source: str, is_stateful: bool) -> None:
+    names: dict[str, object] = {"__name__": "users_module"}
+    exec(source, names)
+    assert may_leave_state([names["f"]], with_timeout=[names["f"]]) == is_stateful
