@@ -388,18 +388,14 @@ class Apply(Operator, frozen=True):
     ) -> Iterator[Iterable[object]]:
         from jobrunner.data.columns.arrow import copy_if_table
 
-        def results_of(call: Callable[..., Any], record: object) -> Iterator[object]:
-            results = self.apply(call, iter((record,)))
+        def apply_and_copy(call: Callable[..., Any], records: Iterator[object]) -> Iterator[object]:
+            results = self.apply(call, records)
             if self.takes == "batches":
                 return map(copy_if_table, results)
-            if self.may_yield:
-                return map(object_reuse.defensive_copy, results)
-            return results
+            return map(object_reuse.defensive_copy, results)
 
-        guard = self._guard(function)
-        for call, records in calls.runs(items):
-            yield from guard.each(partial(results_of, call), records)
-        yield from guard.finish()
+        apply = apply_and_copy if self.may_yield else self.apply
+        return self._guard(function).run(function, calls, apply, items)
 
     def _apply_async(self, function: UserFunction, items: Iterator[object]) -> Iterator[object]:
         from jobrunner.engine.runtime.async_calls import AsyncCalls  # Lazy: asyncio is slow to import.

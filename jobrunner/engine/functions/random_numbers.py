@@ -122,7 +122,7 @@ def peek_used_generators() -> tuple[bool, ...]:
     return used_flags
 
 
-def note_used_generators(used_flags: Sequence[bool]) -> None:
+def note_used_generators(used_flags: Iterable[bool]) -> None:
     """Record which generators a child process has used, given the result of its `peek_used_generators()`."""
     _used_in_children.update(compress(_MODULES, used_flags))
 

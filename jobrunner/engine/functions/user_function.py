@@ -37,6 +37,8 @@ if TYPE_CHECKING:
     from jobrunner.engine.graph.stages import StageFunctions
 
 Item = TypeVar("Item")
+# Divides records into groups. Each comes with its length if all of its calls have already succeeded, and otherwise 0.
+Prefetch = Callable[[Iterator[object]], Iterator[tuple[int, Iterator[object]]]]
 
 _PLAIN_ITERABLES = frozenset({list, set, frozenset, zip, chain, type({}.items())})  # These need no validation.
 _STRING_TYPES = (str, bytes, bytearray, memoryview)
@@ -68,6 +70,7 @@ class UserFunction(msgspec.Struct, frozen=True):
     label: FunctionLabel | None = None  # The name under which its time is reported. None for jobrunner's own functions.
     is_isolated: bool = False  # `call` waits for a child process, even if the function is async.
     set_up_again: Callable[[], None] | None = None  # Repeats `setup_slot()`. No call may be running.
+    prefetch: Prefetch | None = None  # Makes the calls for many records at once. `call` then returns their outcomes.
 
     @property
     def is_concurrent(self) -> bool:

@@ -8,6 +8,7 @@
     user_code        progress tracking and error reports
     record_errors    `on_error` and `retries` for the calls of a function. The masters retry whole tasks
     isolated_calls   calls in a child process, for `timeout` and after a crash; `temporary_files` cleans up after them
+    result_buffer    the memory in which such a child returns its results
     finished_work    reuses an earlier result if there is one, and stores the attempt's result for later reuse
     ipc              messages between the agent, fork servers and slots
     replay           in-process execution of attempts

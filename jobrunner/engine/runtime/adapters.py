@@ -158,13 +158,12 @@ def _call_per_record(function: UserFunction, reader: InputReader) -> _ResultGrou
 
 
 def _call_per_record_guarded(function: UserFunction, reader: InputReader, guard: ErrorGuard) -> _ResultGroups:
-    def pairs_of(call: Callable[[object], object], record: object) -> Iterable[Any]:
-        return map(copy_pair_if_mutable, function.items(call(record)))
+    def pairs_of(call: Callable[[object], object], records: Iterator[object]) -> Iterator[Any]:
+        for record in records:
+            yield from map(copy_pair_if_mutable, function.items(call(record)))
 
     calls = TimedCalls(function.call, function.label, returns_iterable=True)
-    for call, records in calls.runs(chain.from_iterable(reader.steps())):
-        yield from guard.each(partial(pairs_of, call), records)
-    yield from guard.finish()
+    return guard.run(function, calls, pairs_of, chain.from_iterable(reader.steps()))
 
 
 def _call_concurrently(function: UserFunction, reader: InputReader, policy: ErrorPolicy | None) -> _ResultGroups:

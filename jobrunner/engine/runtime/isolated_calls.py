@@ -1,17 +1,22 @@
 """Calls of a function in a child process, so that a crash or a hang costs one record instead of the task.
 
-    slot: reads, counts, writes ──one record──► child: holds the function, and calls it
+    slot: reads, counts, writes ───records────► child: holds the function, and calls it
                                 ◄──the result, counter increments and rows for named outputs──
 
 A function is isolated if it has a timeout, or if an earlier attempt crashed. If a call times out or crashes twice, a
 proxy in the slot raises an exception, so `on_error` and `retries` apply as usual. Each function has its own child,
 which makes one call at a time and serves the slot's later tasks too.
+
+A round trip costs as much as a hundred cheap calls, so a request may hold many records. The child puts their results
+in a ResultBuffer until a call fails, is slow, or has other effects than counting. That call is the request's last, and
+gets the response. No finished call is therefore repeated after a crash, and each call is timed alone.
 """
 
 import contextlib
 import faulthandler
 import inspect
 import os
+import pickle
 import signal
 import socket
 import threading
@@ -19,7 +24,9 @@ import time
 from collections import deque
 from collections.abc import Callable, Generator, ItemsView, Iterable, Iterator, KeysView, ValuesView
 from functools import partial
+from itertools import groupby, repeat
 from multiprocessing.connection import Connection
+from operator import attrgetter
 from typing import Any
 
 import msgspec
@@ -32,18 +39,22 @@ from jobrunner.engine.functions.rate_limit import CallLimits
 from jobrunner.engine.functions.reducers import BadValue
 from jobrunner.engine.functions.slot_state import close_slot_state
 from jobrunner.engine.functions.timing import FunctionTimer
-from jobrunner.engine.functions.traits import is_async, user_functions
+from jobrunner.engine.functions.traits import is_async, traits_of, user_functions
 from jobrunner.engine.functions.user_function import UserFunction, call_and_await, function_label, until_exhausted
 from jobrunner.engine.resume.task.opened_files import ReadSet, observer
 from jobrunner.engine.runtime.job_code import JobCode, StageCode
 from jobrunner.engine.runtime.record_errors import may_be_caused_by_record
+from jobrunner.engine.runtime.result_buffer import ResultBuffer
 from jobrunner.engine.runtime.temporary_files import TemporaryFiles, use_temporary_directory
 from jobrunner.engine.runtime.user_code import (
+    CursorMark,
     FailureReport,
     IsolatedError,
+    RecordCursor,
     describe_failure,
     detecting_unawaited_coroutines,
 )
+from jobrunner.engine.shipping.loading.process_reuse import may_use_files
 from jobrunner.protocol.values import EndCause, IsolationLevel
 from jobrunner.support.ids import AttemptId
 from jobrunner.support.spec import params
@@ -52,7 +63,13 @@ from jobrunner.support.system.signals import EXTERNAL_SIGNALS, signal_name
 
 _CRASHES_MAX = 2  # A first crash may be the delayed effect of an earlier record, so the call is repeated once.
 _HOOKS = ("setup", "close", "set_up_again")
+_PREFETCH_RECORDS_MAX = 1_024
+_PREFETCH_BYTES = 1 << 20
+_REQUEST_S = 0.1  # After this long, a child starts no further call of a request.
 _EXIT_POLL_S = 0.002
+_LAZY_RESULTS = (Iterator, ItemsView, KeysView, ValuesView)
+_PLAIN_TYPES = frozenset({dict, list, tuple, str, int, float, bool})  # They skip the slow tests for other types.
+_NO_ITEMS_OR_COUNTERS = pickle.NONE * 2
 _MUST_PICKLE = "its records and results must be picklable; merge the functions that exchange this value"
 
 
@@ -71,9 +88,10 @@ class _BeginTask(msgspec.Struct, frozen=True):
 
 class _ChildRequest(msgspec.Struct, frozen=True):
     method: _BeginTask | str  # "call", or one of _HOOKS.
-    argument: bytes
+    arguments: bytes  # One pickled row for each call.
     split: SplitInfo | UnknownSplit | None
     temporary_directory: str = ""
+    duration_s: float = 0.0  # The time in which further calls may start.
 
 
 class _Dependencies(msgspec.Struct, frozen=True):
@@ -96,6 +114,12 @@ class _ChildResponse(msgspec.Struct):
     dependencies: _Dependencies | None = None  # None if they have not changed.
 
 
+class _PrefetchedRecord(msgspec.Struct, frozen=True, gc=False):
+    pickled: bytes
+    split: SplitInfo | UnknownSplit | None
+    mark: CursorMark
+
+
 class _ProcessEndedError(Exception):
     def __init__(self, description: str, *, is_timeout: bool = False) -> None:
         super().__init__(description)
@@ -108,20 +132,30 @@ def _functions_of(code: JobCode) -> list[object]:
 
 
 def _dump(pickler: pickling.RowPickler, value: object) -> bytes:
+    # For a line of text, starting a pickler would take longer than many functions do.
+    if type(value) is str and len(value) < _PREFETCH_BYTES:
+        encoded = value.encode("utf-8", "surrogatepass")
+        return pickle.BINUNICODE + len(encoded).to_bytes(4, "little") + encoded
+
     try:
-        return pickler.dump(copy_if_table(value))  # The pickle of a slice would include the whole table.
+        # The pickle of a slice would include the whole table.
+        return pickler.dump(value if type(value) in _PLAIN_TYPES else copy_if_table(value))
     except BadValue as error:
         raise _cannot_isolate(f"{_MUST_PICKLE}: {error}") from None
 
 
 def _load(data: bytes) -> Any:
+    (value,) = _load_all(data)
+    return value
+
+
+def _load_all(data: bytes) -> list[Any]:
     try:
-        (value,) = pickling.load_rows(data)
+        return pickling.load_rows(data)
     except MemoryError:
         raise
     except Exception as error:  # It is not the function's error, so `on_error` must not skip the record.
         raise _cannot_isolate(f"{_MUST_PICKLE}: {error}") from None
-    return value
 
 
 def _cannot_isolate(requirement: str) -> IsolatedError:
@@ -138,7 +172,8 @@ class FunctionProcesses:
 
     def __init__(self, load_code: Callable[[], JobCode], private: Iterable[socket.socket], temporary: str) -> None:
         """`private` are the slot's own sockets, which the children must not inherit."""
-        self.forker = Forker(lambda connection: _FunctionServer(connection, load_code()).serve(), private)
+        self.results = ResultBuffer()
+        self.forker = Forker(lambda connection: _FunctionServer(connection, load_code(), self.results).serve(), private)
         self.temporary_files = TemporaryFiles(temporary)
         # The pid and connection of each child, by the function's position and its occurrence number within a task.
         self.children: dict[tuple[int, int], tuple[int, Connection]] = {}
@@ -194,7 +229,17 @@ class FunctionProcesses:
             resize_pools=self._resize_pools,
         )
         proxy = _FunctionProxy(self, (position, self._prepared_positions.count(position)), begin, timeout_s)
-        return FunctionTimer(function_label(function, role), is_setup=True).call(proxy.prepare)
+        prepared = FunctionTimer(function_label(function, role), is_setup=True).call(proxy.prepare)
+        if timeout_s and role != "map_batches" and not limits.rate and self._may_prefetch():
+            return replace(prepared, prefetch=proxy.prefetch)
+        return prepared
+
+    def _may_prefetch(self) -> bool:
+        """Return False if a limit may need no further call, or if functions may pass each record on in one file."""
+        if traits_of(self._stage_function).stops_early:
+            return False
+        functions = user_functions(self._stage_function)
+        return len(functions) == 1 or sum(map(may_use_files, functions)) <= 1
 
 
 class _FunctionProxy:
@@ -207,6 +252,9 @@ class _FunctionProxy:
         self._timeout_s = timeout_s
         self._task = task()
         self._pickler = pickling.RowPickler(transient=True)
+        # The outcomes of the last request that `_call` has yet to return: those in the buffer, and then the last one.
+        self._buffered = deque[object]()
+        self._last_outcome: _ChildResponse | _ProcessEndedError | None = None
 
     def prepare(self) -> UserFunction:
         self._function = self._start(is_restart=False)
@@ -245,20 +293,96 @@ class _FunctionProxy:
             response.named_rows = []
         return self._result_of(response)
 
+    def prefetch(self, records: Iterator[object]) -> Iterator[tuple[int, Iterator[object]]]:
+        """For each request, yield copies of the records with buffered results, and then of the last one."""
+        current = self._task
+        cursor: RecordCursor = current.cursor or RecordCursor()
+        timer = FunctionTimer(self._function.label)
+        request_size = 1
+
+        def with_cursor(entries: list[_PrefetchedRecord]) -> Iterator[object]:
+            copies = _load_all(b"".join([entry.pickled for entry in entries]))
+            for entry, record in zip(entries, copies, strict=True):
+                cursor.pinned = entry.mark
+                yield record
+
+        for entries in self._read_ahead(records, cursor):
+            split_before = current.split
+            pinned_before = cursor.pinned
+            for split, group in groupby(entries, key=attrgetter("split")):
+                current.split = split
+                waiting = list(group)
+                while waiting:
+                    cursor.pinned = waiting[0].mark
+                    timer.call(self._request_calls, b"".join([entry.pickled for entry in waiting[:request_size]]))
+                    succeeded = len(self._buffered)
+                    if succeeded:
+                        yield succeeded, with_cursor(waiting[:succeeded])
+                    yield 0, with_cursor([waiting[succeeded]])
+
+                    del waiting[: succeeded + 1]
+                    request_size = 2 * succeeded + 2
+
+            current.split = split_before
+            cursor.pinned = pinned_before
+
+    def _read_ahead(self, records: Iterator[object], cursor: RecordCursor) -> Iterator[list[_PrefetchedRecord]]:
+        """Yield growing lists. Their sizes must not depend on timing, as they decide the order of other calls."""
+        entries = []
+        size_bytes = 0
+        length = 1
+        for record in records:
+            pickled = _dump(self._pickler, record)
+            entries.append(_PrefetchedRecord(pickled, self._task.split, cursor.mark()))
+            size_bytes += len(pickled)
+            if len(entries) == length or size_bytes >= _PREFETCH_BYTES:
+                yield entries
+                entries = []
+                size_bytes = 0
+                length = min(2 * length, _PREFETCH_RECORDS_MAX)
+        yield entries
+
     def _call(self, record: object) -> Any:
-        request = _ChildRequest("call", _dump(self._pickler, record), self._task.split)
+        if self._buffered:
+            return self._buffered.popleft()
+
         crashes = 0
         while True:
-            if self._key not in self._processes.children:
-                self._start(is_restart=True)
-                if self._function.setup:
-                    self._call_hook("setup", is_restart=True)
-            try:
-                return self._result_of(self._exchange(request, self._timeout_s))
-            except _ProcessEndedError as ended:
-                crashes += 1
-                if ended.is_timeout or crashes == _CRASHES_MAX or self._function.close:
-                    raise self._record_error(ended) from None
+            if self._last_outcome is None:
+                self._request_calls(_dump(self._pickler, record))
+            outcome = self._last_outcome
+            self._last_outcome = None
+            if isinstance(outcome, _ChildResponse):
+                return self._result_of(outcome)
+
+            assert outcome is not None
+            crashes += 1
+            if outcome.is_timeout or crashes == _CRASHES_MAX or self._function.close:
+                raise self._record_error(outcome)
+
+    def _request_calls(self, arguments: bytes) -> None:
+        """Have the child make the first of these calls, and perhaps more. Store their outcomes."""
+        if self._key not in self._processes.children:
+            self._start(is_restart=True)
+            if self._function.setup:
+                self._call_hook("setup", is_restart=True)
+
+        # A call that returns just before it is killed must be the request's last, or the next one would be blamed.
+        request = _ChildRequest("call", arguments, self._task.split, duration_s=min(_REQUEST_S, self._timeout_s))
+        try:
+            self._last_outcome = self._exchange(request, self._timeout_s)
+        except _ProcessEndedError as ended:
+            self._last_outcome = ended
+
+        rows = _load_all(self._processes.results.take())
+        for value, items, counters in zip(rows[::3], rows[1::3], rows[2::3], strict=True):
+            self._buffered.append(value if items is None else _replay_generator(items, value))
+            if counters:
+                self._add_counts(counters)
+
+        # The child can no longer tell whether those calls have drawn random numbers.
+        if rows and isinstance(self._last_outcome, _ProcessEndedError):
+            random_numbers.note_used_generators(repeat(True))
 
     def _record_error(self, ended: _ProcessEndedError) -> IsolatedError:
         message = f"{'TimeoutError' if ended.is_timeout else 'ProcessCrash'}: {self._function.name} {ended}"
@@ -288,6 +412,7 @@ class _FunctionProxy:
             except (EOFError, OSError):
                 time.sleep(_EXIT_POLL_S)
             waited_s += min(time.monotonic() - began, 2 * PROGRESS_S)  # A longer gap means that we were suspended.
+            waited_s = min(waited_s, self._processes.results.call_duration_s())
             if timeout_s:
                 self._task.progress()
             status = forker.poll(pid)  # EOF is not reliable: a grandchild may keep the connection open.
@@ -303,9 +428,12 @@ class _FunctionProxy:
         cause = signal_name(-status) if status < 0 else f"status {status}"
         raise _ProcessEndedError(f"ended its process with {cause}")
 
-    def _result_of(self, response: _ChildResponse) -> Any:
-        for name, amount in response.counters.items():
+    def _add_counts(self, counters: dict[str, int]) -> None:
+        for name, amount in counters.items():
             self._task.counter(name).add(amount)
+
+    def _result_of(self, response: _ChildResponse) -> Any:
+        self._add_counts(response.counters)
         for name, row in map(_load, response.named_rows):
             named_output(name).write(row)
         if response.dependencies is not None:
@@ -315,12 +443,12 @@ class _FunctionProxy:
         if response.failure is not None:
             raise IsolatedError(response.failure, is_record_error=response.is_record_error)
         if response.items is not None:
-            return _replay_generator(response.items, _load(response.value))
+            return _replay_generator(map(_load, response.items), _load(response.value))
         return _load(response.value)
 
 
-def _replay_generator(items: list[bytes], returned: object) -> Generator[object, None, object]:
-    yield from map(_load, items)
+def _replay_generator(items: Iterable[object], returned: object) -> Generator[object, None, object]:
+    yield from items
     return returned
 
 
@@ -343,8 +471,9 @@ def _prepare_filter(prepare: Callable[[Any], UserFunction], function: object) ->
 
 
 class _FunctionServer:
-    def __init__(self, connection: Connection, code: JobCode) -> None:
+    def __init__(self, connection: Connection, code: JobCode, results: ResultBuffer) -> None:
         self._connection = connection
+        self._results = results
         self._code = code
         self._send_lock = threading.Lock()  # The function's threads may report progress.
         self._is_calling = False
@@ -362,7 +491,7 @@ class _FunctionServer:
             self._is_calling = True
             try:
                 with observer.observing(**self._observer_arguments), detecting_unawaited_coroutines():
-                    response = self._response_for(self._run(request))
+                    response = self._run(request)
             except BaseException as error:
                 response = _ChildResponse(
                     failure=describe_failure(error), is_record_error=may_be_caused_by_record(error)
@@ -395,36 +524,82 @@ class _FunctionServer:
         self._reported_counts: dict[str, int] = {}
         self._dependencies: _Dependencies | None = None
 
-    def _run(self, request: _ChildRequest) -> object:
+    def _run(self, request: _ChildRequest) -> _ChildResponse:
         if isinstance(request.method, _BeginTask):
             begin = request.method
             if begin.resize_pools is not None:
                 begin.resize_pools()
             function = self._function = begin.prepare(_functions_of(self._code)[begin.function])
-            return replace(function, call=None, **{name: getattr(function, name) and True for name in _HOOKS})
-        method = getattr(self._function, request.method)
-        if request.argument:
-            method = partial(method, _load(request.argument))
-        return call_and_await(method) if self._function.is_async else method()
+            hooks = {name: getattr(function, name) and True for name in _HOOKS}
+            return self._response_for(replace(function, call=None, **hooks))
+        if request.method == "call":
+            return self._make_calls(_load_all(request.arguments), request.duration_s)
+        return self._response_for(getattr(self._function, request.method)())
+
+    def _make_calls(self, records: list[object], duration_s: float) -> _ChildResponse:
+        """Call the function for the first records. Return the response of the last call, and buffer the others."""
+        call = self._call_async if self._function.is_async else self._function.call
+        results = self._results
+        counters = task().counters
+        deadline = results.begin_call() + duration_s
+        activity = observer.activity
+        params_read = len(params.names_read)
+
+        for record in records[:-1]:
+            value, items = self._pickled(call(record))
+
+            # Restart the clock first, so that the slot cannot blame the next record for this one's time.
+            is_late = results.begin_call() >= deadline
+            if is_late or self._named_rows or observer.activity != activity or len(params.names_read) != params_read:
+                return _ChildResponse(value, items)
+            if items is None and not counters and results.append(value + _NO_ITEMS_OR_COUNTERS):
+                continue
+
+            response = _ChildResponse(value, items)
+            if not self._buffer(response):
+                return response
+        return self._response_for(call(records[-1]))
+
+    def _call_async(self, record: object) -> object:
+        return call_and_await(partial(self._function.call, record))
+
+    def _buffer(self, response: _ChildResponse) -> bool:
+        """Buffer a call's value, items and counter increments as three rows. Return False if they do not fit."""
+        items = counters = pickle.NONE
+        if response.items is not None:
+            if sum(map(len, response.items)) > _PREFETCH_BYTES:
+                return False
+            items = b"".join([pickle.MARK, *response.items, pickle.LIST])
+        if task().counters:
+            self._add_counts(response)
+            counters = self._pickler.dump(response.counters)
+        return self._results.append(response.value + items + counters)
 
     def _response_for(self, result: object) -> _ChildResponse:
-        """Pickle a result. An iterator is exhausted here, because advancing it runs the function's code."""
-        if not isinstance(result, Iterator | ItemsView | KeysView | ValuesView) or hasattr(result, "read"):
-            return _ChildResponse(_dump(self._pickler, result))
+        return _ChildResponse(*self._pickled(result))
+
+    def _pickled(self, result: object) -> tuple[bytes, list[bytes] | None]:
+        """Return a response's value and items. An iterator is exhausted here, because that runs the function's code."""
+        if type(result) in _PLAIN_TYPES or not isinstance(result, _LAZY_RESULTS) or hasattr(result, "read"):
+            return _dump(self._pickler, result), None
         items = result if inspect.isgenerator(result) else until_exhausted(result)
         dumped: list[bytes] = []
         while True:
             try:
                 item = next(items)
             except StopIteration as end:
-                return _ChildResponse(_dump(self._pickler, end.value), dumped)
+                return _dump(self._pickler, end.value), dumped
             dumped.append(_dump(self._pickler, item))
             task().progress()
 
+    def _add_counts(self, response: _ChildResponse) -> None:
+        for name, counter in list(task().counters.items()):
+            total = counter.value
+            response.counters[name] = response.counters.get(name, 0) + total - self._reported_counts.get(name, 0)
+            self._reported_counts[name] = total
+
     def _add_effects(self, response: _ChildResponse) -> None:
-        totals = {name: counter.value for name, counter in task().counters.items()}
-        response.counters = {name: value - self._reported_counts.get(name, 0) for name, value in totals.items()}
-        self._reported_counts = totals
+        self._add_counts(response)
         while self._named_rows:
             response.named_rows.append(self._named_rows.popleft())
         dependencies = _Dependencies(observer.reads, set(params.names_read), random_numbers.peek_used_generators())

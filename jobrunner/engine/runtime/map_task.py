@@ -117,7 +117,7 @@ class MapRunner:
         self._reader = InputReader(records, task)
 
     def results(self) -> Iterator[Any]:
-        policy = error_policy(self.bad.plan.on_error, self.bad.plan.retries)
+        policy = error_policy(self.bad.plan.on_error, self.bad.plan.retries, self.bad.plan.timeout_s or None)
         if policy is None or not self._name:
             return map_results(self.function, self._reader)
         return map_results(self.function, self._reader, msgspec.structs.replace(policy, name=self._name))

@@ -29,6 +29,7 @@ from jobrunner.data.formats.inputs import RowConversionError, rows_of
 from jobrunner.engine.functions.context import PROGRESS_S, CallContext, SplitInfo, UnknownSplit, current_call, task
 from jobrunner.engine.functions.rate_limit import RETRY_DELAY_MAX_S, CallLimits
 from jobrunner.engine.functions.slot_state import consecutive_failures, slot_state
+from jobrunner.engine.functions.user_function import TimedCalls, UserFunction
 from jobrunner.engine.runtime.user_code import (
     CursorMark,
     IsolatedError,
@@ -49,6 +50,7 @@ _JITTER = 0.25  # The fraction by which a pause may be shortened, so that concur
 _jitter = random.SystemRandom()  # The global generator belongs to the user's functions, whose results depend on it.
 
 Results = Callable[[Any], Iterable[Any]]  # Calls the function for a record, perhaps lazily.
+Application = Callable[[Callable[..., Any], Iterator[object]], Iterable[Any]]  # The same for a function and records.
 ResultGroups = Iterator[Iterable[Any]]  # The results of each call, in the order of the input.
 
 
@@ -88,7 +90,7 @@ class RecordCall(msgspec.Struct, eq=False):
 class ErrorGuard:
     """Applies the error policy of one function in one task. `dropped` is emitted in place of a skipped record.
 
-    Pass all records to `each`, or all finished calls to `settle`, and then call `finish`.
+    Pass all records to `run`, or else all finished calls to `settle`, followed by `finish`.
     """
 
     def __init__(
@@ -130,6 +132,28 @@ class ErrorGuard:
             yield min(left_s, PROGRESS_S)
             left_s -= PROGRESS_S
             self._task.progress()
+
+    def run(
+        self, function: UserFunction, calls: TimedCalls, apply: Application, records: Iterator[object]
+    ) -> ResultGroups:
+        """Make all calls of a function that is not concurrent."""
+
+        def results_of(call: Callable[..., Any], record: object) -> Iterable[Any]:
+            return apply(call, iter((record,)))
+
+        if function.prefetch is None:
+            for call, group in calls.runs(records):
+                yield from self.each(partial(results_of, call), group)
+        else:
+            for succeeded, group in function.prefetch(records):
+                if succeeded:
+                    # One call without results stands for all of them.
+                    yield from self.settle(RecordCall(None, self._task.split, None))
+                    self._counts.records += succeeded - 1
+                    yield apply(function.call, group)
+                else:
+                    yield from self.each(partial(results_of, calls.call), group)
+        yield from self.finish()
 
     def each(self, results_of: Results, records: Iterable[object]) -> ResultGroups:
         """Call a function that is not async for each record."""

@@ -396,3 +396,52 @@ class Counting(Configured):
 def test_process_stays_warm_unless_the_function_may_keep_state(function, cluster: LocalCluster) -> None:
     pids = set(jr.from_items(range(4)).map(function, timeout=60).collect(cluster=cluster.client, mappers=4))
     assert len(pids) in ([4] if function in (change_global, Closing, Counting) else [1, 2])
+
+
+class Billed:
+    def setup(self) -> None:
+        self.log = os.open(jr.param("log"), os.O_WRONLY | os.O_APPEND | os.O_CREAT)
+
+    def __call__(self, line: str):
+        os.write(self.log, f"{line} ".encode())
+        jr.counter("calls").add()
+        {"700": os.abort, "900": block, "1500": {}.popitem}.get(line, list)()
+        yield {"id": int(line), "file": jr.task().split.path[-1], "text": "x" * (2 << 20) * (line == "300")}
+
+
+def test_records_that_travel_together_are_called_once_and_fail_alone(options, tmp_path: Path) -> None:
+    for number in range(2):
+        (tmp_path / f"in{number}").write_text("".join(f"{1000 * number + id}\n" for id in range(1000)))
+    rows = jr.read_text(tmp_path / "in*").flat_map(Billed, timeout=TIMEOUT_S, on_error="keep")
+    result = rows.write_json(tmp_path / "out", params={"log": tmp_path / "log"}, **options)
+
+    written = [(row["id"], row["file"]) for row in jr.open_output(tmp_path / "out")]
+    assert written == [(id, str(id // 1000)) for id in range(2000) if id not in (700, 900, 1500)]
+    lines = {bad["record"]: bad["line"] for bad in jr.open_output(tmp_path / "out", name="bad_records")}
+    assert lines == {"700": 701, "900": 901, "1500": 501}
+    assert list(map(int, (tmp_path / "log").read_text().split())) == sorted([*range(2000), 700])
+    assert result.counters["calls"] == 1998
+
+
+def refill(count: int):
+    row = {}
+    for row["id"] in range(count):
+        yield row
+
+
+def download(number: int) -> Path:
+    path = Path(jr.task().scratch_directory, "page")
+    path.write_text(str(number))
+    return path
+
+
+def test_reading_ahead_changes_no_result_and_adds_no_call(options, tmp_path: Path) -> None:
+    even = jr.from_items([40]).flat_map(refill).filter(lambda row: row["id"] % 2 == 0, timeout=60)
+    assert even.collect(**options) == [{"id": id} for id in range(0, 40, 2)]
+
+    pages = jr.from_items(range(40)).map(download).map(lambda path: int(path.read_text()), timeout=60)
+    assert pages.collect(**options) == list(range(40))
+
+    billed = jr.from_items(list("123456789")).flat_map(Billed, timeout=60)
+    billed.take(4, params={"log": tmp_path / "log"}, **options)
+    assert (tmp_path / "log").read_text() == "1 2 3 4 "

@@ -133,6 +133,7 @@ class ReadObserver:
     """The reads of one process. A forked process continues with a copy."""
 
     def __init__(self) -> None:
+        self.activity = 0  # It grows with each use of a file or program, and with each new variable.
         self.reset()
 
     def reset(self) -> None:
@@ -257,6 +258,7 @@ class ReadObserver:
     def on_event(self, event: str, arguments: tuple[Any, ...]) -> None:
         if not self._pid or self._idle_thread == threading.get_ident():
             return
+        self.activity += event != "jobrunner.variable"
         try:
             _HANDLERS[event](self, *arguments)
         except (OSError, TypeError, ValueError):  # The arguments are invalid, so the audited call will fail.
@@ -332,6 +334,7 @@ class ReadObserver:
             return
 
         self._task_reads.add(entry)
+        self.activity += 1
         if os.getpid() != self._pid:
             self._add_reuse_blocker(_CHILD_READ)
 
@@ -401,6 +404,7 @@ _HANDLERS: dict[str, Callable[..., None]] = {
     "os.exec": ReadObserver._on_program,
     "os.posix_spawn": ReadObserver._on_program,
     "os.system": ReadObserver._on_program,
+    "os.mkdir": lambda *_: None,  # It counts only as activity.
     "jobrunner.unobserved_output": ReadObserver._on_table,
     "jobrunner.variable": ReadObserver._on_variable,
 }

@@ -55,6 +55,7 @@ _UNSAFE_NAMES = re.compile(  # Reflection, and functions that change a setting o
     r"__(?!name__)\w+__|(get|set|del)attr|attrgetter|methodcaller|globals|vars|eval|exec|(f|gi|tb)_(globals|frame)"
     r"|set_\w+|seterr\w*|setbufsize|register\w*|tzset|update_wrapper|wraps|keywords|modules"
 )
+_FILE_NAMES = re.compile(r"open|read|write|save|load$|[Ff]ile|Path|memmap|memory_map")  # In the stateless modules.
 _ASSIGNMENTS = frozenset({"STORE_GLOBAL", "DELETE_GLOBAL", "STORE_ATTR", "DELETE_ATTR"})
 
 
@@ -67,6 +68,12 @@ def may_leave_state(functions: Iterable[object], *, with_timeout: Collection[obj
 
     has_close = any(hasattr(function, "close") for function in with_timeout)
     return has_close or _reaches_state(_shared_parts(with_timeout), set(), trusts_libraries=True)
+
+
+def may_use_files(function: object) -> bool:
+    """Return False only if a function computes with values alone."""
+    names = set[str]()
+    return _reaches_state([function], names) or any(map(_FILE_NAMES.search, names))
 
 
 def _shared_parts(functions: Iterable[object]) -> list[object]:
