@@ -70,6 +70,7 @@ nav:
       - recipes/embeddings.md
       - recipes/training-set.md
       - recipes/flaky-api.md
+      - recipes/labels.md
       - recipes/images.md
       - recipes/testing.md
       - recipes/debugging.md

@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Any, Generic, NoReturn, TypedDict, TypeVar, Un
 
 from msgspec.structs import replace
 
-from jobrunner.client.job import Job
+from jobrunner.client.job import Input, Job
 from jobrunner.data.formats.database.format import Database
 from jobrunner.data.formats.lakehouse.formats import Delta, Iceberg
 from jobrunner.data.formats.lakehouse.table import Mode, SchemaMode
@@ -20,7 +20,9 @@ from jobrunner.data.formats.schemas import SchemaLike, declared_schema
 from jobrunner.data.formats.tabular.parquet import Compression, Parquet
 from jobrunner.data.formats.textual.csv import Csv
 from jobrunner.data.formats.textual.jsonl import JsonLines
+from jobrunner.data.storage.urls import shown_url
 from jobrunner.dataset import nodes, results
+from jobrunner.dataset.existing_rows import SKIP_EXISTING
 from jobrunner.dataset.expressions.tree import (
     Column,
     Expression,
@@ -52,7 +54,15 @@ from jobrunner.engine.functions.traits import is_async, is_batch, is_stage_funct
 from jobrunner.engine.functions.user_function import short_name
 from jobrunner.engine.graph.limits import StepResources, check_call_limits, check_timeout, read_retry_delay
 from jobrunner.engine.shipping.loop_variables import note_variables
-from jobrunner.protocol.run_options import CheckOptions, CollectOptions, OutputMode, TaskOptions, WriteOptions, choice
+from jobrunner.protocol.run_options import (
+    CheckOptions,
+    CollectOptions,
+    OutputMode,
+    TaskOptions,
+    WriteOptions,
+    choice,
+    parse_urls,
+)
 from jobrunner.support.errors import SpecError
 from jobrunner.support.public_calls import NoPublicConstructor, private_constructor, public_call, public_methods
 from jobrunner.support.settings.structs import TextCompression
@@ -149,7 +159,7 @@ class Dataset(NoPublicConstructor, Generic[T]):
             >>> jr.from_items([1]).map(lambda n: {"n": n}, schema={"n": "int32"}).schema
             n: int32
         """
-        return resolve(self._node, results.default_settings(), tolerated=()).result_schema()
+        return resolve(results.as_planned_now(self._node), results.default_settings(), tolerated=()).result_schema()
 
     def __reduce__(self) -> NoReturn:
         raise TypeError("a task cannot use a Dataset; join() it, or use the list that its collect() returns")
@@ -628,6 +638,35 @@ class Dataset(NoPublicConstructor, Generic[T]):
             right_fields=_field_names("right_fields", right_fields),
         )
         return Dataset._create(nodes.JoinNode(call, (self._node, other._node), spec, broadcast))
+
+    def skip_existing(self, table: "Url | Dataset[Any]", on: KeyOf[T]) -> "Dataset[T]":
+        """Return a dataset without the records whose key is in a table, as an anti join does.
+
+        A job that appends or merges into that table then processes only new records and those that have failed. If the
+        table does not exist when the job runs, no record is dropped, and a warning says so.
+
+        Args:
+            table: The path or URL of a Delta table, or a dataset that reads a Delta, Iceberg or database table.
+            on: The key in both, as for `join`. A key that is or contains None is never found.
+
+        Raises:
+            SpecError: An argument is invalid.
+
+        Examples:
+            >>> result = jr.from_items([{"id": 1}]).write_delta("labels")
+            >>> jr.from_items([{"id": 1}, {"id": 2}]).skip_existing("labels", on="id").collect()
+            [{'id': 2}]
+        """
+        key = parse_key(SKIP_EXISTING, on)
+        if isinstance(table, str | PathLike) and table:
+            urls = parse_urls("table", table)
+            read = call_site("read_delta", repr(shown_url(urls[0])))
+            table = Dataset._create(nodes.ReadNode(read, (), Input(urls, Delta())))
+        if not isinstance(table, Dataset):
+            raise SpecError(f"skip_existing() needs the path of a Delta table, or a Dataset, not {table!r:.200}")
+
+        join = self.join(table, on, how="anti")._node
+        return Dataset._create(replace(join, call=call_site(SKIP_EXISTING, f"on={key}")))
 
     def distinct(self, key: KeyOf[T] | None = None, *more: str | Expression) -> "Dataset[T]":
         """Return a dataset with only the first record for each key.

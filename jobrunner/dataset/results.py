@@ -28,6 +28,7 @@ from jobrunner.data.storage.filesystem import storage_errors
 from jobrunner.data.storage.read_ahead import tails
 from jobrunner.data.storage.temporary import delete_temporary, new_temporary_url
 from jobrunner.data.storage.traffic import traffic
+from jobrunner.dataset.existing_rows import without_missing_tables
 from jobrunner.dataset.nodes import LimitNode, reads_of
 from jobrunner.dataset.operators import Fused, dict_rows
 from jobrunner.dataset.plan import Node, only_filters_or_projects, topological
@@ -92,6 +93,16 @@ def default_settings() -> Settings | Mapping[str, object] | None:
     return configured_options().get("settings")
 
 
+def as_planned_now(root: Node) -> Node:
+    """Return the plan that a run would have now, for the calls that only describe it."""
+    return without_missing_tables(root, default_settings(), warns=False)
+
+
+def _resolve_query(root: Node, options: CollectOptions, *, needs_result: bool = True) -> ResolvedPlan:
+    settings = options.get("settings")
+    return resolve(without_missing_tables(root, settings), settings, needs_result=needs_result)
+
+
 def _expecting_run(root: Node, options: Mapping[str, object]) -> AbstractContextManager[None]:
     """Start an embedded cluster early, so that it imports its modules while this process plans the job."""
     from jobrunner.client.launch.run import expecting_run  # Lazy, because workers import this module too.
@@ -144,7 +155,7 @@ class Runs:
     def count(self, options: CollectOptions) -> int:
         options = collect_options(options)
         with _start_cluster_if_needed(self._node, options):
-            plan = resolve(self._node, options.get("settings"), needs_result=False)
+            plan = _resolve_query(self._node, options, needs_result=False)
             compiled = compile_plan(plan, "count", "lines")
             return self._read_back(compiled, options, lambda result: sum(map(int, result.results())))
 
@@ -152,20 +163,20 @@ class Runs:
     def collect(self, node: Node, options: CollectOptions) -> list[Any]:
         options = collect_options(options)
         with _start_cluster_if_needed(self._node, options):
-            return self._records(resolve(node, options.get("settings")), options)
+            return self._records(_resolve_query(node, options), options)
 
     @traffic.planning()
     def to_arrow(self, options: CollectOptions) -> pa.Table:
         options = collect_options(options)
         with _start_cluster_if_needed(self._node, options):
-            return self._table(resolve(self._node, options.get("settings")), options)
+            return self._table(_resolve_query(self._node, options), options)
 
     @traffic.planning()
     def first_rows(self, node: LimitNode, options: CollectOptions) -> pa.Table | list[object]:
         """Return the records of a limit, as a table if they have a schema. A simple scan needs no cluster."""
-        plan = resolve(node, options.get("settings"))
+        plan = _resolve_query(node, options)
         is_local = _is_scan(node) and options.keys() <= {"settings", "progress"}
-        if plan.is_typed(node):
+        if plan.is_typed(plan.root):
             if is_local:
                 return _scan_in_process(plan, node)
             return self._table(plan, options)
@@ -222,7 +233,7 @@ class Runs:
 
     def explain(self) -> str:
         if self._last_run is None:
-            plan = resolve(self._node, default_settings(), tolerated=UnreadableSourceError)
+            plan = resolve(as_planned_now(self._node), default_settings(), tolerated=UnreadableSourceError)
             return Explanation("\n".join(_stage_lines(compile_plan(plan, "rows", "arrow"), None)))
         compiled, result = self._last_run
         advice = [f"advice: {hint}" for hint in result.status.advice]
@@ -369,7 +380,8 @@ def notebook_html(node: Node, limited: LimitNode) -> str:
 
     parts = []
     try:
-        schema = resolve(node, default_settings()).arrow_schema(node)
+        plan = resolve(as_planned_now(node), default_settings())
+        schema = plan.arrow_schema(plan.root)
         if schema is not None:
             parts.append(
                 table_html(["column", "type"], zip(schema.names, map(str, schema.types), strict=True), "Schema")

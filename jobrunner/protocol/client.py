@@ -252,6 +252,7 @@ class SubmitJob(Message, frozen=True):
     is_split_by_size: bool = False  # The number of map tasks was derived from the input size. For advice only.
     traffic: StoreTraffic | None = None  # The store requests made during planning. For display only.
     min_rows: Natural = 0  # The job fails if it would write fewer rows than this.
+    may_fail_all_calls: bool = False  # No share of failed calls fails the job.
 
     @property
     def blobs(self) -> tuple[Hash, ...]:

@@ -321,10 +321,10 @@ def _limits_before_expensive_calls(all_nodes: Sequence[Node]) -> set[Node]:
         if isinstance(node, nodes.MapNode):
             has_gpus = bool(node.resources.milli_gpus)
             has_expensive_calls = has_gpus or is_expensive(node.function, node.limits, node.policy)
-        moves_records = isinstance(node, nodes.KeyedNode | nodes.ShuffleNode | nodes.LimitNode)
+        moves_records = is_limit(node) or any(use.shuffles and not use.is_join_side for use in node.uses)
         if (has_expensive_calls or node in upstream) and not moves_records:
             upstream.update(node.inputs)
-    return {node for node in upstream if isinstance(node, nodes.LimitNode)}
+    return {node for node in upstream if is_limit(node)}
 
 
 def _scan_notes(

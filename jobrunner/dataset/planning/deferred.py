@@ -25,6 +25,7 @@ from jobrunner.data.formats.textual.text import Lines, Text
 from jobrunner.data.storage.partition_columns import file_columns
 from jobrunner.data.storage.urls import canonical_url
 from jobrunner.dataset import nodes
+from jobrunner.dataset.existing_rows import without_missing_tables
 from jobrunner.dataset.expressions.tree import Expression, columns_in
 from jobrunner.dataset.nodes import output_of, reads_of, with_reads
 from jobrunner.dataset.plan import Node, downstream, rewritten, summary, topological
@@ -132,7 +133,7 @@ class DeferredPlan:
         return graph.with_sources(change)
 
     def compile(self, graph: JobGraph, *, output: str | None, settings: Settings | None, parts: int | None) -> JobGraph:
-        root = self._with_submitted_sources(graph)
+        root = without_missing_tables(self._with_submitted_sources(graph), settings)
         if settings and graph.is_incremental:
             root = _with_copies_for_checks(_with_seeds_of_run(root), settings)
             root = with_reads(root, lambda node: _without_header_only_files(node, settings))

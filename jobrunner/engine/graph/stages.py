@@ -9,6 +9,7 @@ from msgspec.structs import replace
 
 from jobrunner.data.formats.inputs import InputFormat
 from jobrunner.data.formats.outputs import OutputFormat
+from jobrunner.data.formats.registry import is_transactional
 from jobrunner.engine.functions.rate_limit import CallLimits
 from jobrunner.engine.functions.reducers import BuiltinReducer
 from jobrunner.engine.functions.traits import has_slot_setup, is_batch, is_stage_function, traits_of, user_functions
@@ -284,6 +285,15 @@ class JobGraph(msgspec.Struct, frozen=True, kw_only=True):
     def keeps_unreadable_records(self, default: BadRecordPolicy) -> bool:
         """Return whether a source keeps the records that it cannot parse. `default` is `input.bad_records`."""
         return any((source.on_error or default) == "keep" for source in self.sources)
+
+    @property
+    def may_fail_all_calls(self) -> bool:
+        """True if the job succeeds even so. It only adds to a table, and the last rows to add may all be bad."""
+        only_adds = is_transactional(self.output_format) and getattr(self.output_format, "mode", "") in (
+            "append",
+            "merge",
+        )
+        return only_adds and self.max_error_rate == 1
 
     @property
     def has_timeouts(self) -> bool:

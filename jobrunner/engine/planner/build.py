@@ -502,6 +502,7 @@ def build_job(
         not_promised=not_promised,
         bad_records_max=plan.input.count_max,
         max_error_rate=plan.input.max_error_rate,
+        may_fail_all_calls=request.graph.may_fail_all_calls,
         min_rows=request.graph.min_rows,
         params=mask_params({name: str(value) for name, value in request.params.items()}),
         command=request.command,

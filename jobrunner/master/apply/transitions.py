@@ -307,7 +307,8 @@ def _check_tally(
     complete = {str(name) for name, other in job.stages.items() if other.complete}
     if job.all_sealed():  # Treat all stages as complete, even those with lost output that is no longer needed.
         complete = set(parents)
-    if error_text := job.tally.failed_calls_error(parents, complete, job.submit.max_error_rate):
+    error_text = job.tally.failed_calls_error(parents, complete, job.submit.max_error_rate)
+    if error_text and not job.submit.may_fail_all_calls:
         state.fail_job(job, JobError("bad_records", error_text))
     elif confirmed_error := job.tally.confirmed_error(parents, complete):
         name, message = confirmed_error

@@ -7,10 +7,11 @@ import signal
 import socket
 import sqlite3
 import subprocess
+import sys
 import threading
 from collections import Counter
 from collections.abc import Iterator
-from contextlib import closing, contextmanager
+from contextlib import closing, contextmanager, suppress
 from decimal import Decimal
 from http import HTTPStatus
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
@@ -345,3 +346,76 @@ def test_dagster_retries_without_duplicates(scheduler_home: Path, monkeypatch: p
 @pytest.mark.extended
 def test_table_maintenance(tmp_path: Path) -> None:
     read(RECIPES / "table-maintenance.md", tmp_path)
+
+
+class LabelService(ThreadingHTTPServer):
+    """A service that counts its successful calls, and stalls after 1,290 of them until it `is_released`."""
+
+    request_queue_size = 128
+
+    def __init__(self) -> None:
+        super().__init__(("127.0.0.1", 0), LabelHandler)
+        self.paid: list[int] = []
+        self.failing: set[int] = set()
+        self.is_stalled = threading.Event()
+        self.is_released = threading.Event()
+
+
+class LabelHandler(BaseHTTPRequestHandler):
+    server: LabelService
+
+    def do_POST(self) -> None:
+        id = int(self.rfile.read(int(self.headers["Content-Length"])).split()[-1])
+        if len(self.server.paid) >= 1290:
+            self.server.is_stalled.set()
+            self.server.is_released.wait()
+        if id in self.server.failing:
+            self.send_error(HTTPStatus.SERVICE_UNAVAILABLE)
+            return
+
+        self.server.paid.append(id)
+        with suppress(ConnectionError):
+            self.send_response(HTTPStatus.OK)
+            self.end_headers()
+            self.wfile.write(json.dumps({"label": id % 7}).encode())
+
+    def log_message(self, *arguments: object) -> None:
+        pass
+
+
+def test_few_labels_are_paid_for_twice(tmp_path: Path) -> None:
+    def add_texts(ids: range) -> None:
+        lines = [json.dumps({"id": id, "text": f"the review with the number {id}"}) + "\n" for id in ids]
+        (tmp_path / f"texts-{ids.start}.jsonl").write_text("".join(lines))
+
+    def run() -> list[tuple[Any, ...]]:
+        subprocess.run(command, cwd=tmp_path, check=True)
+        return delta_rows(tmp_path / "lake/labels", "id", "label")
+
+    service = LabelService()
+    threading.Thread(target=service.serve_forever, daemon=True).start()
+    program = block("labels.md", "python").replace("https://api.example.com", f"http://127.0.0.1:{service.server_port}")
+    program = program.replace("examples/data/documents", "texts-*").replace("delay=1", "delay=0")
+    (tmp_path / "labels.py").write_text(program)
+    command = [sys.executable, "labels.py"]
+    add_texts(range(2000))
+
+    try:
+        with subprocess.Popen(command, cwd=tmp_path) as interrupted:
+            wait_until(lambda: service.is_stalled.is_set() or interrupted.poll(), timeout_s=200, what="1,290 calls")
+            interrupted.send_signal(signal.SIGINT)
+        assert service.is_stalled.is_set() and interrupted.returncode
+        service.is_released.set()
+
+        service.failing = set(range(1900, 2000, 5))
+        assert run() == [(id, id % 7) for id in range(2000) if id not in service.failing]
+
+        calls_before = len(service.paid)
+        service.failing = set()
+        add_texts(range(2000, 2100))
+        assert run() == [(id, id % 7) for id in range(2100)]
+    finally:
+        service.shutdown()
+        service.server_close()
+    assert len(service.paid) - calls_before == 120
+    assert len(service.paid) <= 1.15 * 2100

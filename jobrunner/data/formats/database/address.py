@@ -28,6 +28,7 @@ _TABLE = re.compile(rf"(?:(?P<schema>{_NAME_PART})\.)?(?P<name>{_NAME_PART})")
 _QUOTED = re.compile(r'"(?:[^"]|"")+"')
 _POSTGRESQL_NAME_BYTES_MAX = 63  # The server silently truncates longer names.
 _DRIVERS = ("psycopg", "sqlite3")
+_UNDEFINED_TABLE = "42P01"
 _SQLITE_TRANSIENT = ("SQLITE_BUSY", "SQLITE_LOCKED", "SQLITE_IOERR", "SQLITE_CANTOPEN", "SQLITE_FULL")
 
 
@@ -143,7 +144,10 @@ def _unquoted(part: str) -> str:
 
 
 class DatabaseError(SpecError):
-    """A database driver's error. The field `is_transient` is true if a retry, possibly on another host, may succeed."""
+    """A database driver's error. The field `is_transient` is true if a retry, possibly on another host, may succeed.
+
+    `is_missing` is true if a table does not exist.
+    """
 
 
 @contextmanager
@@ -155,7 +159,8 @@ def database_errors(address: DatabaseAddress, action: str) -> Iterator[None]:
         if type(error).__module__.partition(".")[0] not in _DRIVERS:
             raise
         message = f"cannot {action} in {address}: {_error_reason(error)}"
-        raise DatabaseError(message, is_transient=_is_transient(error)) from error
+        is_missing = getattr(error, "sqlstate", "") == _UNDEFINED_TABLE or str(error).startswith("no such table")
+        raise DatabaseError(message, is_transient=_is_transient(error), is_missing=is_missing) from error
 
 
 def _error_reason(error: Exception) -> str:

@@ -14,6 +14,8 @@ def connect(address: DatabaseAddress, *, mode: Literal["ro", "rw", "rwc"]) -> sq
     """Return a connection in autocommit mode. Only "rwc" creates the file. Raises DatabaseError, sqlite3's errors."""
     if mode != "rwc" and not os.path.exists(address.path):
         hint = "an absolute path takes four slashes, as in sqlite:////data/shop.db, and every worker must see the file"
-        raise DatabaseError(f"the SQLite database {address.path} does not exist; {hint}", is_transient=True)
+        raise DatabaseError(
+            f"the SQLite database {address.path} does not exist; {hint}", is_transient=True, is_missing=True
+        )
     uri = f"file:{quote(os.fsencode(address.path))}?mode={mode}"
     return sqlite3.connect(uri, uri=True, timeout=_BUSY_TIMEOUT_S, isolation_level=None, check_same_thread=False)

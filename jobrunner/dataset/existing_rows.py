@@ -1,0 +1,68 @@
+"""`skip_existing` is an anti join, which each run leaves out as long as its table does not exist."""
+
+import logging
+from collections.abc import Mapping
+
+from msgspec.structs import replace
+
+from jobrunner.data.formats.database.address import DatabaseError
+from jobrunner.data.formats.database.format import Database, input_relations
+from jobrunner.data.formats.lakehouse.formats import LakehouseFormat, input_addresses, planned_snapshot
+from jobrunner.data.formats.lakehouse.table import table_errors
+from jobrunner.data.formats.registry import input_format, require_extras
+from jobrunner.data.storage.filesystem import use_config_dir
+from jobrunner.dataset.nodes import ReadNode, reads_of
+from jobrunner.dataset.plan import Node, rewritten, topological
+from jobrunner.protocol.run_options import parse_urls
+from jobrunner.support.settings.loader import checked_settings
+from jobrunner.support.settings.structs import Settings
+
+logger = logging.getLogger(__name__)
+
+SKIP_EXISTING = "skip_existing"  # The method in the call site of such a join.
+
+
+def without_missing_tables(root: Node, settings: Settings | Mapping[str, object] | None, *, warns: bool = True) -> Node:
+    """Return the plan without each `skip_existing` whose table does not exist. Raises SpecError if that is unknown."""
+    if not any(node.call.method == SKIP_EXISTING for node in topological(root)):
+        return root
+    use_config_dir(checked_settings(settings).storage.config_dir)
+
+    def rewrite(node: Node, inputs: tuple[Node, ...]) -> Node:
+        reads = reads_of(inputs[1]) if node.call.method == SKIP_EXISTING else []
+        if not reads or not all(map(_is_missing_table, reads)):
+            return replace(node, inputs=inputs)
+        if warns:
+            logger.warning("skip_existing: %s does not exist yet, so no row is skipped", reads[0].call.arguments)
+        return inputs[0]
+
+    return rewritten(root, rewrite)
+
+
+def _is_missing_table(read: ReadNode) -> bool:
+    format = input_format(read.source.format)
+    urls = parse_urls("input", read.source.urls)
+    require_extras([format])
+    if isinstance(format, Database):
+        return _is_missing_in_database(format, urls)
+    if not isinstance(format, LakehouseFormat):
+        return False
+
+    for address in input_addresses(format, urls):
+        with table_errors("read", address):
+            if planned_snapshot(address) is not None:
+                return False
+    return True
+
+
+def _is_missing_in_database(format: Database, urls: tuple[str, ...]) -> bool:
+    from jobrunner.data.formats.database.reading import open_source  # Lazy, because it imports pyarrow.
+
+    try:
+        with open_source(format._address, input_relations(format, urls)[0]) as source:
+            source.columns(format.columns)
+    except DatabaseError as error:
+        if not error.fields.get("is_missing"):
+            raise
+        return True
+    return False
