@@ -62,6 +62,7 @@ nav:
       - recipes/table-maintenance.md
       - recipes/backfill.md
       - recipes/postgresql.md
+      - recipes/warehouse.md
       - recipes/watermark.md
       - recipes/changing-dimensions.md
       - recipes/top-n.md

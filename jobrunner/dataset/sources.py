@@ -1,6 +1,6 @@
 """The functions that create a Dataset. None of them opens a file."""
 
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from os import PathLike
 from typing import TYPE_CHECKING, Any, Literal, TypeVar, cast
 
@@ -13,7 +13,7 @@ from jobrunner.data.formats.inputs import InputFormat
 from jobrunner.data.formats.lakehouse.formats import Delta, Iceberg
 from jobrunner.data.formats.options import with_hints
 from jobrunner.data.formats.registry import input_format
-from jobrunner.data.formats.schemas import SchemaLike
+from jobrunner.data.formats.schemas import SchemaLike, declared_schema
 from jobrunner.data.formats.tabular.parquet import Parquet
 from jobrunner.data.formats.textual.csv import Csv
 from jobrunner.data.formats.textual.jsonl import JsonLines
@@ -312,22 +312,27 @@ def read_iceberg(
 
 @public_call
 def read_database(
-    url: str,
+    url: str | Callable[[], object],
     table: str | None = None,
     *,
     query: str | None = None,
     partition_on: str | None = None,
     columns: Sequence[str] = (),
+    schema: SchemaLike = None,
 ) -> Dataset[Row]:
-    """Return a dataset of the rows of a table or query in PostgreSQL or SQLite. It needs the database's extra.
+    """Return a dataset of the rows of a table or query in a database.
 
     Args:
-        url: "postgresql://USER@HOST/DATABASE" or "sqlite:///PATH". A password belongs in PGPASSWORD or ~/.pgpass.
+        url: "postgresql://USER@HOST/DATABASE" or "sqlite:///PATH", which need the database's extra. A password belongs
+            in PGPASSWORD or ~/.pgpass. For any other database, a function that returns a DB-API or ADBC connection.
+            The submitter and each task call it, and the next four arguments go into SQL as they are written.
         table: "NAME" or "SCHEMA.NAME", in its exact case.
         query: One SELECT statement, instead of `table`.
         partition_on: A column of numbers, dates or times. Each task then reads one range of its values, in its own
             transaction. By default, a single task reads all rows.
         columns: The columns to read. By default, all of them.
+        schema: With a function, the types of all columns that are read. Without it, the dataset has a schema only
+            if the driver returns Arrow.
 
     Raises:
         SpecError: An argument is invalid. The input itself is checked when the dataset runs.
@@ -338,6 +343,23 @@ def read_database(
         [{'id': 1}]
     """
     names = cast(tuple[str, ...], columns)
+    if hasattr(url, "cursor") and not isinstance(url, type):
+        raise SpecError("read_database() needs a function that connects, not a connection, which tasks cannot share")
+    if callable(url):
+        from jobrunner.data.formats.database.driver import DriverQuery  # Lazy, because it imports pyarrow.
+
+        source = DriverQuery(
+            connect=url,
+            table=table,
+            query=query,
+            partition_on=partition_on,
+            columns=names,
+            schema=declared_schema(schema),
+        )
+        return _read("read_database", table or "query", source)
+
+    if schema is not None:
+        raise SpecError("schema= needs a function that connects; with a URL, the database's own types apply")
     format = Database(url, table=table, query=query, partition_on=partition_on, columns=names)
     if not format._default_urls:
         raise SpecError("read_database() needs either table= or query=")

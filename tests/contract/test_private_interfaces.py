@@ -78,6 +78,13 @@ def test_shutdown_of_ray_waits_for_its_lock():
     shutdown.join()
 
 
+def test_cursor_of_pymysql_has_a_result_that_can_be_abandoned():
+    """data.formats.database.driver"""
+    pymysql = pytest.importorskip("pymysql")
+    assert pymysql.cursors.SSCursor(None)._result is None
+    assert pymysql.connections.MySQLResult(None).unbuffered_active is False
+
+
 # --- the standard library ---------------------------------------------------------------------------------------------
 
 

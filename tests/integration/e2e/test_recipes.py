@@ -419,3 +419,8 @@ def test_few_labels_are_paid_for_twice(tmp_path: Path) -> None:
         service.server_close()
     assert len(service.paid) - calls_before == 120
     assert len(service.paid) <= 1.15 * 2100
+
+
+def test_warehouse(tmp_path: Path) -> None:
+    pytest.importorskip("duckdb")
+    read(RECIPES / "warehouse.md", tmp_path)

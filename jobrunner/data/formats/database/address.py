@@ -49,6 +49,11 @@ def is_database_url(text: str) -> bool:
 
 def parse_address(text: object) -> DatabaseAddress:
     """Parse a URL. Raises SpecError, whose message never repeats text that may hold a password."""
+    if callable(text):
+        raise SpecError(
+            "database: only read_database takes a function that connects, because a write through it could not be "
+            "exactly once; write Parquet and load that, as docs/recipes/warehouse.md shows"
+        )
     if not isinstance(text, str):
         raise SpecError(f"database: the URL must be a string, not {type(text).__name__}; use {_URL_FORMS}")
     match = _URL.fullmatch(text)

@@ -73,10 +73,7 @@ class Database(msgspec.Struct, InputFormat, OutputFormat, frozen=True):
 
     def __post_init__(self) -> None:
         force_setattr(self, "url", parse_address(self.url).url)
-        for option in ("query", "partition_on"):
-            value = getattr(self, option)
-            if value is not None and not (isinstance(value, str) and value.strip() and "\0" not in value):
-                raise SpecError(f"{option}= must be a string that is not empty, not {value!r:.200}")
+        check_sql_options(self, "query", "partition_on")
         if self.table is not None:
             parse_table(self.table, self._address.kind)
             if self.query is not None:
@@ -147,6 +144,14 @@ class Database(msgspec.Struct, InputFormat, OutputFormat, frozen=True):
         """Return an output that assumes a new table, for runs that never connect, such as `run_inline`."""
         table = TableName("", self.table or "table")
         return DatabaseOutput(DatabaseTarget(self._address, table, self.mode, merge=self._merge_rule()))
+
+
+def check_sql_options(format: InputFormat, *options: str) -> None:
+    """Raise SpecError unless each of these options is None, or text that can be part of a statement."""
+    for option in options:
+        value = getattr(format, option)
+        if value is not None and not (isinstance(value, str) and value.strip() and "\0" not in value):
+            raise SpecError(f"{option}= must be a string that is not empty, not {value!r:.200}")
 
 
 def named_table(format: Database, text: str) -> TableName:

@@ -166,11 +166,7 @@ class DatabaseSource:
     # --- rows ---
 
     def ranges(self, name: str, count: int) -> list[str]:
-        """Return up to `count` SQL conditions on a column, such that every row matches exactly one.
-
-        The first and last ranges are unbounded, so they also cover infinities and values that are added later. The last
-        range includes nulls and NaN, which PostgreSQL sorts after all numbers. Raises SpecError.
-        """
+        """Return the `range_conditions` for a column. Raises SpecError."""
         (column,) = self.columns([name])
         if not _is_partitionable(column.kind):
             problem = f"{name!r} has the type {column.declared or column.kind}"
@@ -178,12 +174,7 @@ class DatabaseSource:
         bounds = None
         if count > 1:
             bounds = self.column_range(column)
-        if bounds is None or bounds.low >= bounds.high:
-            return [ALWAYS]
-        boundaries = [bounds.to_sql(f"{boundary:f}") for boundary in _boundaries(bounds, count)]
-        operand = bounds.operand
-        inner_ranges = [f"{operand} > {low} AND {operand} <= {high}" for low, high in pairwise(boundaries)]
-        return [f"{operand} <= {boundaries[0]}", *inner_ranges, f"{operand} > {boundaries[-1]} OR {column.sql} IS NULL"]
+        return range_conditions(column.sql, bounds, count)
 
     def batches(self, columns: Sequence[SourceColumn], clause: str) -> Iterator[pa.RecordBatch]:
         """Yield the rows in the planned types. Raises BadInput."""
@@ -199,6 +190,21 @@ class DatabaseSource:
                     except InexactValueError as error:
                         raise BadInput(self.describe(column, str(error)), url=self.name, offset=0) from None
                 yield batch_of(arrays, fetched.rows, schema)
+
+
+def range_conditions(column: str, bounds: ColumnRange | None, count: int) -> list[str]:
+    """Return up to `count` SQL conditions on a column, such that every row matches exactly one.
+
+    The first and last ranges are unbounded, so they also cover infinities and values that are added later. The last
+    range includes nulls and NaN, which PostgreSQL sorts after all numbers.
+    """
+    if count <= 1 or bounds is None or bounds.low >= bounds.high:
+        return [ALWAYS]
+
+    boundaries = [bounds.to_sql(f"{boundary:f}") for boundary in _boundaries(bounds, count)]
+    operand = bounds.operand
+    inner_ranges = [f"{operand} > {low} AND {operand} <= {high}" for low, high in pairwise(boundaries)]
+    return [f"{operand} <= {boundaries[0]}", *inner_ranges, f"{operand} > {boundaries[-1]} OR {column} IS NULL"]
 
 
 def schema_of(columns: Sequence[SourceColumn]) -> pa.Schema:
