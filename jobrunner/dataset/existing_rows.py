@@ -39,6 +39,15 @@ def without_missing_tables(root: Node, settings: Settings | Mapping[str, object]
     return rewritten(root, rewrite)
 
 
+def without_skipping(root: Node) -> Node:
+    """Return the plan without any `skip_existing`, which is the same whether or not the tables exist."""
+
+    def rewrite(node: Node, inputs: tuple[Node, ...]) -> Node:
+        return inputs[0] if node.call.method == SKIP_EXISTING else replace(node, inputs=inputs)
+
+    return rewritten(root, rewrite)
+
+
 def _is_missing_table(read: ReadNode) -> bool:
     format = input_format(read.source.format)
     urls = parse_urls("input", read.source.urls)

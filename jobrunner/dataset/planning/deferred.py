@@ -25,7 +25,7 @@ from jobrunner.data.formats.textual.text import Lines, Text
 from jobrunner.data.storage.partition_columns import file_columns
 from jobrunner.data.storage.urls import canonical_url
 from jobrunner.dataset import nodes
-from jobrunner.dataset.existing_rows import without_missing_tables
+from jobrunner.dataset.existing_rows import without_missing_tables, without_skipping
 from jobrunner.dataset.expressions.tree import Expression, columns_in
 from jobrunner.dataset.nodes import output_of, reads_of, with_reads
 from jobrunner.dataset.plan import Node, downstream, rewritten, summary, topological
@@ -155,7 +155,8 @@ def _source_keys(root: Node) -> dict[nodes.ReadNode, list[str]]:
     The first stands for its URLs. The second stands for its place in the pipeline, in case each run has other URLs.
     """
     reads = [read for read in reads_of(output_of(root)) if read.incremental]
-    steps = _digest([(node.call.method, node.call.arguments) for node in topological(output_of(root)) if node.inputs])
+    pipeline = topological(without_skipping(output_of(root)))
+    steps = _digest([(node.call.method, node.call.arguments) for node in pipeline if node.inputs])
     keys = {}
     for position, read in enumerate(reads):
         urls = sorted(map(canonical_url, parse_urls("input", read.source.urls)))

@@ -1,5 +1,6 @@
 """One program for new input, failed rows and a fixed function, with each kind of table."""
 
+import os
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack
 from functools import partial
@@ -68,3 +69,15 @@ def test_only_a_write_that_adds_rows_may_fail_all_calls(tmp_path: Path) -> None:
     with pytest.raises(jr.TaskError, match="no call succeeded"):
         failing.write_delta(tmp_path / "done", mode="overwrite", max_error_rate=1, inline=True)
     assert jr.read_delta(tmp_path / "done").count() == 1
+
+
+def test_second_incremental_load_has_the_types_of_the_first(tmp_path: Path) -> None:
+    for id, price in enumerate(["1.5", "7"]):
+        path = tmp_path / f"{id}.csv"
+        path.write_text(f"id,price\n{id},{price}\n")
+        os.utime(path, (1e9, 1e9))
+        todo = jr.read_csv(path, incremental=True).skip_existing(tmp_path / "done", on="id")
+        labels = todo.select("id", cost=jr.col("price") * 2).map(lambda row: row | {"cost": str(row["cost"])})
+        labels.write_delta(tmp_path / "done", mode="append", inline=True)
+
+    assert {row["cost"] for row in jr.read_delta(tmp_path / "done").collect()} == {"3.0", "14.0"}
