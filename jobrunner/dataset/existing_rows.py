@@ -1,6 +1,7 @@
 """`skip_existing` is an anti join, which each run leaves out as long as its table does not exist."""
 
 import logging
+import os
 from collections.abc import Mapping
 
 from msgspec.structs import replace
@@ -11,9 +12,11 @@ from jobrunner.data.formats.lakehouse.formats import LakehouseFormat, input_addr
 from jobrunner.data.formats.lakehouse.table import table_errors
 from jobrunner.data.formats.registry import input_format, require_extras
 from jobrunner.data.storage.filesystem import use_config_dir
+from jobrunner.data.storage.urls import is_local
 from jobrunner.dataset.nodes import ReadNode, reads_of
 from jobrunner.dataset.plan import Node, rewritten, topological
 from jobrunner.protocol.run_options import parse_urls
+from jobrunner.support.errors import SpecError
 from jobrunner.support.settings.loader import checked_settings
 from jobrunner.support.settings.structs import Settings
 
@@ -61,7 +64,21 @@ def _is_missing_table(read: ReadNode) -> bool:
         with table_errors("read", address):
             if planned_snapshot(address) is not None:
                 return False
+            if address.kind == "delta" and is_local(address.name):
+                _refuse_other_files(address.name)
     return True
+
+
+def _refuse_other_files(directory: str) -> None:
+    """Raise SpecError if the directory has data in another format, whose rows would all be processed again."""
+    from jobrunner.commit.lakehouse.committer import is_foreign_name  # Lazy, because few runs need it.
+
+    names = os.listdir(directory) if os.path.isdir(directory) else []
+    if foreign_name := min(filter(is_foreign_name, names), default=""):
+        raise SpecError(
+            f"skip_existing: {directory} is neither a Delta table nor empty (it has {foreign_name}); "
+            "for another format, pass a dataset, such as jr.read_parquet(path)"
+        )
 
 
 def _is_missing_in_database(format: Database, urls: tuple[str, ...]) -> bool:

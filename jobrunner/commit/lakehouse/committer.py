@@ -322,6 +322,11 @@ def _input_locations(request: OutputRequest) -> Iterator[str]:
                 yield snapshot.location
 
 
+def is_foreign_name(name: str) -> bool:
+    """Return whether an entry in the directory of a new Delta table cannot come from a job that was creating it."""
+    return name not in (ROOT, "_delta_log") and not name.startswith("j-")
+
+
 def _check_location(address: TableAddress, location: str, request: OutputRequest, *, is_new: bool) -> None:
     """Check that `location` is writable, and that the directory of a new Delta table has no unrelated files."""
     names = []  # The existing entries in the directory of a new table.
@@ -340,6 +345,6 @@ def _check_location(address: TableAddress, location: str, request: OutputRequest
         if is_new:
             refuse_nested(location)
             names = [path.partition("/")[0] for path in open_directory(location).files("")]
-    foreign_names = [name for name in names if name not in (ROOT, "_delta_log") and not name.startswith("j-")]
+    foreign_names = [name for name in names if is_foreign_name(name)]
     if foreign_names and address.kind == "delta":  # Delta's VACUUM would delete these files.
         raise SpecError(f"output: {shown_url(location)} is neither a Delta table nor empty (it has {foreign_names[0]})")

@@ -81,3 +81,12 @@ def test_second_incremental_load_has_the_types_of_the_first(tmp_path: Path) -> N
         labels.write_delta(tmp_path / "done", mode="append", inline=True)
 
     assert {row["cost"] for row in jr.read_delta(tmp_path / "done").collect()} == {"3.0", "14.0"}
+
+
+def test_directory_of_other_files_is_not_a_missing_table(tmp_path: Path) -> None:
+    rows = jr.from_items([{"id": 1}])
+    rows.write_parquet(tmp_path / "done", inline=True)
+
+    with pytest.raises(jr.SpecError, match=r"^skip_existing: .* neither a Delta table nor empty .*read_parquet"):
+        rows.skip_existing(tmp_path / "done", on="id").count(inline=True)
+    assert rows.skip_existing(jr.read_parquet(tmp_path / "done"), on="id").count(inline=True) == 0
