@@ -397,7 +397,7 @@ class _FunctionProxy:
         temporary_files = self._processes.temporary_files
         temporary_files.begin_call()
         with contextlib.suppress(ConnectionError):
-            connection.send(replace(request, temporary_directory=temporary_files.directory))
+            connection.send(replace(request, temporary_directory=temporary_files.short_directory))
 
         waited_s = 0.0
         status = None

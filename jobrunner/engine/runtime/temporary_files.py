@@ -5,9 +5,13 @@ The files of other calls stay until the slot exits, because a later function may
 
 import os
 import tempfile
+from functools import cached_property
 
 from jobrunner.support.system.files import make_directories, remove_tree
+from jobrunner.support.system.portability import short_path
 
+# Libraries such as multiprocessing create Unix sockets below TMPDIR, and a socket's path has at most 107 bytes.
+_ROOT_BYTES_MAX = 56
 _LISTED_MAX = 200  # A directory with more entries is replaced, so that listing it stays cheap.
 
 
@@ -22,6 +26,15 @@ class TemporaryFiles:
     @property
     def directory(self) -> str:
         return f"{self._root}/{self._number}"
+
+    @property
+    def short_directory(self) -> str:
+        """The path of `directory` for the children. Use it only after `begin_call`."""
+        return f"{self._short_root}/{self._number}"
+
+    @cached_property
+    def _short_root(self) -> str:
+        return short_path(self._root) if len(os.fsencode(self._root)) > _ROOT_BYTES_MAX else self._root
 
     def begin_call(self) -> None:
         if len(self._earlier) > _LISTED_MAX:

@@ -418,6 +418,17 @@ def thread_count() -> int:
     return int(psutil.Process().num_threads())
 
 
+def short_path(directory: str) -> str:
+    """Return a short path to a directory, which other processes can use for as long as this one lives.
+
+    It costs one descriptor. The fallback returns `directory`. Raises OSError.
+    """
+    if not LINUX:
+        return directory
+    path = f"/proc/{os.getpid()}/fd/{os.open(directory, os.O_RDONLY)}"
+    return path if os.path.realpath(path) == os.path.realpath(directory) else directory
+
+
 def descriptor_upper_bound() -> int:
     """Return a number above every open descriptor of this process."""
     try:

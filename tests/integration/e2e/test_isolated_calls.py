@@ -1,6 +1,7 @@
 """Records that end or block their process, on a real cluster."""
 
 import asyncio
+import multiprocessing
 import os
 import random
 import re
@@ -17,7 +18,7 @@ from pathlib import Path
 import pytest
 
 import jobrunner as jr
-from jobrunner.support.system.portability import process_alive
+from jobrunner.support.system.portability import LINUX, process_alive
 from jobrunner.testing import LocalCluster
 from jobrunner.testing.local import wait_until
 from tests.support.clusters.crash_cluster import LONG_LEASES
@@ -355,6 +356,17 @@ def test_killed_call_leaves_no_process_or_file_but_earlier_files_stay(options, t
     endings = jr.from_items(["return", "hang", "crash", "look"])
     left = endings.flat_map(partial(convert, tmp_path / "log"), timeout=TIMEOUT_S, on_error="skip").collect(**options)
     assert left == [(False, True), *[(False, False)] * 3]
+
+
+def share_through_manager(number: int) -> int:
+    with multiprocessing.get_context("fork").Manager() as manager:
+        return manager.list([number])[0]
+
+
+@pytest.mark.skipif(not LINUX, reason="the short path is in /proc")
+def test_function_can_create_sockets_if_the_workers_path_is_long(tmp_path: Path) -> None:
+    with LocalCluster(masters=1, workers=1, settings=LONG_LEASES, directory=tmp_path / ("d" * 100)) as cluster:
+        assert jr.from_items([7]).map(share_through_manager, timeout=60).collect(cluster=cluster.client) == [7]
 
 
 SEEN: list[int] = []
