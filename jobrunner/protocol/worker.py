@@ -379,6 +379,7 @@ class Start(Value, tag=True, frozen=True, omit_defaults=True):
     earlier: EarlierAttempt | None = None  # If set, copy that attempt's output or fail with LOST_INPUT.
     stage_tasks: int = 0  # The number of tasks of its stage. Lower than in the plan if partitions were coalesced.
     isolation: IsolationLevel = IsolationLevel.NONE  # Raised if an earlier attempt has crashed.
+    suspects_gpu: bool = False  # If its last calls all fail, it fails too, so that another GPU gets their records.
 
     @property
     def schema_bytes(self) -> int:

@@ -85,6 +85,22 @@ def test_retry_waits_for_another_gpu_of_the_only_worker(tmp_path: Path) -> None:
     assert sorted(row["number"] for row in open_output(tmp_path / "out")) == [0, 1, 2, 3]
 
 
+@pytest.mark.long
+def test_broken_gpu_sets_no_good_record_aside(tmp_path: Path) -> None:
+    def embed(row: dict[str, int]) -> dict[str, int]:
+        if os.environ["CUDA_VISIBLE_DEVICES"] == "0" or row["id"] >= 9:
+            raise RuntimeError("no result")
+        return row
+
+    rows = from_items([{"id": id} for id in range(12)])
+    with LocalCluster(masters=1, workers=1, slots=2, settings=LONG_LEASES | {"worker.gpus": "0,1"}) as cluster:
+        for name, source in {"map": rows, "reduce": rows.distinct("id")}.items():
+            source.map(embed, gpus=1, on_error="keep").write_json(
+                tmp_path / name, cluster=cluster.client, mappers=4, max_error_rate=0.9
+            )
+            assert sorted(row["id"] for row in open_output(tmp_path / name)) == list(range(9))
+
+
 def add_resources(seen: list[object]) -> list[object]:
     blas_threads = {pool["num_threads"] for pool in threadpool_info() if pool["internal_api"] == "openblas"}
     assert blas_threads <= {int(os.environ["OMP_NUM_THREADS"])}

@@ -89,6 +89,7 @@ def _open_input(
 ) -> tuple[MapInput, int]:
     """Return the attempt's records, and the digest of the map output that it reads."""
     bad = BadRecords(plan.input)
+    bad.suspects_gpu = run.start.suspects_gpu
     input_digest = 0
     if run.outputs:  # The outputs of earlier stages that this attempt reads.
         fetched = fetch_input(run, plan, stage.shuffle, task, tracker)

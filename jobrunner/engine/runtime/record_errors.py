@@ -9,7 +9,8 @@ that produces the record nor the code that consumes the results runs in a guard,
 
 A record is set aside only for its own fault. A failed batch is therefore halved until its bad rows are alone. If the
 function has `setup_slot()`, a failure is *suspended* until a later call succeeds, which shows that the slot still
-works. If none does, the function is set up again, and the suspended records get another try.
+works. If none does, the function is set up again, and the suspended records get another try. A broken GPU
+survives that, so a task whose last calls on a GPU have all failed is first retried elsewhere.
 """
 
 import random
@@ -39,7 +40,7 @@ from jobrunner.engine.runtime.user_code import (
     summary,
 )
 from jobrunner.support.backoff import Backoff
-from jobrunner.support.errors import Fatal, JobrunnerError
+from jobrunner.support.errors import Fatal, JobrunnerError, TaskError
 from jobrunner.support.spec.error_policy import ErrorPolicy
 
 _SUSPENDED_MIN = 3  # This many failures cause a setup. The number doubles with each setup that saves no record.
@@ -193,9 +194,21 @@ class ErrorGuard:
             call.error.__traceback__ = None
             suspended.append(call)
             if self._is_setup_due():
-                yield from self.finish()
+                yield from self._settle_suspended()
 
     def finish(self) -> ResultGroups:
+        """Yield all remaining results. Raises TaskError if the task should be tried on another GPU."""
+        yield from self._settle_suspended()
+
+        failures = consecutive_failures.get(self.policy.name, 0)
+        if self._counts.failed and failures >= min(_SUSPENDED_MIN, self._counts.records):
+            self._suspect_gpu()
+
+    def _suspect_gpu(self) -> None:
+        if self._bad_records.suspects_gpu:
+            raise TaskError(f"the GPU may be broken, because {self.policy.name} keeps failing: {self._counts.reason}")
+
+    def _settle_suspended(self) -> ResultGroups:
         """Give the suspended records their last try, and yield all remaining results."""
         if self._suspended:
             self._retry_suspended()
@@ -273,6 +286,7 @@ class ErrorGuard:
         name = self.policy.name
         failures = consecutive_failures[name] = consecutive_failures.get(name, 0) + 1
         if failures >= self._bad_records.plan.consecutive_failures_max:
+            self._suspect_gpu()
             raise Fatal(
                 f"{name} failed for {failures} records in a row, last with {reason}; if this is an outage, resume the "
                 "job once it is over, and otherwise raise input.consecutive_failures_max",

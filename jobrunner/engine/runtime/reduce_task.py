@@ -76,6 +76,7 @@ def run_reduce(
             if stage.is_side:
                 return _write_side_partition(run, plan, task, fetched)
             reducer = ReduceRunner(fetched, code.reduce, stage, task, scratch)
+            reducer.bad.suspects_gpu = run.start.suspects_gpu
             return write_results(run, plan, code, reducer, fetched.input_digest)
     finally:
         empty_directory(run.scratch)

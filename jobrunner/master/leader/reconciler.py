@@ -221,6 +221,7 @@ def _start_instruction(state: MasterState, running: AssignedAttempt, *, is_first
         for edge in job.inputs_of(stage, running.attempt.partition)
         if stage.needs_input(running.attempt.partition)
     )
+    may_fail_once = running.attempt.partition not in stage.faults and job.submit.failures_max > 1
     return Start(
         attempt=running.attempt,
         token=running.token,
@@ -234,6 +235,7 @@ def _start_instruction(state: MasterState, running: AssignedAttempt, *, is_first
         earlier=earlier_attempt(state, stage, running.attempt.partition),  # Output to copy from a draining worker.
         stage_tasks=stage.spec.tasks,
         isolation=stage.isolated.get(running.attempt.partition, IsolationLevel.NONE),
+        suspects_gpu=bool(running.size.milli_gpus) and may_fail_once,
     )
 
 

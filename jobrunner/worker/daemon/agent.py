@@ -562,7 +562,8 @@ class Agent:
             self._spawn(self._reserve_calls(slot, message.request))
             return
         report = message.report
-        if isinstance(report, MapResult | OutputResult) and self._core.running_on(slot) is not None:
+        has_counts = isinstance(report, MapResult | OutputResult) or message.consecutive_failures
+        if has_counts and self._core.running_on(slot) is not None:
             self._consecutive_failures.setdefault(report.attempt.job, []).append(message.consecutive_failures)
         if isinstance(report, AttemptFailure):
             start = self._core.running_on(slot)

@@ -194,7 +194,8 @@ class SlotProcess:
                 failure = msgspec.structs.replace(failure, record="")
             if failure.cause in (EndCause.STORAGE, EndCause.INPUT_CHANGED):
                 failure = msgspec.structs.replace(failure, denials=self._explain(run.start, original_error(error)))
-            return ipc.AttemptFinished(failure, run.start.kind)
+            # The attempt's own records are tried again, but it must not hide an outage by resetting the count.
+            return ipc.AttemptFinished(failure, run.start.kind, consecutive_failures=run.consecutive_failures)
 
     def _explain(self, start: Start, error: BaseException) -> tuple[Denial, ...]:
         if self._plan is None:
