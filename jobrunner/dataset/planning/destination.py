@@ -85,6 +85,14 @@ def resolve_for_destination(root: Node, url: str, table: OutputFormat, settings:
     return _plan_parsing_in_writer(root, incompatible, types, settings) or plan
 
 
+def defines_table(plan: ResolvedPlan, url: str, table: OutputFormat) -> bool:
+    """Return whether a Delta or Iceberg table will take its schema from rows of which only some fields are known."""
+    schema = plan.row_schemas[plan.root]
+    if not isinstance(table, LakehouseFormat) or not (schema.is_open and schema.types):
+        return False
+    return table.schema is None and not _lakehouse_types(url, table)
+
+
 def _with_expected_columns(
     root: Node, table: LakehouseFormat | Database, types: dict[str, pa.DataType], settings: Settings | None
 ) -> Node:

@@ -105,6 +105,18 @@ def test_join_without_a_schema_keeps_the_types_of_a_table() -> None:
     assert joined.select(x=c("x").fill_null(0).cast("string")).collect(inline=True) == [{"x": "0.0"}]
 
 
+@pytest.mark.parametrize("options", [{"mode": "append"}, {"mode": "merge", "on": "id", "on_error": "skip"}])
+def test_new_table_keeps_the_known_types(tmp_path: Path, options: Any) -> None:
+    pytest.importorskip("deltalake")
+    types = {"id": pa.int16(), "price": pa.decimal128(5, 2), "x": pa.float32(), "blank": pa.int32()}
+    table = pa.Table.from_pylist([{"id": 1, "price": Decimal("1.50"), "x": 4.7}], pa.schema(types))
+
+    # The second write finds the table.
+    for _ in range(2):
+        jr.from_arrow(table).join(IDS, on="id").write_delta(tmp_path / "table", inline=True, **options)
+        assert jr.read_delta(tmp_path / "table").distinct().to_arrow(inline=True) == table
+
+
 def test_union_refuses_times_whose_zone_would_depend_on_a_schema() -> None:
     def sales(zone: str) -> jr.Dataset[Any]:
         return jr.from_arrow(
