@@ -42,7 +42,6 @@ from jobrunner.dataset.small_queries import SMALL_BYTES_MAX, looks_large, needs_
 from jobrunner.engine.functions.pickling import load_rows, order_classes, register_classes
 from jobrunner.engine.runtime.user_code import describe_failure
 from jobrunner.engine.shipping.bundle import MAIN_ALIAS
-from jobrunner.protocol.client import NO_ACCESS_ERROR
 from jobrunner.protocol.cluster import NewTemporaryUrl, TemporaryUrl
 from jobrunner.protocol.run_options import (
     CollectOptions,
@@ -220,8 +219,7 @@ class Runs:
                 else:
                     result = _run_by_size(job, compiled.optimized, job_options)
             except TaskError as error:
-                is_denied = error.fields.get("kind") == NO_ACCESS_ERROR
-                if is_denied and str(job_options["output"]) in error.message and not options.get("output"):
+                if error.fields.get("is_output_denied") and not options.get("output"):
                     raise SpecError(_UNSHARED_DIRECTORY_MESSAGE) from None
                 raise
             self._remember(compiled, result)

@@ -185,6 +185,7 @@ def test_values_that_tables_cannot_store_are_refused(lake: Lake, rows: Any, word
         ("append", {"partition_by": ["day"]}, "must match the partitioning .* none, not day"),
         ("overwrite_partitions", {}, "has no partitions"),
         ("overwrite", {"schema": pa.schema([("n", "string")])}, "'n' has the type int64"),
+        ("append", {"schema": pa.schema([("new", "string")])}, "no column 'new'; schema_mode="),
     ],
 )
 def test_options_that_contradict_the_table_are_refused(lake: Lake, mode: str, options: Any, words: str) -> None:

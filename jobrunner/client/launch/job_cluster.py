@@ -41,7 +41,8 @@ logger = logging.getLogger(__name__)
 
 _NOTIFY_TIMEOUT_S = 10.0
 _POLL_S = 0.05
-_TOO_LATE = "too late"  # In the message of a KeyboardInterrupt that arrived after the job had committed.
+# The attribute of a KeyboardInterrupt that arrived after the commit. A subclass would change Python's exit status.
+_IS_COMMITTED = "is_committed"
 
 
 def prepare_embedded(request: JobRequest, settings: Settings, *, workers: int, slots: int) -> "BuiltJob":
@@ -112,7 +113,7 @@ def run_planned_embedded(cluster: "EmbeddedCluster", built: "BuiltJob", on_statu
         status = _submit_and_wait(cluster, built, on_status)
         return _outcome(cluster, built, status)
     except KeyboardInterrupt as interrupt:
-        if _is_resumable(cluster, built) and _TOO_LATE not in str(interrupt):
+        if _is_resumable(cluster, built) and not hasattr(interrupt, _IS_COMMITTED):
             add_resume_note(interrupt, built.submit.command)
         raise
     except (JobrunnerError, CancelledError) as error:
@@ -204,9 +205,11 @@ def wait_for_job(handle: JobHandle, on_status: OnStatus | None, cleans_up: Calla
         if final_status is None or final_status.state is not JobState.COMMITTED:
             raise
         reason = str(interrupt) or "interrupted"
-        raise KeyboardInterrupt(
-            f"{reason}, {_TOO_LATE}: job {final_status.id} is committed, its output is {final_status.output}"
-        ) from None
+        late_interrupt = KeyboardInterrupt(
+            f"{reason}, too late: job {final_status.id} is committed, its output is {final_status.output}"
+        )
+        setattr(late_interrupt, _IS_COMMITTED, True)
+        raise late_interrupt from None
 
 
 def _wait_for_notifications(handle: JobHandle) -> None:

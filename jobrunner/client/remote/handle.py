@@ -304,6 +304,7 @@ def result_of(status: JobStatus) -> JobResult:
         f"job {status.id} failed{where}: {error.message}",
         job=status.id,
         kind=error.kind,
+        is_output_denied=_is_output_denied(status),
         task=error.task,
         attempt=error.attempt,
         traceback=error.traceback,
@@ -465,13 +466,19 @@ def output_lines(status: JobStatus) -> Iterator[str]:
     return output.lines()
 
 
+def _is_output_denied(status: JobStatus) -> bool:
+    """Return whether a job has failed because no worker can access its output."""
+    if status.error is None or status.error.kind != NO_ACCESS_ERROR:
+        return False
+    return any(worker.path and status.output.startswith(worker.path) for worker in status.excluded)
+
+
 def _delete_sentinel_if_no_access(status: JobStatus) -> None:
     """If a job has failed because no worker can access its output, delete the sentinel that the submitter wrote.
 
     The sentinel is a marker with which workers verify that they see the same output. Normally a worker deletes it.
     """
-    is_denied = any(worker.path and status.output.startswith(worker.path) for worker in status.excluded)
-    if not is_denied or status.error is None or status.error.kind != NO_ACCESS_ERROR:
+    if not _is_output_denied(status):
         return
     with contextlib.suppress(OSError, JobrunnerError):
         committer_at(status.output).open_location(status.output).delete_lone_sentinel(status.id)

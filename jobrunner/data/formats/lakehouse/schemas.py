@@ -138,12 +138,15 @@ def _is_storable(data_type: pa.DataType, format: str) -> bool:
     return bool(pa.types.is_time(data_type) or pa.types.is_fixed_size_binary(data_type) or is_uuid)
 
 
-def schema_mismatch(written: Sequence[pa.Field], table: Sequence[pa.Field], prefix: str = "") -> str:
+def schema_mismatch(
+    written: Sequence[pa.Field], table: Sequence[pa.Field], prefix: str = "", *, new_column_fix: str = ""
+) -> str:
     """Return why files with the fields `written` do not match a table, or "". They may lack nullable fields."""
     written_by_name = {field.name: field for field in written}
     table_names = {field.name for field in table}
     if extra := [name for name in written_by_name if name not in table_names]:
-        return f"it has no column {prefix + extra[0]!r}"
+        problem = f"it has no column {prefix + extra[0]!r}"
+        return f"{problem}; {new_column_fix}" if new_column_fix else problem
     for field in table:
         path = prefix + field.name
         stored = written_by_name.get(field.name)
@@ -156,6 +159,9 @@ def schema_mismatch(written: Sequence[pa.Field], table: Sequence[pa.Field], pref
             return f"its column {path!r} has the type {field.type}, not {stored.type}"
         if field_id(stored) != field_id(field):
             return f"its column {path!r} has another field id"
-        if nested_reason := schema_mismatch(children(stored.type), children(field.type), f"{path}."):
+        nested_reason = schema_mismatch(
+            children(stored.type), children(field.type), f"{path}.", new_column_fix=new_column_fix
+        )
+        if nested_reason:
             return nested_reason
     return ""

@@ -103,9 +103,8 @@ def _check_partitioning(target: LakehouseTarget, layout: TableLayout) -> None:
 def _check_declared(target: LakehouseTarget, declared: pa.Schema, layout: TableLayout) -> None:
     stored = with_stored_types(declared, target.address.kind)
     table = [map_fields(field, lambda inner: inner.remove_metadata()) for field in layout.schema]
-    if reason := schema_mismatch(list(stored), table):
-        if reason.startswith("it has no column") and target.schema_mode is None:
-            reason += f"; {NEW_COLUMN_FIX}"
+    fix = NEW_COLUMN_FIX if target.schema_mode is None else ""
+    if reason := schema_mismatch(list(stored), table, new_column_fix=fix):
         raise SpecError(f"schema: it does not fit {target.address}, because {reason}")
 
 

@@ -189,8 +189,9 @@ def test_interrupt_after_commit_waits_for_cleanup_and_reports_commit(
         return ended(self, timeout, cleanup=cleanup)
 
     monkeypatch.setattr(JobHandle, "ended", interrupted_once)
-    with pytest.raises(KeyboardInterrupt, match=r"too late: job j-.* is committed, its output is .*/out"):
+    with pytest.raises(KeyboardInterrupt, match=r"too late: job j-.* is committed, its output is .*/out") as raised:
         run(preforked, built, on_status=lambda _: None)
+    assert not hasattr(raised.value, "__notes__")  # There is nothing to resume.
     assert asked == [0, 0] and preforked.cluster.stopped == 1
 
 

@@ -7,6 +7,7 @@ from typing import Any
 import pytest
 from msgspec.structs import replace
 
+from jobrunner.client.remote.handle import result_of
 from jobrunner.engine.planner.plan import blob_hash
 from jobrunner.master.state.commands import (
     DrainWorkers,
@@ -33,6 +34,7 @@ from jobrunner.protocol.worker import (
     MapResult,
     Start,
 )
+from jobrunner.support.errors import TaskError
 from jobrunner.support.ids import AttemptId, JobId, SessionId, job_id_from_number
 from jobrunner.support.spec.plan_values import DataHost
 from tests.support.masters.fake_cluster import JOB, MAP, REDUCE, FakeCluster
@@ -190,6 +192,10 @@ def test_job_fails_before_any_work_if_no_worker_has_access(path: str) -> None:
     assert status.error.message.startswith(f"no worker can access {path}: worker ")
     assert all(f"on h{number} " in status.error.message for number in range(3))
     assert status.stages[0].attempts["started"] == 0 and cluster.now < 5
+
+    with pytest.raises(TaskError) as raised:
+        result_of(status)
+    assert raised.value.fields["is_output_denied"] == (path == "/out")
 
 
 def test_job_waits_without_workers_and_runs_once_one_has_access() -> None:
