@@ -10,7 +10,15 @@ from jobrunner.dataset.operators import ToTypedRows
 from jobrunner.dataset.plan import InputRole, Node, PlanEdge, trace_back
 from jobrunner.dataset.planning.branches import Branch
 from jobrunner.dataset.planning.schemas import ResolvedPlan
-from jobrunner.dataset.records.known_types import CheckZones, MarkFloats, ToKnownTypes, ToMarkedRows, UnmarkFloats
+from jobrunner.dataset.records.known_types import (
+    CheckZones,
+    FieldPath,
+    MarkFloats,
+    ToKnownTypes,
+    ToMarkedRows,
+    UnmarkFloats,
+    float32_paths,
+)
 
 # The values of these types get them again without help.
 _INFERRED_TYPES = ("null", "bool", "int64", "double", "string", "binary", "date32[day]", "timestamp[us]")
@@ -22,6 +30,7 @@ class TypeKeeper:
     def __init__(self, plan: ResolvedPlan) -> None:
         self._plan = plan
         self._marked = set[Node]()  # The nodes whose records may have marked floats.
+        self._depth = 1  # The length of the longest path to a marked float.
 
     def before(self, edge: PlanEdge, branch: Branch) -> Branch:
         if edge.lineage.is_opaque:
@@ -31,6 +40,7 @@ class TypeKeeper:
         floats = self._forgotten_floats(edge)
         zones = self._zones_to_match(edge)
         needs_marks = bool(floats) or edge.source in self._marked
+        self._depth = max([self._depth, *map(len, floats)])
 
         # Batches keep their own types, until their rows move as Python values.
         moves_rows = edge.use.shuffles and edge.lineage.others is not None
@@ -39,7 +49,7 @@ class TypeKeeper:
             branch = branch.then(MarkFloats(floats)) if floats else branch
         elif zones or moves_marks or (moves_rows and schema.is_open):
             needs_marks = True
-            branch = branch.then(ToMarkedRows())
+            branch = branch.then(ToMarkedRows(self._depth))
         elif moves_rows and arrow_types.contains_type(pa.struct(schema.types), arrow_types.is_float32_vector):
             branch = branch.then(ToTypedRows())
 
@@ -49,17 +59,17 @@ class TypeKeeper:
 
     def unmarked(self, node: Node, branch: Branch) -> Branch:
         """Prepare the records of a node for the user's code."""
-        return branch.then(UnmarkFloats()) if node in self._marked and not branch.gives_batches else branch
+        return branch.then(UnmarkFloats(self._depth)) if node in self._marked and not branch.gives_batches else branch
 
-    def _forgotten_floats(self, edge: PlanEdge) -> tuple[str, ...]:
-        """Return the float32 columns of an input that reach a result whose schema cannot tell their type."""
+    def _forgotten_floats(self, edge: PlanEdge) -> tuple[FieldPath, ...]:
+        """Return the float32 fields of an input that reach a result whose schema cannot tell their type."""
         if len(edge.node.inputs) == 1 or edge.lineage.others is None:
             return ()
 
         types = self._plan.row_schemas[edge.source].types
-        floats = [name for name in types if types[name] == pa.float32()]
+        floats = [path for name in types for path in float32_paths(types[name], (name,))]
         known = edge.lineage.copied_from(self._plan.row_schemas[edge.node].types.keys())
-        return tuple(name for name in floats if edge.lineage.suffix or name not in known)
+        return tuple(path for path in floats if edge.lineage.suffix or path[0] not in known)
 
     def _zones_to_match(self, edge: PlanEdge) -> tuple[tuple[str, str], ...]:
         """Return the zones that other inputs give to the columns which this input supplies without a type."""

@@ -4,9 +4,10 @@ Usually the plan knows a field's type, and expressions read it as a `KnownColumn
 suffix or `map_batches`, only the job finds out where a value came from. A float32 is then marked as a `Float32`.
 """
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from contextlib import suppress
 from datetime import datetime
+from functools import reduce
 from typing import Any
 
 from jobrunner.data.columns.fields import Float32, as_row
@@ -15,6 +16,19 @@ from jobrunner.dataset.fields import blame
 from jobrunner.dataset.operators import Operator, ToTypedRows, copied_chunks
 from jobrunner.support.errors import Fatal
 
+FieldPath = tuple[str, ...]  # A column's name, and then those of struct fields. It passes through lists of structs.
+
+
+def float32_paths(data_type: "pa.DataType", path: FieldPath) -> Iterator[FieldPath]:
+    """Yield the paths of the float32 values in the field at `path`, except for vectors, which have their own mark."""
+    if data_type == pa.float32():
+        yield path
+    elif pa.types.is_struct(data_type):
+        for field in data_type:
+            yield from float32_paths(field.type, (*path, field.name))
+    elif arrow_types.is_list(data_type) and pa.types.is_struct(data_type.value_type):
+        yield from float32_paths(data_type.value_type, path)
+
 
 def _marked(record: Any, names: Sequence[str]) -> Any:
     if type(record) is not dict:
@@ -22,29 +36,57 @@ def _marked(record: Any, names: Sequence[str]) -> Any:
     return record | {name: Float32(record[name]) for name in names if type(record.get(name)) is float}
 
 
+def _marked_at(value: Any, path: FieldPath) -> Any:
+    if not path:
+        return Float32(value) if type(value) is float else value
+    if type(value) is list:
+        return [_marked_at(item, path) for item in value]
+    if type(value) is dict and path[0] in value:
+        return value | {path[0]: _marked_at(value[path[0]], path[1:])}
+    return value
+
+
+def _marked_records(records: Iterable[object], paths: Sequence[FieldPath]) -> Iterator[Any]:
+    names = [path[0] for path in paths if len(path) == 1]
+    nested_paths = [path for path in paths if len(path) > 1]
+    return (reduce(_marked_at, nested_paths, _marked(record, names)) for record in records)
+
+
+def _unmarked(value: Any, depth: int) -> Any:
+    if depth and type(value) is dict:
+        return {name: _unmarked(item, depth - 1) for name, item in value.items()}
+    if depth and type(value) is list:
+        return [_unmarked(item, depth) if type(item) is dict else item for item in value]
+    return float(value) if type(value) is Float32 else value
+
+
 class MarkFloats(Operator, frozen=True):
-    names: tuple[str, ...]
+    paths: tuple[FieldPath, ...]
 
     def run(self, items: Iterator[object]) -> Iterator[object]:
-        return (_marked(record, self.names) for record in items)
+        return _marked_records(items, self.paths)
 
 
 class ToMarkedRows(ToTypedRows, frozen=True):
     """Convert batches to dicts, in which every float32 is marked."""
 
+    depth: int  # The length of the longest path to mark.
+
     def _rows(self, batch: "pa.RecordBatch") -> list[dict[str, object]]:
         rows = super()._rows(batch)
-        names = [field.name for field in batch.schema if field.type == pa.float32()]
-        return [_marked(row, names) for row in rows] if names else rows
+        paths = [path for path in float32_paths(pa.struct(batch.schema), ()) if len(path) <= self.depth]
+        return list(_marked_records(rows, paths)) if paths else rows
 
 
 class UnmarkFloats(Operator, frozen=True):
     """Make marked floats ordinary ones, for the user's code."""
 
+    depth: int  # The length of the longest path to a mark.
+
     def run(self, items: Iterator[object]) -> Iterator[object]:
         for record in items:
-            if type(record) is dict and Float32 in map(type, record.values()):
-                yield {name: float(value) if type(value) is Float32 else value for name, value in record.items()}
+            if type(record) is dict and (self.depth > 1 or Float32 in map(type, record.values())):
+                yield _unmarked(record, self.depth)
             else:
                 yield record
 

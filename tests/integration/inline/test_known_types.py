@@ -96,6 +96,27 @@ def test_float32_survives_rows_without_a_schema(rows: jr.Dataset[Any]) -> None:
     assert rows.map(dict).filter(c("rating") >= 4.7).count(inline=True) == 0
 
 
+@pytest.mark.parametrize(
+    "step",
+    [
+        lambda rows: IDS.join(rows, on="id", suffix="_r"),
+        lambda rows: IDS.join(IDS.join(rows, on="id"), on="id", suffix="_r", broadcast=True),
+        lambda rows: rows.union(IDS).sort("id"),
+        lambda rows: rows.union(IDS).distinct(),
+    ],
+)
+def test_nested_float32_survives_rows_without_a_schema(step: Any) -> None:
+    review = pa.struct({"rating": pa.float32()})
+    schema = pa.schema({"id": pa.int64(), "best": review, "all": pa.list_(review)})
+    table = pa.Table.from_pylist([{"id": 1, "best": {"rating": 4.7}, "all": [{"rating": 4.7}, None]}], schema)
+
+    rows = step(jr.from_arrow(table)).filter(c("best").struct.field("rating") >= 4.7)
+    assert rows.to_arrow(inline=True) == table
+
+    (row,) = rows.collect(inline=True)
+    assert type(row["best"]["rating"]) is type(row["all"][0]["rating"]) is float
+
+
 def test_join_without_a_schema_keeps_the_types_of_a_table() -> None:
     types = {"id": pa.int16(), "price": pa.decimal128(5, 2), "at": pa.timestamp("ms", "+02:00"), "x": pa.float32()}
     table = pa.Table.from_pylist([{"id": 1, "price": Decimal("1.50"), "at": 0}], pa.schema(types))
