@@ -57,6 +57,9 @@ class TypeKeeper:
             self._marked.add(edge.node)
         return branch.then(CheckZones(zones, edge.node.call.method)) if zones else branch
 
+    def has_marks(self, node: Node) -> bool:
+        return node in self._marked
+
     def unmarked(self, node: Node, branch: Branch) -> Branch:
         """Prepare the records of a node for the user's code."""
         return branch.then(UnmarkFloats(self._depth)) if node in self._marked and not branch.gives_batches else branch

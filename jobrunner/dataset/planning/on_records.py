@@ -146,7 +146,11 @@ class RecordPlanner:
             case nodes.ProjectNode(projection=projection):
                 expressions = self._with_known_types(list(projection.computed.values()), node.inputs[0])
                 computed = dict(zip(projection.computed, expressions, strict=True))
-                return ProjectFields(replace(projection, computed=computed), self._call_name(node, node.call.method))
+                return ProjectFields(
+                    replace(projection, computed=computed),
+                    self._call_name(node, node.call.method),
+                    marks_floats=self.types.has_marks(node),
+                )
             case nodes.ExplodeNode():
                 return Explode(node.name, self._call_name(node, "explode"))
         assert isinstance(node, nodes.MapNode), f"no operator was chosen for {node.call}"

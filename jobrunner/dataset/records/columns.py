@@ -42,6 +42,8 @@ class Projector(Operator, frozen=True):
 
 
 class ProjectFields(Projector, frozen=True):
+    marks_floats: bool = False  # Whether float32 results are marked. See `known_types.py`.
+
     takes = gives = "chunks"  # The input and output items are `Chunk`s: lists of records, plus computed columns.
 
     def run(self, items: Iterator["Chunk"]) -> Iterator["Chunk"]:
@@ -67,6 +69,8 @@ class ProjectFields(Projector, frozen=True):
         for name, column in computed.items():
             if field_path(projection.computed[name]) != (name,):  # Its values may belong to another column too.
                 computed[name] = column.copied()
+            if self.marks_floats:
+                computed[name] = computed[name].with_marked_floats()
         if not projection.keeps_others:
             return replace(chunk, records=[{}] * len(chunk), computed=computed, extracted={})
         if computed:

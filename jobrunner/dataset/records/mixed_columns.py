@@ -74,6 +74,20 @@ class MixedColumn:
             result._values = list(map(copy_if_mutable, self._values))
         return result
 
+    def with_marked_floats(self) -> "MixedColumn":
+        """Return a column whose Python values are `Float32`s wherever its arrays have that type."""
+        is_float32 = [array.type == pa.float32() for array in self._arrays]
+        if not any(is_float32):
+            return self
+
+        values = self.values()
+        members = self._members.tolist() if len(self._arrays) > 1 else [0] * len(values)
+        marked = [
+            Float32(value) if is_float32[member] and value is not None else value
+            for value, member in zip(values, members, strict=True)
+        ]
+        return MixedColumn(values=marked)
+
     def take(self, rows: Integers) -> "MixedColumn":
         taken = MixedColumn(arrays=self._arrays)
         if not self._is_lossless:

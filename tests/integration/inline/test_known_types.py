@@ -84,6 +84,8 @@ IDS = jr.from_items([{"id": 1}])
         IDS.join(RATINGS, on="id", suffix="_r"),
         IDS.join(IDS.join(RATINGS, on="id"), on="id", suffix="_r", broadcast=True),
         jr.from_items([{"id": 1, "rating": 0.1}]).join(RATINGS, on="id", suffix="_r").select(rating="rating_r"),
+        IDS.join(RATINGS, on="id", suffix="_r").with_columns(rating=c("rating").fill_null(0)).sort("id"),
+        RATINGS.union(IDS).sort("id").with_columns(rating=c("rating").fill_null(0)).drop("id"),
         RATINGS.union(IDS).limit(5).groupby("rating").aggregate(n=jr.Count()),
         RATINGS.union(IDS).aggregate(rating=jr.Max("rating")),
         RATINGS.map_batches(lambda batch: batch).sort("id"),
