@@ -44,7 +44,8 @@ class TypeKeeper:
 
         # Batches keep their own types, until their rows move as Python values.
         moves_rows = edge.use.shuffles and edge.lineage.others is not None
-        moves_marks = needs_marks and (edge.use.shuffles or edge.use.role is InputRole.LIMITED)
+        needs_rows = edge.use.shuffles or edge.use.role is InputRole.LIMITED or edge.node.row_count.may_multiply
+        moves_marks = needs_marks and needs_rows
         if not branch.gives_batches:
             branch = branch.then(MarkFloats(floats)) if floats else branch
         elif zones or moves_marks or (moves_rows and schema.is_open):

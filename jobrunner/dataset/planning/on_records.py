@@ -152,7 +152,7 @@ class RecordPlanner:
                     marks_floats=self.types.has_marks(node),
                 )
             case nodes.ExplodeNode():
-                return Explode(node.name, self._call_name(node, "explode"))
+                return Explode(node.name, self._call_name(node, "explode"), marks_floats=self.types.has_marks(node))
         assert isinstance(node, nodes.MapNode), f"no operator was chosen for {node.call}"
         limits = node.limits
         if limits.rate:  # Each step of the dataset has its own rate limit.

@@ -16,6 +16,7 @@ from jobrunner.dataset.expressions.tree import Expression, field_path
 from jobrunner.dataset.fields import FieldReader, blame
 from jobrunner.dataset.operators import Operator
 from jobrunner.dataset.plan import Projection
+from jobrunner.dataset.records.known_types import marked_items
 from jobrunner.engine.runtime.user_code import Steps
 from jobrunner.support.encoding.missing_values import is_missing
 from jobrunner.support.errors import Fatal
@@ -166,6 +167,7 @@ class Explode(Operator, frozen=True):
 
     name: str
     method: str = "explode"
+    marks_floats: bool = False  # Whether float32 items are marked. See `known_types.py`.
 
     def run(self, items: Iterator[object]) -> Iterator[Fields]:
         name = self.name
@@ -175,6 +177,9 @@ class Explode(Operator, frozen=True):
                 continue
             if not (isinstance(values, list | tuple) or getattr(values, "ndim", 0) > 0):
                 raise blame(self._not_a_list_error(values), row)
+            if self.marks_floats:
+                values = marked_items(values)
+
             row_without_list = row | {name: None}
             for value in values:
                 exploded = object_reuse.defensive_copy(row_without_list)  # A later function may modify it.

@@ -4,10 +4,12 @@ Usually the plan knows a field's type, and expressions read it as a `KnownColumn
 suffix or `map_batches`, only the job finds out where a value came from. A float32 is then marked as a `Float32`.
 """
 
+from array import array
 from collections.abc import Iterable, Iterator, Sequence
 from contextlib import suppress
 from datetime import datetime
 from functools import reduce
+from math import isnan
 from typing import Any
 
 from jobrunner.data.columns.fields import Float32, as_row
@@ -20,8 +22,8 @@ FieldPath = tuple[str, ...]  # A column's name, and then those of struct fields.
 
 
 def float32_paths(data_type: "pa.DataType", path: FieldPath) -> Iterator[FieldPath]:
-    """Yield the paths of the float32 values in the field at `path`, except for vectors, which have their own mark."""
-    if data_type == pa.float32():
+    """Yield the paths of the float32 values in the field at `path`, and those of lists of such values."""
+    if _innermost_type(data_type) == pa.float32():
         yield path
     elif pa.types.is_struct(data_type):
         for field in data_type:
@@ -30,15 +32,38 @@ def float32_paths(data_type: "pa.DataType", path: FieldPath) -> Iterator[FieldPa
         yield from float32_paths(data_type.value_type, path)
 
 
+def _innermost_type(data_type: "pa.DataType") -> "pa.DataType":
+    return _innermost_type(data_type.value_type) if arrow_types.is_list(data_type) else data_type
+
+
+def _marked_value(value: Any) -> Any:
+    if type(value) is list:
+        return arrow.Float32List(value) if float in map(type, value) else list(map(_marked_value, value))
+    return Float32(value) if type(value) is float else value
+
+
+def marked_items(values: Iterable[object]) -> Iterable[object]:
+    """Return the items of a list, which are marked if it is a float32 vector."""
+    if type(values) is not arrow.Float32List:
+        return values
+
+    # A function may have changed the items.
+    return [Float32(item) if type(item) is float and _fits_float32(item) else item for item in values]
+
+
+def _fits_float32(value: float) -> bool:
+    return array("f", [value])[0] == value or isnan(value)
+
+
 def _marked(record: Any, names: Sequence[str]) -> Any:
     if type(record) is not dict:
         return record
-    return record | {name: Float32(record[name]) for name in names if type(record.get(name)) is float}
+    return record | {name: _marked_value(record[name]) for name in names if name in record}
 
 
 def _marked_at(value: Any, path: FieldPath) -> Any:
     if not path:
-        return Float32(value) if type(value) is float else value
+        return _marked_value(value)
     if type(value) is list:
         return [_marked_at(item, path) for item in value]
     if type(value) is dict and path[0] in value:

@@ -152,3 +152,23 @@ def test_union_refuses_times_whose_zone_would_depend_on_a_schema() -> None:
     assert mixed.distinct("at").count(inline=True) == 1
     with pytest.raises(jr.TaskError, match="America/Chicago on one side, and America/New_York"):
         mixed.select(day=c("at").dt.date()).collect(inline=True)
+
+
+@pytest.mark.parametrize(
+    "step",
+    [
+        lambda rows: IDS.join(rows, on="id", suffix="_r"),
+        lambda rows: IDS.join(IDS.join(rows, on="id"), on="id", suffix="_r", broadcast=True),
+        lambda rows: rows.union(IDS).sort("id"),
+        lambda rows: rows.union(IDS),
+    ],
+)
+def test_exploded_float32_survives_rows_without_a_schema(step: Any) -> None:
+    vector = pa.list_(pa.float32())
+    schema = pa.schema({"id": pa.int64(), "flat": vector, "deep": pa.list_(vector)})
+    table = pa.Table.from_pylist([{"id": 1, "flat": [4.7, None, 1.0], "deep": [[4.7], []]}], schema)
+    rows = step(jr.from_arrow(table)).explode("flat").explode("deep").explode("deep")
+
+    (row,) = rows.filter((c("flat") >= 4.7) & (c("deep") >= 4.7)).collect(inline=True)
+    assert type(row["flat"]) is type(row["deep"]) is float
+    assert rows.to_arrow(inline=True).schema.field("flat").type == pa.float32()
