@@ -91,7 +91,7 @@ def compile_plan(
         branches = compiler.final_branches(needs_order=False)
     branches = _with_row_policy(compiler.after_checks(branches), plan, format)
     if defines_table:
-        branches = [with_known_types(branch, plan.row_schemas[plan.root]) for branch in branches]
+        branches = [with_known_types(branch, plan) for branch in branches]
     if counts_rows:
         branches = [branch.then(RowCounter() if branch.gives_batches else RecordCounter()) for branch in branches]
     if rule is not None:
@@ -102,7 +102,7 @@ def compile_plan(
         if sink != "rows" or format.is_text:
             branch = compiler.with_plain_values(branch)
         elif format.row_schema() is None and not is_table:
-            branch = with_known_types(branch, plan.row_schemas[plan.root])
+            branch = with_known_types(branch, plan)
         stage = stages.close(branch.then(_last_operator(sink, branch)))
         stages.builder.write(stage, format=format, schema=schema)
     graph = stages.builder.build()

@@ -47,6 +47,7 @@ from jobrunner.dataset.lineage import COPYING, EVERY_COLUMN, UNKNOWN_SCHEMA, Der
 from jobrunner.dataset.nodes import output_of, reads_of, with_reads
 from jobrunner.dataset.plan import InputRole, Node, PlanEdge, edges_of, topological, trace_back
 from jobrunner.dataset.planning.estimates import local_files
+from jobrunner.dataset.planning.known_types import joined_columns
 from jobrunner.dataset.planning.loads import deciding_columns, handles_null, merged_columns
 from jobrunner.dataset.planning.schemas import ResolvedPlan, resolve, schemas_without_new_rows
 from jobrunner.dataset.scans.interface import absent_column_error, local_context
@@ -88,7 +89,7 @@ def resolve_for_destination(root: Node, url: str, table: OutputFormat, settings:
 def defines_table(plan: ResolvedPlan, url: str, table: OutputFormat) -> bool:
     """Return whether a Delta or Iceberg table will take its schema from rows of which only some fields are known."""
     schema = plan.row_schemas[plan.root]
-    if not isinstance(table, LakehouseFormat) or not (schema.is_open and schema.types):
+    if not isinstance(table, LakehouseFormat) or not (schema.is_open and (schema.types or joined_columns(plan))):
         return False
     return table.schema is None and not _lakehouse_types(url, table)
 

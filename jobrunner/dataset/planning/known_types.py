@@ -6,6 +6,7 @@ from functools import cached_property
 from jobrunner.data.formats.lazy_imports import arrow_types, pa
 from jobrunner.dataset.expressions.tree import columns_in
 from jobrunner.dataset.lineage import Derivation, RowSchema
+from jobrunner.dataset.nodes import output_of
 from jobrunner.dataset.operators import ToTypedRows
 from jobrunner.dataset.plan import InputRole, Node, PlanEdge, trace_back
 from jobrunner.dataset.planning.branches import Branch
@@ -13,6 +14,7 @@ from jobrunner.dataset.planning.schemas import ResolvedPlan
 from jobrunner.dataset.records.known_types import (
     CheckZones,
     FieldPath,
+    JoinedColumn,
     MarkFloats,
     ToKnownTypes,
     ToMarkedRows,
@@ -98,9 +100,45 @@ class TypeKeeper:
         return trace_back(self._plan.root, set[str](), step)
 
 
-def with_known_types(branch: Branch, schema: RowSchema) -> Branch:
+def with_known_types(branch: Branch, plan: ResolvedPlan) -> Branch:
     """Extend a branch of an output that stores types, so that the fields that the plan knows keep theirs."""
-    types = {name: data_type for name, data_type in schema.types.items() if str(data_type) not in _INFERRED_TYPES}
-    if branch.gives_batches or not types:
+    if branch.gives_batches:
         return branch
-    return branch.then(ToKnownTypes(pa.schema({name: arrow_types.value_type(types[name]) for name in types})))
+
+    known = plan.row_schemas[plan.root].types
+    types = {name: arrow_types.value_type(known[name]) for name in known if str(known[name]) not in _INFERRED_TYPES}
+    joined = joined_columns(plan)
+    return branch.then(ToKnownTypes(pa.schema(types), joined)) if types or joined else branch
+
+
+def joined_columns(plan: ResolvedPlan) -> tuple[JoinedColumn, ...]:
+    """Return the columns that a join may have given a suffix, and that reach the output under either name."""
+    columns = []
+    later_schemas = list[RowSchema]()  # The right sides of later joins, which may supply the same names.
+    later_edges = list[PlanEdge]()
+
+    def is_kept(name: str) -> bool:
+        if any(schema.may_have(name) for schema in later_schemas):
+            return False
+        return all(name not in later.lineage.named and later.lineage.origin(name) for later in later_edges)
+
+    edges = plan.edges(output_of(plan.root))
+    while edges and edges[0].lineage.others in (Derivation.SAME_ROW, Derivation.PADDED):
+        right = edges[-1]
+        types = plan.row_schemas[right.source].types if right.lineage.suffix else {}
+        for name, data_type in types.items():
+            suffixed_name = name + right.lineage.suffix
+            is_ambiguous = name in right.lineage.named or suffixed_name in types
+            if _is_sized(data_type) and not is_ambiguous and is_kept(name) and is_kept(suffixed_name):
+                columns.append(JoinedColumn(name, suffixed_name, data_type))
+
+        later_schemas.extend(plan.row_schemas[edge.source] for edge in edges[1:])
+        later_edges.append(edges[0])
+        edges = plan.edges(edges[0].source)
+    return tuple(columns)
+
+
+def _is_sized(data_type: "pa.DataType") -> bool:
+    """Return whether a type differs from the inferred type of its values, but an output can still merge the two."""
+    can_merge = pa.types.is_integer(data_type) or pa.types.is_decimal128(data_type) or pa.types.is_timestamp(data_type)
+    return bool(can_merge) and str(data_type) not in _INFERRED_TYPES

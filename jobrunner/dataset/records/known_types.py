@@ -10,7 +10,7 @@ from contextlib import suppress
 from datetime import datetime
 from functools import reduce
 from math import isnan
-from typing import Any
+from typing import Any, NamedTuple
 
 from jobrunner.data.columns.fields import Float32, as_row
 from jobrunner.data.formats.lazy_imports import arrow, arrow_types, inference, pa, row_values, value_batches
@@ -138,10 +138,27 @@ class CheckZones(Operator, frozen=True):
             raise blame(Fatal(f"{self.method}: {problem}; cast() both to one zone, or declare a schema"), record)
 
 
+class JoinedColumn(NamedTuple):
+    """A column of a join's right side. It has the second name if the left side has the first."""
+
+    name: str
+    suffixed_name: str
+    type: "pa.DataType"
+
+
+def _restored(column: "pa.Array", values: Sequence[object], data_type: "pa.DataType") -> "pa.Array":
+    """Give an inferred column a type if its values fit exactly. They may not, if the left side has supplied some."""
+    if column.type == pa.null() or arrow_types.family(column.type) is arrow_types.family(data_type):
+        with suppress(arrow_types.ColumnTypeError):
+            return row_values.column_of(values, data_type)
+    return column
+
+
 class ToKnownTypes(Operator, frozen=True):
     """Convert the records of an output to batches, in which the fields of `schema` have their types again."""
 
     schema: "pa.Schema"
+    joined: tuple[JoinedColumn, ...]
 
     gives = "batches"
 
@@ -149,12 +166,20 @@ class ToKnownTypes(Operator, frozen=True):
         for records in copied_chunks(items):
             try:
                 fields = row_values.transpose(row_values.capture_rows(records))
-                yield arrow.batch_of({name: self._column(name, fields[name]) for name in fields}, len(records))
+                yield arrow.batch_of(self._columns(fields), len(records))
             except row_values.InvalidRowError:
                 # A join gives pairs if the records of its other side are not rows.
                 yield from value_batches.batches_of(records)
             except arrow_types.ColumnTypeError as error:
                 raise Fatal(f"write: {error}") from None
+
+    def _columns(self, fields: dict[str, list[Any]]) -> dict[str, "pa.Array"]:
+        columns = {name: self._column(name, fields[name]) for name in fields}
+        for joined in self.joined:
+            name = joined.suffixed_name if joined.suffixed_name in fields else joined.name
+            if name in fields:
+                columns[name] = _restored(columns[name], fields[name], joined.type)
+        return columns
 
     def _column(self, name: str, values: Sequence[object]) -> "pa.Array":
         # A Python value may outgrow its type, as a sum can.

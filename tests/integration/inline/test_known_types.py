@@ -172,3 +172,14 @@ def test_exploded_float32_survives_rows_without_a_schema(step: Any) -> None:
     (row,) = rows.filter((c("flat") >= 4.7) & (c("deep") >= 4.7)).collect(inline=True)
     assert type(row["flat"]) is type(row["deep"]) is float
     assert rows.to_arrow(inline=True).schema.field("flat").type == pa.float32()
+
+
+@pytest.mark.parametrize("how", ["inner", "left", "outer"])
+def test_join_with_a_suffix_writes_the_types_of_a_table(how: Any) -> None:
+    types = {"id": pa.int64(), "n": pa.int8(), "price": pa.decimal128(5, 2), "at": pa.timestamp("ms", "-05:00")}
+    table = pa.Table.from_pylist([{"id": 1, "n": 2, "price": Decimal("1.50"), "at": 0}], pa.schema(types))
+    assert IDS.join(jr.from_arrow(table), on="id", how=how, suffix="_r").sort("id").to_arrow(inline=True) == table
+
+    clashing = jr.from_items([{"id": 1, "n": 3}]).join(jr.from_arrow(table), on="id", how=how, suffix="_r")
+    assert clashing.to_arrow(inline=True).select(["n", "n_r"]).schema.types == [pa.int64(), pa.int8()]
+    assert clashing.drop("n_r").to_arrow(inline=True)["n"].type == pa.int64()
