@@ -183,3 +183,13 @@ def test_join_with_a_suffix_writes_the_types_of_a_table(how: Any) -> None:
     clashing = jr.from_items([{"id": 1, "n": 3}]).join(jr.from_arrow(table), on="id", how=how, suffix="_r")
     assert clashing.to_arrow(inline=True).select(["n", "n_r"]).schema.types == [pa.int64(), pa.int8()]
     assert clashing.drop("n_r").to_arrow(inline=True)["n"].type == pa.int64()
+
+
+@pytest.mark.parametrize(("key_type", "key"), [(pa.string(), "a"), (pa.int32(), 7)])
+def test_map_stays_a_map_as_the_value_of_a_pair(tmp_path: Path, key_type: pa.DataType, key: object) -> None:
+    maps = [{key: 1}, {}, None]
+    table = pa.table({"key": [0, 1, 2], "value": pa.array(maps, pa.map_(key_type, pa.int8()))})
+    jr.from_arrow(table).map(lambda row: (row["key"], row["value"])).write_parquet(tmp_path / "out", inline=True)
+
+    assert jr.read_parquet(tmp_path / "out").to_arrow(inline=True) == table
+    assert list(jr.open_output(tmp_path / "out")) == list(enumerate(maps))
