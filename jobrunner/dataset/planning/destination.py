@@ -17,7 +17,7 @@ from collections.abc import Iterable, Sequence, Set
 from contextlib import suppress
 from functools import cache, partial
 from itertools import chain, islice
-from typing import cast
+from typing import TYPE_CHECKING, cast
 
 from msgspec.structs import replace
 
@@ -57,6 +57,9 @@ from jobrunner.support.settings.loader import checked_settings
 from jobrunner.support.settings.structs import Settings
 from jobrunner.support.spec.plan_values import InputFile
 
+if TYPE_CHECKING:
+    from jobrunner.data.formats.database.writing.parts import TargetColumn
+
 logger = logging.getLogger(__name__)
 
 Types = dict[str, "pa.DataType"]
@@ -87,11 +90,13 @@ def resolve_for_destination(root: Node, url: str, table: OutputFormat, settings:
 
 
 def defines_table(plan: ResolvedPlan, url: str, table: OutputFormat) -> bool:
-    """Return whether a Delta or Iceberg table will take its schema from rows of which only some fields are known."""
+    """Return whether a table will take its schema from rows of which only some fields are known."""
     schema = plan.row_schemas[plan.root]
-    if not isinstance(table, LakehouseFormat) or not (schema.is_open and (schema.types or joined_columns(plan))):
+    if not schema.is_open or not (schema.types or joined_columns(plan)):
         return False
-    return table.schema is None and not _lakehouse_types(url, table)
+    if isinstance(table, Database):
+        return not _database_columns(url, table)
+    return isinstance(table, LakehouseFormat) and table.schema is None and not _lakehouse_types(url, table)
 
 
 def _with_expected_columns(
@@ -257,15 +262,21 @@ def _lakehouse_types(url: str, table: LakehouseFormat) -> dict[str, pa.DataType]
 
 
 def _database_types(url: str, database: Database) -> dict[str, pa.DataType]:
-    from jobrunner.commit.database.protocol import database_exists, resolve_table, session_for
     from jobrunner.data.formats.database.writing.writer import source_types  # Lazy, because it imports pyarrow.
+
+    return source_types(database._address.kind, _database_columns(url, database))
+
+
+def _database_columns(url: str, database: Database) -> Sequence[TargetColumn]:
+    """Return the columns of the output table, or none if the job creates it."""
+    from jobrunner.commit.database.protocol import database_exists, resolve_table, session_for
 
     address = database._address
     if database.mode == "error" or not database_exists(address):
-        return {}
+        return ()
     table = resolve_table(address, named_table(database, url))
     with session_for(address, table, f"write to {table}") as session:
-        return source_types(address.kind, session.columns() or ())
+        return session.columns() or ()
 
 
 def _json_with_expected(node: nodes.ReadNode, format: JsonLines, expected: ExpectedColumns) -> JsonLines:

@@ -1,6 +1,8 @@
 """No step or option of ours changes a known type, or what a value means."""
 
 import json
+import sqlite3
+from contextlib import closing
 from datetime import UTC, date, datetime, time
 from decimal import Decimal
 from pathlib import Path
@@ -193,3 +195,18 @@ def test_map_stays_a_map_as_the_value_of_a_pair(tmp_path: Path, key_type: pa.Dat
 
     assert jr.read_parquet(tmp_path / "out").to_arrow(inline=True) == table
     assert list(jr.open_output(tmp_path / "out")) == list(enumerate(maps))
+
+
+@pytest.mark.parametrize("options", [{"mode": "append"}, {"mode": "merge", "on": "id"}])
+def test_new_database_table_keeps_the_known_types(tmp_path: Path, options: Any) -> None:
+    types = {"id": pa.int16(), "price": pa.decimal128(5, 2)}
+    table = pa.Table.from_pylist([{"id": 1, "price": Decimal("1.50")}], pa.schema(types))
+    rows = jr.from_arrow(table).join(jr.from_items([{"id": 1, "n": 2}]), on="id").select("id", "price", "n")
+
+    # The second write finds the table.
+    for _ in range(2):
+        rows.write_database(f"sqlite:///{tmp_path}/shop.db", "sales", inline=True, **options)
+
+    with closing(sqlite3.connect(tmp_path / "shop.db")) as connection:
+        assert ("DECIMAL TEXT(5,2)",) in connection.execute("SELECT type FROM pragma_table_info('sales')").fetchall()
+        assert connection.execute("SELECT DISTINCT * FROM sales").fetchall() == [(1, "1.50", 2)]
