@@ -290,7 +290,7 @@ class _CsvReaderBase(LineReader):
         except csv.Error:
             pass
         rows: list[list[str]] = []
-        lines = io.StringIO(text, newline="")
+        lines = _WatchedLines(io.StringIO(text, newline=""))
         reader = csv.reader(lines, **self._dialect())
         lines_read = 0
         try:
@@ -298,7 +298,7 @@ class _CsvReaderBase(LineReader):
                 rows.append(row)
                 lines_read = reader.line_num
         except csv.Error as error:
-            if next(lines, None) is not None or "end of data" not in str(error):
+            if not lines.has_run_out:
                 reason = f"invalid CSV row: {error}"
                 if '\\"' in text:
                     reason += "; if quotes are escaped, pass the escape character as escape="
@@ -346,10 +346,11 @@ class _CsvReaderBase(LineReader):
 
     def _ends_in_quotes(self, line: bytes) -> bool:
         """Return True for a line such as `5","a`, whose first quote is literal because it does not start a field."""
+        lines = _WatchedLines([self._text.decode_losslessly(line)[0]])
         try:
-            next(csv.reader([self._text.decode_losslessly(line)[0]], **self._dialect()))
-        except csv.Error as error:
-            return "end of data" in str(error)
+            next(csv.reader(lines, **self._dialect()))
+        except csv.Error:
+            return lines.has_run_out
         return False
 
     def _record_ends(self, data: bytes) -> list[int]:
@@ -582,3 +583,15 @@ def _are_quotes_valid(data: bytes, *, quote: str, delimiter: str) -> bool:
     if not (starts_field[0] and ends_field[-1]):
         return False
     return bool((starts_field[1:] | is_doubled).all() and (ends_field[:-1] | is_doubled).all())
+
+
+class _WatchedLines:
+    """The input of a `csv.reader`. If the reader fails after the lines have run out, they end inside a field."""
+
+    def __init__(self, lines: Iterable[str]) -> None:
+        self._lines = lines
+        self.has_run_out = False
+
+    def __iter__(self) -> Iterator[str]:
+        yield from self._lines
+        self.has_run_out = True
