@@ -8,6 +8,7 @@ import re
 from collections.abc import Callable, Sequence
 from datetime import date, datetime, time, timedelta
 from decimal import Decimal
+from functools import partial
 from itertools import chain
 from operator import attrgetter
 from typing import Any
@@ -16,6 +17,7 @@ import numpy as np
 import pyarrow as pa
 
 from jobrunner.data.columns.arrow import EXACT, NUMPY, NoPythonValue, decimal_column, from_numpy
+from jobrunner.data.columns.fields import MapDict
 from jobrunner.data.columns.types import DIGITS_MAX, WIDE_DIGITS_MAX, ColumnTypeError
 from jobrunner.support.spec.column_types import SCALE, ColumnType, decimal_scale, merge_types
 
@@ -42,16 +44,28 @@ _VECTOR_ITEMS = {  # The column type of a numpy vector's items, by the name of i
 }
 _COLUMN_TYPE_BY_ARROW = {kind: name for name, kind in _ARROW_TYPES.items()}
 
+_TypeOf = Callable[[Sequence[object]], ColumnType | None]
 
-def type_of(values: Sequence[object]) -> ColumnType | None:
-    """Return the narrowest type for all values, or None if their types conflict. Raises ColumnTypeError."""
+
+def type_of(values: Sequence[object], *, type_of_maps: _TypeOf | None = None) -> ColumnType | None:
+    """Return the narrowest type for all values, or None if their types conflict. Raises ColumnTypeError.
+
+    Dicts that came from a map column, at any depth, are structs like other dicts, unless there is `type_of_maps`.
+    """
     kinds = set(map(type, values)) - {_NONE}
     if not kinds:
         return "null"
+    if type_of_maps is not None and kinds - {dict} == {MapDict}:
+        return type_of_maps(values)
+
+    type_of_items = partial(type_of, type_of_maps=type_of_maps)
     if len(kinds) == 1:
-        return _type_of_class(kinds.pop(), values)
+        return _type_of_class(kinds.pop(), values, type_of_items)
+
     ordered = sorted(kinds, key=lambda kind: kind.__name__)
-    return merge_types([_type_of_class(kind, [v for v in values if type(v) is kind]) for kind in ordered])
+    return merge_types(
+        [_type_of_class(kind, [v for v in values if type(v) is kind], type_of_items) for kind in ordered]
+    )
 
 
 def literal_arrow_type(value: Decimal | datetime) -> pa.DataType:
@@ -89,7 +103,7 @@ def type_of_arrow(data_type: pa.DataType) -> ColumnType | None:
     return _COLUMN_TYPE_BY_ARROW.get(data_type)
 
 
-def _type_of_class(kind: type, values: Sequence[Any]) -> ColumnType | None:
+def _type_of_class(kind: type, values: Sequence[Any], type_of_items: _TypeOf) -> ColumnType | None:
     """Like `type_of`, for values that are all None or instances of the class `kind`."""
     if kind is time and any(value is not None and value.tzinfo for value in values):
         raise ColumnTypeError("a time of day with a time zone has no column type; use a datetime")
@@ -103,21 +117,21 @@ def _type_of_class(kind: type, values: Sequence[Any]) -> ColumnType | None:
     if kind is datetime:
         return merge_types(sorted(datetime_types(non_null)))
     if kind is tuple and len(set(map(len, non_null))) == 1 and non_null[0]:
-        return _none_if_conflicting(["tuple", *map(type_of, zip(*non_null, strict=True))])
+        return _none_if_conflicting(["tuple", *map(type_of_items, zip(*non_null, strict=True))])
     if kind in (list, tuple):
-        return _none_if_conflicting(["list", type_of(list(chain.from_iterable(non_null)))])
+        return _none_if_conflicting(["list", type_of_items(list(chain.from_iterable(non_null)))])
     if kind is dict:
-        return _dict_type(non_null)
+        return _dict_type(non_null, type_of_items)
     if items := _vector_item_type(non_null):
         return ["list", items]
-    return type_of(list(map(plain_value, non_null)))
+    return type_of_items(list(map(plain_value, non_null)))
 
 
 def _none_if_conflicting(kind: list[Any]) -> ColumnType | None:
     return None if None in kind else kind
 
 
-def _dict_type(values: Sequence[dict[Any, Any]]) -> ColumnType | None:
+def _dict_type(values: Sequence[dict[Any, Any]], type_of_items: _TypeOf) -> ColumnType | None:
     names = set(chain.from_iterable(values))
     if set(map(type, names)) - {str}:
         raise ColumnTypeError("dict keys in a column must be strings")
@@ -127,7 +141,7 @@ def _dict_type(values: Sequence[dict[Any, Any]]) -> ColumnType | None:
         raise ColumnTypeError(UNDECODABLE_TEXT) from error
     if len(names) > _NAMES_MAX:
         raise ColumnTypeError(f"dicts with more than {_NAMES_MAX} distinct keys; use a list of pairs instead")
-    fields = {name: type_of([value.get(name) for value in values]) for name in sorted(names)}
+    fields = {name: type_of_items([value.get(name) for value in values]) for name in sorted(names)}
     if None in fields.values():
         return None
     return fields

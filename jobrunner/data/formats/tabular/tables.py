@@ -12,7 +12,7 @@ from typing import Any, BinaryIO
 from msgspec.structs import force_setattr
 
 from jobrunner.data.formats.inputs import RowConversionError, rows_of
-from jobrunner.data.formats.lazy_imports import arrow, pa, row_values, value_types
+from jobrunner.data.formats.lazy_imports import arrow, arrow_types, pa, row_values, value_types
 from jobrunner.data.formats.outputs import PartitionedFormat, RecordWriter, RowWriter, StoredPart
 from jobrunner.data.formats.schemas import declared_schema, is_serialized_schema, load_schema
 from jobrunner.data.storage.partition_columns import PARTITION_TYPES, describe_hidden_field
@@ -69,7 +69,8 @@ class TableFormat(PartitionedFormat, frozen=True, kw_only=True):
 
 
 def _restore_values(column: pa.Array, restore: Callable[[object], object] | None) -> Iterable[object]:
-    values: list[object] = arrow.python_values(column) if pa.types.is_map(column.type) else column.to_pylist()
+    has_maps = arrow_types.contains_type(column.type, pa.types.is_map)
+    values: list[object] = arrow.python_values(column) if has_maps else column.to_pylist()
     if restore is None:
         return values
     return map(restore, values)

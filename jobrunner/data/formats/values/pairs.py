@@ -9,7 +9,6 @@ Arrow columns, so that they distinguish tuples from lists, and `open_output` can
 import json
 from collections.abc import Callable, Iterator, Sequence
 from itertools import repeat
-from types import NoneType
 from typing import Any, BinaryIO
 
 import numpy as np
@@ -17,7 +16,6 @@ import pyarrow as pa
 
 from jobrunner.data.columns.arrow import struct_of
 from jobrunner.data.columns.conversion import conform
-from jobrunner.data.columns.fields import MapDict
 from jobrunner.data.columns.inference import type_of, type_of_arrow
 from jobrunner.data.columns.object_reuse import copy_if_mutable, item_bytes
 from jobrunner.data.columns.rows import arrow_type, check_text, column_of, row_type
@@ -174,7 +172,7 @@ def _with_tuples(value: Any, kind: ColumnType) -> object:
 def _common_type(name: str, values: Sequence[object], keys: Sequence[object]) -> ColumnType:
     """Return the type of the field `name`. Raises BadOutput."""
     try:
-        kind = row_type(column_of(values).type) if _are_maps(values) else type_of(values)
+        kind = type_of(values, type_of_maps=lambda maps: row_type(column_of(maps).type))
     except (ColumnTypeError, RecursionError) as error:
         raise BadOutput(f"{_first_without_type(name, values, keys)} cannot be stored in a column: {error}") from error
     if kind is None:
@@ -182,12 +180,6 @@ def _common_type(name: str, values: Sequence[object], keys: Sequence[object]) ->
         shown = ", ".join(f"{value!r:.80} ({class_name})" for class_name, value in examples.items())
         raise BadOutput(f"column {name} has values of incompatible types: {shown}")
     return kind
-
-
-def _are_maps(values: Sequence[object]) -> bool:
-    """Return True for dicts of which some came from a map column."""
-    first = next((value for value in values if value is not None), None)
-    return isinstance(first, dict) and set(map(type, values)) - {dict, NoneType} == {MapDict}
 
 
 def _first_without_type(name: str, values: Sequence[object], keys: Sequence[object]) -> str:
