@@ -60,13 +60,13 @@ def compile_plan(
     is_collected: bool = False,
     parts: int | None = None,
     counts_rows: bool = False,
-    defines_table: bool = False,
+    table_columns: Mapping[str, pa.DataType] | None = None,
 ) -> CompiledPlan:
     """Optimize a plan, and return the stages that write its records. Raises SpecError.
 
     With `is_collected`, the records go to the submitter, and their order must not depend on the number of reducers.
     `parts` is the number of output files, if the user has chosen one. `counts_rows` adds a counter for `min_rows`.
-    With `defines_table`, the output is a table that takes its schema from these rows.
+    With `table_columns`, the output is a table with these columns, which takes further ones from the rows.
     """
     compiler = Compiler(msgspec.structs.replace(plan, needs_result=sink != "count"), is_ordered=is_collected)
     stages = compiler.stages
@@ -90,8 +90,8 @@ def compile_plan(
     else:
         branches = compiler.final_branches(needs_order=False)
     branches = _with_row_policy(compiler.after_checks(branches), plan, format)
-    if defines_table:
-        branches = [with_known_types(branch, plan) for branch in branches]
+    if table_columns is not None:
+        branches = [with_known_types(branch, plan, existing=table_columns) for branch in branches]
     if counts_rows:
         branches = [branch.then(RowCounter() if branch.gives_batches else RecordCounter()) for branch in branches]
     if rule is not None:
@@ -102,7 +102,7 @@ def compile_plan(
         if sink != "rows" or format.is_text:
             branch = compiler.with_plain_values(branch)
         elif format.row_schema() is None and not is_table:
-            branch = with_known_types(branch, plan)
+            branch = with_known_types(branch, plan, existing={})
         stage = stages.close(branch.then(_last_operator(sink, branch)))
         stages.builder.write(stage, format=format, schema=schema)
     graph = stages.builder.build()

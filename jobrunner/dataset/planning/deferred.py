@@ -30,7 +30,7 @@ from jobrunner.dataset.expressions.tree import Expression, columns_in
 from jobrunner.dataset.nodes import output_of, reads_of, with_reads
 from jobrunner.dataset.plan import Node, downstream, rewritten, summary, topological
 from jobrunner.dataset.planning.compiler import CompiledPlan, Sink, compile_plan
-from jobrunner.dataset.planning.destination import checked_columns, defines_table, resolve_for_destination
+from jobrunner.dataset.planning.destination import checked_columns, extended_columns, resolve_for_destination
 from jobrunner.dataset.planning.loads import refuse_dependence_on_runs
 from jobrunner.dataset.planning.new_files import refuse_joins, refuse_limits, row_conditions
 from jobrunner.dataset.planning.schemas import ResolvedPlan, resolve, schemas_without_new_rows
@@ -151,7 +151,7 @@ class DeferredPlan:
             format,
             parts=parts,
             counts_rows=bool(self._min_rows),
-            defines_table=output is not None and defines_table(plan, output, format),
+            table_columns=None if output is None else extended_columns(plan, output, format),
         )
         return replace(self.compiled.graph, inferred_types=_types_to_record(plan))
 

@@ -47,7 +47,7 @@ from jobrunner.dataset.lineage import COPYING, EVERY_COLUMN, UNKNOWN_SCHEMA, Der
 from jobrunner.dataset.nodes import output_of, reads_of, with_reads
 from jobrunner.dataset.plan import InputRole, Node, PlanEdge, edges_of, topological, trace_back
 from jobrunner.dataset.planning.estimates import local_files
-from jobrunner.dataset.planning.known_types import joined_columns
+from jobrunner.dataset.planning.known_types import mixed_in_columns
 from jobrunner.dataset.planning.loads import deciding_columns, handles_null, merged_columns
 from jobrunner.dataset.planning.schemas import ResolvedPlan, resolve, schemas_without_new_rows
 from jobrunner.dataset.scans.interface import absent_column_error, local_context
@@ -89,14 +89,18 @@ def resolve_for_destination(root: Node, url: str, table: OutputFormat, settings:
     return _plan_parsing_in_writer(root, incompatible, types, settings) or plan
 
 
-def defines_table(plan: ResolvedPlan, url: str, table: OutputFormat) -> bool:
-    """Return whether a table will take its schema from rows of which only some fields are known."""
+def extended_columns(plan: ResolvedPlan, url: str, table: OutputFormat) -> Types | None:
+    """Return the existing columns of a table, if it may get further ones from rows whose types are partly known."""
     schema = plan.row_schemas[plan.root]
-    if not schema.is_open or not (schema.types or joined_columns(plan)):
-        return False
+    if not schema.is_open or not (schema.types or mixed_in_columns(plan)):
+        return None
     if isinstance(table, Database):
-        return not _database_columns(url, table)
-    return isinstance(table, LakehouseFormat) and table.schema is None and not _lakehouse_types(url, table)
+        return None if _database_columns(url, table) else {}
+    if not isinstance(table, LakehouseFormat) or table.schema is not None:
+        return None
+
+    types = _lakehouse_types(url, table)
+    return types if not types or table.schema_mode == "merge" else None
 
 
 def _with_expected_columns(

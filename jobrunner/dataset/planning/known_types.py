@@ -1,21 +1,23 @@
 """Choosing the operators of `records/known_types.py`, where rows with known types meet rows without."""
 
-from collections.abc import Set
+from collections import defaultdict
+from collections.abc import Mapping, Set
 from functools import cached_property
+from itertools import product
 
 from jobrunner.data.formats.lazy_imports import arrow_types, pa
 from jobrunner.dataset.expressions.tree import columns_in
-from jobrunner.dataset.lineage import Derivation, RowSchema
+from jobrunner.dataset.lineage import COPYING, Derivation, RowSchema
 from jobrunner.dataset.nodes import output_of
 from jobrunner.dataset.operators import ToTypedRows
-from jobrunner.dataset.plan import InputRole, Node, PlanEdge, trace_back
+from jobrunner.dataset.plan import InputRole, Node, PlanEdge, topological, trace_back
 from jobrunner.dataset.planning.branches import Branch
 from jobrunner.dataset.planning.schemas import ResolvedPlan
 from jobrunner.dataset.records.known_types import (
     CheckZones,
     FieldPath,
-    JoinedColumn,
     MarkFloats,
+    MixedInColumn,
     ToKnownTypes,
     ToMarkedRows,
     UnmarkFloats,
@@ -100,45 +102,57 @@ class TypeKeeper:
         return trace_back(self._plan.root, set[str](), step)
 
 
-def with_known_types(branch: Branch, plan: ResolvedPlan) -> Branch:
-    """Extend a branch of an output that stores types, so that the fields that the plan knows keep theirs."""
+def with_known_types(branch: Branch, plan: ResolvedPlan, *, existing: "Mapping[str, pa.DataType]") -> Branch:
+    """Extend a branch of an output that stores types, so that the fields that the plan knows keep theirs.
+
+    `existing` has the columns that the output table has already, whose types win.
+    """
     if branch.gives_batches:
         return branch
 
-    known = plan.row_schemas[plan.root].types
-    types = {name: arrow_types.value_type(known[name]) for name in known if str(known[name]) not in _INFERRED_TYPES}
-    joined = joined_columns(plan)
-    return branch.then(ToKnownTypes(pa.schema(types), joined)) if types or joined else branch
+    known = _types_to_keep(plan.row_schemas[plan.root])
+    mixed = mixed_in_columns(plan)
+    if all(name in existing for name in [*known, *(column.names[0] for column in mixed)]):
+        return branch
+    return branch.then(ToKnownTypes(pa.schema({**known, **existing}), mixed))
 
 
-def joined_columns(plan: ResolvedPlan) -> tuple[JoinedColumn, ...]:
-    """Return the columns that a join may have given a suffix, and that reach the output under either name."""
-    columns = []
-    later_schemas = list[RowSchema]()  # The right sides of later joins, which may supply the same names.
-    later_edges = list[PlanEdge]()
-
-    def is_kept(name: str) -> bool:
-        if any(schema.may_have(name) for schema in later_schemas):
-            return False
-        return all(name not in later.lineage.named and later.lineage.origin(name) for later in later_edges)
-
-    edges = plan.edges(output_of(plan.root))
-    while edges and edges[0].lineage.others in (Derivation.SAME_ROW, Derivation.PADDED):
-        right = edges[-1]
-        types = plan.row_schemas[right.source].types if right.lineage.suffix else {}
-        for name, data_type in types.items():
-            suffixed_name = name + right.lineage.suffix
-            is_ambiguous = name in right.lineage.named or suffixed_name in types
-            if _is_sized(data_type) and not is_ambiguous and is_kept(name) and is_kept(suffixed_name):
-                columns.append(JoinedColumn(name, suffixed_name, data_type))
-
-        later_schemas.extend(plan.row_schemas[edge.source] for edge in edges[1:])
-        later_edges.append(edges[0])
-        edges = plan.edges(edges[0].source)
-    return tuple(columns)
+def _types_to_keep(schema: RowSchema) -> "dict[str, pa.DataType]":
+    types = {name: arrow_types.value_type(data_type) for name, data_type in schema.types.items()}
+    return {name: data_type for name, data_type in types.items() if str(data_type) not in _INFERRED_TYPES}
 
 
-def _is_sized(data_type: "pa.DataType") -> bool:
-    """Return whether a type differs from the inferred type of its values, but an output can still merge the two."""
-    can_merge = pa.types.is_integer(data_type) or pa.types.is_decimal128(data_type) or pa.types.is_timestamp(data_type)
-    return bool(can_merge) and str(data_type) not in _INFERRED_TYPES
+def mixed_in_columns(plan: ResolvedPlan) -> tuple[MixedInColumn, ...]:
+    """Return the typed columns that reach the output under names which rows without a schema may have too."""
+    output = output_of(plan.root)
+    reached = defaultdict[Node, dict[MixedInColumn, None]](dict)  # Ordered sets.
+    for node in topological(output):
+        if plan.is_typed(node):
+            continue
+
+        for edge in plan.edges(node):
+            columns = list(reached[edge.source])
+            if len(node.inputs) > 1:
+                types = _types_to_keep(plan.row_schemas[edge.source])
+                columns += [MixedInColumn((name,), data_type) for name, data_type in types.items()]
+
+            for column in columns:
+                for names in _names_after(edge, column.names):
+                    if names[0] not in plan.row_schemas[node].types:
+                        reached[node][MixedInColumn(names, column.type)] = None
+
+    return tuple(reached[output])
+
+
+def _names_after(edge: PlanEdge, names: tuple[str, ...]) -> list[tuple[str, ...]]:
+    """Return the possible names of each copy that a node makes of a `MixedInColumn`."""
+    lineage = edge.lineage
+    if lineage.suffix and lineage.named.keys().isdisjoint(names):
+        return [tuple(new_name for name in names for new_name in (name + lineage.suffix, name))]
+
+    # A call can only name a field that exists.
+    if names[1:] and names[0] in edge.named_columns:
+        names = names[:1]
+
+    copies = [lineage.copies_of([name], COPYING | {Derivation.CHOSEN}) for name in names]
+    return list(product(*filter(None, copies))) if any(copies) else []

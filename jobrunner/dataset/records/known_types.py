@@ -5,6 +5,7 @@ suffix or `map_batches`, only the job finds out where a value came from. A float
 """
 
 from array import array
+from collections import defaultdict
 from collections.abc import Iterable, Iterator, Sequence
 from contextlib import suppress
 from datetime import datetime
@@ -138,27 +139,44 @@ class CheckZones(Operator, frozen=True):
             raise blame(Fatal(f"{self.method}: {problem}; cast() both to one zone, or declare a schema"), record)
 
 
-class JoinedColumn(NamedTuple):
-    """A column of a join's right side. It has the second name if the left side has the first."""
+class MixedInColumn(NamedTuple):
+    """A typed column that a union, or a join with a suffix, has added to rows without a schema."""
 
-    name: str
-    suffixed_name: str
+    names: tuple[str, ...]  # It is the first of these fields that the rows have.
     type: "pa.DataType"
 
 
-def _restored(column: "pa.Array", values: Sequence[object], data_type: "pa.DataType") -> "pa.Array":
-    """Give an inferred column a type if its values fit exactly. They may not, if the left side has supplied some."""
-    if column.type == pa.null() or arrow_types.family(column.type) is arrow_types.family(data_type):
-        with suppress(arrow_types.ColumnTypeError):
-            return row_values.column_of(values, data_type)
+def _restored(column: "pa.Array", types: Sequence["pa.DataType"]) -> "pa.Array":
+    """Give an inferred column its known types, unless values from rows without a schema do not fit them exactly."""
+    with suppress(arrow_types.NoCommonType, pa.ArrowException):
+        data_type = reduce(arrow_types.wider_type, types)
+        if column.type == pa.null():
+            return pa.nulls(len(column), data_type)
+
+        if _differs_only_in_size(column.type, data_type):
+            return column.cast(data_type, safe=True)
     return column
+
+
+def _differs_only_in_size(inferred: "pa.DataType", known: "pa.DataType") -> bool:
+    """Return whether a safe cast between two types keeps every value, or else fails."""
+    if pa.types.is_struct(inferred) and pa.types.is_struct(known):
+        has_same_names = [field.name for field in inferred] == [field.name for field in known]
+        return has_same_names and all(_differs_only_in_size(inferred[field.name].type, field.type) for field in known)
+    if arrow_types.is_list(inferred) and arrow_types.is_list(known):
+        return _differs_only_in_size(inferred.value_type, known.value_type)
+
+    # A cast would round floats. Those that were float32 are marked, and so inferred as such.
+    if inferred == pa.null() or pa.types.is_floating(known) or known.num_fields:
+        return inferred in (known, pa.null())
+    return arrow_types.family(inferred) is arrow_types.family(known)
 
 
 class ToKnownTypes(Operator, frozen=True):
     """Convert the records of an output to batches, in which the fields of `schema` have their types again."""
 
     schema: "pa.Schema"
-    joined: tuple[JoinedColumn, ...]
+    mixed_in: tuple[MixedInColumn, ...]
 
     gives = "batches"
 
@@ -175,11 +193,14 @@ class ToKnownTypes(Operator, frozen=True):
 
     def _columns(self, fields: dict[str, list[Any]]) -> dict[str, "pa.Array"]:
         columns = {name: self._column(name, fields[name]) for name in fields}
-        for joined in self.joined:
-            name = joined.suffixed_name if joined.suffixed_name in fields else joined.name
-            if name in fields:
-                columns[name] = _restored(columns[name], fields[name], joined.type)
-        return columns
+
+        types = defaultdict(list)
+        for column in self.mixed_in:
+            name = next(filter(fields.__contains__, column.names), None)
+            if name is not None and self.schema.get_field_index(name) < 0:
+                types[name].append(column.type)
+
+        return columns | {name: _restored(columns[name], types[name]) for name in types}
 
     def _column(self, name: str, values: Sequence[object]) -> "pa.Array":
         # A Python value may outgrow its type, as a sum can.

@@ -210,3 +210,55 @@ def test_new_database_table_keeps_the_known_types(tmp_path: Path, options: Any) 
     with closing(sqlite3.connect(tmp_path / "shop.db")) as connection:
         assert ("DECIMAL TEXT(5,2)",) in connection.execute("SELECT type FROM pragma_table_info('sales')").fetchall()
         assert connection.execute("SELECT DISTINCT * FROM sales").fetchall() == [(1, "1.50", 2)]
+
+
+SIZED_TYPES = {
+    "n": pa.int8(),
+    "price": pa.decimal128(5, 2),
+    "at": pa.timestamp("ms", "-05:00"),
+    "opens": pa.time32("s"),
+    "deep": pa.list_(pa.struct({"n": pa.uint16(), "x": pa.float32(), "blank": pa.int8()})),
+}
+SIZED_ROW = {"id": 1, "n": 2, "price": Decimal("1.50"), "at": 0, "opens": time(9), "deep": [{"n": 1, "x": 4.7}]}
+SIZED = pa.Table.from_pylist([SIZED_ROW], pa.schema({"id": pa.int64(), **SIZED_TYPES}))
+
+
+@pytest.mark.parametrize(
+    "step",
+    [
+        lambda rows: rows.union(IDS).sort("id").limit(1),
+        lambda rows: IDS.join(rows, on="id", suffix="_r").select(*SIZED.column_names),
+        lambda rows: IDS.join(rows.rename({"n": "m"}), on="id", suffix="_r").rename({"m": "n"}),
+        lambda rows: IDS.join(rows, on="id", suffix="_r").join(IDS, on="id", suffix="_s"),
+        lambda rows: IDS.join(IDS.join(rows, on="id", suffix="_r"), on="id", suffix="_s"),
+        lambda rows: jr.from_items([{"id": 1, "n": 3}]).join(rows, on="id", suffix="_r").drop("n").rename({"n_r": "n"}),
+    ],
+)
+def test_types_survive_later_steps_among_rows_without_a_schema(step: Any) -> None:
+    assert step(jr.from_arrow(SIZED)).to_arrow(inline=True) == SIZED
+
+
+@pytest.mark.parametrize("other", [{"n": 300}, {"price": Decimal("0.125")}, {"deep": [{"n": 1, "x": 0.1, "blank": 1}]}])
+def test_value_that_does_not_fit_the_known_type_widens_it(other: dict[str, object]) -> None:
+    rows = jr.from_arrow(SIZED).union(jr.from_items([{"id": 2, **other}])).sort("id")
+    assert rows.to_arrow(inline=True).select(list(other)).to_pylist()[1] == other
+
+
+def test_columns_that_a_table_gains_keep_their_known_types(tmp_path: Path) -> None:
+    pytest.importorskip("deltalake")
+    table = SIZED.select(["id", "n", "price"])
+    IDS.write_delta(tmp_path / "table", inline=True)
+
+    rows = IDS.join(jr.from_arrow(table), on="id")
+    rows.write_delta(tmp_path / "table", mode="append", schema_mode="merge", inline=True)
+
+    assert jr.read_delta(tmp_path / "table").to_arrow(inline=True).schema == table.schema
+
+
+def test_map_stays_a_map_deep_in_a_pair(tmp_path: Path) -> None:
+    maps = [{"a": 1}, {"b": 2}]
+    table = pa.table({"id": [0, 1], "m": pa.array(maps, pa.map_(pa.string(), pa.int8()))})
+    pairs = jr.from_arrow(table).map(lambda row: (row["id"], ("x", [{"m": row["m"]}])))
+    pairs.write_parquet(tmp_path / "out", inline=True)
+
+    assert list(jr.open_output(tmp_path / "out")) == [(id, ("x", [{"m": each}])) for id, each in enumerate(maps)]
