@@ -83,14 +83,21 @@ def locate(where: ClusterOptions, environ: Mapping[str, str] = os.environ, home:
 
 def open_client(where: ClusterOptions, *, config: Path | None = None, sets: Sequence[str] = ()) -> "Client":
     """Return a client for the cluster, with the settings in `config` or else in its directory. Raises SpecError."""
-    from jobrunner.client.remote.client import Client
+    from jobrunner.client.remote.client import new_client, parse_addresses
+    from jobrunner.client.remote.remote_cluster import RemoteCluster
 
     located = locate(where)
     settings = settings_of(where, config=config or located.settings_file, sets=sets)
     settings = with_ca_beside(where.token_file or os.environ.get(TOKEN_FILE_ENV), located.token, settings)
-    client = Client._with_valid_settings(located.addresses, located.token, located.cluster_id, settings)
-    client._connection.options = where.arguments().strip()  # Added to the commands that error messages suggest.
-    return client
+
+    cluster = RemoteCluster(
+        parse_addresses(located.addresses),
+        token=located.token,
+        cluster_id=located.cluster_id,
+        settings=settings,
+        options=where.arguments().strip(),
+    )
+    return new_client(cluster)
 
 
 def resolve_id(client: "Client", text: str) -> JobId | TaskId | AttemptId:

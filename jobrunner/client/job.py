@@ -28,6 +28,7 @@ from jobrunner.engine.graph.stages import (
     Source,
     Stage,
     StageFunctions,
+    graph_of,
 )
 from jobrunner.protocol.run_options import RunOptions, TaskOptions, Urls, declared, select_options
 from jobrunner.protocol.values import BAD_RECORDS_NAME, MAIN_OUTPUT, OUTPUT_NAME, OUTPUT_NAME_RULE
@@ -499,7 +500,7 @@ def changed_job(job: Job, **changes: Any) -> Job:
     if not changes:
         return job
     changed = replace(job, **changes)
-    object.__setattr__(changed, "_graph", msgspec.structs.replace(changed._graph, module=job._graph.module))
+    object.__setattr__(changed, "_graph", msgspec.structs.replace(graph_of(changed), module=graph_of(job).module))
     return changed
 
 

@@ -67,8 +67,6 @@ class Output(NoPublicConstructor):
         self.format = format
         self._manifest = manifest
 
-    _create = private_constructor(_open)
-
     def __repr__(self) -> str:
         return f"<Output {self.name} of {shown_url(self.url)}>"
 
@@ -301,6 +299,9 @@ class Output(NoPublicConstructor):
         return file_format
 
 
+_new_output = private_constructor(Output, Output._open)
+
+
 def _partition_values(part: Part, columns: dict[str, ColumnType]) -> dict[str, object]:
     return typed_values(path_columns(part.name), partition_types(part.name, columns))
 
@@ -353,8 +354,8 @@ def open_output(
         names = [*manifest.outputs, BAD_RECORDS_NAME]
         raise SpecError(f"{shown_url(output)} has no output named {name!r}; its outputs are {', '.join(names)}")
     if format is None:
-        return Output._create(output, manifest, name)
-    return Output._create(output, manifest, name, output_format(format))
+        return _new_output(output, manifest, name)
+    return _new_output(output, manifest, name, output_format(format))
 
 
 def _check_links(output: str, manifest: Manifest) -> None:

@@ -133,8 +133,7 @@ class Dataset(NoPublicConstructor, Generic[T]):
 
     _created_by = "from_items(), read_csv() or another source"
 
-    @private_constructor
-    def _create(self: "Dataset[Any]", node: Node) -> None:
+    def _initialize(self: "Dataset[Any]", node: Node) -> None:
         self._node = node
         self._runs = results.Runs(node)  # Runs the plan, and keeps the last run's statistics for `explain`.
 
@@ -344,7 +343,7 @@ class Dataset(NoPublicConstructor, Generic[T]):
         refuse_policy(policy, "with an expression, which calls no function for each record")
         check_call_limits(concurrency, rate_limit, [])
         call = _call_site_with_expressions("filter", str(fn), [fn])
-        return Dataset._create(nodes.FilterNode(call, (self._node,), fn))
+        return new_dataset(nodes.FilterNode(call, (self._node,), fn))
 
     def map_batches(
         self,
@@ -437,7 +436,7 @@ class Dataset(NoPublicConstructor, Generic[T]):
             retry_delay_s=retry_delay_s,
         )
         call = call_site(method, short_name(fn), short_name(fn))
-        return Dataset._create(nodes.MapNode(call, (self._node,), method, fn, limits, schema, policy, **options))
+        return new_dataset(nodes.MapNode(call, (self._node,), method, fn, limits, schema, policy, **options))
 
     # --- columns -----------------------------------------------------------------------------------------------------
 
@@ -515,7 +514,7 @@ class Dataset(NoPublicConstructor, Generic[T]):
             [{'id': 1, 'tag': 'a'}, {'id': 1, 'tag': 'b'}]
         """
         (name,) = _column_names("explode", [name])
-        return Dataset._create(nodes.ExplodeNode(call_site("explode", repr(name)), (self._node,), name))
+        return new_dataset(nodes.ExplodeNode(call_site("explode", repr(name)), (self._node,), name))
 
     def unnest(self, name: str) -> "Dataset[Row]":
         """Return a dataset in which the fields of the struct or dict `name` are columns. Their names must be unused.
@@ -532,7 +531,7 @@ class Dataset(NoPublicConstructor, Generic[T]):
 
     def _project(self, projection: Projection, method: str, arguments: str) -> "Dataset[Row]":
         call = _call_site_with_expressions(method, arguments, projection.computed.values())
-        return Dataset._create(nodes.ProjectNode(call, (self._node,), projection))
+        return new_dataset(nodes.ProjectNode(call, (self._node,), projection))
 
     # --- with a shuffle ----------------------------------------------------------------------------------------------
 
@@ -551,8 +550,8 @@ class Dataset(NoPublicConstructor, Generic[T]):
             [{'day': 1, 'orders': 2}]
         """
         if more:
-            return GroupedDataset._create(self._node, parse_key("groupby", [key, *more]))
-        return GroupedDataset._create(self._node, parse_key("groupby", key))
+            return _new_grouped_dataset(self._node, parse_key("groupby", [key, *more]))
+        return _new_grouped_dataset(self._node, parse_key("groupby", key))
 
     def aggregate(self, /, **reducers: Reducer) -> "Dataset[Row]":
         """Return a dataset of exactly one row, with the named `reducers` applied to all records.
@@ -568,7 +567,7 @@ class Dataset(NoPublicConstructor, Generic[T]):
         """
         if not reducers:
             raise SpecError('aggregate() needs at least one reducer, such as total=Sum("cents")')
-        return GroupedDataset._create(self._node, Key("aggregate")).aggregate(**reducers)
+        return _new_grouped_dataset(self._node, Key("aggregate")).aggregate(**reducers)
 
     def join(
         self,
@@ -637,7 +636,7 @@ class Dataset(NoPublicConstructor, Generic[T]):
             left_fields=_field_names("left_fields", left_fields),
             right_fields=_field_names("right_fields", right_fields),
         )
-        return Dataset._create(nodes.JoinNode(call, (self._node, other._node), spec, broadcast))
+        return new_dataset(nodes.JoinNode(call, (self._node, other._node), spec, broadcast))
 
     def skip_existing(self, table: "Url | Dataset[Any]", on: KeyOf[T]) -> "Dataset[T]":
         """Return a dataset without the records whose key is in a table, as an anti join does.
@@ -661,12 +660,12 @@ class Dataset(NoPublicConstructor, Generic[T]):
         if isinstance(table, str | PathLike) and table:
             urls = parse_urls("table", table)
             read = call_site("read_delta", repr(shown_url(urls[0])))
-            table = Dataset._create(nodes.ReadNode(read, (), Input(urls, Delta())))
+            table = new_dataset(nodes.ReadNode(read, (), Input(urls, Delta())))
         if not isinstance(table, Dataset):
             raise SpecError(f"skip_existing() needs the path of a Delta table, or a Dataset, not {table!r:.200}")
 
         join = self.join(table, on, how="anti")._node
-        return Dataset._create(replace(join, call=call_site(SKIP_EXISTING, f"on={key}")))
+        return new_dataset(replace(join, call=call_site(SKIP_EXISTING, f"on={key}")))
 
     def distinct(self, key: KeyOf[T] | None = None, *more: str | Expression) -> "Dataset[T]":
         """Return a dataset with only the first record for each key.
@@ -689,7 +688,7 @@ class Dataset(NoPublicConstructor, Generic[T]):
         else:
             parsed_key = parse_key("distinct", key)
         call = call_site("distinct", str(parsed_key))
-        return Dataset._create(nodes.DistinctNode(call, (self._node,), parsed_key))
+        return new_dataset(nodes.DistinctNode(call, (self._node,), parsed_key))
 
     def sort(self, key: KeyOf[T] | None = None, descending: bool | Sequence[bool] = False) -> "Dataset[T]":
         """Return a dataset that is sorted by a key. The sort is stable, and None is always last.
@@ -711,7 +710,7 @@ class Dataset(NoPublicConstructor, Generic[T]):
             parsed_key = parse_key("sort", key)
         descending = _parse_directions("sort", descending, parsed_key)
         call = call_site("sort", str(parsed_key))
-        return Dataset._create(nodes.SortNode(call, (self._node,), parsed_key, descending))
+        return new_dataset(nodes.SortNode(call, (self._node,), parsed_key, descending))
 
     def shuffle(self, seed: int | None = None) -> "Dataset[T]":
         """Put all records in a random order.
@@ -732,7 +731,7 @@ class Dataset(NoPublicConstructor, Generic[T]):
         """
         if seed is not None:
             _check_count("seed", seed, minimum=0)
-        return Dataset._create(nodes.ShuffleNode(call_site("shuffle", f"seed={seed}"), (self._node,), seed))
+        return new_dataset(nodes.ShuffleNode(call_site("shuffle", f"seed={seed}"), (self._node,), seed))
 
     # --- others ------------------------------------------------------------------------------------------------------
 
@@ -747,7 +746,7 @@ class Dataset(NoPublicConstructor, Generic[T]):
             [1, 2, 2]
         """
         _check_dataset("union", other)
-        return Dataset._create(nodes.UnionNode(call_site("union"), (self._node, other._node)))
+        return new_dataset(nodes.UnionNode(call_site("union"), (self._node, other._node)))
 
     def limit(self, n: int, offset: int = 0) -> "Dataset[T]":
         """Return a dataset of at most `n` records, after skipping the first `offset` records of the whole dataset.
@@ -763,7 +762,7 @@ class Dataset(NoPublicConstructor, Generic[T]):
         """
         _check_count("the argument of limit()", n, minimum=0)
         _check_count("offset=", offset, minimum=0)
-        return Dataset._create(self._limit_node(min(n, sys.maxsize - offset), offset))
+        return new_dataset(self._limit_node(min(n, sys.maxsize - offset), offset))
 
     def _limit_node(self, n: int, offset: int = 0) -> nodes.LimitNode:
         arguments = str(n)
@@ -789,7 +788,7 @@ class Dataset(NoPublicConstructor, Generic[T]):
             raise SpecError(f"sample() takes a fraction from 0 to 1, not {fraction!r}; for a count, add limit()")
         _check_count("seed=", seed, minimum=0)
         call = call_site("sample", f"{fraction}, seed={seed}")
-        return Dataset._create(nodes.SampleNode(call, (self._node,), float(fraction), seed))
+        return new_dataset(nodes.SampleNode(call, (self._node,), float(fraction), seed))
 
     def explain(self) -> str:
         """Return a description of the job's stages, with the functions in each.
@@ -1271,14 +1270,16 @@ class Dataset(NoPublicConstructor, Generic[T]):
         return self._write(url, "text", mode, options, compression)
 
 
+new_dataset = private_constructor(Dataset, Dataset._initialize)
+
+
 @public_methods
 class GroupedDataset(NoPublicConstructor, Generic[T]):
     """The result of `Dataset.groupby`. Within a group, the records are in the order of the dataset."""
 
     _created_by = "Dataset.groupby()"
 
-    @private_constructor
-    def _create(self: "GroupedDataset[Any]", node: Node, key: Key) -> None:
+    def _initialize(self: "GroupedDataset[Any]", node: Node, key: Key) -> None:
         self._node = node
         self._key = key
 
@@ -1323,7 +1324,7 @@ class GroupedDataset(NoPublicConstructor, Generic[T]):
         if key_names:
             arguments.insert(0, f"by {self._key}")
         call = call_site("aggregate", ", ".join(arguments))
-        return Dataset._create(nodes.AggregateNode(call, (self._node,), self._key, reducers))
+        return new_dataset(nodes.AggregateNode(call, (self._node,), self._key, reducers))
 
     @overload
     def map_groups(
@@ -1403,7 +1404,10 @@ class GroupedDataset(NoPublicConstructor, Generic[T]):
         call = call_site("map_groups", f"by {self._key}, {short_name(fn)}", short_name(fn))
         resources = StepResources.read(cpus=cpus, memory=memory, gpus=gpus, labels=labels)
         node = nodes.MapGroupsNode(call, (self._node,), self._key, fn, order, descending, schema, resources)
-        return Dataset._create(node)
+        return new_dataset(node)
+
+
+_new_grouped_dataset = private_constructor(GroupedDataset, GroupedDataset._initialize)
 
 
 def _call_site_with_expressions(method: str, arguments: str, expressions: Iterable[Expression]) -> CallSite:

@@ -40,6 +40,7 @@ from jobrunner.dataset.scans.factory import may_know_columns
 from jobrunner.dataset.scans.interface import UnreadableSourceError
 from jobrunner.dataset.small_queries import SMALL_BYTES_MAX, looks_large, needs_cluster, scanned_bytes, schemaless_bytes
 from jobrunner.engine.functions.pickling import load_rows, order_classes, register_classes
+from jobrunner.engine.graph.stages import graph_of
 from jobrunner.engine.runtime.user_code import describe_failure
 from jobrunner.engine.shipping.bundle import MAIN_ALIAS
 from jobrunner.protocol.cluster import NewTemporaryUrl, TemporaryUrl
@@ -51,6 +52,7 @@ from jobrunner.protocol.run_options import (
     WriteOptions,
     select_options,
 )
+from jobrunner.protocol.status import describe_totals
 from jobrunner.support.error_text import counted
 from jobrunner.support.errors import JobrunnerError, SpecError, TaskError
 from jobrunner.support.settings.loader import checked_settings
@@ -257,8 +259,10 @@ def _shared_temporary_url(options: CollectOptions) -> str:
     from jobrunner.client.launch.run import open_cluster
 
     if options.get("cluster") is not None:
+        from jobrunner.client.remote.client import remote_cluster
+
         with open_cluster(options) as client:
-            return client._connection.call(NewTemporaryUrl(), TemporaryUrl).url
+            return remote_cluster(client).connection.call(NewTemporaryUrl(), TemporaryUrl).url
     if options.get("ray") and (root := checked_settings(options.get("settings")).output.temporary_url):
         return new_temporary_url(root, "ray", time.time_ns() // 1_000_000)
     return ""
@@ -284,7 +288,7 @@ def _run(job: Job, options: dict[str, Any]) -> JobResult:
 
 
 def _run_options(job: Job, options: dict[str, Any]) -> RunOptions:
-    if options.get("reducers") and not (job._graph.has_reduce or job._graph.logical_plan):
+    if options.get("reducers") and not (graph_of(job).has_reduce or graph_of(job).logical_plan):
         del options["reducers"]  # The caller cannot know whether the query has a reduce stage.
     return select_options(RunOptions, options)
 
@@ -321,7 +325,7 @@ def _unpickle(job: Job, writer_job_id: str | None, lines: list[str]) -> list[Any
     headers = [json.loads(line.rpartition(" ")[0]) for line in lines if line.startswith("[")]
     # A header starts with a job id. The header of the committing job also applies to parts reused from earlier runs.
     _, order, memo_size = max(headers, key=lambda header: (header[0] == writer_job_id, header[0]))
-    register_classes(snapshot_of(job._graph).classes)
+    register_classes(snapshot_of(graph_of(job)).classes)
     order_classes(tuple(order), memo_size)
     sys.modules.setdefault(MAIN_ALIAS, sys.modules["__main__"])  # Workers import `__main__` under this alias.
     return load_rows(b"".join(base64.b64decode(line.rpartition(" ")[2]) for line in lines))
@@ -344,7 +348,7 @@ def _stage_lines(compiled: CompiledPlan, result: JobResult | None) -> Iterator[s
             yield f"    reads {', '.join(stage.broadcasts)} (broadcast)"
         if result is not None:
             status = statuses[stage.name]
-            yield f"    {counted(status.tasks, 'task')}; {status._describe_totals()}"
+            yield f"    {counted(status.tasks, 'task')}; {describe_totals(status)}"
             yield from (f"    {function}" for function in status.functions)
         elif stage.sources and not notes and (files := local_files(stage.sources[0], stage.sources[0].incremental)):
             size = sum(max(0, file.bytes) for file in files)

@@ -21,6 +21,7 @@ from jobrunner.dataset.planning.estimates import RECORDS_MAX
 from jobrunner.dataset.planning.schemas import ResolvedPlan
 from jobrunner.dataset.scans.interface import PrunedSource
 from jobrunner.engine.functions.context import IN_TASK
+from jobrunner.engine.graph.stages import graph_of
 from jobrunner.protocol.run_options import CollectOptions, parse_urls
 from jobrunner.support.settings.loader import checked_settings
 from jobrunner.support.settings.structs import Settings
@@ -93,7 +94,7 @@ def _source_bytes(source: PrunedSource) -> int:
 def schemaless_bytes(job: Job, inputs: Iterable[PlannedInput]) -> int:
     """Return the cost, in bytes, of reading those sources of a planned job that have no schema."""
     # A dataset wraps the format of each source that has a schema. `_underlying` is the unwrapped format.
-    is_scanned = [source.format._underlying is not source.format for source in job._graph.sources]
+    is_scanned = [source.format._underlying is not source.format for source in graph_of(job).sources]
     return sum(_input_bytes(planned) for planned in inputs if not is_scanned[planned.source])
 
 

@@ -20,7 +20,7 @@ from jobrunner.data.formats.textual.jsonl import JsonLines
 from jobrunner.data.formats.textual.text import Text
 from jobrunner.data.formats.values.arrow_data import ARROW_URL, ArrowData
 from jobrunner.data.storage.urls import shown_url
-from jobrunner.dataset.dataset import Dataset, Row
+from jobrunner.dataset.dataset import Dataset, Row, new_dataset
 from jobrunner.dataset.nodes import ReadNode
 from jobrunner.dataset.plan import call_site
 from jobrunner.protocol.run_options import Urls, parse_urls
@@ -399,7 +399,7 @@ def from_items(items: Iterable[T]) -> Dataset[T]:
     """
     if isinstance(items, list):
         items = items.copy()  # The caller may refill the list before the job runs.
-    return Dataset._create(ReadNode(call_site("from_items"), (), Input.from_items(items)))
+    return new_dataset(ReadNode(call_site("from_items"), (), Input.from_items(items)))
 
 
 @public_call
@@ -418,7 +418,7 @@ def from_arrow(data: object) -> Dataset[Row]:
         >>> jr.from_arrow(pa.table({"n": [1, 2]})).collect()
         [{'n': 1}, {'n': 2}]
     """
-    return Dataset._create(ReadNode(call_site("from_arrow"), (), Input(ARROW_URL, ArrowData.read_from(data))))
+    return new_dataset(ReadNode(call_site("from_arrow"), (), Input(ARROW_URL, ArrowData.read_from(data))))
 
 
 def _read(
@@ -443,4 +443,4 @@ def _read(
     if len(parsed_urls) > 1:
         arguments += ", ..."
     source = Input(parsed_urls, format, on_error=on_error, incremental=incremental, on_changed=on_changed)
-    return Dataset._create(ReadNode(call_site(method, arguments), (), source))
+    return new_dataset(ReadNode(call_site(method, arguments), (), source))

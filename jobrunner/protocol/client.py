@@ -327,13 +327,14 @@ class OutputTotals(Value, frozen=True):
     records: int = 0
     bytes: int = 0
 
-    def _plus(self, files: Iterable[OutputFile], sign: int = 1) -> "OutputTotals":
-        counted = [file for file in files if file.records and file.output not in RESERVED_OUTPUTS]
-        return OutputTotals(
-            files=self.files + sign * sum(file.count or 1 for file in counted),  # An entry may stand for many files.
-            records=self.records + sign * sum(file.records for file in counted),
-            bytes=self.bytes + sign * sum(file.bytes for file in counted),
-        )
+
+def add_output_files(totals: OutputTotals, files: Iterable[OutputFile], sign: int = 1) -> OutputTotals:
+    counted = [file for file in files if file.records and file.output not in RESERVED_OUTPUTS]
+    return OutputTotals(
+        files=totals.files + sign * sum(file.count or 1 for file in counted),  # An entry may stand for many files.
+        records=totals.records + sign * sum(file.records for file in counted),
+        bytes=totals.bytes + sign * sum(file.bytes for file in counted),
+    )
 
 
 class GetJob(Message, frozen=True):

@@ -93,19 +93,19 @@ class TaskResources(Value, frozen=True):
     gpus: float = 0
     labels: dict[str, str] = msgspec.field(default_factory=dict)
 
-    @classmethod
-    def _from_request(cls, request: ResourceRequest) -> "TaskResources":
-        return cls(
-            cpus=request.milli_cpus / 1000 or None,
-            memory_bytes=request.memory_bytes or None,
-            gpus=request.milli_gpus / 1000,
-            labels=dict(request.labels),
-        )
-
     def __str__(self) -> str:
         milli_cpus = round((self.cpus or 0) * 1000)
         milli_gpus = round(self.gpus * 1000)
         return str(ResourceRequest(milli_cpus, self.memory_bytes or 0, milli_gpus, tuple(self.labels.items())))
+
+
+def _task_resources(request: ResourceRequest) -> TaskResources:
+    return TaskResources(
+        cpus=request.milli_cpus / 1000 or None,
+        memory_bytes=request.memory_bytes or None,
+        gpus=request.milli_gpus / 1000,
+        labels=dict(request.labels),
+    )
 
 
 class StageStatus(Value, frozen=True):
@@ -147,14 +147,15 @@ class StageStatus(Value, frozen=True):
     resources: TaskResources = TaskResources()
     filtered_rows: int = 0
 
-    def _describe_totals(self) -> str:
-        """Describe what the finished tasks have read of the job's input, and what they have written."""
-        written = f"wrote {counted(self.rows or 0, 'row')}, {self.bytes or 0} bytes"
-        if self.filtered_rows:
-            written = f"key filters removed {counted(self.filtered_rows, 'row')}; {written}"
-        if self.input_rows:
-            return f"read {counted(self.input_rows or 0, 'row')}, {self.input_bytes or 0} bytes; {written}"
-        return written
+
+def describe_totals(stage: StageStatus) -> str:
+    """Describe what the finished tasks have read of the job's input, and what they have written."""
+    written = f"wrote {counted(stage.rows or 0, 'row')}, {stage.bytes or 0} bytes"
+    if stage.filtered_rows:
+        written = f"key filters removed {counted(stage.filtered_rows, 'row')}; {written}"
+    if stage.input_rows:
+        return f"read {counted(stage.input_rows or 0, 'row')}, {stage.input_bytes or 0} bytes; {written}"
+    return written
 
 
 def base_stage_status(submit: SubmitJob, spec: StageSpec, tally: JobTally, *, done: int) -> StageStatus:
@@ -178,7 +179,7 @@ def base_stage_status(submit: SubmitJob, spec: StageSpec, tally: JobTally, *, do
         reruns=dict(sorted(totals.reruns.items())),
         label=submit.labels.get(spec.name) or None,
         operation=submit.operations.get(spec.name),
-        resources=TaskResources._from_request(spec.resources),
+        resources=_task_resources(spec.resources),
         rows=totals.rows,
         bytes=totals.bytes,
         input_rows=totals.input_rows,
@@ -356,10 +357,10 @@ class JobStatus(Message, frozen=True):
     advice: tuple[Advice, ...] = ()
     traffic: StoreTraffic | None = None
 
-    @property
-    def _commit_lacks_lock(self) -> bool:
-        """Return whether the job is committing without holding its lock. Such a job can still be killed."""
-        return self.state is JobState.COMMITTING and self.lock is not None and self.lock.state != ExternalLockState.HELD
+
+def commit_lacks_lock(job: JobStatus) -> bool:
+    """Return whether the job is committing without holding its lock. Such a job can still be killed."""
+    return job.state is JobState.COMMITTING and job.lock is not None and job.lock.state != ExternalLockState.HELD
 
 
 def base_job_status(submit: SubmitJob, tally: JobTally, state: JobState, stages: Sequence[StageStatus]) -> JobStatus:
@@ -390,7 +391,7 @@ def base_job_status(submit: SubmitJob, tally: JobTally, state: JobState, stages:
         queue=submit.queue,
         priority=submit.priority,
         slots_max=submit.slots_max or None,
-        resources=TaskResources._from_request(submit.resources),
+        resources=_task_resources(submit.resources),
         sources=submit.sources,
         job_id=text_of(submit.key),
     )

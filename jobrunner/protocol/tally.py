@@ -22,7 +22,7 @@ from operator import itemgetter
 import msgspec
 from msgspec.structs import replace
 
-from jobrunner.protocol.client import OutputTotals
+from jobrunner.protocol.client import OutputTotals, add_output_files
 from jobrunner.protocol.values import TaskKind, Value
 from jobrunner.protocol.worker import BlockOffer, MapResult, OutputResult
 from jobrunner.support.encoding import big_integers
@@ -137,7 +137,7 @@ class Ledger(msgspec.Struct, array_like=True):
 
     def counts_of(self, report: MapResult | OutputResult | BlockOffer) -> _TaskCounts:
         if isinstance(report, OutputResult):
-            written = OutputTotals()._plus(report.files)
+            written = add_output_files(OutputTotals(), report.files)
             rows = written.records
             size = written.bytes
         else:

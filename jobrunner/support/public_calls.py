@@ -49,17 +49,16 @@ class NoPublicConstructor:
 
 
 def private_constructor(
-    initialize: Callable[Concatenate[Result, Parameters], None],
-) -> "classmethod[Result, Parameters, Result]":
-    """Turn a method that is written like `__init__` into a class method that returns a new object."""
+    cls: type[Result], initialize: Callable[Concatenate[Result, Parameters], None]
+) -> Callable[Parameters, Result]:
+    """Return a function that creates an object of `cls`, with a method that is written like `__init__`."""
 
-    @functools.wraps(initialize)
-    def create(cls: type[Result], /, *arguments: Parameters.args, **keywords: Parameters.kwargs) -> Result:
+    def create(*arguments: Parameters.args, **keywords: Parameters.kwargs) -> Result:
         instance = object.__new__(cls)
         initialize(instance, *arguments, **keywords)
         return instance
 
-    return classmethod(create)
+    return create
 
 
 def public_call(function: Callable[Parameters, Result]) -> Callable[Parameters, Result]:

@@ -22,7 +22,7 @@ from jobrunner.data.storage.urls import canonical_url
 from jobrunner.engine.functions.context import is_built_in
 from jobrunner.engine.functions.keys import UnsupportedKey, encode_key
 from jobrunner.engine.functions.random_numbers import adopting_generators, advance_generators, preserve_random_state
-from jobrunner.engine.graph.stages import JobGraph, Source
+from jobrunner.engine.graph.stages import JobGraph, Source, graph_of
 from jobrunner.engine.planner.plan import JobPlan
 from jobrunner.engine.planner.request import JobRequest
 from jobrunner.engine.runtime.outputs import OutputObserver
@@ -83,9 +83,9 @@ def run_inline(
         >>> run_inline(job, ["a b", "b"])
         [('a', 1), ('b', 2)]
     """
-    if job._graph.logical_plan is not None:
-        job = changed_job(job, given_graph=job._graph.compiled(reducers=reducers))
-    graph = _with_records(job._graph, records, max(1, mappers))
+    if graph_of(job).logical_plan is not None:
+        job = changed_job(job, given_graph=graph_of(job).compiled(reducers=reducers))
+    graph = _with_records(graph_of(job), records, max(1, mappers))
     reduce_tasks = 2 if reducers is None else reducers
     request = make_request(
         job,

@@ -105,13 +105,14 @@ def _resolve_id_locally(where: ClusterOptions, id_text: str) -> JobId | TaskId |
 def _prepare(where: ClusterOptions, attempt: AttemptId, target: str | None, work_directory: Path) -> "Replay":
     from jobrunner.cli.target import load_target
     from jobrunner.client.launch.replay_files import download_source, find_source
+    from jobrunner.engine.graph.stages import graph_of
 
     located = locate(where)
     source = find_source(located.directory, attempt.job) if located.directory else None
     if source is None:
         with open_client(where) as client:
             source = download_source(client, located.token, attempt, work_directory.parent)
-    corrected = load_target(target).job._graph if target else None
+    corrected = graph_of(load_target(target).job) if target else None
     return source.prepare(attempt, corrected, work_directory=work_directory, token=located.token)
 
 

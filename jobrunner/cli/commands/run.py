@@ -120,10 +120,11 @@ def submit(where: ClusterOptions, arguments: JobArguments, config: ConfigOpt = N
       jobrunner submit report.py logs/ --output report --queue etl --priority high --slots-max 8
     """
     from jobrunner.client.remote import upload as submission
+    from jobrunner.client.remote.client import remote_cluster
 
     with open_client(where, config=config, sets=sets or []) as client:
         request = _load_request(arguments, output=arguments.options["output"])
-        print(submission.submit(client, request).id)
+        print(submission.submit(remote_cluster(client), request).id)
 
 
 @takes_cluster
@@ -147,7 +148,7 @@ def wait(
         raise SpecError(f"--timeout must be at least 0 seconds, not {timeout:g}")
     with open_client(where) as client:
         handle = client.job(client.find_job(job))
-        options = client._connection.options
+        options = where.arguments().strip()
         with make_display() as display:
             outcome = follow_on_cluster(handle, display.show, cluster_options=options, timeout_s=timeout)
     _report_outcome(outcome, as_json=as_json)
@@ -194,11 +195,12 @@ def _load_request(arguments: JobArguments, *, output: object, prints: bool = Fal
 
 def _with_overrides(job: "Job", overrides: dict[str, Any]) -> "Job":
     from jobrunner.client.job import changed_job
+    from jobrunner.engine.graph.stages import graph_of
 
     changes = dict(overrides)
     for name, value in overrides.items():
         if isinstance(value, list):  # A list option, such as --file, extends the job's own list.
-            changes[name] = [*getattr(job._graph, name), *value]
+            changes[name] = [*getattr(graph_of(job), name), *value]
     return changed_job(job, **changes)
 
 

@@ -25,6 +25,7 @@ from jobrunner.protocol.status import (
     StageStatus,
     TaskResources,
     WorkerState,
+    describe_totals,
     public_fields,
     public_form,
     trial_warning_of,
@@ -237,7 +238,7 @@ def _stage_lines(stage: StageStatus, *, shows_edges: bool) -> Iterator[str]:
     if stage.label:
         yield f"{indent}runs {stage.label}"
         if stage.done:
-            yield indent + stage._describe_totals()
+            yield indent + describe_totals(stage)
     yield from (f"{indent}{function}" for function in stage.functions)
     links = [f"reads {edge.source} ({edge.kind.replace('_', '-')})" for edge in stage.edges]
     if stage.output:

@@ -39,7 +39,7 @@ from jobrunner.engine.shipping.packing.isolation import Isolation
 from jobrunner.engine.shipping.packing.pickling import shipped_functions, snapshot_of
 from jobrunner.engine.shipping.packing.snapshot import JobSnapshot
 from jobrunner.protocol.advice import advise
-from jobrunner.protocol.client import JobError, JobState, OutputTotals
+from jobrunner.protocol.client import JobError, JobState, OutputTotals, add_output_files
 from jobrunner.protocol.run_report import RunOutcome, RunReport
 from jobrunner.protocol.status import JobStatus, base_job_status, base_stage_status
 from jobrunner.protocol.tally import JobTally
@@ -280,4 +280,4 @@ def _status(built: BuiltJob, local: LocalJob, outcome: RunReport | JobError) -> 
     files = []
     if outcome.outcome is RunOutcome.COMMITTED:
         files = [file for result in local.sealed.values() for file in result.files]
-    return msgspec.structs.replace(status, report=outcome, written=OutputTotals()._plus(files))
+    return msgspec.structs.replace(status, report=outcome, written=add_output_files(OutputTotals(), files))

@@ -15,8 +15,9 @@ from typing import TYPE_CHECKING
 import msgspec
 
 from jobrunner.client.launch.progress import OnStatus, Outcome
-from jobrunner.client.remote.client import Client
+from jobrunner.client.remote.client import parse_addresses
 from jobrunner.client.remote.handle import CLEAN_UP_S, JobHandle, add_resume_note, wait_for_end, wait_while_cleaning_up
+from jobrunner.client.remote.remote_cluster import RemoteCluster
 from jobrunner.client.remote.upload import send
 from jobrunner.client.submission.preparation import prepare
 from jobrunner.client.submission.repeats import unless_repeated
@@ -64,8 +65,8 @@ def prepare_on_ray(request: JobRequest, settings: Settings, cluster: "EmbeddedCl
 
 def _work_on_ray(cluster: "EmbeddedCluster", user: str, output: str) -> ClusterStores:
     """Return the finished work on the workers that an earlier run of this program has left."""
-    with _client_of(cluster) as client:
-        stores = client._work_stores(user, output)
+    with _connect(cluster) as remote:
+        stores = remote.work_stores(user, output)
     return msgspec.structs.replace(stores, advice=_advice_on_ray())
 
 
@@ -76,8 +77,10 @@ def _advice_on_ray() -> str:
     )
 
 
-def _client_of(cluster: "EmbeddedCluster") -> Client:
-    return Client._with_valid_settings(cluster.addresses, cluster.token, cluster.cluster_id, cluster.settings)
+def _connect(cluster: "EmbeddedCluster") -> contextlib.closing[RemoteCluster]:
+    addresses = parse_addresses(cluster.addresses)
+    remote = RemoteCluster(addresses, token=cluster.token, cluster_id=cluster.cluster_id, settings=cluster.settings)
+    return contextlib.closing(remote)
 
 
 def _cached_work(settings: Settings, user: str, output: str) -> ClusterStores:
@@ -127,15 +130,15 @@ def run_planned_embedded(cluster: "EmbeddedCluster", built: "BuiltJob", on_statu
 
 def _submit_and_wait(cluster: "EmbeddedCluster", built: "BuiltJob", on_status: OnStatus | None) -> JobStatus:
     settings = cluster.settings
-    with _client_of(cluster) as client:
-        handle = send(client, built)
+    with _connect(cluster) as remote:
+        handle = send(remote, built)
         has_workers = True
 
         def abort(reason: str) -> None:
             nonlocal has_workers
             has_workers = False
             if cluster.is_deleted:
-                client.close()  # Abort the wait for the job: no master will respond.
+                remote.close()  # Abort the wait for the job: no master will respond.
                 return
             with contextlib.suppress(JobrunnerError, CancelledError):  # The waiting thread gets the same error.
                 handle.kill(reason)
@@ -144,7 +147,7 @@ def _submit_and_wait(cluster: "EmbeddedCluster", built: "BuiltJob", on_status: O
             """Return True if a worker will clean up. After a failure or kill with no worker on Ray, clean up here."""
             if cluster.ray_workers is None or status.state not in (JobState.FAILED, JobState.KILLED):
                 return has_workers
-            if any(worker.slots and worker.state == WorkerState.LIVE for worker in client.cluster().workers):
+            if any(worker.slots and worker.state == WorkerState.LIVE for worker in remote.info().workers):
                 return True
             with contextlib.suppress(JobrunnerError, OSError):  # The next run to this output reports what is left.
                 committer_for(built.plan).clean_up()  # Waiting for a worker on Ray could take hours.

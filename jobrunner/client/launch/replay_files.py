@@ -10,7 +10,7 @@ from pathlib import Path
 import msgspec
 
 from jobrunner.client.launch.replay_plan import plan_replay
-from jobrunner.client.remote.client import Client
+from jobrunner.client.remote.client import Client, remote_cluster
 from jobrunner.client.remote.worker_files import WorkerFiles
 from jobrunner.commit.directory.paths import hidden_name
 from jobrunner.engine.graph.stages import JobGraph
@@ -70,7 +70,7 @@ def download_source(client: Client, token: str, attempt: AttemptId, scratch: Pat
     failures = client.job(attempt.job).attempts(failed_only=True)
     if not failures:
         raise SpecError(f"{attempt}: no attempt of this job has failed. Only the code of failed attempts is kept")
-    stores = client._work_stores("", "").stores
+    stores = remote_cluster(client).work_stores("", "").stores
     certificates = client_certificates(client.settings.cluster)
     for worker in dict.fromkeys(info.worker for info in failures):
         with suppress(OSError):

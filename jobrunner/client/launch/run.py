@@ -111,7 +111,9 @@ def run_job(launch: Launch, progress: Progress) -> Outcome:
 
 def run_from_python(job: "JobDefinition", run_options: RunOptions) -> "JobResult":
     """Run a job with options that already include the defaults of `configure`."""
-    urls = [source.urls for source in job._graph.sources]
+    from jobrunner.engine.graph.stages import graph_of
+
+    urls = [source.urls for source in graph_of(job).sources]
     with expecting_run(run_options, urls=urls):
         return _result(run_job(_python_launch(job, run_options), partial(_python_progress, run_options)))
 
@@ -181,6 +183,7 @@ def open_cluster(options: LaunchOptions) -> "AbstractContextManager[Client]":
 def _python_launch(job: "JobDefinition", options: RunOptions) -> Launch:
     with fast_imports():
         from jobrunner.client.submission.preparation import make_request
+        from jobrunner.engine.graph.stages import graph_of
 
     connect = None
     if options.get("cluster") is not None:
@@ -190,7 +193,7 @@ def _python_launch(job: "JobDefinition", options: RunOptions) -> Launch:
         load_settings=partial(checked_settings, options.get("settings")),
         connect=connect,
         load_job=lambda: make_request(job, **select_options(SubmitOptions, options)),
-        shares_hash_seed=partial(_tasks_need_this_hash_seed, job._graph),
+        shares_hash_seed=partial(_tasks_need_this_hash_seed, graph_of(job)),
         keeps_cluster=True,
     )
 
@@ -243,15 +246,17 @@ def follow_on_cluster(
 
 def _run_on_cluster(client: "Client", launch: Launch, progress: Progress) -> Outcome:
     from jobrunner.client.launch.job_cluster import wait_for_job
+    from jobrunner.client.remote.client import remote_cluster
     from jobrunner.client.remote.upload import submit
     from jobrunner.cluster.run_directory import is_temporary_output
 
+    cluster = remote_cluster(client)
     request = launch.load_job()
-    handle = submit(client, request)
+    handle = submit(cluster, request)
     with progress(RunStart(request)) as on_status:
         if is_temporary_output(request.output):  # The caller deletes this output next, so all tasks must have ended.
             wait_for_job(handle, on_status, cleans_up=lambda _: True)
-        outcome = follow_on_cluster(handle, on_status, cluster_options=client._connection.options)
+        outcome = follow_on_cluster(handle, on_status, cluster_options=cluster.connection.options)
     return msgspec.structs.replace(outcome, output_format=request.graph.output_format)
 
 

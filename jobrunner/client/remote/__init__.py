@@ -1,6 +1,7 @@
 """The clients of a running cluster.
 
 client, async_client    `Client` and `AsyncClient`
+remote_cluster          what both hold: the connection, the sessions and the settings
 upload                  uploading and submitting a planned job
 handle, notebook        a submitted job: its progress, its result and their display in a notebook
 locks, kv, sessions     named locks and the key-value store, and the sessions that own them

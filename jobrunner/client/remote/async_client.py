@@ -1,15 +1,22 @@
-"""The asyncio client for a running cluster's locks and key-value store."""
+"""The asyncio client for a running cluster: jobs, locks and the key-value store."""
 
 import asyncio
 from collections.abc import Mapping, Sequence
+from contextlib import suppress
 from os import PathLike
-from typing import Self
+from typing import Self, Unpack
 
-from jobrunner.client.remote.client import Client
+from jobrunner.client.remote.client import Client, remote_cluster
+from jobrunner.client.remote.handle import JobHandle, JobResult
 from jobrunner.client.remote.kv import AsyncKv
-from jobrunner.client.remote.locks import AsyncLock, make_lock_handle
+from jobrunner.client.remote.locks import AsyncLock, make_lock_handle, new_async_lock
+from jobrunner.engine.graph.stages import JobDefinition
 from jobrunner.protocol.locks import LockList, LockOwner
+from jobrunner.protocol.run_options import SubmitOptions
+from jobrunner.support.public_calls import private_constructor
 from jobrunner.support.settings.structs import Settings
+
+_WAIT_S = 1.0  # How long a thread may go on waiting for a job after its task was cancelled.
 
 
 class AsyncClient:
@@ -35,16 +42,18 @@ class AsyncClient:
         cluster_id: str = "",
         settings: Settings | Mapping[str, object] | None = None,
     ) -> None:
-        self.client = Client(addresses, token=token, cluster_id=cluster_id, settings=settings)
+        self._attach(Client(addresses, token=token, cluster_id=cluster_id, settings=settings))
+
+    def _attach(self, client: Client) -> None:
+        self.client = client
+        self._cluster = remote_cluster(client)
 
     @classmethod
     def from_dir(
         cls, directory: str | PathLike[str], *, settings: Settings | Mapping[str, object] | None = None
     ) -> "AsyncClient":
         """Return a client for the cluster in `directory`, with `settings` overriding its own. Raises SpecError."""
-        wrapper = cls.__new__(cls)
-        wrapper.client = Client.from_dir(directory, settings=settings)
-        return wrapper
+        return new_async_client(Client.from_dir(directory, settings=settings))
 
     async def __aenter__(self) -> Self:
         return self
@@ -55,6 +64,22 @@ class AsyncClient:
     async def close(self) -> None:
         """Close the connections, release this client's locks and delete its ephemeral keys."""
         await asyncio.shield(asyncio.to_thread(self.client.close))
+
+    async def submit(self, job: JobDefinition, **options: Unpack[SubmitOptions]) -> JobHandle:
+        """Plan and submit `job` in a thread. See `Client.submit` for the `options` and the errors.
+
+        Cancelling the call does not stop the submission.
+        """
+        return await asyncio.to_thread(self.client.submit, job, **options)
+
+    async def wait(self, handle: JobHandle) -> JobResult:
+        """Wait for the job of `handle`. Raises TaskError or JobKilled. Cancelling the call leaves the job running."""
+        while True:
+            with suppress(TimeoutError):
+                await asyncio.to_thread(handle.ended, _WAIT_S)
+                break
+
+        return await asyncio.to_thread(handle.wait)
 
     def lock(
         self,
@@ -73,11 +98,11 @@ class AsyncClient:
         With `interrupt`, the task is cancelled when the lock is in doubt or lost, and `async with` raises LockInDoubt
         or LockLost.
         """
-        sessions = self.client._sessions
+        sessions = self._cluster.sessions
         handle = make_lock_handle(
             sessions, self.client.settings.locks, name, ttl=ttl, timeout=timeout, shared=shared, delay=delay
         )
-        return AsyncLock._create(sessions.connection, handle, interrupt=interrupt)
+        return new_async_lock(sessions.connection, handle, interrupt=interrupt)
 
     async def locks(self, prefix: str = "") -> LockList:
         """List the locks whose names start with `prefix`. See `Client.locks`."""
@@ -90,4 +115,7 @@ class AsyncClient:
     @property
     def kv(self) -> AsyncKv:
         """The cluster's key-value store: `await client.kv.put("config/rate", "5")`."""
-        return AsyncKv(self.client._sessions, self.client.settings.locks.ttl_ms)
+        return AsyncKv(self._cluster.sessions, self.client.settings.locks.ttl_ms)
+
+
+new_async_client = private_constructor(AsyncClient, AsyncClient._attach)

@@ -7,19 +7,18 @@ from datetime import datetime
 from os import PathLike
 from pathlib import Path
 from shlex import quote
-from typing import TYPE_CHECKING, Self, Unpack
+from typing import Self, Unpack
 
 import msgspec
 
-from jobrunner.client.remote.cluster_connection import TOKEN_FILE_ENV, ClusterConnection, default_token, with_ca_beside
+from jobrunner.client.remote.cluster_connection import TOKEN_FILE_ENV, default_token, with_ca_beside
 from jobrunner.client.remote.handle import JobHandle
 from jobrunner.client.remote.kv import Kv
-from jobrunner.client.remote.locks import Lock, OnInDoubt, make_lock_handle
-from jobrunner.client.remote.sessions import Sessions
+from jobrunner.client.remote.locks import Lock, OnInDoubt, make_lock_handle, new_lock
+from jobrunner.client.remote.remote_cluster import RemoteCluster
 from jobrunner.client.remote.upload import submit
 from jobrunner.client.submission.preparation import make_request
 from jobrunner.engine.graph.stages import JobDefinition
-from jobrunner.engine.resume.stores import WorkerStore
 from jobrunner.protocol.client import (
     FindJobs,
     GetClusterEvents,
@@ -34,38 +33,23 @@ from jobrunner.protocol.cluster import (
     DrainWorker,
     ForgetWorker,
     GetMasters,
-    GetSlots,
     MasterList,
     MasterMember,
     RemoveMaster,
-    SlotCount,
 )
-from jobrunner.protocol.discovery import connect_masters
 from jobrunner.protocol.locks import ForceRelease, ListLocks, LockList, LockOwner
 from jobrunner.protocol.messages import Ack
-from jobrunner.protocol.rpc.tls import client_certificates
-from jobrunner.protocol.rpc.tokens import claims_of
 from jobrunner.protocol.run_options import SubmitOptions, check_names
 from jobrunner.protocol.status import (
     ClusterHistory,
     ClusterInfo,
-    JobList,
     JobStatus,
-    WorkerState,
-    fetch_cluster_info,
-    trial_warning_of,
 )
 from jobrunner.support.errors import Refused, SpecError, Unavailable, UnknownJob
 from jobrunner.support.ids import JobId, is_job_prefix, parse_job_id
-from jobrunner.support.public_calls import public_call, public_methods
+from jobrunner.support.public_calls import private_constructor, public_call, public_methods
 from jobrunner.support.settings.loader import checked_settings
 from jobrunner.support.settings.structs import Settings
-from jobrunner.support.system.clock import parse_rfc3339
-
-if TYPE_CHECKING:
-    from jobrunner.engine.resume.submitter.resumption import ClusterStores
-    from jobrunner.protocol.rpc.client import MasterClient
-
 
 _BACKUP_BYTES_MAX = 1 << 32
 _BACKUP_TIMEOUT_S = 600.0
@@ -106,30 +90,21 @@ class Client:
         cluster_id: str = "",
         settings: Settings | Mapping[str, object] | None = None,
     ) -> None:
-        self._set_up(parse_addresses(addresses), token, cluster_id, checked_settings(settings))
-
-    @classmethod
-    def _with_valid_settings(
-        cls, addresses: str | Sequence[str], token: str | None, cluster_id: str, settings: Settings
-    ) -> Self:
-        """Return a client without validating its settings again, because the validator is slow to import."""
-        client = cls.__new__(cls)
-        client._set_up(parse_addresses(addresses), token, cluster_id, settings)
-        return client
-
-    def _set_up(self, addresses: tuple[str, ...], token: str | None, cluster_id: str, settings: Settings) -> None:
+        addresses = parse_addresses(addresses)
+        settings = checked_settings(settings)
         if token is None:
             token = default_token()
-            settings = with_ca_beside(os.environ.get(TOKEN_FILE_ENV), token, settings)  # Use a ca.pem beside the token.
-        self.addresses = addresses
-        self.settings = settings
-        self.grant = claims_of(token)
-        self._token = token
-        self._cluster_id = cluster_id
-        self._connection = ClusterConnection(
-            self._connect, self.settings.limits, f"--cluster {','.join(self.addresses)}"
-        )
-        self._sessions = Sessions(self._connection)
+            settings = with_ca_beside(os.environ.get(TOKEN_FILE_ENV), token, settings)
+
+        options = f"--cluster {','.join(addresses)}"
+        self._attach(RemoteCluster(addresses, token=token, cluster_id=cluster_id, settings=settings, options=options))
+
+    def _attach(self, cluster: RemoteCluster) -> None:
+        self.addresses = cluster.addresses
+        self.settings = cluster.settings
+        self.grant = cluster.grant
+        self._cluster = cluster
+        self._connection = cluster.connection
 
     @classmethod
     @public_call
@@ -152,9 +127,15 @@ class Client:
             settings = cluster.settings()
         else:
             settings = checked_settings(settings, cluster.path / SETTINGS_FILE)
-        client = cls._with_valid_settings(cluster.addresses, cluster.token, cluster.cluster_id, settings)
-        client._connection.options = f"--dir {quote(str(directory))}"  # Added to commands that error messages suggest.
-        return client
+
+        remote = RemoteCluster(
+            parse_addresses(cluster.addresses),
+            token=cluster.token,
+            cluster_id=cluster.cluster_id,
+            settings=settings,
+            options=f"--dir {quote(str(directory))}",
+        )
+        return new_client(remote)
 
     def __enter__(self) -> Self:
         return self
@@ -164,9 +145,7 @@ class Client:
 
     def close(self) -> None:
         """Close the connections, release this client's locks and delete its ephemeral keys. Jobs keep running."""
-        if self._sessions:
-            self._connection.run(self._sessions.close())
-        self._connection.close()
+        self._cluster.close()
 
     def submit(self, job: JobDefinition, **options: Unpack[SubmitOptions]) -> JobHandle:
         """Validate, plan and submit a job, and return its handle. Once this returns, the job survives master crashes.
@@ -182,7 +161,7 @@ class Client:
             OutputBusy: Another job is writing the same output.
         """
         check_names(SubmitOptions, options)
-        return submit(self, make_request(job, **options))
+        return submit(self._cluster, make_request(job, **options))
 
     def job(self, id: str) -> JobHandle:
         """Return a handle for a previously submitted job, without contacting the masters.
@@ -190,7 +169,7 @@ class Client:
         `id` identifies a run, as in `JobHandle.id`. Raises SpecError if it is malformed.
         """
         try:
-            return JobHandle._create(self._connection, parse_job_id(id))
+            return self._cluster.job(parse_job_id(id))
         except ValueError as error:
             raise SpecError(str(error)) from error
 
@@ -230,29 +209,11 @@ class Client:
             request = msgspec.structs.replace(request, since_ms=round(since.timestamp() * 1000))
         if until is not None:
             request = msgspec.structs.replace(request, until_ms=round(until.timestamp() * 1000))
-        return [job for page in self._connection.pages(request, JobList) for job in page.jobs]
+        return self._cluster.jobs(request)
 
     def cluster(self, *, stale: bool = False) -> ClusterInfo:
         """Return the status of the masters and workers, and job counts by state. See `jobs` for `stale`."""
-        pages = fetch_cluster_info(lambda request: self._connection.request(request, ClusterInfo), stale=stale)
-        return self._connection.run(pages)
-
-    def _work_stores(self, user: str, output: str) -> "ClusterStores":
-        """Return the workers' stores of finished work, and when `user`'s last job to commit `output` was submitted."""
-        from jobrunner.engine.resume.submitter.resumption import ClusterStores
-
-        certificates = client_certificates(self.settings.cluster)
-        workers = self.cluster().workers
-        stores = [
-            WorkerStore(worker.address, self._token, certificates)
-            for worker in workers
-            if worker.state != WorkerState.LOST
-        ]
-        jobs = self.jobs(user=user, states=[JobState.COMMITTED])
-        # Ignore runs that had nothing to do, and runs that were limited to the first records of each source.
-        full_runs = (job for job in jobs if job.stages and not trial_warning_of(job))
-        committed = (job for job in full_runs if job.output == output)
-        return ClusterStores(stores, max((parse_rfc3339(job.submitted_at) for job in committed), default=-1))
+        return self._cluster.info(stale=stale)
 
     def cluster_history(self) -> ClusterHistory:
         """Return the cluster event log: the retained worker and master events, oldest first."""
@@ -322,7 +283,7 @@ class Client:
 
     def slots(self) -> int:
         """Return the total number of slots on workers that accept new attempts."""
-        return self._connection.call(GetSlots(), SlotCount).count
+        return self._cluster.slots()
 
     # --- locks and the key-value store -------------------------------------------------------------------------------
 
@@ -357,9 +318,9 @@ class Client:
             SpecError: `ttl`, `timeout` or `delay` is out of range.
         """
         handle = make_lock_handle(
-            self._sessions, self.settings.locks, name, ttl=ttl, timeout=timeout, shared=shared, delay=delay
+            self._cluster.sessions, self.settings.locks, name, ttl=ttl, timeout=timeout, shared=shared, delay=delay
         )
-        return Lock._create(self._connection, handle, on_in_doubt=on_in_doubt, interrupt=interrupt)
+        return new_lock(self._connection, handle, on_in_doubt=on_in_doubt, interrupt=interrupt)
 
     def locks(self, prefix: str = "") -> "LockList":
         """List the locks whose names start with `prefix` and that are held, awaited, or within their lock delay.
@@ -392,12 +353,16 @@ class Client:
     @property
     def kv(self) -> "Kv":
         """The cluster's key-value store: `client.kv.put("config/rate", "5")`."""
-        return Kv(self._sessions, self.settings.locks.ttl_ms)
+        return Kv(self._cluster.sessions, self.settings.locks.ttl_ms)
 
-    def _connect(self) -> "MasterClient":
-        return connect_masters(
-            self.addresses, cluster_id=self._cluster_id, cluster_token=self._token, settings=self.settings
-        )
+
+# Unlike `Client(...)`, this does not validate the settings again, which needs a slow import.
+new_client = private_constructor(Client, Client._attach)
+
+
+def remote_cluster(client: Client) -> RemoteCluster:
+    """Return the internal object of a client."""
+    return client._cluster
 
 
 def parse_addresses(text: str | Sequence[str]) -> tuple[str, ...]:

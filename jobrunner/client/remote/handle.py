@@ -122,8 +122,7 @@ class JobHandle(NoPublicConstructor):
 
     _created_by = "Client.submit() or Client.job()"
 
-    @private_constructor
-    def _create(self, connection: "ClusterConnection", job: JobId) -> None:
+    def _initialize(self, connection: "ClusterConnection", job: JobId) -> None:
         self.id = job
         self._connection = connection
 
@@ -252,6 +251,9 @@ class JobHandle(NoPublicConstructor):
         """
         pages = list(self._connection.pages(GetHistory(self.id, task), JobHistory))
         return replace(pages[-1], events=[event for page in pages for event in page.events])
+
+
+new_job_handle = private_constructor(JobHandle, JobHandle._initialize)
 
 
 def _deadline(timeout_s: float | None) -> float:

@@ -269,8 +269,7 @@ class Lock(_LockBase):
 
     _created_by = "Client.lock()"
 
-    @private_constructor
-    def _create(
+    def _initialize(
         self, connection: ClusterConnection, handle: LockHandle, *, on_in_doubt: OnInDoubt | None, interrupt: bool
     ) -> None:
         self._attach(connection, handle)
@@ -334,6 +333,9 @@ class Lock(_LockBase):
             raise self._handle.lost_while_held_error()
 
 
+new_lock = private_constructor(Lock, Lock._initialize)
+
+
 class _Interrupter:
     """Signal-based delivery of LockInDoubt or LockLost to a `with` body in the main thread.
 
@@ -388,8 +390,7 @@ class AsyncLock(_LockBase):
 
     _created_by = "AsyncClient.lock()"
 
-    @private_constructor
-    def _create(self, connection: ClusterConnection, handle: LockHandle, *, interrupt: bool) -> None:
+    def _initialize(self, connection: ClusterConnection, handle: LockHandle, *, interrupt: bool) -> None:
         self._attach(connection, handle)
         self._interrupt = interrupt
         self._body: asyncio.Task[object] | None = None
@@ -452,3 +453,6 @@ class AsyncLock(_LockBase):
         self._connection.spawn(self._handle.release())  # Not awaited: the masters are unresponsive.
         if not cancelled_by_others and (error_type is None or issubclass(error_type, asyncio.CancelledError)):
             raise lock_error from error
+
+
+new_async_lock = private_constructor(AsyncLock, AsyncLock._initialize)

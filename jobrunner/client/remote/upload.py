@@ -6,12 +6,12 @@ submit ─┬─ submission.prepare ──► BuiltJob
 
 import io
 import logging
-from typing import TYPE_CHECKING, BinaryIO, Protocol
+from typing import TYPE_CHECKING, BinaryIO
 
 import msgspec
 
-from jobrunner.client.remote.cluster_connection import ClusterConnection
 from jobrunner.client.remote.handle import ENDED, JobHandle, wait_while_cleaning_up
+from jobrunner.client.remote.remote_cluster import RemoteCluster
 from jobrunner.client.submission.idle_runs import IdleRun
 from jobrunner.client.submission.preparation import prepare, sentinel
 from jobrunner.client.submission.repeats import locate_output, unless_repeated
@@ -30,17 +30,15 @@ from jobrunner.protocol.client import (
 )
 from jobrunner.protocol.host import is_loopback
 from jobrunner.protocol.messages import Ack
-from jobrunner.protocol.rpc.tokens import AccessRole, Grant
+from jobrunner.protocol.rpc.tokens import AccessRole
 from jobrunner.protocol.rpc.transfer import BlobId
 from jobrunner.protocol.status import JobList, JobStatus
 from jobrunner.support.errors import OutputBusy, Refused, Unknown, UnknownJob
 from jobrunner.support.failpoints import failpoint
 from jobrunner.support.ids import Hash, JobId
-from jobrunner.support.settings.structs import Settings
 
 if TYPE_CHECKING:
     from jobrunner.engine.planner.build import BuiltJob
-    from jobrunner.engine.resume.submitter.resumption import ClusterStores
 
 logger = logging.getLogger(__name__)
 
@@ -49,24 +47,12 @@ _SMALL_BLOB_BYTES = _CHUNK_BYTES // 16  # Blobs up to this size are sent with th
 _SUBMIT_TRIES = 3
 
 
-class Destination(Protocol):
-    """The cluster that receives a job. `Client` implements this."""
-
-    addresses: tuple[str, ...]
-    _connection: ClusterConnection
-    settings: Settings
-    grant: Grant | None  # The user and role of a personal token, or None with the cluster's token.
-
-    def slots(self) -> int: ...
-    def _work_stores(self, user: str, output: str) -> "ClusterStores": ...  # Where finished work is kept.
-
-
-def submit(cluster: Destination, request: JobRequest) -> JobHandle:
+def submit(cluster: RemoteCluster, request: JobRequest) -> JobHandle:
     """Submit a job to a cluster, or return a run of it that is in progress. Raises as `prepare` and `send` do."""
 
     def is_active(other: JobId) -> bool:
         try:
-            return not cluster._connection.call(GetJob(other), JobStatus).cleaned_up
+            return not cluster.connection.call(GetJob(other), JobStatus).cleaned_up
         except UnknownJob:
             return False
 
@@ -80,11 +66,11 @@ def submit(cluster: Destination, request: JobRequest) -> JobHandle:
     try:
         with unless_repeated(request, cluster.settings, is_active):  # Raises IdleRun if the job_id has committed.
             built = prepare(
-                request, cluster.settings, slots=cluster.slots, one_host=one_host, stores=cluster._work_stores
+                request, cluster.settings, slots=cluster.slots, one_host=one_host, stores=cluster.work_stores
             )
     except IdleRun as idle:  # There is nothing to do, so the masters only record the run.
-        cluster._connection.call(idle.submission(), SubmitResponse)
-        return JobHandle._create(cluster._connection, request.job)
+        cluster.connection.call(idle.submission(), SubmitResponse)
+        return cluster.job(request.job)
     try:
         return send(cluster, built)
     except OutputBusy:
@@ -93,20 +79,20 @@ def submit(cluster: Destination, request: JobRequest) -> JobHandle:
         raise
 
 
-def _find_running(cluster: Destination, request: JobRequest) -> JobHandle | None:
+def _find_running(cluster: RemoteCluster, request: JobRequest) -> JobHandle | None:
     """Return the unfinished run of the same job: one with this `job_id`, input, parameters and output."""
     if request.key is None:
         return None
     query = ListJobs(states=tuple(state for state in JobState if state not in ENDED), repeated_by=request.key)
-    for page in cluster._connection.pages(query, JobList):
+    for page in cluster.connection.pages(query, JobList):
         for status in page.jobs:
             if status.output == locate_output(request, cluster.settings):
                 logger.warning("job_id %r is already running as job %s", request.key.text, status.id)
-                return JobHandle._create(cluster._connection, status.id)
+                return cluster.job(status.id)
     return None
 
 
-def send(cluster: Destination, built: "BuiltJob") -> JobHandle:
+def send(cluster: RemoteCluster, built: "BuiltJob") -> JobHandle:
     """Upload the blobs (plan, code and data) that the masters lack, and submit the job.
 
     Raises Refused if the masters reject the job, and Unknown, with the job id in its `job` field, if the outcome is
@@ -127,17 +113,17 @@ def send(cluster: Destination, built: "BuiltJob") -> JobHandle:
             advice = "submitting again with the same job_id is safe"
         raise Unknown(f"{error}; {advice}", job=job) from error
     failpoint("client.submit.after")
-    return JobHandle._create(cluster._connection, response.job)
+    return cluster.job(response.job)
 
 
 # --- upload -----------------------------------------------------------------------------------------------------------
 
 
-def _upload_large(cluster: Destination, built: "BuiltJob") -> None:
+def _upload_large(cluster: RemoteCluster, built: "BuiltJob") -> None:
     """Upload the large blobs to a commit quorum of the masters. They do not pass through the replicated log."""
     for blob in built.submit.large_blobs:
         with _open_large(built, blob.hash) as file:
-            cluster._connection.upload_blob(BlobId(built.submit.job, blob.hash), file, blob.bytes)
+            cluster.connection.upload_blob(BlobId(built.submit.job, blob.hash), file, blob.bytes)
 
 
 def _open_large(built: "BuiltJob", name: Hash) -> BinaryIO:
@@ -146,40 +132,40 @@ def _open_large(built: "BuiltJob", name: Hash) -> BinaryIO:
     return catalog.open(name)
 
 
-def _upload_missing(cluster: Destination, built: "BuiltJob", message: SubmitWithBlobs) -> bool:
+def _upload_missing(cluster: RemoteCluster, built: "BuiltJob", message: SubmitWithBlobs) -> bool:
     """Upload the blobs that are neither on the masters nor in `message`. Return True if there were any."""
     candidates = [name for name in dict.fromkeys(built.submit.blobs) if name not in message.blobs]
     if not candidates:
         return False
-    missing = cluster._connection.call(HaveBlobs(candidates), MissingBlobs).missing
+    missing = cluster.connection.call(HaveBlobs(candidates), MissingBlobs).missing
     for name in missing:
         data = built.blobs[name]
         for offset in range(0, len(data), _CHUNK_BYTES):
-            cluster._connection.call(PutBlob(name, offset, len(data), data[offset : offset + _CHUNK_BYTES]), Ack)
+            cluster.connection.call(PutBlob(name, offset, len(data), data[offset : offset + _CHUNK_BYTES]), Ack)
     return bool(missing)
 
 
 # --- submit -----------------------------------------------------------------------------------------------------------
 
 
-def _submit_uploaded(cluster: Destination, built: "BuiltJob", message: SubmitWithBlobs) -> SubmitResponse:
+def _submit_uploaded(cluster: RemoteCluster, built: "BuiltJob", message: SubmitWithBlobs) -> SubmitResponse:
     """Submit the job, retrying a limited number of times after transient refusals."""
     for _ in range(_SUBMIT_TRIES - 1):
         try:
-            return cluster._connection.call(message, SubmitResponse)
+            return cluster.connection.call(message, SubmitResponse)
         except Refused as refusal:
             # Order matters: cleaning up a finished job also deletes its code, which this job may share.
             output_is_free = _wait_for_clean_up(cluster, refusal)
             if not (_upload_missing(cluster, built, message) or output_is_free):
                 raise
-    return cluster._connection.call(message, SubmitResponse)
+    return cluster.connection.call(message, SubmitResponse)
 
 
-def _wait_for_clean_up(cluster: Destination, refusal: Refused) -> bool:
+def _wait_for_clean_up(cluster: RemoteCluster, refusal: Refused) -> bool:
     """Wait for the cleanup of a finished job that still holds the output. Return True if the output is now free."""
     if not (isinstance(refusal, OutputBusy) and refusal.fields["job"]):
         return False
-    holder = JobHandle._create(cluster._connection, JobId(refusal.fields["job"]))
+    holder = cluster.job(JobId(refusal.fields["job"]))
     try:
         return holder.status().state in ENDED and bool(wait_while_cleaning_up(holder))
     except (TimeoutError, UnknownJob):

@@ -7,7 +7,7 @@ from collections.abc import Callable, Iterator
 from itertools import product
 from pathlib import Path
 
-from jobrunner.client.remote.client import Client
+from jobrunner.client.remote.client import Client, remote_cluster
 from jobrunner.client.submission.preparation import this_user
 from jobrunner.data.storage.urls import canonical_url
 from jobrunner.engine.resume.matching import History
@@ -38,7 +38,7 @@ class WorkCollector:
             client.grant.require(AccessRole.SUBMIT)
             self._users.add(client.grant.user)
         self._running = running_jobs(client)
-        self._stores += client._work_stores(this_user(), "").stores  # One store for each live worker.
+        self._stores += remote_cluster(client).work_stores(this_user(), "").stores  # One store for each live worker.
 
     def add_stopped_cluster(self, directory: Path) -> None:
         self._stores += stores_in_cluster_directory(directory)

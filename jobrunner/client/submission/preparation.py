@@ -44,7 +44,7 @@ from jobrunner.data.storage.traffic import traffic
 from jobrunner.data.storage.urls import canonical_url, refuse_ray_working_directory, shown_url
 from jobrunner.engine.functions.random_numbers import draw_seeds
 from jobrunner.engine.functions.total_order import cut_points
-from jobrunner.engine.graph.stages import IncrementalOptions, JobDefinition, JobGraph, Source
+from jobrunner.engine.graph.stages import IncrementalOptions, JobDefinition, JobGraph, Source, graph_of
 from jobrunner.engine.planner.file_cuts import read_context
 from jobrunner.engine.planner.request import JobRequest, job_settings
 from jobrunner.engine.planner.splits import InputDivision, plan_splits
@@ -93,7 +93,7 @@ def make_request(job: JobDefinition, *, command: str | None = None, **arguments:
     refuse_read_outside_task(options["params"] or ())  # Fails if one of these params was already read outside a task.
     if "mode" in arguments:
         job = _with_mode(job, options["mode"])
-    graph = _with_incremental(_with_given_input(job._graph, options), options)
+    graph = _with_incremental(_with_given_input(graph_of(job), options), options)
     graph = msgspec.structs.replace(graph, max_error_rate=options["max_error_rate"])
     _check_reducers(graph, options["reducers"])
     output = os.fspath(options["output"])
@@ -218,7 +218,7 @@ def this_user() -> str:
 
 def _with_mode(job: JobDefinition, mode: str) -> JobDefinition:
     """Check the option `mode`, and pass it to the format if the output is a table. Raises SpecError."""
-    format = job._graph.output_format
+    format = graph_of(job).output_format
     if is_transactional(format):
         assert isinstance(format, msgspec.Struct)
         arguments = msgspec.structs.asdict(format) | {"mode": mode}

@@ -334,3 +334,8 @@ class JobDefinition:
 
     def _with_output_format(self, format: OutputFormat) -> "JobDefinition":
         raise NotImplementedError
+
+
+def graph_of(job: JobDefinition) -> JobGraph:
+    """Return the internal form of a `Job`, which is all that planning and launching need of it."""
+    return job._graph

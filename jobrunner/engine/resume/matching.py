@@ -45,6 +45,7 @@ from jobrunner.protocol.values import OutputFile, TaskKind
 from jobrunner.protocol.worker import OutputResult
 from jobrunner.support.error_text import first_few
 from jobrunner.support.spec.file_counts import BAD_RECORDS_KEPT
+from jobrunner.support.spec.notes import must_fail_job
 from jobrunner.support.spec.plan_values import (
     UNSIZED,
     FileRange,
@@ -131,7 +132,7 @@ class History(msgspec.Struct):
         failed = set(self.failed_by_tasks)
         for id, tally in tallies.items():
             for limits in (self.runs[id], current):
-                exceeds_rate = any(counts._must_fail_job(limits.max_error_rate) for counts in tally.calls.values())
+                exceeds_rate = any(must_fail_job(counts, limits.max_error_rate) for counts in tally.calls.values())
                 if exceeds_rate or tally.bad_records_error(limits.bad_records_max):
                     failed.add(id)
         return max(failed, default="")
@@ -366,7 +367,7 @@ class _Matcher:
         if TASK_COUNT in record.reads and _task_count(earlier, name) != _task_count(self._run, name):
             return "they depend on the number of tasks, which changed"
         calls = record.report.notes.calls.values()
-        if any(counts._must_fail_job(self._run.max_error_rate) for counts in calls):
+        if any(must_fail_job(counts, self._run.max_error_rate) for counts in calls):
             return "too many of their calls failed"
         # The failed run may have reused the tasks of earlier ones.
         if record.run <= self._last_failed_run and any(counts.failed for counts in calls):

@@ -27,6 +27,7 @@ from jobrunner.protocol.client import (
     OutputTotals,
     StageSpec,
     SubmitJob,
+    add_output_files,
     one_to_one_group,
 )
 from jobrunner.protocol.run_report import RunReport
@@ -483,7 +484,7 @@ class JobRecord(msgspec.Struct):
 
     def add_written(self, files: Iterable[OutputFile], sign: int = 1) -> None:
         """Add a sealed partition's files to the totals, or subtract them if `sign` is -1."""
-        self.written = self.written._plus(files, sign)
+        self.written = add_output_files(self.written, files, sign)
 
     def reason(self) -> str:
         """Return the reason for the job's current phase, or "" if it needs no explanation."""

@@ -2,7 +2,7 @@
 
 from collections.abc import Iterator, Mapping
 
-from jobrunner.support.spec.notes import CallCounts
+from jobrunner.support.spec.notes import CallCounts, must_fail_job
 
 TASK_FILES_MAX = 3  # The number of files that get their own count, in a task and in a whole job.
 JOB_FILES_MAX = 20
@@ -51,9 +51,9 @@ def describe_calls(function: str, counts: CallCounts) -> str:
 
 def too_many_failures(function: str, counts: CallCounts, max_error_rate: float | None) -> str:
     """Return an error message if these calls fail the job, else ""."""
-    if not counts._must_fail_job(max_error_rate):
+    if not must_fail_job(counts, max_error_rate):
         return ""
-    if counts._must_fail_job(None):  # All calls have failed.
+    if must_fail_job(counts, None):  # All calls have failed.
         return f"no call succeeded: {describe_calls(function, counts)}"
     return f"more than max_error_rate = {max_error_rate:g}: {describe_calls(function, counts)}"
 

@@ -48,13 +48,14 @@ class CallCounts(msgspec.Struct, omit_defaults=True, forbid_unknown_fields=True)
     reason: str = ""
     are_kept: bool = False
 
-    def _must_fail_job(self, max_error_rate: float | None) -> bool:
-        """Return whether the job must fail, because all calls failed or the error rate exceeds `max_error_rate`."""
-        if self.failed <= 0:
-            return False
-        if self.failed >= self.records:
-            return True
-        return max_error_rate is not None and self.failed / self.records > max_error_rate
+
+def must_fail_job(counts: CallCounts, max_error_rate: float | None) -> bool:
+    """Return whether the job must fail, because all calls failed or the error rate exceeds `max_error_rate`."""
+    if counts.failed <= 0:
+        return False
+    if counts.failed >= counts.records:
+        return True
+    return max_error_rate is not None and counts.failed / counts.records > max_error_rate
 
 
 class StoreTraffic(msgspec.Struct, frozen=True):

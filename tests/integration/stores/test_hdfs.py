@@ -10,6 +10,7 @@ from typing import Any
 import pytest
 
 from jobrunner import Count, Job
+from jobrunner.client.remote.client import remote_cluster
 from jobrunner.client.remote.handle import JobHandle
 from jobrunner.client.remote.upload import send
 from jobrunner.client.submission.preparation import make_request
@@ -285,7 +286,7 @@ class HdfsTestbed(Testbed):
         settings = checked_settings(SETTINGS | ({"output.publish_attempts_max": 300} if scheme == "webhdfs" else {}))
         options: Any = {"output": f"{root}{path}", "reducers": 3, "mode": "overwrite" if replace else "error"}
         request = make_request(wordcount, input=f"{root}/words", **options)
-        return send(self.cluster.client, prepare_job(request, settings, slots=lambda: 2))
+        return send(remote_cluster(self.cluster.client), prepare_job(request, settings, slots=lambda: 2))
 
     def poller(self, path: str, *, replaces: bool = False) -> Poller:
         return Poller(open_store(f"{self.hdfs.urls['hdfs']}/")[0], path, self.text.counts, replaces=replaces)

@@ -11,6 +11,7 @@ from pathlib import Path
 import pytest
 
 from jobrunner import Job, SpecError, Sum, from_items
+from jobrunner.client.remote.client import remote_cluster
 from jobrunner.client.remote.upload import send
 from jobrunner.client.submission.preparation import make_request, prepare
 from jobrunner.data.storage import mounts
@@ -56,7 +57,7 @@ def run(cluster: LocalCluster, input: str, output: Path) -> tuple[set[str], int]
     settings = checked_settings({"input.split_bytes": BLOCK_BYTES})
     # The client would otherwise treat a loopback cluster as a single host.
     built = prepare(make_request(job, input=input, output=output, reducers=1), settings, slots=lambda: 4)
-    handle = send(cluster.client, built)
+    handle = send(remote_cluster(cluster.client), built)
     handle.wait()
     counts = dict(line.split("\t") for line in handle.results())
     assert set(counts.values()) == {str(BLOCK_BYTES // LINE_BYTES)}

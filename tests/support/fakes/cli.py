@@ -13,7 +13,9 @@ from jobrunner import Client
 from jobrunner.cli.app import make_app
 from jobrunner.cli.commands import clusters, jobs, logs, run
 from jobrunner.cli.discovery import ClusterAddress
+from jobrunner.client.remote.client import new_client
 from jobrunner.client.remote.cluster_connection import ClusterConnection
+from jobrunner.client.remote.remote_cluster import RemoteCluster
 from jobrunner.client.remote.sessions import Sessions
 from jobrunner.master.config import consensus_info
 from jobrunner.protocol.client import (
@@ -186,10 +188,10 @@ def client_over(calls: Any, *, settings: Settings | None = None) -> Client:
     def connect() -> Any:
         return calls
 
-    client = Client._with_valid_settings("fake:1", "", "", settings or Settings())
-    client._connection = ClusterConnection(connect, client.settings.limits)
-    client._sessions = Sessions(client._connection)
-    return client
+    cluster = RemoteCluster(("fake:1",), token="", cluster_id="", settings=settings or Settings())
+    cluster.connection = ClusterConnection(connect, cluster.settings.limits)
+    cluster.sessions = Sessions(cluster.connection)
+    return new_client(cluster)
 
 
 def cluster_info(slots: int = 3) -> ClusterInfo:

@@ -11,6 +11,7 @@ import pytest
 from msgspec.structs import replace
 
 import jobrunner as jr
+from jobrunner.dataset.dataset import new_dataset
 from jobrunner.dataset.lineage import UNCHANGED, ColumnOrigin, Derivation, Lineage, RowSchema
 from jobrunner.dataset.operators import Operator
 from jobrunner.dataset.plan import ANY_ROWS, InputUse, Key, Node, call_site, row_by_row
@@ -45,7 +46,7 @@ class RepeatNode(Node, frozen=True, eq=False):
 
 
 def repeat(rows: jr.Dataset[Any], times: str) -> jr.Dataset[Any]:
-    return jr.Dataset._create(RepeatNode(call_site("repeat", repr(times)), (rows._node,), times))
+    return new_dataset(RepeatNode(call_site("repeat", repr(times)), (rows._node,), times))
 
 
 @pytest.fixture(autouse=True)

@@ -41,6 +41,7 @@ from jobrunner.protocol.status import (
     JobStatus,
     TaskColumns,
     WorkerState,
+    commit_lacks_lock,
     fetch_cluster_info,
 )
 from jobrunner.protocol.values import Message, Priority
@@ -164,7 +165,7 @@ async def kill_job(source: ApiBackend, params: KillBody, caller: Caller) -> JobS
         reason += f": {params.reason}"
     status = await call_masters(source, KillJob(id, reason), JobStatus)
     # A committing job can be killed only while it waits for its external lock.
-    if status.state is JobState.COMMITTING and not status._commit_lacks_lock:
+    if status.state is JobState.COMMITTING and not commit_lacks_lock(status):
         raise JobEnded(f"job {id} is committing: it is too late to kill it", job=id, state=status.state)
     return status
 

@@ -31,8 +31,7 @@ class File(NoPublicConstructor):
     __slots__ = ("_planned",)
     _created_by = "read_files() or the input format Files()"
 
-    @private_constructor
-    def _create(self, planned: InputFile) -> None:
+    def _initialize(self, planned: InputFile) -> None:
         self._planned = planned  # The file's URL, size and version at submission.
 
     @property
@@ -95,7 +94,12 @@ class File(NoPublicConstructor):
         return hash(self._planned)
 
     def __reduce__(self) -> tuple[object, ...]:
-        return File._create, (self._planned,)
+        return new_file, (self._planned,)
+
+
+def new_file(planned: InputFile) -> File:
+    """Return the `File` for an input. Pickles refer to this function by name."""
+    return private_constructor(File, File._initialize)(planned)
 
 
 def _read_local(planned: InputFile) -> bytes | None:
@@ -187,7 +191,7 @@ class Files(msgspec.Struct, FileInputFormat, frozen=True):
             stream.expect_start()
 
     def _range_reader(self, byte_range: ByteRange) -> RecordReader:
-        return _WholeFileReader(File._create(byte_range.file))
+        return _WholeFileReader(new_file(byte_range.file))
 
 
 class _WholeFileReader(RecordReader):

@@ -11,6 +11,7 @@ from typing import Any
 import pytest
 
 from jobrunner import AsyncClient, Client, LockBusy, LockInDoubt, LockLost, SpecError
+from jobrunner.client.remote.async_client import new_async_client
 from jobrunner.client.remote.kv import Compare, Put
 from jobrunner.client.remote.lease import LeaseState
 from jobrunner.protocol.locks import KeepAlive, Release
@@ -28,8 +29,7 @@ def run(masters: FakeMasters, body: Any) -> None:
     """Run `body(client)` with an AsyncClient and a one-minute timeout."""
 
     async def main() -> None:
-        client = AsyncClient.__new__(AsyncClient)
-        client.client = client_over(masters)
+        client = new_async_client(client_over(masters))
         async with asyncio.timeout(60), client:
             await body(client)
 

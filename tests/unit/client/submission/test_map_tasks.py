@@ -18,7 +18,6 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from jobrunner import (
-    File,
     Input,
     Job,
     SpecError,
@@ -31,6 +30,7 @@ from jobrunner import (
     whole_split,
 )
 from jobrunner.client.submission.preparation import make_request, prepare
+from jobrunner.data.formats.binary.whole_files import new_file
 from jobrunner.data.formats.inputs import open_file_range
 from jobrunner.data.storage.filesystem import InputChanged, stat_input
 from jobrunner.engine.planner.packing import FileToSplit, _balanced_splits
@@ -269,7 +269,7 @@ def test_every_file_is_one_record_as_stored() -> None:
 
 def test_changed_or_unreadable_file_is_never_a_bad_record() -> None:
     Path("a").write_text("é\n")
-    file = File._create(stat_input(os.path.abspath("a")))
+    file = new_file(stat_input(os.path.abspath("a")))
     with file.open("r") as text:
         assert text.read() == "é\n"
     stream = file.open()

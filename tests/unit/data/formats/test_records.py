@@ -12,6 +12,7 @@ import pytest
 import jobrunner as jr
 from jobrunner import Csv, JsonLines, Text
 from jobrunner.data.columns.arrow import NoPythonValue, python_values
+from jobrunner.data.formats.binary.whole_files import new_file
 from jobrunner.data.formats.inputs import (
     ByteRange,
     FileInputFormat,
@@ -104,5 +105,5 @@ def test_whole_file_is_hashable_and_has_a_descriptor(tmp_path: Path) -> None:
 
 def test_whole_file_of_unknown_size_is_read_to_its_end(tmp_path: Path) -> None:
     (tmp_path / "in").write_bytes(b"abc")
-    file = jr.File._create(InputFile(str(tmp_path / "in"), UNSIZED, -1))
+    file = new_file(InputFile(str(tmp_path / "in"), UNSIZED, -1))
     assert (file.size, file.read()) == (3, b"abc")

@@ -1,0 +1,74 @@
+"""A running cluster as its clients see it. `Client` and `AsyncClient` hold one, and pass it to other modules."""
+
+from functools import partial
+from typing import TYPE_CHECKING
+
+from jobrunner.client.remote.cluster_connection import ClusterConnection
+from jobrunner.client.remote.handle import JobHandle, new_job_handle
+from jobrunner.client.remote.sessions import Sessions
+from jobrunner.engine.resume.stores import WorkerStore
+from jobrunner.protocol.client import JobState, ListJobs
+from jobrunner.protocol.cluster import GetSlots, SlotCount
+from jobrunner.protocol.discovery import connect_masters
+from jobrunner.protocol.rpc.tls import client_certificates
+from jobrunner.protocol.rpc.tokens import claims_of
+from jobrunner.protocol.status import ClusterInfo, JobList, JobStatus, WorkerState, fetch_cluster_info, trial_warning_of
+from jobrunner.support.ids import JobId
+from jobrunner.support.settings.structs import Settings
+from jobrunner.support.system.clock import parse_rfc3339
+
+if TYPE_CHECKING:
+    from jobrunner.engine.resume.submitter.resumption import ClusterStores
+
+
+class RemoteCluster:
+    """The connection to a cluster's masters, and the settings of the jobs that are submitted through it.
+
+    `settings` must be valid. `options` selects the cluster in suggested commands, as in "--dir .jobrunner".
+    """
+
+    def __init__(
+        self, addresses: tuple[str, ...], *, token: str, cluster_id: str, settings: Settings, options: str = ""
+    ) -> None:
+        self.addresses = addresses
+        self.settings = settings
+        self._token = token
+
+        # The user and role of a personal token, or None with the cluster's token.
+        self.grant = claims_of(token)
+
+        connect = partial(connect_masters, addresses, cluster_id=cluster_id, cluster_token=token, settings=settings)
+        self.connection = ClusterConnection(connect, settings.limits, options)
+        self.sessions = Sessions(self.connection)
+
+    def close(self) -> None:
+        if self.sessions:
+            self.connection.run(self.sessions.close())
+        self.connection.close()
+
+    def job(self, job: JobId) -> JobHandle:
+        return new_job_handle(self.connection, job)
+
+    def jobs(self, query: ListJobs) -> list[JobStatus]:
+        return [job for page in self.connection.pages(query, JobList) for job in page.jobs]
+
+    def info(self, *, stale: bool = False) -> ClusterInfo:
+        pages = fetch_cluster_info(lambda request: self.connection.request(request, ClusterInfo), stale=stale)
+        return self.connection.run(pages)
+
+    def slots(self) -> int:
+        return self.connection.call(GetSlots(), SlotCount).count
+
+    def work_stores(self, user: str, output: str) -> "ClusterStores":
+        """Return the workers' stores of finished work, and when `user`'s last job to commit `output` was submitted."""
+        from jobrunner.engine.resume.submitter.resumption import ClusterStores
+
+        certificates = client_certificates(self.settings.cluster)
+        workers = [worker for worker in self.info().workers if worker.state != WorkerState.LOST]
+        stores = [WorkerStore(worker.address, self._token, certificates) for worker in workers]
+
+        # Ignore runs that had nothing to do, and runs that were limited to the first records of each source.
+        jobs = self.jobs(ListJobs(user=user, states=(JobState.COMMITTED,)))
+        full_runs = (job for job in jobs if job.stages and not trial_warning_of(job))
+        committed = (job for job in full_runs if job.output == output)
+        return ClusterStores(stores, max((parse_rfc3339(job.submitted_at) for job in committed), default=-1))
