@@ -15,9 +15,9 @@ from types import CodeType, ModuleType
 import msgspec
 
 from jobrunner.cli.output.stdio import unescaped_output
-from jobrunner.client.configuration import configured_options
 from jobrunner.client.job import Job
 from jobrunner.engine.shipping.packing.local_modules import add_job_file
+from jobrunner.protocol.default_options import configured_options
 from jobrunner.support.errors import SpecError
 
 DEFAULT_NAME = "job"

@@ -9,7 +9,6 @@ from typing import TYPE_CHECKING, Any, Unpack, get_args
 import msgspec
 from msgspec import UNSET, UnsetType
 
-from jobrunner.client.configuration import configured_options, with_defaults
 from jobrunner.data.formats.inputs import InputFormat
 from jobrunner.data.formats.outputs import OutputFormat
 from jobrunner.data.formats.registry import input_format, output_format
@@ -30,6 +29,7 @@ from jobrunner.engine.graph.stages import (
     StageFunctions,
     graph_of,
 )
+from jobrunner.protocol.default_options import configured_options, with_defaults
 from jobrunner.protocol.run_options import RunOptions, TaskOptions, Urls, declared, select_options
 from jobrunner.protocol.values import BAD_RECORDS_NAME, MAIN_OUTPUT, OUTPUT_NAME, OUTPUT_NAME_RULE
 from jobrunner.support.errors import SpecError

@@ -10,7 +10,9 @@ from jobrunner.data.formats.database.address import is_database_url
 from jobrunner.data.formats.outputs import OutputFormat
 from jobrunner.data.formats.registry import is_table
 from jobrunner.data.storage.filesystem import storage_errors
+from jobrunner.data.storage.options import DEFAULT_STORAGE, StorageOptions, current_storage
 from jobrunner.data.storage.urls import is_local, shown_url
+from jobrunner.protocol.default_options import configured_options
 from jobrunner.protocol.values import BAD_RECORDS_NAME, MAIN_OUTPUT
 from jobrunner.support.errors import SpecError
 from jobrunner.support.public_calls import public_call
@@ -24,6 +26,8 @@ def open_output(
     url: str | os.PathLike[str], *, name: str = MAIN_OUTPUT, format: OutputFormat | str | None = None
 ) -> Output:
     """Open the committed output of a job, or the current snapshot of a Delta or Iceberg table.
+
+    It is read with the `storage.config_dir` that `configure` has set at the time of this call.
 
     Args:
         url: The path or URL of the directory, or the identifier of an Iceberg table.
@@ -45,7 +49,21 @@ def open_output(
         >>> list(jr.open_output("out"))
         [{'id': 1}]
     """
-    url = os.fspath(url)
+    with configured_storage().applied():
+        return _open(os.fspath(url), name, format)
+
+
+def configured_storage() -> StorageOptions:
+    """Return the storage options of a call that takes no settings: those of its job, if any, or else the defaults."""
+    if current_storage() is not DEFAULT_STORAGE:
+        return current_storage()
+
+    from jobrunner.support.settings.loader import checked_settings  # Lazy: workers do not need it.
+
+    return StorageOptions(checked_settings(configured_options().get("settings")).storage)
+
+
+def _open(url: str, name: str, format: OutputFormat | str | None) -> Output:
     if is_database_url(url):
         raise SpecError("the output is a table in a database; read it with read_database(url, table=...)")
     if not is_local(url):

@@ -26,6 +26,7 @@ from jobrunner.data.formats.textual.lines import split_lines
 from jobrunner.data.storage.capabilities import open_store
 from jobrunner.data.storage.compression import decompressed_blocks
 from jobrunner.data.storage.filesystem import open_filesystem, open_input, storage_errors
+from jobrunner.data.storage.options import current_storage
 from jobrunner.data.storage.partition_columns import partition_types, path_columns, typed_values
 from jobrunner.data.storage.urls import canonical_url, compression_of, is_local, local_path, refuse_password, shown_url
 from jobrunner.protocol.values import BAD_RECORDS, BAD_RECORDS_NAME, MAIN_OUTPUT
@@ -66,6 +67,7 @@ class Output(NoPublicConstructor):
         self.name = name
         self.format = format
         self._manifest = manifest
+        self._storage = current_storage()
 
     def __repr__(self) -> str:
         return f"<Output {self.name} of {shown_url(self.url)}>"
@@ -120,7 +122,8 @@ class Output(NoPublicConstructor):
     def open(self, part: Part) -> BinaryIO:
         """Open `part`, an item of `parts`, as a binary file, still compressed. Raises CorruptData if it is missing."""
         try:
-            return open_input(self.path(part))
+            with self._storage.applied():
+                return open_input(self.path(part))
         except FileNotFoundError as error:
             raise CorruptData(f"{shown_url(self.path(part))} is missing", url=self.path(part)) from error
 
@@ -198,14 +201,14 @@ class Output(NoPublicConstructor):
 
     def _records(self, format: OutputFormat, part: Part) -> Iterator[object]:
         if part.records:
-            return format._read_back(self._stored_part(part, {}))
+            return self._storage.iterate(format._read_back(self._stored_part(part, {})))
         return self._verify_empty(part)
 
     def _rows(self, format: OutputFormat, part: Part, columns: dict[str, ColumnType]) -> Iterator[object]:
         if not part.records:
             return self._verify_empty(part)
         defaults = dict.fromkeys(columns) | _partition_values(part, columns)
-        rows = format._read_rows(self._stored_part(part, columns))
+        rows = self._storage.iterate(format._read_rows(self._stored_part(part, columns)))
         return (defaults | row if type(row) is dict else row for row in rows)
 
     def _verify_empty(self, part: Part) -> Iterator[object]:
@@ -274,7 +277,8 @@ class Output(NoPublicConstructor):
         url = self.url
         if is_local(url):
             url = f"file://{url}"
-        filesystem, root = open_filesystem(url)
+        with self._storage.applied():
+            filesystem, root = open_filesystem(url)
         first = parts[0]
         compression = compression_of(first.name)
         if compression == "snappy":

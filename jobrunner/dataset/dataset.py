@@ -158,7 +158,8 @@ class Dataset(NoPublicConstructor, Generic[T]):
             >>> jr.from_items([1]).map(lambda n: {"n": n}, schema={"n": "int32"}).schema
             n: int32
         """
-        return resolve(results.as_planned_now(self._node), results.default_settings(), tolerated=()).result_schema()
+        with results.default_storage().applied():
+            return resolve(results.as_planned_now(self._node), results.default_settings(), tolerated=()).result_schema()
 
     def __reduce__(self) -> NoReturn:
         raise TypeError("a task cannot use a Dataset; join() it, or use the list that its collect() returns")

@@ -11,13 +11,11 @@ from jobrunner.data.formats.database.format import Database, input_relations
 from jobrunner.data.formats.lakehouse.formats import LakehouseFormat, input_addresses, planned_snapshot
 from jobrunner.data.formats.lakehouse.table import table_errors
 from jobrunner.data.formats.registry import input_format, require_extras
-from jobrunner.data.storage.filesystem import use_config_dir
 from jobrunner.data.storage.urls import is_local
 from jobrunner.dataset.nodes import ReadNode, reads_of
 from jobrunner.dataset.plan import Node, rewritten, topological
 from jobrunner.protocol.run_options import parse_urls
 from jobrunner.support.errors import SpecError
-from jobrunner.support.settings.loader import checked_settings
 from jobrunner.support.settings.structs import Settings
 
 logger = logging.getLogger(__name__)
@@ -29,7 +27,6 @@ def without_missing_tables(root: Node, settings: Settings | Mapping[str, object]
     """Return the plan without each `skip_existing` whose table does not exist. Raises SpecError if that is unknown."""
     if not any(node.call.method == SKIP_EXISTING for node in topological(root)):
         return root
-    use_config_dir(checked_settings(settings).storage.config_dir)
 
     def rewrite(node: Node, inputs: tuple[Node, ...]) -> Node:
         reads = reads_of(inputs[1]) if node.call.method == SKIP_EXISTING else []

@@ -18,7 +18,6 @@ from jobrunner.data.formats.detection import is_zip
 from jobrunner.data.formats.inputs import ByteRange, FileInputFormat, InputFormat, open_range, open_split
 from jobrunner.data.formats.registry import input_format, require_extras
 from jobrunner.data.formats.values.batches import batch_of_rows
-from jobrunner.data.storage.filesystem import use_config_dir
 from jobrunner.data.storage.listing import list_first, list_sources, refuse_inputs
 from jobrunner.data.storage.urls import compression_of, is_local, local_path, shown_url
 from jobrunner.dataset.display import shown_column
@@ -40,7 +39,6 @@ _ROWS_EXAMINED = 1_000  # The number of further rows that are searched for the t
 
 def first_rows(url: str, count: int, *, format: str | None, settings: Settings) -> pa.Table:
     """Return up to `count` records as a table, even if they are not rows. Raises SpecError or CorruptData."""
-    use_config_dir(settings.storage.config_dir)
     try:
         if format is None and is_database_url(url):
             address = parse_address(url)

@@ -16,7 +16,6 @@ from contextlib import AbstractContextManager, ExitStack, contextmanager
 from html import escape
 from typing import TYPE_CHECKING, Any, TypeVar
 
-from jobrunner.client.configuration import configured_options, with_defaults
 from jobrunner.client.job import Job, job_from_graph
 from jobrunner.client.submission.planning_lock import planning_lock
 from jobrunner.data.columns.fields import as_row
@@ -25,6 +24,7 @@ from jobrunner.data.formats.outputs import OutputFormat
 from jobrunner.data.formats.registry import input_format, is_built_in
 from jobrunner.data.formats.tabular.arrow_ipc import Arrow, ArrowStream
 from jobrunner.data.storage.filesystem import storage_errors
+from jobrunner.data.storage.options import StorageOptions
 from jobrunner.data.storage.read_ahead import tails
 from jobrunner.data.storage.temporary import delete_temporary, new_temporary_url
 from jobrunner.data.storage.traffic import traffic
@@ -44,8 +44,10 @@ from jobrunner.engine.graph.stages import graph_of
 from jobrunner.engine.runtime.user_code import describe_failure
 from jobrunner.engine.shipping.bundle import MAIN_ALIAS
 from jobrunner.protocol.cluster import NewTemporaryUrl, TemporaryUrl
+from jobrunner.protocol.default_options import configured_options, with_defaults
 from jobrunner.protocol.run_options import (
     CollectOptions,
+    LaunchOptions,
     OutputMode,
     RunOptions,
     TaskOptions,
@@ -92,6 +94,22 @@ def collect_options(call_options: CollectOptions) -> CollectOptions:
 def default_settings() -> Settings | Mapping[str, object] | None:
     """Return the settings given to `jr.configure()`, for the calls that read sources but take no options."""
     return configured_options().get("settings")
+
+
+def storage_of(options: LaunchOptions) -> StorageOptions:
+    """Return the storage options of a run. On a running cluster, they come from the client's settings."""
+    if options.get("cluster") is None:
+        return StorageOptions(checked_settings(options.get("settings")).storage)
+
+    from jobrunner.client.launch.run import open_cluster
+
+    with open_cluster(options) as client:
+        return StorageOptions(client.settings.storage)
+
+
+def default_storage() -> StorageOptions:
+    """Return the storage options that go with `default_settings`."""
+    return storage_of(configured_options())
 
 
 def as_planned_now(root: Node) -> Node:
@@ -155,7 +173,7 @@ class Runs:
     @traffic.planning()  # Counts the storage traffic of planning as part of the job's.
     def count(self, options: CollectOptions) -> int:
         options = collect_options(options)
-        with _start_cluster_if_needed(self._node, options):
+        with _start_cluster_if_needed(self._node, options), storage_of(options).applied():
             plan = _resolve_query(self._node, options, needs_result=False)
             compiled = compile_plan(plan, "count", "lines")
             return self._read_back(compiled, options, lambda result: sum(map(int, result.results())))
@@ -163,27 +181,28 @@ class Runs:
     @traffic.planning()
     def collect(self, node: Node, options: CollectOptions) -> list[Any]:
         options = collect_options(options)
-        with _start_cluster_if_needed(self._node, options):
+        with _start_cluster_if_needed(self._node, options), storage_of(options).applied():
             return self._records(_resolve_query(node, options), options)
 
     @traffic.planning()
     def to_arrow(self, options: CollectOptions) -> pa.Table:
         options = collect_options(options)
-        with _start_cluster_if_needed(self._node, options):
+        with _start_cluster_if_needed(self._node, options), storage_of(options).applied():
             return self._table(_resolve_query(self._node, options), options)
 
     @traffic.planning()
     def first_rows(self, node: LimitNode, options: CollectOptions) -> pa.Table | list[object]:
         """Return the records of a limit, as a table if they have a schema. A simple scan needs no cluster."""
-        plan = _resolve_query(node, options)
-        is_local = _is_scan(node) and options.keys() <= {"settings", "progress"}
-        if plan.is_typed(plan.root):
+        with storage_of(options).applied():
+            plan = _resolve_query(node, options)
+            is_local = _is_scan(node) and options.keys() <= {"settings", "progress"}
+            if plan.is_typed(plan.root):
+                if is_local:
+                    return _scan_in_process(plan, node)
+                return self._table(plan, options)
             if is_local:
-                return _scan_in_process(plan, node)
-            return self._table(plan, options)
-        if is_local:
-            return Runs(node)._records(plan, {**options, "inline": True, "slots": 1})
-        return self._records(plan, options)
+                return Runs(node)._records(plan, {**options, "inline": True, "slots": 1})
+            return self._records(plan, options)
 
     def _records(self, plan: ResolvedPlan, options: CollectOptions) -> list[Any]:
         if plan.is_typed(plan.root):
@@ -233,8 +252,9 @@ class Runs:
 
     def explain(self) -> str:
         if self._last_run is None:
-            plan = resolve(as_planned_now(self._node), default_settings(), tolerated=UnreadableSourceError)
-            return Explanation("\n".join(_stage_lines(compile_plan(plan, "rows", "arrow"), None)))
+            with default_storage().applied():
+                plan = resolve(as_planned_now(self._node), default_settings(), tolerated=UnreadableSourceError)
+                return Explanation("\n".join(_stage_lines(compile_plan(plan, "rows", "arrow"), None)))
         compiled, result = self._last_run
         advice = [f"advice: {hint}" for hint in result.status.advice]
         return Explanation("\n".join([f"job {result.id}", *_stage_lines(compiled, result), *advice]))
@@ -382,7 +402,8 @@ def notebook_html(node: Node, limited: LimitNode) -> str:
 
     parts = []
     try:
-        plan = resolve(as_planned_now(node), default_settings())
+        with default_storage().applied():
+            plan = resolve(as_planned_now(node), default_settings())
         schema = plan.arrow_schema(plan.root)
         if schema is not None:
             parts.append(

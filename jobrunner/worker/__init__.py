@@ -10,7 +10,7 @@
     daemon/              the agent, which performs the core's actions, and its session, cache and HTTP server
     process/             fork servers, slots, and the pool that supervises them
     directory            the on-disk layout, the agent's configuration, and background cleanup
-    logs                 attempt logs, the files for `jobrunner replay`, and shared storage for logs
+    logs/                attempt logs, the files for `jobrunner replay`, and shared storage for logs
     resources            CPUs, memory limits and GPUs
 
 Slots execute user code through `jobrunner.engine.runtime`. To start a worker, call `start_fork_server()` before the

@@ -26,6 +26,7 @@ from pathlib import Path
 import msgspec
 
 from jobrunner.commit.registry import committer_named
+from jobrunner.data.storage.options import StorageOptions
 from jobrunner.engine.planner.plan import JobPlan, blob_hash
 from jobrunner.engine.resume.retention import is_disk_nearly_full, prune
 from jobrunner.engine.resume.stores import DirectoryStore
@@ -39,7 +40,7 @@ from jobrunner.support.ids import HASH, AttemptId, DirectoryId, Hash, JobId
 from jobrunner.support.settings.structs import ResumeSection, Settings
 from jobrunner.support.system.directory_watch import check_own_directory
 from jobrunner.support.system.files import empty_directory, make_directories, remove_tree, write_atomically
-from jobrunner.worker.logs import prune_logs
+from jobrunner.worker.logs.pruning import prune_logs
 
 IDENTITY_FILE = "directory.json"
 _UNLINK_BYTES_MAX = 16 << 20  # Deleting a larger file could delay heartbeats, so it goes to the trash.
@@ -175,7 +176,7 @@ def delete_attempt(directory: Directory, start: Start, plan: JobPlan | None) -> 
         with contextlib.suppress(OSError):
             block_path(Path(directory.below("blocks")), attempt, start.token).unlink(missing_ok=True)
     if plan is not None and plan.find_stage(attempt.stage) is not None:
-        with contextlib.suppress(OSError, JobrunnerError):
+        with contextlib.suppress(OSError, JobrunnerError), StorageOptions(plan.storage).applied():
             committer = committer_named(plan.output.commit)
             if committer.discards_eagerly:  # Otherwise the files stay until the job's cleanup.
                 committer(plan).discard_attempt(plan.output_partition(attempt), attempt.attempt, start.token)

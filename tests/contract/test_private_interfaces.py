@@ -39,6 +39,9 @@ def find(path):
 
 # The function, the number of positional arguments that we pass, including self, and our keywords.
 CALLS = [
+    # data.storage.filesystem
+    ("fsspec:AbstractFileSystem._get_kwargs_from_urls", 1, []),
+    ("fsspec.config:apply_config", 3, []),
     # data.storage.gcs, hdfs and native_hdfs
     ("gcsfs:GCSFileSystem.call", 4, ["json"]),
     ("fsspec.implementations.webhdfs:WebHDFS._call", 2, ["method", "path", "destination"]),

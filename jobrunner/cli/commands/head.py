@@ -5,6 +5,7 @@ from typing import Annotated
 import typer
 
 from jobrunner.cli.options import ConfigOpt, SetOpt
+from jobrunner.data.storage.options import StorageOptions
 from jobrunner.support.settings.loader import load_settings
 
 PathArg = Annotated[
@@ -41,4 +42,6 @@ def head(
     from jobrunner.dataset.display import format_table
     from jobrunner.dataset.first_rows import first_rows
 
-    print(format_table(first_rows(path, rows, format=format, settings=load_settings(config, sets or ()))))
+    settings = load_settings(config, sets or ())
+    with StorageOptions(settings.storage).applied():
+        print(format_table(first_rows(path, rows, format=format, settings=settings)))

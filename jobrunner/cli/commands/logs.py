@@ -18,7 +18,7 @@ from jobrunner.protocol.client import AttemptInfo
 from jobrunner.protocol.status import WorkerState
 from jobrunner.support.error_text import first_few
 from jobrunner.support.ids import AttemptId, TaskId
-from jobrunner.worker.logs import STREAMS
+from jobrunner.worker.logs.capture import STREAMS
 
 if TYPE_CHECKING:
     from jobrunner.client.remote.client import Client

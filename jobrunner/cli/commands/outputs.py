@@ -12,7 +12,7 @@ from msgspec.structs import replace
 from jobrunner.cli.discovery import ClusterOptions, locate, open_client, settings_of
 from jobrunner.cli.options import ConfigOpt, JsonOpt, SetOpt, takes_cluster
 from jobrunner.cli.output.formatting import to_json
-from jobrunner.data.storage.filesystem import use_config_dir
+from jobrunner.data.storage.options import DEFAULT_STORAGE, StorageOptions
 from jobrunner.data.storage.urls import is_local
 from jobrunner.support.errors import CommitRefused, CorruptData, SpecError, Unavailable
 from jobrunner.support.settings.loader import load_settings
@@ -38,8 +38,8 @@ def recover(output: OutputArg, config: ConfigOpt = None, sets: SetOpt = None, as
     from jobrunner.commit import maintenance
     from jobrunner.commit.recovery import RecoveryOutcome
 
-    _load_store_options(output, config, sets)
-    recovered = maintenance.recover(output)
+    with _storage_options([output], config, sets).applied():
+        recovered = maintenance.recover(output)
     if as_json:
         print(to_json({"jobs": recovered}))
     else:
@@ -84,13 +84,12 @@ def gc(
       jobrunner gc /data/counts
       jobrunner gc /data/counts --delete
     """
-    _load_store_options(checkpoint or output or "", config, sets)
-    if output is None:
-        _gc_runs(delete=delete)
-    else:
-        _load_store_options(output, config, sets)
-        _gc_output(where, output, delete=delete, yes=yes)
-    _gc_finished_work(where, output, checkpoint, delete=delete)
+    with _storage_options([output, checkpoint], config, sets).applied():
+        if output is None:
+            _gc_runs(delete=delete)
+        else:
+            _gc_output(where, output, delete=delete, yes=yes)
+        _gc_finished_work(where, output, checkpoint, delete=delete)
 
 
 def _gc_output(where: ClusterOptions, output: str, *, delete: bool, yes: bool) -> None:
@@ -168,18 +167,19 @@ def compact(
     """
     from jobrunner.commit.lakehouse import compaction
 
-    _load_store_options(table, config, sets)
-    report = compaction.compact(table, format)
+    with _storage_options([table], config, sets).applied():
+        report = compaction.compact(table, format)
     if as_json:
         print(to_json(report))
     else:
         print(f"data files: {report.files_removed} removed, {report.files_added} added, {report.files_kept} kept")
 
 
-def _load_store_options(url: str, config: Path | None, sets: list[str] | None) -> None:
-    """Load object store credentials and options from `storage.config_dir`, as jobs do."""
-    if config is not None or sets or not is_local(url):
-        use_config_dir(load_settings(config, sets or ()).storage.config_dir)
+def _storage_options(urls: list[str | None], config: Path | None, sets: list[str] | None) -> StorageOptions:
+    """Return the credentials and options in `storage.config_dir`, unless nothing calls for loading the settings."""
+    if config is None and not sets and all(map(is_local, filter(None, urls))):
+        return DEFAULT_STORAGE
+    return StorageOptions(load_settings(config, sets or ()).storage)
 
 
 def _has_cluster(where: ClusterOptions) -> bool:
@@ -216,8 +216,8 @@ def verify(output: OutputArg, config: ConfigOpt = None, sets: SetOpt = None, as_
     """
     from jobrunner.commit import maintenance
 
-    _load_store_options(output, config, sets)
-    report = maintenance.verify(output)
+    with _storage_options([output], config, sets).applied():
+        report = maintenance.verify(output)
     if as_json:
         fields = msgspec.structs.asdict(report)
         print(to_json({"output": fields.pop("path"), "ok": report.ok, **fields}))

@@ -102,7 +102,8 @@ def run(
             handles_signals=True,
         )
         outcome = run_job(launch, progress)
-        _report_outcome(outcome, as_json=as_json, prints=prints, shows_counters=arguments.is_hadoop_job)
+        with outcome.storage.applied():
+            _report_outcome(outcome, as_json=as_json, prints=prints, shows_counters=arguments.is_hadoop_job)
 
 
 @takes_cluster
@@ -258,7 +259,7 @@ def _report_outcome(outcome: Outcome, *, as_json: bool, prints: bool = False, sh
         if reason := describe_no_op_run(status.report):
             print(f"jobrunner: {reason}", file=sys.stderr)
     try:
-        result_of(status)  # Raises unless the job has committed.
+        result_of(status, outcome.storage)  # Raises unless the job has committed.
     except JobrunnerError as error:
         _explain_failure(error, outcome)
         raise

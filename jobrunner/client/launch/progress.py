@@ -7,6 +7,8 @@ from typing import TYPE_CHECKING
 
 import msgspec
 
+from jobrunner.data.storage.options import DEFAULT_STORAGE, StorageOptions
+
 if TYPE_CHECKING:
     from jobrunner.cluster.embedded import EmbeddedCluster
     from jobrunner.data.formats.outputs import OutputFormat
@@ -29,6 +31,7 @@ class Outcome(msgspec.Struct, frozen=True):
     cluster_options: str = ""  # The options with which a command finds the job's cluster, such as "--dir .jobrunner".
     is_resumable: bool = False  # Whether the job's finished work is kept.
     kept_directory: Path | None = None  # The directory of the job's own cluster, if the job did not commit.
+    storage: StorageOptions = DEFAULT_STORAGE  # For reading the job's input and output.
 
 
 OnStatus = Callable[["JobStatus"], None]

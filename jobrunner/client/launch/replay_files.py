@@ -22,7 +22,7 @@ from jobrunner.protocol.rpc.tls import Certificates, client_certificates
 from jobrunner.protocol.rpc.tokens import AccessRole
 from jobrunner.support.errors import Denied, SpecError
 from jobrunner.support.ids import AttemptId, JobId
-from jobrunner.worker.logs import REPLAY_FILES, replay_file
+from jobrunner.worker.logs.replay_files import REPLAY_FILES, replay_file
 
 
 class ReplaySource(msgspec.Struct, frozen=True):

@@ -29,6 +29,7 @@ from jobrunner.client.launch.progress import OnStatus, Outcome, Progress, RunSta
 from jobrunner.client.launch.progress_lines import PlainDisplay
 from jobrunner.client.submission.idle_runs import IdleRun
 from jobrunner.client.submission.planning_lock import planning_lock
+from jobrunner.data.storage.options import StorageOptions
 from jobrunner.data.storage.traffic import traffic
 from jobrunner.engine.functions.context import IN_TASK
 from jobrunner.protocol.host import default_slots
@@ -99,14 +100,19 @@ def run_job(launch: Launch, progress: Progress) -> Outcome:
     if launch.connect is not None:
         with launch.connect() as client:
             return _run_on_cluster(client, launch, progress)
+
+    launch = msgspec.structs.replace(launch, load_settings=cache(launch.load_settings))
     try:
         if options["inline"]:
-            return _run_inline(launch, progress)
-        if options["ray"]:
-            return _run_on_ray(launch, options, progress)
-        return _run_embedded(launch, options, progress)
-    except IdleRun as idle:  # The run has nothing to do, for example because its `job_id` has already committed.
-        return Outcome(idle.status(), output_format=idle.request.graph.output_format)
+            outcome = _run_inline(launch, progress)
+        elif options["ray"]:
+            outcome = _run_on_ray(launch, options, progress)
+        else:
+            outcome = _run_embedded(launch, options, progress)
+    except IdleRun as idle:
+        outcome = Outcome(idle.status(), output_format=idle.request.graph.output_format)
+
+    return msgspec.structs.replace(outcome, storage=StorageOptions(launch.load_settings().storage))
 
 
 def run_from_python(job: "JobDefinition", run_options: RunOptions) -> "JobResult":
@@ -130,13 +136,17 @@ def run_query(
     options = resolve_options(LaunchOptions, launch.options)
     settings = launch.load_settings()
     request = msgspec.structs.replace(launch.load_job(), is_small=is_small)
-    built = prepare(
-        request, settings, slots=partial(default_slots, settings, slots=options["slots"]), one_host=True, in_place=True
-    )
-    if built.plan.is_small_query:
-        return _result(Outcome(run_planned_inline(built, settings)))
+    slots = partial(default_slots, settings, slots=options["slots"])
+
+    storage = StorageOptions(settings.storage)
+    with storage.applied():
+        built = prepare(request, settings, slots=slots, one_host=True, in_place=True)
+        if built.plan.is_small_query:
+            return _result(Outcome(run_planned_inline(built, settings), storage=storage))
+
     launch = msgspec.structs.replace(launch, load_job=lambda: request)
-    return _result(_run_embedded(launch, options, partial(_python_progress, run_options), built))
+    outcome = _run_embedded(launch, options, partial(_python_progress, run_options), built)
+    return _result(msgspec.structs.replace(outcome, storage=storage))
 
 
 @contextmanager
@@ -223,7 +233,9 @@ def _python_progress(options: RunOptions, started: RunStart) -> AbstractContextM
 def _result(outcome: Outcome) -> "JobResult":
     from jobrunner.client.remote.handle import result_for_python
 
-    return result_for_python(outcome.status, outcome.cluster_options, is_resumable=outcome.is_resumable)
+    return result_for_python(
+        outcome.status, outcome.cluster_options, storage=outcome.storage, is_resumable=outcome.is_resumable
+    )
 
 
 def follow_on_cluster(
@@ -257,7 +269,9 @@ def _run_on_cluster(client: "Client", launch: Launch, progress: Progress) -> Out
         if is_temporary_output(request.output):  # The caller deletes this output next, so all tasks must have ended.
             wait_for_job(handle, on_status, cleans_up=lambda _: True)
         outcome = follow_on_cluster(handle, on_status, cluster_options=cluster.connection.options)
-    return msgspec.structs.replace(outcome, output_format=request.graph.output_format)
+    return msgspec.structs.replace(
+        outcome, output_format=request.graph.output_format, storage=cluster.storage_options()
+    )
 
 
 def _run_inline(launch: Launch, progress: Progress) -> Outcome:
@@ -266,7 +280,7 @@ def _run_inline(launch: Launch, progress: Progress) -> Outcome:
     settings = launch.load_settings()
     request = launch.load_job()
     slots = default_slots(settings, slots=launch.options.get("slots"))
-    with _signals_as_interrupts(launch), progress(RunStart(request)):
+    with _signals_as_interrupts(launch), progress(RunStart(request)), StorageOptions(settings.storage).applied():
         status = run_in_process(request, settings, slots=slots)
     return Outcome(status, output_format=request.graph.output_format)
 
@@ -297,7 +311,11 @@ def _ray_address(options: LaunchOptions) -> str | None:
 def _run_embedded(
     launch: Launch, options: LaunchOptions, progress: Progress, built: "BuiltJob | None" = None
 ) -> Outcome:
-    with _signals_as_interrupts(launch), _embedded_cluster(launch, options) as (cluster, spec):
+    with (
+        _signals_as_interrupts(launch),
+        _embedded_cluster(launch, options) as (cluster, spec),
+        StorageOptions(spec.settings.storage).applied(),
+    ):
         request = launch.load_job()
         with fast_imports():
             from jobrunner.client.launch.job_cluster import prepare_embedded, prepare_on_ray, run_planned_embedded

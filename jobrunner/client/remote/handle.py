@@ -6,7 +6,7 @@ import math
 import shlex
 import time
 from collections.abc import Callable, Iterator
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from functools import partial
 from typing import TYPE_CHECKING
 
@@ -17,6 +17,7 @@ from jobrunner.cluster.run_directory import is_temporary_output
 from jobrunner.commit.open_output import open_output
 from jobrunner.commit.registry import committer_at
 from jobrunner.data.storage.filesystem import open_input
+from jobrunner.data.storage.options import DEFAULT_STORAGE, StorageOptions
 from jobrunner.data.storage.urls import compression_of
 from jobrunner.protocol.client import (
     NO_ACCESS_ERROR,
@@ -73,13 +74,15 @@ class JobResult:
     """
 
     status: JobStatus
+    _storage: StorageOptions = field(default=DEFAULT_STORAGE, init=False, compare=False)
 
     def __repr__(self) -> str:
         return f"JobResult({self.id}, {self.status.state.value}, output={self.output!r})"
 
     def _repr_html_(self) -> str | None:
         """Render the first output rows as HTML for a notebook."""
-        return output_html(self.status)
+        with self._storage.applied():
+            return output_html(self.status)
 
     @property
     def id(self) -> JobId:
@@ -107,7 +110,8 @@ class JobResult:
 
         Raises SpecError for a binary format, and CorruptData if parts are missing or the output has been replaced.
         """
-        return output_lines(self.status)
+        with self._storage.applied():
+            return output_lines(self.status)
 
 
 @public_methods
@@ -122,8 +126,9 @@ class JobHandle(NoPublicConstructor):
 
     _created_by = "Client.submit() or Client.job()"
 
-    def _initialize(self, connection: "ClusterConnection", job: JobId) -> None:
+    def _initialize(self, connection: "ClusterConnection", job: JobId, storage: StorageOptions) -> None:
         self.id = job
+        self._storage = storage
         self._connection = connection
 
     def __repr__(self) -> str:
@@ -136,7 +141,7 @@ class JobHandle(NoPublicConstructor):
         Raises UnknownJob if the cluster has no record of the job.
         """
         status = self._connection.call(GetJob(self.id, stale), JobStatus)
-        _delete_sentinel_if_no_access(status)
+        _delete_sentinel_if_no_access(status, self._storage)
         return status
 
     def wait(self, timeout: float | None = None) -> JobResult:
@@ -151,7 +156,9 @@ class JobHandle(NoPublicConstructor):
             TimeoutError: The job has not finished in time. It keeps running.
         """
         status = wait_for_end(self, notebook_progress(), timeout)
-        return result_for_python(status, self._connection.options, is_resumable=not trial_warning_of(status))
+        return result_for_python(
+            status, self._connection.options, storage=self._storage, is_resumable=not trial_warning_of(status)
+        )
 
     def ended(self, timeout: float | None = None, *, cleanup: bool = False) -> JobStatus:
         """Wait for the job to finish and return its final status, whether it committed, failed or was killed.
@@ -166,7 +173,7 @@ class JobHandle(NoPublicConstructor):
             request = WaitJob(self.id, _UNREACHABLE_VERSION, wait_ms, cleanup)
             status = self._connection.call(request, JobStatus, long_poll_ms=wait_ms)
             if status.state in ENDED and (status.cleaned_up or not cleanup):
-                _delete_sentinel_if_no_access(status)
+                _delete_sentinel_if_no_access(status, self._storage)
                 return status
             if (status.waiting_for or "").startswith(STORE_DELAY):
                 logger.warning("job %s is waiting for %s", self.id, status.waiting_for)
@@ -190,7 +197,7 @@ class JobHandle(NoPublicConstructor):
                 version = (status.version, status.waiting_for, [advice.kind for advice in status.advice])
                 if version != last_version:
                     last_version = version
-                    _delete_sentinel_if_no_access(status)
+                    _delete_sentinel_if_no_access(status, self._storage)
                     yield status
                 if status.state in ENDED:
                     return
@@ -233,7 +240,8 @@ class JobHandle(NoPublicConstructor):
         Raises SpecError if the job has not committed, and CorruptData if parts are missing or another job has replaced
         the output.
         """
-        return output_lines(self.status())
+        with self._storage.applied():
+            return output_lines(self.status())
 
     def attempts(self, task: TaskId | None = None, *, failed_only: bool = False) -> list[AttemptInfo]:
         """Return the job's running, unsuccessful and accepted attempts, in start order.
@@ -290,10 +298,13 @@ def wait_for_end(
     return status
 
 
-def result_of(status: JobStatus) -> JobResult:
+def result_of(status: JobStatus, storage: StorageOptions) -> JobResult:
     """Return the result of a finished job. Raises TaskError if it failed and JobKilled if it was killed."""
     if status.state is JobState.COMMITTED:
-        return JobResult(status)
+        result = JobResult(status)
+        object.__setattr__(result, "_storage", storage)
+        return result
+
     error = status.error
     if status.state is JobState.KILLED:
         raise JobKilled(f"job {status.id} was killed" + (f": {error.message}" if error else ""), job=status.id)
@@ -313,15 +324,18 @@ def result_of(status: JobStatus) -> JobResult:
     )
 
 
-def result_for_python(status: JobStatus, cluster_options: str, *, is_resumable: bool = True) -> JobResult:
+def result_for_python(
+    status: JobStatus, cluster_options: str, *, storage: StorageOptions, is_resumable: bool = True
+) -> JobResult:
     """Return a finished job's result and log its warnings, or raise its error with notes. The CLI does not use this.
 
     `cluster_options` are the CLI options that select the cluster, such as "--dir .jobrunner".
     """
     try:
-        result = result_of(status)
+        result = result_of(status, storage)
     except (TaskError, JobKilled) as error:
-        _annotate_error(error, status, cluster_options, is_resumable=is_resumable)
+        with storage.applied():
+            _annotate_error(error, status, cluster_options, is_resumable=is_resumable)
         raise
     if reason := describe_no_op_run(status.report):
         logger.warning("%s", reason)
@@ -475,12 +489,12 @@ def _is_output_denied(status: JobStatus) -> bool:
     return any(worker.path and status.output.startswith(worker.path) for worker in status.excluded)
 
 
-def _delete_sentinel_if_no_access(status: JobStatus) -> None:
+def _delete_sentinel_if_no_access(status: JobStatus, storage: StorageOptions) -> None:
     """If a job has failed because no worker can access its output, delete the sentinel that the submitter wrote.
 
     The sentinel is a marker with which workers verify that they see the same output. Normally a worker deletes it.
     """
     if not _is_output_denied(status):
         return
-    with contextlib.suppress(OSError, JobrunnerError):
+    with contextlib.suppress(OSError, JobrunnerError), storage.applied():
         committer_at(status.output).open_location(status.output).delete_lone_sentinel(status.id)

@@ -6,6 +6,7 @@ from typing import TYPE_CHECKING
 from jobrunner.client.remote.cluster_connection import ClusterConnection
 from jobrunner.client.remote.handle import JobHandle, new_job_handle
 from jobrunner.client.remote.sessions import Sessions
+from jobrunner.data.storage.options import StorageOptions
 from jobrunner.engine.resume.stores import WorkerStore
 from jobrunner.protocol.client import JobState, ListJobs
 from jobrunner.protocol.cluster import GetSlots, SlotCount
@@ -46,8 +47,12 @@ class RemoteCluster:
             self.connection.run(self.sessions.close())
         self.connection.close()
 
+    def storage_options(self) -> StorageOptions:
+        """Return the options for one job. Each job reads the files anew, because credentials may have been renewed."""
+        return StorageOptions(self.settings.storage)
+
     def job(self, job: JobId) -> JobHandle:
-        return new_job_handle(self.connection, job)
+        return new_job_handle(self.connection, job, self.storage_options())
 
     def jobs(self, query: ListJobs) -> list[JobStatus]:
         return [job for page in self.connection.pages(query, JobList) for job in page.jobs]

@@ -49,7 +49,11 @@ _SUBMIT_TRIES = 3
 
 def submit(cluster: RemoteCluster, request: JobRequest) -> JobHandle:
     """Submit a job to a cluster, or return a run of it that is in progress. Raises as `prepare` and `send` do."""
+    with cluster.storage_options().applied():
+        return _plan_and_send(cluster, request)
 
+
+def _plan_and_send(cluster: RemoteCluster, request: JobRequest) -> JobHandle:
     def is_active(other: JobId) -> bool:
         try:
             return not cluster.connection.call(GetJob(other), JobStatus).cleaned_up

@@ -11,7 +11,7 @@ import msgspec
 from jobrunner.protocol.client import AttemptInfo
 from jobrunner.protocol.rpc.tls import client_certificates, client_context
 from jobrunner.support.settings.structs import Settings
-from jobrunner.worker.logs import log_directory
+from jobrunner.worker.logs.capture import log_directory
 
 _FALLBACKS_MAX = 2  # The number of other workers to ask for the log of an unreachable worker.
 

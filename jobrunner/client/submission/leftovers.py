@@ -13,7 +13,6 @@ from jobrunner.commit.recovery import Leftover, OutputLocation
 from jobrunner.commit.registry import DATABASE, choose_committer, committer_named
 from jobrunner.data.formats.database.format import Database, output_url
 from jobrunner.data.formats.registry import is_database, is_table
-from jobrunner.data.storage.filesystem import use_config_dir
 from jobrunner.data.storage.urls import canonical_url, is_local, refuse_password, shown_url
 from jobrunner.support.errors import JobrunnerError
 from jobrunner.support.ids import JobId
@@ -38,7 +37,6 @@ def clean_up_leftovers(
     Leftovers never block a job, so errors are ignored here and reported by output validation.
     """
     try:
-        use_config_dir(settings.storage.config_dir)
         refuse_password(url, "output")
         if is_table(format):
             from jobrunner.commit.lakehouse.maintenance import TableLocation, location_of

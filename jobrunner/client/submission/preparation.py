@@ -38,7 +38,7 @@ from jobrunner.data.formats.inputs import FileInputFormat, InputFormat
 from jobrunner.data.formats.registry import is_database, is_table, is_transactional, require_extras
 from jobrunner.data.formats.values.items import ITEMS_URL, Items
 from jobrunner.data.storage.blobs import BlobSpools
-from jobrunner.data.storage.filesystem import NOT_FOUND_ERRORS, open_input, storage_errors, use_config_dir
+from jobrunner.data.storage.filesystem import NOT_FOUND_ERRORS, open_input, storage_errors
 from jobrunner.data.storage.partition_columns import path_columns
 from jobrunner.data.storage.traffic import traffic
 from jobrunner.data.storage.urls import canonical_url, refuse_ray_working_directory, shown_url
@@ -141,7 +141,6 @@ def prepare(
     from jobrunner.engine.planner.build import ShippedCode, ShuffleParameters, build_job, build_plan
 
     settings = job_settings(request.graph, settings)
-    use_config_dir(settings.storage.config_dir)
     require_extras([*(format._underlying for _, format in request.sources()), *request.graph.outputs.values()])
 
     request = _with_final_stages(request, settings)
@@ -322,7 +321,6 @@ def _job_name(graph: JobGraph, default: str) -> str:
 def choose_output(request: JobRequest, settings: Settings) -> "tuple[type[OutputCommitter], OutputRequest]":
     """Return the committer of a job's output, and the request to pass to it. Raises SpecError."""
     graph = request.graph
-    use_config_dir(settings.storage.config_dir)
     require_extras([graph.output_format])
     if is_table(graph.output_format):
         committer = committer_named(TABLE)

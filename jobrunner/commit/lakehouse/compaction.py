@@ -22,6 +22,7 @@ from jobrunner.commit.directory.attempt import OutputWriter
 from jobrunner.commit.lakehouse.directory import open_directory
 from jobrunner.commit.lakehouse.maintenance import file_problems, find_table
 from jobrunner.commit.lakehouse.protocol import TableJob
+from jobrunner.commit.open_output import configured_storage
 from jobrunner.data.columns.conversion import conform
 from jobrunner.data.columns.types import contains_type
 from jobrunner.data.formats.lakehouse.formats import LakehouseFormat, load_snapshot
@@ -93,9 +94,10 @@ def compact(url: str | os.PathLike[str], format: OutputFormat | str | None = Non
         CorruptData: A data file is damaged.
         Refused: The commit failed.
     """
-    address = _table_named(os.fspath(url), format)
-    with table_errors("compact", address):
-        return _Compaction(address).run()
+    with configured_storage().applied():
+        address = _table_named(os.fspath(url), format)
+        with table_errors("compact", address):
+            return _Compaction(address).run()
 
 
 def _table_named(url: str, format: OutputFormat | str | None) -> TableAddress:

@@ -272,7 +272,7 @@ class TableOutput(Output):
     def __iter__(self) -> Iterator[Any]:
         from jobrunner.data.formats.lakehouse.scan import read_scan
 
-        return (row for batch in read_scan(self._scan) for row in rows_of(batch))
+        return (row for batch in self._storage.iterate(read_scan(self._scan)) for row in rows_of(batch))
 
     def lines(self) -> Iterator[str]:
         raise SpecError(f"{shown_url(self.url)} is a table, which has no lines: iterate over open_output(url)")
@@ -280,7 +280,7 @@ class TableOutput(Output):
     def _batch_reader(self) -> "pa.RecordBatchReader":
         from jobrunner.data.formats.lakehouse.scan import read_scan
 
-        return pa.RecordBatchReader.from_batches(self._scan.schema, read_scan(self._scan))
+        return pa.RecordBatchReader.from_batches(self._scan.schema, self._storage.iterate(read_scan(self._scan)))
 
     def arrow(self, **options: Any) -> "ds.Dataset":
         """Return a pyarrow.dataset.Dataset that holds all rows in memory."""

@@ -3,6 +3,7 @@
     urls                  URL parsing, canonicalization and secret masking
     listing               input listing, using `globs` and `remote_tree`
     filesystem            opening inputs, locally or through fsspec
+    options               the credentials and options of one job
     read_ahead            the reader of remote files
     temporary             the shared outputs through which clients collect results
     retries, traffic      the retry policy, the counters and the threads of all remote requests

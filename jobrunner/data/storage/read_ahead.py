@@ -21,6 +21,7 @@ from typing import Any, BinaryIO, cast
 
 import msgspec
 
+from jobrunner.data.storage.options import current_storage
 from jobrunner.data.storage.traffic import REQUESTS_MAX, BackgroundCall
 from jobrunner.support.spec.plan_values import InputFile
 
@@ -363,7 +364,7 @@ class TailCache:
         self.reset()
 
     def reset(self) -> None:
-        self._contents: dict[tuple[str, str], bytes] = {}  # The cached tails, by URL and etag.
+        self._contents: dict[tuple[str, str, str], bytes] = {}  # By storage options, URL and etag.
         self._free_bytes = 0
 
     def __enter__(self) -> None:
@@ -375,11 +376,11 @@ class TailCache:
     def add(self, file: InputFile, tail: bytes) -> None:
         if file.etag and len(tail) <= self._free_bytes:
             self._free_bytes -= len(tail)
-            self._contents[file.url, file.etag] = tail
+            self._contents[current_storage().directory, file.url, file.etag] = tail
 
     def get(self, file: InputFile) -> bytes:
         """Return the cached end of a file, which may be the whole file, or b"" if nothing is cached."""
-        return self._contents.get((file.url, file.etag), b"")
+        return self._contents.get((current_storage().directory, file.url, file.etag), b"")
 
 
 tails = TailCache()

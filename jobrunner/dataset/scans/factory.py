@@ -18,7 +18,7 @@ from jobrunner.data.formats.database.format import Database
 from jobrunner.data.formats.inputs import ExpectedColumns, FileInputFormat, InputFormat
 from jobrunner.data.formats.registry import input_format, is_table, require_extras
 from jobrunner.data.formats.textual.jsonl import JsonLines
-from jobrunner.data.storage.filesystem import is_file_server, preload, use_config_dir
+from jobrunner.data.storage.filesystem import is_file_server, preload
 from jobrunner.data.storage.listing import Listing, list_sources
 from jobrunner.data.storage.traffic import BackgroundCall
 from jobrunner.data.storage.urls import is_local
@@ -55,7 +55,6 @@ def open_scan(
 
     urls = parse_urls("input", source.urls)
     run_settings = checked_settings(settings)
-    use_config_dir(run_settings.storage.config_dir)
     expected = expected or ExpectedColumns()  # What the destination table implies about the source's columns.
     if source.incremental and isinstance(format, ColumnOptions):
         expected = replace(expected, optional=expected.optional.union(format.types))
@@ -100,7 +99,6 @@ def begin_listing(source: Input, settings: Settings | Mapping[str, object] | Non
     run_settings = checked_settings(settings)
     if any(is_local(url) or is_file_server(url) for url in urls):
         return BackgroundCall(list_files, is_deferred=True)  # Runs only when its result is requested.
-    use_config_dir(run_settings.storage.config_dir)
     preload(urls)
     return BackgroundCall(list_files)
 

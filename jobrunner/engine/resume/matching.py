@@ -15,7 +15,6 @@ records which reused tasks ran with earlier code, so that no later run attribute
 from bisect import bisect_left, bisect_right, insort
 from collections import Counter
 from collections.abc import Callable, Iterable, Iterator
-from concurrent.futures import ThreadPoolExecutor
 from functools import cache
 from itertools import chain, groupby
 from operator import attrgetter
@@ -24,6 +23,7 @@ import msgspec
 from msgspec.structs import replace
 
 from jobrunner.data.storage.filesystem import is_file_server
+from jobrunner.data.storage.traffic import map_in_background
 from jobrunner.data.storage.urls import is_local
 from jobrunner.engine.planner.plan import Fingerprint, StagePlan
 from jobrunner.engine.resume.records import (
@@ -57,7 +57,6 @@ from jobrunner.support.spec.plan_values import (
 )
 
 UNFINISHED = "they did not finish"
-_CONCURRENT_READS_MAX = 16  # Concurrent requests to a remote store.
 _NAMES_SHOWN_MAX = 3
 _OPENED_FILES_MAX = 1_000  # The limit on files opened by a stage's ancestors, because the plan lists them.
 _BY_START = attrgetter("start")
@@ -94,10 +93,11 @@ class History(msgspec.Struct):
         names = set(store.names(self.lineage))
         journals = sorted(name for name in names if name.endswith(JOURNAL))
         is_parallel = not (is_local(store.url) or store.url.startswith(WORKER) or is_file_server(store.url))
-        with ThreadPoolExecutor(_CONCURRENT_READS_MAX if is_parallel else 1) as pool:
-            contents = pool.map(lambda name: store.read(f"{self.lineage}/{name}"), journals)
-            for journal, content in zip(journals, contents, strict=True):
-                self._add_journal(content, store=store.url, journal=journal, names=names)
+
+        map_reads = map_in_background if is_parallel else map
+        contents = map_reads(store.read, [f"{self.lineage}/{name}" for name in journals])
+        for journal, content in zip(journals, contents, strict=True):
+            self._add_journal(content, store=store.url, journal=journal, names=names)
 
     def _add_journal(self, content: bytes, *, store: str, journal: str, names: set[str]) -> None:
         """Add the records of a journal. `names` are the files that the store has in this lineage."""

@@ -17,7 +17,8 @@ from jobrunner.data.formats.registry import is_built_in, load_format, require_ex
 from jobrunner.data.formats.values.arrow_data import ArrowData
 from jobrunner.data.formats.values.items import Items
 from jobrunner.data.storage.blobs import catalog
-from jobrunner.data.storage.filesystem import preload, use_config_dir
+from jobrunner.data.storage.filesystem import preload
+from jobrunner.data.storage.options import StorageOptions
 from jobrunner.engine.functions.pickling import set_pickling_by_value
 from jobrunner.engine.functions.random_numbers import seed_task
 from jobrunner.engine.functions.timing import function_times
@@ -123,6 +124,7 @@ class JobCode(msgspec.Struct, frozen=True):
 def load_code(code_file: str, plan_file: str) -> JobCode:
     """Import the job's modules into this process, whose requirements must be installed. Import errors propagate."""
     plan = load_plan(plan_file)
+    StorageOptions(plan.storage).dedicate_process()
     bundle = open_code(Path(code_file).read_bytes())
     python = f"{sys.version_info.major}.{sys.version_info.minor}"
     if bundle.python != python:
@@ -199,7 +201,6 @@ def _import_functions(bundle: Bundle, worker_directory: str) -> JobFunctions:
 
 def load_plan(plan_file: str) -> JobPlan:
     plan = decode_plan(Path(plan_file).read_bytes())
-    use_config_dir(plan.storage.config_dir)
     catalog.add_directory(os.path.dirname(os.path.abspath(plan_file)), plan.large_blobs)
     return plan
 

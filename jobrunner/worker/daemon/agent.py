@@ -83,7 +83,9 @@ from jobrunner.worker.directory import (
     split_file,
     write_new_identity,
 )
-from jobrunner.worker.logs import AttemptLog, LogArchive, keep_for_replay, log_directory, replay_blobs, replay_file
+from jobrunner.worker.logs.archive import LogArchive
+from jobrunner.worker.logs.capture import AttemptLog, log_directory
+from jobrunner.worker.logs.replay_files import keep_for_replay, replay_blobs, replay_file
 from jobrunner.worker.process.forkserver import ForkServerHandle
 from jobrunner.worker.process.pool import CLOSE_POLL_S, ImportFailure, Pool
 from jobrunner.worker.process.thread_pools import missing_thread_variables

@@ -24,7 +24,9 @@ from jobrunner.protocol.values import LogChunk
 from jobrunner.support.ids import STAGE_PATTERN, AttemptId, JobId, parse_id_path, parse_job_id
 from jobrunner.worker.daemon.finished_work_server import finished_work_routes
 from jobrunner.worker.directory import AgentConfig
-from jobrunner.worker.logs import STREAMS, LogArchive, is_replay_file, read_log, replay_file
+from jobrunner.worker.logs.archive import LogArchive
+from jobrunner.worker.logs.capture import STREAMS, read_log
+from jobrunner.worker.logs.replay_files import is_replay_file, replay_file
 
 logger = logging.getLogger(__name__)
 

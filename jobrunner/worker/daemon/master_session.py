@@ -19,7 +19,7 @@ from typing import Protocol, TypeVar
 import msgspec
 
 from jobrunner.commit.registry import committer_for
-from jobrunner.data.storage.filesystem import use_config_dir
+from jobrunner.data.storage.options import StorageOptions
 from jobrunner.engine.planner.plan import JobPlan
 from jobrunner.protocol import worker as worker_protocol
 from jobrunner.protocol.client import GetJob
@@ -296,8 +296,8 @@ class MasterSession:
                 return
             await asyncio.sleep(_CLEAN_UP_POLL_S)
         try:
-            use_config_dir(plan.storage.config_dir)
-            await asyncio.to_thread(lambda: committer_for(plan).clean_up())
+            with StorageOptions(plan.storage).applied():
+                await asyncio.to_thread(lambda: committer_for(plan).clean_up())
         except (JobrunnerError, OSError) as error:
             logger.warning("%s: cannot delete its staging directory: %s", plan.job, error)
 

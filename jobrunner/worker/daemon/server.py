@@ -24,7 +24,7 @@ from jobrunner.support.ids import JobId
 from jobrunner.support.spec.notes import add_counts
 from jobrunner.worker.core.attempts import AttemptTable
 from jobrunner.worker.directory import AgentConfig
-from jobrunner.worker.logs import LogArchive
+from jobrunner.worker.logs.archive import LogArchive
 
 if TYPE_CHECKING:
     from aiohttp import web

@@ -14,7 +14,7 @@ from typing import Any, Generic, TypeVar
 
 from jobrunner.engine.runtime import ipc
 from jobrunner.support.system import portability
-from jobrunner.worker.logs import AttemptLog, StreamLog
+from jobrunner.worker.logs.capture import AttemptLog, StreamLog
 
 _READ_BYTES = 262_144
 _DRAIN_BYTES_MAX = 16 * 1_048_576  # Exceeds the kernel buffer of any socket or pipe.

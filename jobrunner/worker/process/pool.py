@@ -24,7 +24,7 @@ from jobrunner.protocol.values import EndCause
 from jobrunner.support.ids import JobId
 from jobrunner.support.system import portability
 from jobrunner.support.system.signals import EXTERNAL_SIGNALS, signal_name
-from jobrunner.worker.logs import AttemptLog
+from jobrunner.worker.logs.capture import AttemptLog
 from jobrunner.worker.process.child_io import AttemptSocket, ChildLink, ChildOutput, MakeLog
 from jobrunner.worker.process.forkserver import ForkServerHandle
 

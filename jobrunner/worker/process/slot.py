@@ -19,6 +19,7 @@ from typing import TYPE_CHECKING
 
 import msgspec
 
+from jobrunner.data.storage.options import StorageOptions
 from jobrunner.data.storage.retries import report_delays_to
 from jobrunner.data.storage.traffic import traffic
 from jobrunner.engine.functions.context import PROGRESS_S, task
@@ -198,9 +199,11 @@ class SlotProcess:
             return ipc.AttemptFinished(failure, run.start.kind, consecutive_failures=run.consecutive_failures)
 
     def _explain(self, start: Start, error: BaseException) -> tuple[Denial, ...]:
+        """Return the inaccessible paths that explain a failure, if any."""
         if self._plan is None:
             return ()
-        return explain_failure(start, self._plan, error)  # The inaccessible paths that explain the failure, if any.
+        with StorageOptions(self._plan.storage).applied():
+            return explain_failure(start, self._plan, error)
 
     def _run(self, run: ipc.ExecuteAttempt) -> Ended:
         start = run.start
@@ -216,7 +219,10 @@ class SlotProcess:
                     self._plan = load_whole_plan(run.plan)
                 else:
                     self._plan = load_plan(run.plan)
-                return _refuse_without_access(start, self._plan) or self._commit(run, self._plan)
+
+                # This slot runs the commit tasks of all jobs.
+                with StorageOptions(self._plan.storage).applied():
+                    return _refuse_without_access(start, self._plan) or self._commit(run, self._plan)
         if self._function_processes is None:
             self._prepare_isolation(run)
         self._plan = self._loaded_code(run.plan).plan

@@ -11,7 +11,7 @@ from typing import Any
 
 import pytest
 
-from jobrunner import AsyncClient
+from jobrunner import AsyncClient, from_items
 from jobrunner.cluster.web.api.openapi import document
 from jobrunner.cluster.web.api.rest import TABLE
 from jobrunner.cluster.web.servers.local_server import ClientBackend
@@ -122,6 +122,16 @@ def test_async_client_connects_by_address(cluster: WebCluster) -> None:
             return {master.address for master in await asyncio.to_thread(client.client.masters)}
 
     assert asyncio.run(addresses()) == set(cluster.addresses)
+
+
+def test_async_client_runs_a_job(cluster: WebCluster, tmp_path: Path) -> None:
+    async def lines() -> list[str]:
+        async with AsyncClient(cluster.addresses, token=cluster.described.token) as client:
+            handle = await client.submit(from_items(["a"]).to_job("lines"), output=tmp_path / "out")
+            result = await client.wait(handle)
+        return list(result.results())
+
+    assert asyncio.run(lines()) == ["a"]
 
 
 def test_worker_with_a_session_is_ready(cluster: WebCluster) -> None:

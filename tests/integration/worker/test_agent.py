@@ -32,7 +32,7 @@ from jobrunner.protocol.worker import (
 from jobrunner.support.errors import SpecError, Unavailable
 from jobrunner.support.ids import SessionId
 from jobrunner.worker.daemon import agent
-from jobrunner.worker.logs import TAIL_BYTES
+from jobrunner.worker.logs.capture import TAIL_BYTES
 from jobrunner.worker.process import pool
 from jobrunner.worker.process.forkserver import ForkServerHandle
 from tests.support.fakes.scripted_master import Cluster, FakeJob, alive, failed, sealed_text, until

@@ -11,15 +11,15 @@ from typing import Any
 import pytest
 
 import jobrunner as jr
-from jobrunner.client import configuration
-from jobrunner.client.configuration import configured_options, with_defaults
+from jobrunner.protocol import default_options
+from jobrunner.protocol.default_options import configured_options, with_defaults
 from jobrunner.protocol.run_options import CollectOptions
 
 
 @pytest.fixture(autouse=True)
 def fresh_program(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.chdir(tmp_path)
-    monkeypatch.setattr(configuration, "_program_layers", set())
+    monkeypatch.setattr(default_options, "_program_layers", set())
 
 
 def test_places_replace_each_other_and_call_wins() -> None:
@@ -150,5 +150,5 @@ def test_repeated_calls_keep_only_the_layers_that_have_an_effect() -> None:
         jr.configure(inline=False, settings={"input.split_bytes": size})
         with jr.configure(inline=True, settings={"input.split_bytes": 99}):
             jr.configure(queue="a")
-    assert len(configuration._program_layers) <= 5
+    assert len(default_options._program_layers) <= 5
     assert configured_options() == {"queue": "a", "settings": {"input.bad_records": "skip", "input.split_bytes": 20}}

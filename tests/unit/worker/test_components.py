@@ -30,7 +30,8 @@ from jobrunner.support.errors import BadInput, CorruptData, Fatal, SpecError, St
 from jobrunner.support.ids import AttemptId, JobId, RecordPosition, StageName
 from jobrunner.support.system.files import write_atomically
 from jobrunner.worker import directory as files
-from jobrunner.worker.logs import AttemptLog, log_directory, prune_logs, read_log
+from jobrunner.worker.logs.capture import AttemptLog, log_directory, read_log
+from jobrunner.worker.logs.pruning import prune_logs
 from jobrunner.worker.process.child_io import ChildLink
 
 JOB = JobId("j-" + "0" * 26)

@@ -10,7 +10,8 @@ from jobrunner.engine.runtime.ipc import OUTPUTS_BYTES_MAX, EncodedOutputs
 from jobrunner.support.ids import AttemptId, JobId, StageName
 from jobrunner.support.system.files import make_directories
 from jobrunner.worker.directory import Directory, delete_leftovers, encode_outputs
-from jobrunner.worker.logs import AttemptLog, keep_for_replay, log_directory
+from jobrunner.worker.logs.capture import AttemptLog, log_directory
+from jobrunner.worker.logs.replay_files import keep_for_replay
 
 ATTEMPT = AttemptId(JobId("j-1"), StageName("map"), 0, 0)
 

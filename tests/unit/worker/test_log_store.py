@@ -9,7 +9,8 @@ from jobrunner.protocol.worker import AttemptFailure, MapResult
 from jobrunner.support.errors import SpecError
 from jobrunner.support.ids import AttemptId, StageName, Token, job_id_from_number
 from jobrunner.support.settings.loader import load_settings
-from jobrunner.worker.logs import LogArchive, log_directory
+from jobrunner.worker.logs.archive import LogArchive
+from jobrunner.worker.logs.capture import log_directory
 
 ATTEMPT = AttemptId(job_id_from_number(1), StageName("map"), 3, 0)
 FAILED = AttemptFailure(ATTEMPT, Token(1), EndCause.EXCEPTION, "boom")
@@ -53,7 +54,7 @@ def test_only_selected_attempts_are_uploaded(tmp_path: Path) -> None:
 
 def test_upload_queue_is_bounded_when_store_hangs(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """Skipping logs is better than delaying tasks."""
-    monkeypatch.setattr("jobrunner.worker.logs._PENDING_UPLOADS_MAX", 0)
+    monkeypatch.setattr("jobrunner.worker.logs.archive._PENDING_UPLOADS_MAX", 0)
     store = make_store(tmp_path, f"{tmp_path}/store")
     store.keep(FAILED)
     assert store._threads is None

@@ -3,6 +3,7 @@
 import threading
 from collections.abc import Callable
 from concurrent.futures import Future
+from contextvars import copy_context
 from typing import TypeVar
 
 from pyiceberg.exceptions import (
@@ -39,7 +40,7 @@ def send_once(request: Callable[[], T]) -> T:
         except BaseException as error:
             response.set_exception(error)
 
-    thread = threading.Thread(target=send, name="catalog", daemon=True)
+    thread = threading.Thread(target=copy_context().run, args=[send], name="catalog", daemon=True)
     thread.start()
     thread.join(TIMEOUT_S)
     if not response.done():

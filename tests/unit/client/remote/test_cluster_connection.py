@@ -15,6 +15,7 @@ import pytest
 
 from jobrunner.client.remote.cluster_connection import ClusterConnection
 from jobrunner.client.remote.handle import new_job_handle
+from jobrunner.data.storage.options import DEFAULT_STORAGE
 from jobrunner.protocol.client import GetCluster, JobState, WaitJob
 from jobrunner.protocol.status import ClusterInfo
 from jobrunner.support.errors import Refused, Unavailable
@@ -196,7 +197,7 @@ def test_job_can_be_killed_after_an_interrupt_anywhere_in_watch(monkeypatch: pyt
 
     monkeypatch.setattr("jobrunner.client.remote.handle._POLL_S", 0.0001)
     remote = ClusterConnection(connect, LimitsSection())
-    handle = new_job_handle(remote, JOB)
+    handle = new_job_handle(remote, JOB, DEFAULT_STORAGE)
     handle.status()
     for step in range(300):
         with suppress(KeyboardInterrupt), closing(handle.watch()) as statuses, interrupted_at(step):

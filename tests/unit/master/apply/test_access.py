@@ -8,6 +8,7 @@ import pytest
 from msgspec.structs import replace
 
 from jobrunner.client.remote.handle import result_of
+from jobrunner.data.storage.options import DEFAULT_STORAGE
 from jobrunner.engine.planner.plan import blob_hash
 from jobrunner.master.state.commands import (
     DrainWorkers,
@@ -194,7 +195,7 @@ def test_job_fails_before_any_work_if_no_worker_has_access(path: str) -> None:
     assert status.stages[0].attempts["started"] == 0 and cluster.now < 5
 
     with pytest.raises(TaskError) as raised:
-        result_of(status)
+        result_of(status, DEFAULT_STORAGE)
     assert raised.value.fields["is_output_denied"] == (path == "/out")
 
 

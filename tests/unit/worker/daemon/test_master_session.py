@@ -15,7 +15,7 @@ from jobrunner.support.ids import AttemptId, Epoch, StageName, Token, job_id_fro
 from jobrunner.support.settings.structs import Settings
 from jobrunner.worker.core.attempts import AttemptTable
 from jobrunner.worker.daemon.master_session import MasterSession
-from jobrunner.worker.logs import TAIL_BYTES
+from jobrunner.worker.logs.capture import TAIL_BYTES
 
 ENTRY_BYTES_MAX = ConsensusSettings().bulk_bytes_max
 JOB = job_id_from_number(1)
