@@ -38,7 +38,8 @@ class ErrorReportingGroup(TyperGroup):
 
     def invoke(self, ctx: Any) -> Any:
         try:
-            with name_in_errors("<stdout>"):  # An OSError without a file name is attributed to stdout.
+            # An OSError without a file name is attributed to stdout.
+            with name_in_errors("<stdout>"):
                 result = super().invoke(ctx)
                 sys.stdout.flush()
             return result
@@ -77,7 +78,8 @@ class _ScriptCommand(JobCommand):
         try:
             return super().parse_args(ctx, args)
         except Exception as error:
-            if not hasattr(error, "possibilities"):  # Typer does not export the class of an unknown option's error.
+            # Typer does not export the class of an unknown option's error.
+            if not hasattr(error, "possibilities"):
                 raise
             option = vars(error)["option_name"]
             raise SpecError(f"{option} is not an option of jobrunner; put the script's options after --") from None
@@ -187,11 +189,13 @@ def make_app(only: str = "") -> typer.Typer:
         context_settings={"help_option_names": ["-h", "--help"]},
     )
     app.callback()(_global_options)
+
     for name, path in _COMMANDS.items():
         if only in _COMMANDS and name != only:
             continue
         module, _, attribute = path.partition(".")
         command = getattr(import_module(f"jobrunner.cli.commands.{module}"), attribute)
+
         if isinstance(command, typer.Typer):
             app.add_typer(command, name=name)
         elif name == "streaming":
@@ -202,6 +206,7 @@ def make_app(only: str = "") -> typer.Typer:
             app.command(name, cls=JobCommand)(command)
         else:
             app.command(name)(command)
+
     return app
 
 
@@ -213,4 +218,5 @@ def run_app() -> None:
             app = make_app(requested)
         app()
     finally:
-        gc.freeze()  # Skip the garbage collection of all imported modules at exit.
+        # Skip the garbage collection of all imported modules at exit.
+        gc.freeze()

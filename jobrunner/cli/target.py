@@ -43,7 +43,9 @@ def load_target(text: str) -> JobTarget:
     else:
         module = _from_module(source)
         label = source.rpartition(".")[2]
-    if ignored := ", ".join(configured_options()):  # The options that the user's code has passed to `configure`.
+
+    # The options that the user's code has passed to `configure`.
+    if ignored := ", ".join(configured_options()):
         logging.getLogger(__name__).warning("%s configures %s, but commands take only their flags", source, ignored)
     if name != DEFAULT_NAME:
         label = name
@@ -74,27 +76,35 @@ def _from_file(path: Path) -> ModuleType:
         raise SpecError(f"TARGET: no file {str(path)!r}")
     if path.suffix != ".py" or not path.is_file():
         raise SpecError(_INVALID_TARGET.format(str(path)))
+
     path = path.absolute()
     directory = str(path.parent)
     if directory not in sys.path:
-        sys.path.insert(0, directory)  # Like `python file.py`. Workers also get this directory.
+        # Like `python file.py`. Workers also get this directory.
+        sys.path.insert(0, directory)
+
     name = path.stem
     is_taken = name in sys.modules or name in sys.stdlib_module_names
     if is_taken or not name.isidentifier():
         name = f"jobrunner_target_{name}"
+
     loader = _ScriptLoader(name, str(path))
     spec = importlib.util.spec_from_file_location(name, path, loader=loader)
     assert spec is not None
     module = importlib.util.module_from_spec(spec)
     sys.modules[name] = module  # Dataclasses and pickle look the module up by name.
+
     try:
-        with redirect_stdout(sys.stderr), unescaped_output():  # The user's code may print terminal escape codes.
+        # The user's code may print terminal escape codes.
+        with redirect_stdout(sys.stderr), unescaped_output():
             loader.exec_module(module)
     except KeyboardInterrupt:
         raise
     except BaseException as error:
         raise _user_error(str(path), error) from error
-    add_job_file(str(path))  # Ship the file with the job, even if it is among installed packages.
+
+    # Ship the file with the job, even if it is among installed packages.
+    add_job_file(str(path))
     return module
 
 
@@ -122,7 +132,9 @@ def _find_job(module: ModuleType, name: str, source: str) -> Job:
     value = getattr(module, name, None)
     if isinstance(value, Job):
         return value
-    datasets = sys.modules.get("jobrunner.dataset.dataset")  # If it was never imported, there is no Dataset.
+
+    # If the module was never imported, there is no Dataset.
+    datasets = sys.modules.get("jobrunner.dataset.dataset")
     if datasets is not None and isinstance(value, datasets.Dataset):
         raise SpecError(
             f'TARGET: {name!r} in {source} is a Dataset, not a Job: write `job = dataset.to_job("parquet")`'

@@ -111,7 +111,8 @@ def status(where: ClusterOptions, stale: StaleOpt = False, as_json: JsonOpt = Fa
     """
     from jobrunner.cli.output.formatting import cluster_object, cluster_text, to_json
 
-    ray = _ray_status(where)  # Do this first: it also discovers masters that Ray has moved to other nodes.
+    # Do this first: it also discovers masters that Ray has moved to other nodes.
+    ray = _ray_status(where)
     with open_client(where) as client:
         info = client.cluster(stale=stale)
     print(to_json(cluster_object(info, ray)) if as_json else cluster_text(info, ray))

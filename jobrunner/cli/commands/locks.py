@@ -78,7 +78,9 @@ def lock(
             was_held_throughout = held_lock.release()
         if status is None:
             raise LockLost(f"lock {name} was lost, and the command killed", name=name)
-        if not was_held_throughout and status == 0:  # The command may have finished without the lock.
+
+        # The command may have finished without the lock.
+        if not was_held_throughout and status == 0:
             raise LockLost(f"lock {name} could not be confirmed up to the end of the command", name=name)
     raise typer.Exit(status)
 
@@ -129,7 +131,8 @@ def _in_foreground(group: int) -> Iterator[None]:
         try:
             os.tcsetpgrp(0, group)
             with suppress(ProcessLookupError, PermissionError):
-                os.killpg(group, signal.SIGCONT)  # The kernel has stopped the command if it already tried to read.
+                # The kernel has stopped the command if it already tried to read.
+                os.killpg(group, signal.SIGCONT)
             yield
         finally:
             os.tcsetpgrp(0, os.getpgrp())

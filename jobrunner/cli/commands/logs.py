@@ -58,12 +58,15 @@ def logs(
     with open_client(where) as client:
         subject = resolve_id(client, id_text)
         handle = client.job(subject if isinstance(subject, str) else subject.job)
-        fallbacks = []  # Workers that can read another worker's logs from the shared `worker.logs_url`.
+
+        # Workers that can read another worker's logs from the shared `worker.logs_url`.
+        fallbacks = []
         if client.settings.worker.logs_url:
             fallbacks = [worker.address for worker in client.cluster().workers if worker.state != WorkerState.LOST]
         files = WorkerFiles(located.token, client.settings, located.directory, fallbacks)
         while True:
-            ended = not follow or handle.status().state in ENDED  # Check first, so that no final lines are missed.
+            # Check first, so that no final lines are missed.
+            ended = not follow or handle.status().state in ENDED
             _print_all(_attempts(client, subject, failed=failed), files, printer)
             if ended:
                 break
@@ -131,6 +134,7 @@ def _print_all(infos: Sequence[AttemptInfo], files: "WorkerFiles", printer: LogP
     same_traceback: dict[str, list[AttemptInfo]] = {}
     for info in infos:
         same_traceback.setdefault(info.traceback, []).append(info)
+
     for info in infos:
         printer.has_attempts = True
         has_log = False
@@ -142,6 +146,7 @@ def _print_all(infos: Sequence[AttemptInfo], files: "WorkerFiles", printer: LogP
                 printer.write(info, stream, data)
             if (info.attempt, stream) in printer.offsets:
                 has_log = True
+
         if not has_log and info.state != "running":
             kept_by_masters = {"tail": info.tail}
             if not info.traceback:
@@ -149,6 +154,7 @@ def _print_all(infos: Sequence[AttemptInfo], files: "WorkerFiles", printer: LogP
             for stream, text in kept_by_masters.items():
                 if text and (info.attempt, stream) not in printer.offsets:
                     printer.write(info, stream, text.encode())
+
         if info.traceback:
             printer.write_traceback(info, same_traceback[info.traceback])
 

@@ -167,9 +167,13 @@ def restore(
     if workers is not None:
         if workers < 0:
             raise SpecError(f"--workers must be at least 0, not {workers}")
-        sets.append(f"cluster.workers={workers}")  # Otherwise `cluster up` would add workers up to the old count.
+
+        # Keep `cluster up` from adding workers up to the old count.
+        sets.append(f"cluster.workers={workers}")
     settings = restored_settings(saved, masters=masters, config=config, sets=sets)
-    local_workers = 0 if parsed else settings.cluster.workers  # Remote workers are started on their own machines.
+
+    # Remote workers are started on their own machines.
+    local_workers = 0 if parsed else settings.cluster.workers
     cluster = restore_cluster(
         saved, str(file), directory.absolute(), settings, workers=local_workers, now_ms=wall_ms(), addresses=parsed
     )

@@ -69,7 +69,8 @@ def replay(
         work_directory.mkdir()
         prepared = _prepare(where, attempt, target, work_directory)
         if output is not None:
-            output = output.absolute()  # The job may change the current directory.
+            # The job may change the current directory.
+            output = output.absolute()
         began = time.monotonic()
         result = _run(attempt, prepared, wants_output=output is not None, debug=debug)
         counters = ", ".join(f"{name} {count}" for name, count in sorted(result.counters.items())) or "no records"

@@ -220,7 +220,8 @@ def _progress_display(started: RunStart) -> Iterator[OnStatus]:
 
         def show(status: JobStatus) -> None:
             for advice in status.advice:
-                if advice.kind == "idle_slots" and advice.kind not in shown_advice:  # The user may want to restart now.
+                # The user may want to restart now.
+                if advice.kind == "idle_slots" and advice.kind not in shown_advice:
                     shown_advice.add(advice.kind)
                     display.write(f"jobrunner: {advice}")
             if started.request.is_printed:

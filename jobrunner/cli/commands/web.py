@@ -96,7 +96,9 @@ def ui(
 
     is_local = all(is_loopback(split_address(address)[0]) for address in addresses)
     is_direct = client_certificates(settings.cluster) is None and is_local
-    if port is None and is_direct and client.grant is None:  # Masters issue tickets only for the cluster token.
+
+    # Masters issue tickets only for the cluster token.
+    if port is None and is_direct and client.grant is None:
         show(*_request_ticket(addresses, located.token, body, timeout_s=settings.probe_timeout_s))
         return
     try:
@@ -163,7 +165,8 @@ def _show_url(url: str, address: str, *, opens: bool) -> None:
 
         webbrowser.open(url)
     elif connection := os.environ.get("SSH_CONNECTION", "").split():
-        server = connection[2]  # The fields are: client address, client port, server address, server port.
+        # The fields are: client address, client port, server address, server port.
+        server = connection[2]
         _, _, port = address.rpartition(":")
         tunnel = f"ssh -N -L {port}:{address} {getpass.getuser()}@{server}"
         print(f"to open it from your own machine, first run this there: {tunnel}", file=sys.stderr)
@@ -193,7 +196,9 @@ def create(
     located = locate(where)
     with open_client(where) as client:
         revocation = client.kv.get(generation_key(name))
-    generation = 0  # The revision of the user's latest revocation. A later revocation invalidates this token.
+
+    # The revision of the user's latest revocation. A later revocation invalidates this token.
+    generation = 0
     if revocation is not None:
         generation = revocation.modified
     grant = Grant(

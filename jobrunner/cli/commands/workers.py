@@ -48,11 +48,15 @@ def drain(
     """
     if wait is not None and wait < 0:
         raise SpecError(f"--wait must be at least 0 seconds, not {wait:g}")
+
     with open_client(where) as client:
         deadline = time.monotonic() + (wait or 0.0)
         numbers = _selected_workers(client, worker, all_workers=all_workers)
-        for number in numbers[1:]:  # Otherwise these workers would take new tasks while the first one drains.
+
+        # Keep the other workers from taking new tasks while the first one drains.
+        for number in numbers[1:]:
             client.drain_worker(number, reason=reason)
+
         for number in numbers:
             while True:
                 status = client.drain_worker(number, reason=reason)
@@ -61,6 +65,7 @@ def drain(
                 if time.monotonic() > deadline:
                     raise Unavailable(f"worker {number} is not drained after {wait:g} s: {_remaining_work(status)}")
                 time.sleep(_POLL_S)
+
             if status.drained:
                 print(f"worker {number} is drained and can be stopped")
             else:

@@ -76,7 +76,8 @@ def reading_hint(url: str, format: OutputFormat) -> str:
 
     try:
         output = open_output(url)
-    except JobrunnerError:  # The output may be readable only from the workers.
+    except JobrunnerError:
+        # The output may be readable only from the workers.
         return hint
     parts = url
     if len(output._manifest.outputs) > 1:

@@ -78,13 +78,16 @@ def _actor_object(actor: "ActorInfo") -> dict[str, object]:
 def ray_lines(ray: "RayStatus") -> list[str]:
     if not ray.reachable:
         return [f"Ray at {ray.address} is unreachable: daemons keep running, but are not restarted until it is back"]
+
     lines = [f"Ray at {ray.address}, namespace {ray.namespace}"]
     waiting = [actor.name for actor in ray.actors if actor.status is None]
     if waiting:
         lines.append(f"warning: not placed on a node: {', '.join(waiting)}")
+
     stopped = [actor.name for actor in ray.actors if actor.status is not None and not actor.status.pid]
     if stopped:
         lines.append(f"warning: placed, but its daemon is not running: {', '.join(stopped)}")
+
     for node, left_s in ray.draining.items():
         affected = [actor.name for actor in ray.actors if actor.status is not None and actor.status.node == node]
         if not affected:
@@ -93,8 +96,10 @@ def ray_lines(ray: "RayStatus") -> list[str]:
         if not math.isinf(left_s):
             when = f" in {left_s:.0f} s"
         lines.append(f"warning: Ray is draining node {node}{when}: {', '.join(affected)}")
+
     if ray.quorum_survives_node_loss is False:
         lines.append("warning: the loss of one node may stop the cluster until it is back: masters share nodes")
+
     return lines
 
 
@@ -122,7 +127,7 @@ def job_summary_line(status: JobStatus) -> str:
     if status.finished_at is not None:
         seconds = f" in {_seconds_between(status.submitted_at, status.finished_at):.1f} s"
     trial = ""
-    if note := trial_warning_of(status):  # Empty unless the job ran with --limit.
+    if note := trial_warning_of(status):
         trial = f", {note}"
     return f"job {status.id} {status.state.value}{seconds}{trial}: its output is {status.output}"
 
@@ -137,9 +142,11 @@ def status_text(status: JobStatus, now_ms: int | None = None) -> str:
     state = status.state.value
     if waiting := waiting_text(status, now_ms) or status.waiting_for:
         state += f", waiting for {waiting}"
+
     submitted = status.submitted_at
     if status.user:
         submitted += f" by {status.user}"
+
     lines = [
         f"job        {status.id} ({status.name})",
         f"state      {state}",
@@ -153,17 +160,22 @@ def status_text(status: JobStatus, now_ms: int | None = None) -> str:
     ]
     if status.finished_at is not None:
         lines.append(f"finished   {status.finished_at}")
-    shows_edges = not _is_chain(status.stages)  # In a linear chain, each stage reads the one printed above it.
+
+    # In a linear chain, each stage reads the one printed above it.
+    shows_edges = not _is_chain(status.stages)
     for stage in status.stages:
         lines += _stage_lines(stage, shows_edges=shows_edges)
+
     if status.skew:
         lines += _skew_lines(status.skew)
     lines += _statistics_lines(status)
+
     if status.report:
         lines.append(f"report     {_report_text(status.report)}")
     lines += [f"advice     {advice}" for advice in status.advice]
     if status.error:
         lines.append(f"error      {error_line(status.error)}")
+
     return "\n".join(lines)
 
 
@@ -414,7 +426,9 @@ def _lock_rows(info: LockInfo) -> list[tuple[str, str, str, str, str, str]]:
     waiting = str(info.waiting)
     if info.job:
         return [(info.name, info.mode, "", "", f"job {info.job}", waiting)]
-    owners = info.holders or info.delayed_by  # During a lock delay, show the holders that were lost.
+
+    # During a lock delay, show the holders that were lost.
+    owners = info.holders or info.delayed_by
     if not owners:
         return [(info.name, info.mode, "", "", "", waiting)]
     return [
