@@ -67,10 +67,12 @@ def worker_address(directory: ClusterDir, settings: Settings) -> BindAddress:
             f"--host (worker.host) must be an address at which other machines reach this worker, not {host}; to "
             f"listen on all interfaces, use --bind {host}"
         )
+
     masters = [split_address(address)[0] for address in directory.addresses]
     check_hosts([host or masters[0]], settings)
     if bind:
         check_hosts([bind], settings)
+
     if not host:
         if bind and not _is_wildcard(bind):
             host = bind
@@ -78,6 +80,7 @@ def worker_address(directory: ClusterDir, settings: Settings) -> BindAddress:
             host = _wait_for(lambda: _default_host(masters))
     if is_loopback(host) and not all(map(is_loopback, masters)):
         logger.warning("this worker advertises %s: workers on other machines cannot fetch its map output", host)
+
     listening_host = _wait_for(lambda: _listening_host(bind or host))
     return BindAddress(
         host=listening_host,
@@ -119,6 +122,7 @@ def _default_host(masters: Sequence[str]) -> str:
     """
     if all(map(is_loopback, masters)):
         return masters[0]
+
     problems = []
     local_master = ""
     for master in masters:
@@ -127,6 +131,7 @@ def _default_host(masters: Sequence[str]) -> str:
         except Unavailable as error:
             problems.append(str(error))
             continue
+
         sources = [source for source in map(_source_address, destinations) if source]
         for source in sources:
             if not is_loopback(source):
@@ -135,7 +140,9 @@ def _default_host(masters: Sequence[str]) -> str:
             local_master = master
         else:
             problems.append(f"there is no route to {master}")
-    if local_master:  # That master is on this machine, so its name also reaches this worker.
+
+    # The name of a master on this machine also reaches this worker.
+    if local_master:
         return local_master
     raise Unavailable(f"cannot find the address of this worker without --host: {'; '.join(problems)}")
 

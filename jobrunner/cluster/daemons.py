@@ -89,11 +89,15 @@ def serve_master_of(directory: ClusterDir, master_id: int, address: BindAddress,
 
     raise_descriptor_limit()
     sys.setswitchinterval(SWITCH_INTERVAL_S)
-    directory.refresh_member(master_id)  # Prefer the UUID in master-N/ to the one in cluster.json.
+
+    # Prefer the UUID in master-N/ to the one in cluster.json.
+    directory.refresh_member(master_id)
     config = _master_config(directory, master_id)
     serving = serve_master(config, address.host, address.port, load_web=load_master_web, handle_sigint=handle_sigint)
     file = config.directory / MEMBER_FILE
-    try:  # The wrappers keep garbage collection pauses short, and stop the master if its directory disappears.
+
+    # The wrappers keep garbage collection pauses short, and stop the master if its directory disappears.
+    try:
         status = run_loop(with_short_gc_pauses(run_in_own_directory(serving, file, config.member)))
         if status:  # Report a deleted directory if that was the cause.
             check_own_directory(str(file), config.member)
@@ -140,11 +144,14 @@ def serve_worker_of(
         from jobrunner.worker.directory import IDENTITY_FILE, AgentConfig
         from jobrunner.worker.resources import find_gpus, worker_capacity
 
-    raise_descriptor_limit()  # Affects only this process: user code inherits the old limit from the fork server.
+    # Affects only this process: user code inherits the old limit from the fork server.
+    raise_descriptor_limit()
     worker_directory = directory.path / f"worker-{number}"
     worker_directory.mkdir(mode=0o700, exist_ok=True)
     file = directory.file
-    if file.reserved is None:  # `reserved` is set only for a worker on Ray, whose slots are added on demand.
+
+    # `reserved` is set only for a worker on Ray, whose slots are added on demand.
+    if file.reserved is None:
         slots = directory.worker_slots(settings)
         capacity, gpus = worker_capacity(settings, slots=slots, number=number, workers=max(1, len(file.workers)))
     else:
@@ -196,7 +203,8 @@ def redirect_to_log(daemon_directory: Path) -> None:
     log = os.open(daemon_directory / f"{role}.log", os.O_WRONLY | os.O_CREAT | os.O_APPEND, 0o600)
     os.dup2(log, 1)
     os.dup2(log, 2)
-    if log > 2:  # The log itself gets descriptor 0, 1 or 2 if that standard stream was closed.
+    # The log itself gets descriptor 0, 1 or 2 if that standard stream was closed.
+    if log > 2:
         os.close(log)
 
 
@@ -212,11 +220,14 @@ def run_master(config: Path, master_id: int, *, init: bool, join: bool, bind: st
                 else:
                     settings = Settings()
                 create_cluster_dir(path, settings, workers=0, slots=0)
+
     directory = ClusterDir.read(path)
     settings = _master_settings(directory, bind)
-    directory.check_rules(settings)  # Check the consensus settings before master-N/ is created or renamed.
+    # Check the consensus settings before master-N/ is created or renamed.
+    directory.check_rules(settings)
     if (init or join) and not _make_member(path, master_id, settings, join=join):
         return 0
+
     directory = ClusterDir.read(path)
     address = master_address(directory.master(master_id), settings)
     import_http()
@@ -296,8 +307,11 @@ def run_worker(config: Path, number: int | None, options: WorkerOptions) -> int:
 
     settings = _worker_settings(directory, number, options)
     address = worker_address(directory, settings)
-    fork_server = start_fork_server(may_fork=has_hash_seed())  # Fork only if this process has the tasks' hash seed.
-    number = _claim_number(directory, number)  # After the fork, so that no child inherits the lock.
+
+    # Fork only if this process has the tasks' hash seed.
+    fork_server = start_fork_server(may_fork=has_hash_seed())
+    # Claim the number after the fork, so that no child inherits the lock.
+    number = _claim_number(directory, number)
     import_http()
     status = run_logged(lambda: serve_worker_of(directory, number, settings, address, fork_server, handle_sigint=True))
     if status == RESTART_STATUS:
@@ -334,9 +348,12 @@ def _claim_number(directory: ClusterDir, requested_number: int | None) -> int:
     If `requested_number` is None, prefer directories with map output, so that the output is reused or deleted.
     """
     if requested_number is not None:
-        _claim(directory, requested_number)  # If the directory is in use, the worker fails as it starts.
+        # If the directory is in use, the worker fails as it starts.
+        _claim(directory, requested_number)
         return requested_number
-    first_number = len(directory.file.workers)  # Lower numbers are reserved for `cluster up`.
+
+    # Lower numbers are reserved for `cluster up`.
+    first_number = len(directory.file.workers)
     worker_directories = {path.parent.parent for path in directory.path.glob("worker-*/blocks/*")}
     names = [worker_directory.name.removeprefix("worker-") for worker_directory in worker_directories]
     with_output = sorted(int(name) for name in names if name.isdecimal() and int(name) >= first_number)

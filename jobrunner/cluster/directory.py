@@ -301,7 +301,8 @@ def set_aside(directory: Path) -> Path | None:
     if not directory.exists():
         return None
     with suppress(OSError):
-        (directory / BOOTSTRAP_FILE).unlink()  # A directory that holds only this file was never used.
+        # A directory that holds only this file was never used.
+        (directory / BOOTSTRAP_FILE).unlink()
         directory.rmdir()
         return None
     number = 1
@@ -328,6 +329,7 @@ def create_cluster_dir(
     """
     check_new_group(settings.cluster, len(addresses) or settings.cluster.masters)
     claim_directory(path, settings)
+
     host = canonical_host(settings.cluster.host)
     ui_address(settings.web)  # Only validates the setting.
     check_hosts([host, *(address.rpartition(":")[0] for address in addresses)], settings)
@@ -336,6 +338,7 @@ def create_cluster_dir(
     else:
         ports = free_ports(host, settings.cluster.masters + workers)
         addresses = [join_address(host, ports.pop()) for _ in range(settings.cluster.masters)]
+
     masters = [
         Daemon(number, address, daemon_argv("master", path, number), member=uuid.uuid4().hex)
         for number, address in enumerate(addresses)
@@ -344,6 +347,7 @@ def create_cluster_dir(
     directory = ClusterDir(path, file, secrets.token_hex(32))
     for port in ports:
         add_worker(directory, port=port)
+
     write_private(path / TOKEN_FILE, directory.token.encode() + b"\n")
     if slots and settings.worker.slots:
         worker = msgspec.structs.replace(settings.worker, slots=slots)
@@ -485,7 +489,9 @@ def _reserve_port(host: str, port: int) -> bool:
             probe.bind((host, port))
         except OSError:
             return False
-        with suppress(OSError):  # A firewall may block the connection, but the port is still free.
+
+        # A firewall may block the connection, but the port is still free.
+        with suppress(OSError):
             # On Linux, a server can reuse the port only if this socket also sets SO_REUSEADDR.
             probe.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
             probe.settimeout(_RESERVE_TIMEOUT_S)

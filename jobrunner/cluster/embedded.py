@@ -161,7 +161,8 @@ class EmbeddedCluster:
             self._supervisor.settimeout(_CHECK_INTERVAL_S)
             self._watcher = threading.Thread(target=self._watch, name="crash-loop", daemon=True)
             self._watcher.start()
-        elif self._failure:  # The cluster failed while this job was being planned.
+        elif self._failure:
+            # The cluster failed while this job was being planned.
             callback(self._failure)
 
     def _watch(self) -> None:
@@ -218,7 +219,8 @@ class EmbeddedCluster:
                 self.ray_workers.stop()
             _stop_supervisor(self._supervisor, self._pids)
             if self._watcher is not None:
-                self._watcher.join(_CHECK_INTERVAL_S)  # A process with threads cannot fork its next cluster.
+                # A process with threads cannot fork its next cluster.
+                self._watcher.join(_CHECK_INTERVAL_S)
             self._save_or_delete_finished_work()
             if not self._is_kept:
                 remove_tree(str(self.directory))
@@ -327,8 +329,11 @@ def _supervisor_main(
     command: socket.socket, fork_server: ForkServerHandle | None, shares_hash_seed: bool, owner_pid: int
 ) -> int:
     for number in (signal.SIGINT, signal.SIGHUP, signal.SIGTERM):
-        signal.signal(number, signal.SIG_IGN)  # The supervisor exits only when the command does.
-    signal.pthread_sigmask(signal.SIG_UNBLOCK, [signal.SIGINT])  # It may have been blocked during startup.
+        # The supervisor exits only when the command does.
+        signal.signal(number, signal.SIG_IGN)
+
+    # SIGINT may have been blocked during startup.
+    signal.pthread_sigmask(signal.SIG_UNBLOCK, [signal.SIGINT])
     sockets = [command] if fork_server is None else [command, fork_server.socket]
     # Do not hold the program's pipes, ports and locks open.
     redirect_to_null_except([sock.fileno() for sock in sockets])
@@ -396,7 +401,9 @@ class _Supervisor:
             self._stop_all()
             if self._fork_server is not None:
                 self._fork_server.close()
-        if self._children:  # The command may have been killed between two runs, leaving its directory behind.
+
+        # The command may have been killed between two runs, leaving its directory behind.
+        if self._children:
             run_directory.delete_if_no_job(self._path)
         return 0
 
@@ -404,11 +411,14 @@ class _Supervisor:
         from jobrunner.cluster.daemons import import_http
 
         self._path = path
-        run_directory.lock_directory(path)  # Children inherit the lock, so it is held while any of them is alive.
+
+        # Children inherit the lock, so it is held while any of them is alive.
+        run_directory.lock_directory(path)
         directory = ClusterDir.read(path)
         settings = directory.settings()  # The children inherit the parsed file.
         if len(directory.file.workers) > 1 or settings.notify or settings.web.listen:
-            import_http()  # Import once for all children. Without these features, a cluster rarely uses HTTP.
+            # Import once for all children. Without these features, a cluster rarely uses HTTP.
+            import_http()
         if settings.resume.bytes_max:
             self._work_caches = run_directory.finished_work_directories(path)
         for daemon in directory.file.masters:
@@ -432,7 +442,8 @@ class _Supervisor:
         child.pid = pid
         child.started = time.monotonic()
         if child.name == "worker-0" and self._fork_server is not None:
-            self._fork_server.close()  # The worker owns it now, and starts a new one after a restart.
+            # The worker owns the fork server now, and starts a new one after a restart.
+            self._fork_server.close()
             self._fork_server = None
 
     def _run_master(self, directory: ClusterDir, master_id: int) -> int:
@@ -451,7 +462,8 @@ class _Supervisor:
 
         def serve() -> int:
             settings = directory.settings()
-            worker = msgspec.structs.replace(settings.worker, grace_ms=0)  # It stops only with the whole cluster.
+            # This worker stops only with the whole cluster.
+            worker = msgspec.structs.replace(settings.worker, grace_ms=0)
             settings = msgspec.structs.replace(settings, worker=worker)
             return serve_worker_of(
                 directory, number, settings, address, fork_server, handle_sigint=False, finished=self._work_caches
@@ -461,7 +473,8 @@ class _Supervisor:
 
     def _supervise(self, owner_pid: int) -> None:
         """Restart dead processes until the command closes its socket or dies."""
-        while os.getppid() == owner_pid:  # A fork of the command may hold the socket open.
+        # A fork of the command may hold the socket open.
+        while os.getppid() == owner_pid:
             restart_times = [child.restart_at for child in self._children if not child.pid and child.restart_at]
             timeout_s = _CHECK_INTERVAL_S
             if restart_times:
@@ -520,7 +533,8 @@ class _Supervisor:
 
         Masters have persisted everything they acknowledged, and there is no successor to transfer leadership to.
         """
-        for child in reversed(self._children):  # Signal the workers first, since they take longest to exit.
+        # Signal the workers first, since they take longest to exit.
+        for child in reversed(self._children):
             if child.pid:
                 os.kill(child.pid, signal.SIGTERM if child.is_worker else signal.SIGKILL)
                 os.kill(child.pid, signal.SIGCONT)
@@ -545,7 +559,9 @@ def _import_for_rpc() -> None:
     from jobrunner.protocol.messages import message_decoder
 
     message_decoder()
-    msgspec.convert({}, Settings)  # The first conversion inspects the types of all settings.
+
+    # The first conversion inspects the types of all settings.
+    msgspec.convert({}, Settings)
 
     with contextlib.suppress(ImportError):
         import uvloop  # noqa: F401
@@ -572,5 +588,6 @@ def _become_daemon(path: Path, name: str, close: list[socket.socket]) -> None:
     from jobrunner.cluster.daemons import redirect_to_log, start_logging
 
     redirect_to_log(path / name)
-    open_stdio()  # In a notebook, sys.stderr does not write to file descriptor 2.
+    # In a notebook, sys.stderr does not write to file descriptor 2.
+    open_stdio()
     start_logging()

@@ -48,22 +48,28 @@ def cluster_up(directory: Path, settings: Settings, *, workers: int, slots: int 
     logs, after stopping the daemons that this call started. If the cluster accepts jobs although some daemons fail to
     start, the others keep running and the error notes this.
     """
-    refuse_during_import()  # A worker that imports the user's script must not start another cluster.
+    # A worker that imports the user's script must not start another cluster.
+    refuse_during_import()
+
     directory = directory.absolute()
     with locked(directory):
         if (directory / CLUSTER_FILE).exists():
             cluster = ClusterDir.read(directory)
             cluster.check_local()
-            cluster.check_rules(settings)  # The consensus protocol and the commit quorum cannot change.
-            mark_kept(directory)  # If a killed `jobrunner run` left this directory, later runs must not delete it.
+            cluster.check_rules(settings)
+            # If a killed `jobrunner run` left this directory, later runs must not delete it.
+            mark_kept(directory)
             _add_workers(cluster, workers)
         else:
             cluster = create_cluster_dir(directory, settings, workers=workers, slots=slots or 0)
-        cluster.install_staged()  # Move into place any master directories that an interrupted recovery has left.
+
+        # Move into place any master directories that an interrupted recovery has left.
+        cluster.install_staged()
         for daemon in cluster.file.masters:
             if not daemon.founded:  # Its data directory has never been created.
                 cluster.init_master(daemon.id)
         cluster.write()
+
         started: list[Daemon] = []
         try:
             started = start_missing(cluster)
@@ -71,6 +77,7 @@ def cluster_up(directory: Path, settings: Settings, *, workers: int, slots: int 
         except BaseException:
             stop_daemons(started)
             raise
+
     if problems:
         first, *others = problems
         for other in others:
@@ -105,7 +112,8 @@ def ignored_options(cluster: ClusterDir, settings: Settings, *, workers: int | N
     remedy = f"to change it, edit {SETTINGS_FILE} between `cluster down` and `cluster up`"
     for section, values in msgspec.to_builtins(current).items():
         for key, value in values.items():
-            requested = requested_sections[section].get(key, value)  # Queues and notification sinks may be absent.
+            # Queues and notification sinks may be absent.
+            requested = requested_sections[section].get(key, value)
             if requested != value and (section, key) not in _COUNT_SETTINGS:
                 lines.append(f"{section}.{key}: stays {value}, not {requested}; {remedy}")
     return lines
@@ -156,10 +164,13 @@ def start_daemons(cluster: ClusterDir, daemons: Sequence[tuple[str, Daemon]]) ->
 
 def _prepare_daemon(cluster: ClusterDir, role: str, daemon: Daemon) -> None:
     """Start the shell that will exec the daemon."""
-    daemon.move_to(cluster.path)  # Update its command line, in case the directory or the interpreter has moved.
+    # Update the daemon's command line, in case the directory or the interpreter has moved.
+    daemon.move_to(cluster.path)
     daemon_directory = cluster.path / f"{role}-{daemon.id}"
     daemon_directory.mkdir(mode=0o700, exist_ok=True)
-    env = environment_with_hash_seed()  # Without the seed, a worker would have to re-execute itself.
+
+    # Without the seed, a worker would have to re-execute itself.
+    env = environment_with_hash_seed()
     with open(daemon_directory / f"{role}.log", "ab") as log:
         process = subprocess.Popen(
             ["/bin/sh", "-c", _WAIT_THEN_EXEC_SCRIPT, "sh", *daemon.argv],
@@ -220,25 +231,30 @@ def masters_of(cluster: ClusterDir) -> MasterClient:
 async def _wait_until_ready(cluster: ClusterDir, timeout_s: float) -> list[JobrunnerError]:
     masters = masters_of(cluster)
     deadline = time.monotonic() + timeout_s
-    call_timeout_s = cluster.settings().probe_timeout_s / 3  # Short: dead daemons are noticed only between requests.
+    # Keep calls short, because dead daemons are noticed only between requests.
+    call_timeout_s = cluster.settings().probe_timeout_s / 3
     missing: list[str] | None = None  # None while there is no leader.
+
     try:
         while time.monotonic() < deadline:
             _check_startup(cluster)
             if cluster.file.ray is None and _has_newly_dead_daemon(cluster):
                 start_missing(cluster)
+
             try:
                 info = await fetch_cluster_info(lambda request: masters.call(request, deadline_s=call_timeout_s))
             except Unavailable:
                 missing = None
                 _check_startup(cluster, has_leader=False)
                 continue
+
             missing = _describe_unjoined(cluster, info)
             if not missing:
                 return _check_startup(cluster)  # A daemon may have exited during the request.
             await asyncio.sleep(_POLL_S)
     finally:
         await masters.close()
+
     if missing is None:
         raise Unavailable(f"no leader elected after {timeout_s:g} s: see {cluster.path}/master-*/master.log")
     late: list[JobrunnerError] = [Unavailable(f"{text} after {timeout_s:g} s") for text in missing]
@@ -334,7 +350,8 @@ def cluster_down(directory: Path) -> list[str]:
 def stop_daemons(daemons: list[Daemon]) -> None:
     """Stop daemons without draining them. Send SIGKILL after a grace period."""
     for daemon in daemons:
-        _signal(daemon, signal.SIGTERM)  # A daemon that is still starting may ignore SIGINT.
+        # A daemon that is still starting may ignore SIGINT.
+        _signal(daemon, signal.SIGTERM)
         _signal(daemon, signal.SIGINT)
         _signal(daemon, signal.SIGCONT)
     deadline = time.monotonic() + _STOP_GRACE_S
@@ -352,5 +369,6 @@ def _signal(daemon: Daemon, number: signal.Signals) -> None:
 
 
 def _alive(daemon: Daemon) -> bool:
-    _exit_status(daemon)  # Reap the child if it has exited; a zombie would still look alive.
+    # Reap the child if it has exited; a zombie would still look alive.
+    _exit_status(daemon)
     return daemon.alive

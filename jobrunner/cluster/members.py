@@ -145,7 +145,7 @@ def remove_master(directory: Path, id_or_member: str, *, timeout_s: float, log: 
 def _read_local_cluster(directory: Path) -> ClusterDir:
     cluster = ClusterDir.read(directory)
     cluster.check_local()
-    cluster.check_rules(cluster.settings())  # The consensus protocol and the commit quorum must be unchanged.
+    cluster.check_rules(cluster.settings())
     return cluster
 
 

@@ -72,7 +72,8 @@ def early_fork_server(
 ) -> Iterator[None]:
     """Start the fork server for a run that is expected in the block. It is killed at the end if no run has taken it."""
     if _preforked.get() is None:
-        with contextlib.suppress(SpecError):  # A run that needs a fork server raises this again.
+        # A run that needs a fork server raises this again.
+        with contextlib.suppress(SpecError):
             _preforked.set(_PreforkedServer(_start(shares_hash_seed, preload), shares_hash_seed, inherited_state))
     try:
         yield
@@ -102,7 +103,8 @@ def take_fork_server(*, shares_hash_seed: bool) -> ForkServerHandle:
 
 
 def _start(shares_hash_seed: bool, preload: Sequence[str] = ()) -> ForkServerHandle:
-    refuse_during_import()  # A module that a worker is importing must not start a cluster.
+    # A module that a worker is importing must not start a cluster.
+    refuse_during_import()
     if shares_hash_seed and portability.can_fork():
         with fast_imports():
             import_shared_modules()
@@ -128,4 +130,5 @@ def import_shared_modules() -> None:
     import jobrunner.protocol.secret_masking
     import jobrunner.worker.core.attempts
 
-    assert jobrunner.Job is not None  # Triggers the lazy import, which nearly every job needs.
+    # Triggers the lazy import, which nearly every job needs.
+    assert jobrunner.Job is not None

@@ -82,12 +82,15 @@ class Recovery:
         self.cluster = cluster
         _check_stopped(cluster)
         _check_unreachable(cluster)
-        cluster.install_staged()  # Finishes an interrupted recovery by moving its new master directories into place.
+
+        # Finishes an interrupted recovery by moving its new master directories into place.
+        cluster.install_staged()
         self.settings = cluster.settings()
         daemons = (*cluster.file.masters, *cluster.file.workers)
         # True if the daemons are started by hand or by a service manager, and not by `cluster up`.
         self.is_started_by_operator = cluster.file.ray is None and not any(daemon.pid for daemon in daemons)
-        cluster.check_rules(self.settings)  # The consensus protocol and the commit quorum must be unchanged.
+        cluster.check_rules(self.settings)
+
         self.masters = [_examine_master(cluster, daemon.id) for daemon in cluster.file.masters]
         usable = [master for master in self.masters if not master.problem]
         if not usable:
@@ -161,17 +164,22 @@ class Recovery:
         _check_clock(now_ms, replayed.at_ms)
         cluster.drop_staged()
         reset_for_new_group(replayed.state, now_ms)
+
         cluster.file.cluster_id = uuid.uuid4().hex
         for daemon in cluster.file.masters:
             daemon.member = uuid.uuid4().hex
             daemon.pid = 0
-            daemon.founded = True  # Records that its directory exists. If the directory is lost, it must not vote.
-            daemon.joins = False  # It is an initial member, and does not join a running group.
+            # From now on, this master must not vote if its directory is lost.
+            daemon.founded = True
+            # It is an initial member, and does not join a running group.
+            daemon.joins = False
+
         snapshot = _snapshot(cluster, replayed.state, index=log.last_index, epoch=_highest_term(self.masters))
         for daemon in cluster.file.masters:
             cluster.make_member(daemon.id, cluster.staged(daemon.id), snapshot)
         for worker in sorted(cluster.path.glob("worker-*/directory.json")):
             adopt_directory(str(worker.parent), cluster.cluster_id)
+
         cluster.write()
         cluster.install_staged()
 

@@ -79,14 +79,16 @@ class ClusterFiles(msgspec.Struct, frozen=True):
         return cls(cluster.file, settings, secrets)
 
     def __repr__(self) -> str:
-        return f"ClusterFiles({self.file.cluster_id})"  # Ray shows the arguments of calls in some errors.
+        # Ray shows the arguments of calls in some errors.
+        return f"ClusterFiles({self.file.cluster_id})"
 
     def write(self, directory: Path) -> ClusterDir:
         """Create a copy that only this user can read. Raises SpecError."""
         try:
             check_daemon_directory(directory)
             make_directories(directory, levels=len(directory.parts))
-            check_daemon_directory(directory)  # Another user may have created the directory first.
+            # Another user may have created the directory first.
+            check_daemon_directory(directory)
         except OSError as error:
             raise SpecError(f"ray.directory: cannot create {directory}: {error.strerror}") from None
         settings = self.settings
@@ -188,7 +190,8 @@ class _DaemonProcess:
         """Stop the daemon without draining it, and do not restart it."""
         self._stopping.set()
         if (process := self._process) is not None:
-            process.send_signal(signal.SIGTERM)  # A daemon that is still starting may ignore SIGINT.
+            # A daemon that is still starting may ignore SIGINT.
+            process.send_signal(signal.SIGTERM)
             process.send_signal(signal.SIGINT)
             with contextlib.suppress(TimeoutError):
                 self.ended.result(_STOP_GRACE_S)
@@ -252,7 +255,8 @@ class WorkerActor:
 
         working_directory = self._directory
         if "working_dir" in import_ray().get_runtime_context().runtime_env:
-            working_directory = Path.cwd()  # Tasks expect the files of the runtime environment there.
+            # Tasks expect the files of the runtime environment there.
+            working_directory = Path.cwd()
         variables = {"CUDA_VISIBLE_DEVICES": ",".join(spec.grant.gpus), "OMP_NUM_THREADS": spec.grant.threads}
         self._daemon = _DaemonProcess("worker", self._directory, spec.number, is_final=lambda status: status >= 0)
         self._daemon.start("--host", listening_host(files.settings), directory=working_directory, variables=variables)

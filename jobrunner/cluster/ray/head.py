@@ -184,6 +184,7 @@ def _start_head(directory: Path, settings: Settings, cpus: int) -> tuple[str, in
     """Start a local Ray head with `cpus` CPUs. It outlives this command."""
     directory.mkdir(mode=0o700, parents=True, exist_ok=True)
     _create_token()
+
     port = free_ports("127.0.0.1", 1)[0]
     log = directory / "ray.log"
     argv = [sys.executable, "-P", "-m", "ray.scripts.scripts", "start", "--head", "--block"]
@@ -199,6 +200,7 @@ def _start_head(directory: Path, settings: Settings, cpus: int) -> tuple[str, in
             cwd=directory,
             env={**os.environ, "RAY_gcs_rpc_server_reconnect_timeout_s": str(settings.ray.reconnect_timeout_s)},
         )
+
     address = f"127.0.0.1:{port}"
     timeout_s = max(_START_TIMEOUT_S_MIN, settings.cluster.start_timeout_ms / 1000)
     deadline = time.monotonic() + timeout_s
@@ -209,6 +211,7 @@ def _start_head(directory: Path, settings: Settings, cpus: int) -> tuple[str, in
         if connect(address, settings, required=False):
             return address, process.pid
         time.sleep(_POLL_S)
+
     process.kill()
     raise Unavailable(f"Ray did not start within {timeout_s:g} s: see {log}")
 
@@ -241,14 +244,18 @@ def is_reachable(address: str, settings: Settings) -> bool:
             header = connection.recv(9, socket.MSG_WAITALL)
     except OSError:
         return False
-    return len(header) == 9 and header[3] == _SETTINGS_FRAME  # An HTTP/2 frame header has 9 bytes; byte 3 is the type.
+
+    # An HTTP/2 frame header has 9 bytes; byte 3 is the type.
+    return len(header) == 9 and header[3] == _SETTINGS_FRAME
 
 
 def stop_head(pid: int, started: int) -> bool:
     """Stop the Ray head with this pid and start time. Return False if it was not running."""
     if not process_alive(pid) or (started and process_start_time(pid) != started):
         return False
-    os.kill(pid, signal.SIGTERM)  # It stops its own children first, which takes a while.
+
+    # Ray stops its own children first, which takes a while.
+    os.kill(pid, signal.SIGTERM)
     deadline = time.monotonic() + _STOP_GRACE_S
     while process_alive(pid):
         if time.monotonic() > deadline:
@@ -299,7 +306,9 @@ def _local_address() -> str:
     from_environment = os.environ.get("RAY_ADDRESS", "")
     if from_environment == "auto" or from_environment.startswith(("http://", "https://")):  # HTTP is for `ray job`.
         from_environment = ""
-    if from_environment or other_writers(utils.get_ray_address_file(None)):  # Any user can create that file in /tmp.
+
+    # Any user can create Ray's address file in /tmp.
+    if from_environment or other_writers(utils.get_ray_address_file(None)):
         return from_environment
     return utils.read_ray_address(None) or ""
 

@@ -88,7 +88,8 @@ def _clean_up_run(directory: Path) -> None:
 
     for _ in range(_TRIES):
         time.sleep(_ACTOR_EXIT_S)
-        delete_killed_run(directory, keep_record=True)  # Leaves a note for a later run to clean up an object store.
+        # Leaves a note for a later run to clean up an object store.
+        delete_killed_run(directory, keep_record=True)
         if not any(directory.glob("master-*")):
             return
 

@@ -54,7 +54,8 @@ class RayWorkers:
         """Stop the workers."""
         self.scaler.stop()
         with contextlib.suppress(BrokenPipeError):
-            os.write(self._janitor_pipe, b"\n")  # Tells the janitor process that no cleanup is needed.
+            # Tells the janitor process that no cleanup is needed.
+            os.write(self._janitor_pipe, b"\n")
         self.close_descriptors()
 
     def close_descriptors(self) -> None:
@@ -102,7 +103,8 @@ class _ScalerInChild:
             stdout=subprocess.PIPE,
             text=True,
             env=janitor.python_environment(),
-            start_new_session=True,  # Ctrl-C must leave the workers running until the job is cleaned up.
+            # Ctrl-C must leave the workers running until the job is cleaned up.
+            start_new_session=True,
         )
         self._response = ""
 

@@ -67,6 +67,7 @@ def ray_up(directory: Path, address: str, settings: Settings) -> tuple[ClusterDi
     """
     directory = directory.absolute()
     placement.check_section(settings.ray)
+
     with locked(directory), ray_connection_scope():
         if (directory / CLUSTER_FILE).exists():
             cluster = ClusterDir.read(directory)
@@ -80,18 +81,22 @@ def ray_up(directory: Path, address: str, settings: Settings) -> tuple[ClusterDi
             ref = RayClusterRef(address, settings.ray.namespace)
             _record_head(ref, address, head_pid)
             cluster = _new_cluster(directory, ref, settings)
+
         start_masters(cluster)
         for problem in wait_until_ready(cluster):
             raise problem
         _start_scaler(cluster)  # The actor that adds and removes workers as demand changes.
+
         warnings = []
         current = cluster.settings()
         if (current.ray.workers_max, current.worker.slots) != (settings.ray.workers_max, settings.worker.slots):
             warnings.append(f"the cluster keeps its limits: edit {directory / SETTINGS_FILE}, and restart it")
+
         nodes = [status.node for status in _refresh_statuses(cluster).values() if status is not None and status.member]
         if len(set(nodes)) < len(nodes):
             shortage = f"{counted(len(set(nodes)), 'node')} for {len(nodes)} masters"
             warnings.append(f"{shortage}: until Ray has more with free CPUs, the loss of one may stop the cluster")
+
         return cluster, warnings
 
 
@@ -106,7 +111,8 @@ def _start_scaler(cluster: ClusterDir) -> None:
     try:
         placement.results_of([scaler.check.remote()])
     except JobrunnerError:
-        import_ray().kill(scaler)  # The next `cluster up` must not reuse the failed scaler.
+        # The next `cluster up` must not reuse the failed scaler.
+        import_ray().kill(scaler)
         raise
 
 

@@ -65,25 +65,30 @@ def start_masters(cluster: ClusterDir) -> None:
     if not cluster.file.masters:
         _start_first_masters(cluster)
         return
+
     running = {_master_id_of(name) for name in actors_of(cluster, "master")}
     missing = [daemon for daemon in cluster.file.masters if daemon.id not in running]
     if not missing:
         return
+
     pattern = cluster.settings().ray.directory
     find_members = import_ray().remote(num_cpus=0)(_stored_members)
     nodes = list(ray_view().nodes)
     members = [daemon.member for daemon in missing]
     calls = [find_members.options(scheduling_strategy=on_node(node)).remote(pattern, members) for node in nodes]
     members_by_node = dict(zip(nodes, results_of(calls), strict=True))
+
     occupied: list[str] = []
     lost_ids = []
     for daemon in missing:
         nodes_with_log = [node for node in nodes if daemon.member in members_by_node[node]]
         if nodes_with_log:
-            occupied.append(min(nodes_with_log, key=occupied.count))  # Nodes on one machine may share the directory.
+            # Nodes on one machine may share the directory.
+            occupied.append(min(nodes_with_log, key=occupied.count))
             _create_master(cluster, daemon, occupied[-1])
         else:
             lost_ids.append(str(daemon.id))
+
     count = len(cluster.file.masters)
     quorum = cluster.file.quorums(count).election
     if count - len(lost_ids) < quorum:
@@ -101,6 +106,7 @@ def _start_first_masters(cluster: ClusterDir) -> None:
     """Start a new group. Its members are recorded last, so that after a failure, the next `cluster up` starts over."""
     for actor in actors_of(cluster, "master").values():
         _stop_actor(actor, deletes=True)
+
     nodes = ray_view().nodes
     occupied: list[str] = []
     actors = []
@@ -112,9 +118,11 @@ def _start_first_masters(cluster: ClusterDir) -> None:
         daemon = Daemon(number, "", [], member=uuid.uuid4().hex)
         cluster.file.masters.append(daemon)
         actors.append(_create_master(cluster, daemon, node))
+
     addresses = results_of([actor.choose_address.remote() for actor in actors])
     for daemon, address in zip(cluster.file.masters, addresses, strict=True):
         daemon.address = address
+
     results_of([actor.create.remote(ClusterFiles.read(cluster)) for actor in actors])
     for daemon in cluster.file.masters:
         daemon.founded = True  # Its directory has been created.
@@ -178,6 +186,7 @@ class MasterReplacer:
         self._silent_since = {name: self._silent_since.get(name, now) for name in actors if name not in statuses}
         record_masters(self._cluster, statuses)
         self._write_seeds()
+
         node_of = {status.member: status.node for status in statuses.values() if status.starts and not status.has_ended}
         async with connect_to_group(self._cluster, 2 * _CALL_TIMEOUT_S) as group:
             members = await group.members()
@@ -185,11 +194,13 @@ class MasterReplacer:
             # Of several voters with one id, the last is kept, so those on draining nodes are sorted first.
             voters.sort(key=lambda member: nodes[node_of[member.member]].removal_in_s is None)
             member_by_id = {member.id: member.member for member in voters}
+
             # Lost masters come first, because the group refuses changes that would leave it without a quorum.
             for number in sorted(range(len(self._cluster.file.masters)), key=member_by_id.__contains__):
                 names = [name for name in actors if _master_id_of(name) == number]
                 if any(now - self._silent_since.get(name, -math.inf) < _RESTART_TIMEOUT_S for name in names):
                     continue
+
                 kept_member = member_by_id.get(number, "")
                 same_id = [member for member in members if member.id == number]
                 others = [member for member in same_id if member.member != kept_member]
@@ -198,7 +209,9 @@ class MasterReplacer:
                 for name in names:
                     status = statuses.get(name)
                     if status is None or status.member != kept_member:
-                        _stop_actor(actors[name], deletes=False)  # A damaged log may still be needed for a recovery.
+                        # A damaged log may still be needed for a recovery.
+                        _stop_actor(actors[name], deletes=False)
+
                 occupied = [node_of[member] for other, member in member_by_id.items() if other != number]
                 if node := replacement_node(nodes, node_of.get(kept_member), occupied):
                     await self._add(group, number, node)

@@ -99,7 +99,9 @@ def with_tls(settings: Settings, directory: Path) -> Settings:
     """Create certificates in a new cluster's directory, if it listens on its nodes' addresses and has none."""
     if settings.ray.bind == "loopback" or certificates_of(settings.cluster) is not None:
         return settings
-    shutil.rmtree(directory / TLS_DIRECTORY, ignore_errors=True)  # An earlier `cluster up` may have been killed.
+
+    # An earlier `cluster up` may have been killed.
+    shutil.rmtree(directory / TLS_DIRECTORY, ignore_errors=True)
     make_certificates(directory / TLS_DIRECTORY)
     return with_certificates_in(settings, directory / TLS_DIRECTORY)
 

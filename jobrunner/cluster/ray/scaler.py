@@ -325,6 +325,7 @@ class Scaler:
             if name not in descriptions:
                 ray.kill(actor)
         self._must_adopt = False
+
         for name in workers.keys() & descriptions.keys():
             spec: WorkerSpec = descriptions[name]
             worker = PoolWorker(
@@ -334,6 +335,7 @@ class Scaler:
             self._pool.workers.append(worker)
             self._watch(worker, workers[name])
         self._pool.observe(demand, now)
+
         for name in reservations.keys() & descriptions.keys():
             request, *grant = descriptions[name]
             reservation = SlotReservation(msgspec.msgpack.decode(request, type=ResourceRequest))
@@ -353,6 +355,7 @@ class Scaler:
             member = members[call]
             del self._calls[member]
             self._changed_at = now
+
             try:
                 result = ray.get(call)
             except ActorUnschedulableError:  # Its node is leaving, or none is large enough yet.

@@ -72,7 +72,8 @@ class Login:
 
     async def handle_tickets(self, request: web.Request, caller: Caller) -> web.Response:
         """Handle POST /tickets. Raises Denied or SpecError."""
-        if caller != Caller(AccessRole.OPERATE):  # Others could pose as any user, or prolong their own access.
+        # Others could pose as any user, or prolong their own access.
+        if caller != Caller(AccessRole.OPERATE):
             raise Denied("tickets require the cluster token")
         params = await _read_body(request, TicketBody)
         roles = [role.name.lower() for role in AccessRole if role is not AccessRole.NONE]
@@ -99,7 +100,8 @@ class Login:
             kind=GrantKind.COOKIE,
             role=caller.role,
             user=caller.user,
-            generation=await authorizer.generation(caller.user),  # Revoking the user's tokens changes this number.
+            # Revoking the user's tokens changes this number.
+            generation=await authorizer.generation(caller.user),
             expires_s=int(expires_s),
         )
         ttl_s = int(expires_s - authorizer.wall())
@@ -116,7 +118,8 @@ class Login:
             return caller, now + COOKIE_TTL_S
         caller = await authorizer.caller_of_token(credentials.token)
         expires_s = now + COOKIE_TTL_S
-        if caller.user:  # Only a personal token has a user and an expiry.
+        # Only a personal token has a user and an expiry.
+        if caller.user:
             expires_s = min(expires_s, authorizer.signer.read(GrantKind.TOKEN, credentials.token, now).expires_s)
         return caller, expires_s
 

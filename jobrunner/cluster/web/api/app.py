@@ -59,7 +59,9 @@ class ResponseCache:
             entry = self._entries[key] = _CacheEntry(self._index(), now, asyncio.create_task(make()))
             if len(self._entries) > _CACHE_ENTRIES_MAX:
                 del self._entries[next(iter(self._entries))]
-        return await asyncio.shield(entry.response)  # One caller's cancellation must not affect the others.
+
+        # One caller's cancellation must not affect the others.
+        return await asyncio.shield(entry.response)
 
 
 def _has_failed(result: asyncio.Task[EncodedResponse]) -> bool:
@@ -87,12 +89,14 @@ class App:
             routes, values = TABLE.find(request.path.removeprefix(API))  # Routes by method; path parameters.
         if not routes:
             return problem(404, "UnknownPath", f"there is no {request.path}")
+
         route = routes.get("GET" if request.method == "HEAD" else request.method)
         if route is None:
             allowed = ", ".join(routes)
             result = problem(405, "UnknownMethod", f"this path accepts {allowed}, not {request.method}")
             result.headers["Allow"] = allowed
             return result
+
         began_at = time.perf_counter()
         try:
             response = await self._call(request, route, values, caller)
@@ -110,18 +114,21 @@ class App:
             raise Denied(f"this request needs the role {route.role.name.lower()}, not {caller.role.name.lower()}")
         if request.method == "POST":
             params = from_body(route.parameters, values, await request.read())
-            await reauthenticate(request)  # The token may have been revoked while a slow client sent the body.
+            # The token may have been revoked while a slow client sent the body.
+            await reauthenticate(request)
         else:
             query = {name: request.query.getall(name) for name in request.query}
             params = from_query(route.parameters, values, query)
 
         async def handle() -> msgspec.Struct | TextResponse | StreamResult:
-            if route.waits:  # The handler mostly waits for other processes, so it must not hold a permit.
+            # The handler mostly waits for other processes, so it must not hold a permit.
+            if route.waits:
                 return await route.handler(self._source, params, caller)
             async with self._acquire_permit():
                 return await route.handler(self._source, params, caller)
 
-        if isinstance(route.response, str):  # A media type: the handler returns text or a stream, not a struct.
+        # A media type: the handler returns text or a stream, not a struct.
+        if isinstance(route.response, str):
             result = await handle()
             if isinstance(result, StreamResult):
                 return await result.serve(request)
@@ -145,13 +152,15 @@ class App:
             if index := self._source.index():
                 headers[INDEX] = str(index)
             result = await handle()
-            body = msgspec.json.encode(public_form(result))  # Omits the type tags that RPC messages have.
+            # Omits the type tags that RPC messages have.
+            body = msgspec.json.encode(public_form(result))
             if accepts_gzip and len(body) >= _COMPRESS_BYTES_MIN:
                 headers["Content-Encoding"] = "gzip"
                 body = await asyncio.to_thread(gzip.compress, body, _GZIP_LEVEL)
             return EncodedResponse(body, headers)
 
-        if route.method == "GET" and min_index.isdecimal():  # Responses do not depend on the caller's identity.
+        # Responses do not depend on the caller's identity.
+        if route.method == "GET" and min_index.isdecimal():
             encoded = await self._cache.get(f"{accepts_gzip} {request.path_qs}", int(min_index[:19]), make)
         else:
             encoded = await make()

@@ -67,11 +67,13 @@ class EventStreams:
         """
         if self.count >= STREAMS_MAX:
             raise Unavailable(f"{STREAMS_MAX} event streams are open: poll for the data instead")
+
         received = EventBatch([], -1)
         if last := _EVENT_ID.fullmatch(request.headers.get("Last-Event-ID", "")):
             index, seen = last.groups("0")
             received = EventBatch([], int(index), int(seen))
         batch = await self._shared_batch_after(source, job, received)
+
         self.count += 1
         try:
             async with sse_response(request, sep="\n", send_timeout=_SEND_TIMEOUT_S) as stream:

@@ -40,9 +40,11 @@ def document(table: RouteTable) -> bytes:
     _, response_schemas = msgspec.json.schema_components([ProblemView, *responses], ref_template=_REF)
     for name, schema in response_schemas.items():
         schemas[name] = _as_response(schema)
+
     paths: dict[str, dict[str, Any]] = {}
     for route in table.routes:
         paths.setdefault(route.path, {})[route.method.lower()] = _operation(route, inputs[route.parameters])
+
     return msgspec.json.encode(
         {
             "openapi": "3.1.0",
@@ -87,6 +89,7 @@ def _operation(route: Route, inputs: dict[str, Any]) -> dict[str, Any]:
         "summary": title.rstrip("."),
         "description": f"{details.strip()}\n\nRequired role: {route.role.name.lower()}.".strip(),
     }
+
     required = inputs.get("required", [])
     fields = {name: schema for name, schema in inputs["properties"].items() if name not in route.path_names}
     operation["parameters"] = [
@@ -99,6 +102,7 @@ def _operation(route: Route, inputs: dict[str, Any]) -> dict[str, Any]:
         needed = [name for name in required if name in fields]
         body = {"type": "object", "properties": fields, "required": needed, "additionalProperties": False}
         operation["requestBody"] = {"required": bool(needed), "content": {"application/json": {"schema": body}}}
+
     if isinstance(route.response, str):
         media_type = route.response
         schema = {}

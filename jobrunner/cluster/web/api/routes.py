@@ -114,7 +114,8 @@ def from_body(kind: type[Parameters], path: Mapping[str, str], body: bytes) -> P
 
 def _convert(arguments: dict[str, object], struct_type: type[Parameters]) -> Parameters:
     try:
-        return msgspec.convert(arguments, struct_type, strict=False)  # Numbers in a path or query arrive as strings.
+        # Numbers in a path or query arrive as strings.
+        return msgspec.convert(arguments, struct_type, strict=False)
     except msgspec.ValidationError as error:
         text, _, location = str(error).partition(" - at `$.")
         if location:

@@ -46,6 +46,7 @@ async def master_metrics(
                   requests, ("route", "status")),
         gauge("event_streams", "Open event streams.", STREAMS.count),
     ]  # fmt: skip
+
     try:
         controller = parts.master.require_leader()
     except NotLeader:
@@ -68,20 +69,24 @@ async def _job_metrics(state: MasterState, totals: EndedTotals, stalled_before_m
     jobs = Counter({(name,): 0 for name in ("queued", "running", "committing")})
     tasks = Counter({(kind, name): 0 for kind in ("map", "reduce") for name in ("open", "running", "done")})
     stalled = 0
+
     for position, job in enumerate(list(state.active.values())):
         if position % _JOBS_BATCH == 0:
             await asyncio.sleep(0)
         totals.add_attempts(job)
         if job.ended:
             continue
+
         jobs[str(job.state),] += 1
         if job.state != JobState.QUEUED and job.history.latest_ms <= stalled_before_ms:
             stalled += 1
+
         for stage in job.stages.values():
             kind = str(stage.spec.kind)
             tasks[kind, "open"] += stage.open_count  # Neither running nor done.
             tasks[kind, "running"] += len(stage.running)
             tasks[kind, "done"] += stage.done
+
     return [
         gauge("jobs", "Unfinished jobs.", jobs, ("state",)),
         gauge("tasks", "Tasks of unfinished jobs.", tasks, ("kind", "state")),
@@ -96,7 +101,8 @@ def _ended_job_metrics(state: MasterState) -> Iterator[Metric]:
 
 
 def _notification_metrics(state: MasterState) -> Iterator[Metric]:
-    zeros = {(sink,): 0.0 for sink in state.outbox.wanted}  # Report every subscribed sink, even an idle one.
+    # Report every subscribed sink, even an idle one.
+    zeros = {(sink,): 0.0 for sink in state.outbox.wanted}
     pending = Counter((event.sink,) for notifications in state.outbox.pending.values() for event in notifications)
     given_up = {(sink,): count for sink, count in state.outbox.given_up.items()}
     yield gauge("notifications_pending", "Notifications awaiting delivery.", zeros | pending, ("sink",))
@@ -109,7 +115,8 @@ def _worker_metrics(parts: MasterParts, controller: Controller) -> Iterator[Metr
     workers = Counter({(worker_state.value,): 0 for worker_state in WorkerState if worker_state != WorkerState.LOST})
     for id, session in state.sessions.live.items():
         is_draining = state.sessions.is_draining(session)
-        is_avoided = controller.health.is_avoided(id)  # The scheduler considers it faulty or slow.
+        # The scheduler avoids a worker that it considers faulty or slow.
+        is_avoided = controller.health.is_avoided(id)
         if id in suspects:
             worker_state = WorkerState.SUSPECT
         elif is_draining:
@@ -119,6 +126,7 @@ def _worker_metrics(parts: MasterParts, controller: Controller) -> Iterator[Metr
         else:
             worker_state = WorkerState.LIVE
         workers[worker_state.value,] += 1
+
     busy = sum(state.assigned.slots.queues.values())
     slots = {("busy",): busy, ("free",): state.assigned.slots_total - busy}
     yield gauge("workers", "Workers with a session.", workers, ("state",))
@@ -151,7 +159,8 @@ def _attempt_metrics(totals: EndedTotals) -> Iterator[Metric]:
         if tally.run_times and kind not in COMMIT_KINDS
     }
     buckets = max((len(counts) for counts, _ in times.values()), default=1)
-    bounds = [2**power / 1000 for power in range(buckets - 1)]  # Bucket N counts durations below 2^N ms.
+    # Bucket N counts durations below 2^N ms.
+    bounds = [2**power / 1000 for power in range(buckets - 1)]
     yield histogram("attempt_duration_seconds", "Duration of successful attempts.", times, bounds, ("kind",))
 
 
@@ -168,10 +177,12 @@ def _metrics_by_job_name(totals: EndedTotals) -> Iterator[Metric]:
             previous = merged.get((label, str(state)), NameTotals())
             latest = max(previous, runs, key=lambda candidate: candidate.ended_ms)
             merged[label, str(state)] = NameTotals(previous.count + runs.count, latest.ended_ms, latest.ran_ms)
+
     labels = ("name", "state")
     counts = {key: total.count for key, total in merged.items()}
     ends = {key: total.ended_ms / 1000 for key, total in merged.items()}
     run_times = {key: total.ran_ms / 1000 for key, total in merged.items()}
+
     yield counter("job_runs", "Finished jobs by name.", counts, labels)
     yield gauge("job_last_end_timestamp_seconds", "End time of the last job with this name.", ends, labels)
     yield gauge(

@@ -92,6 +92,7 @@ class HttpFrontEnd:
         authorizer = self._authorizer
         path = request.path
         authorizer.check_host(request.headers)  # Rejects an unknown name in the Host header.
+
         if request.method in READS:
             if path in ("/livez", "/readyz"):
                 return self._probe(request)
@@ -99,15 +100,18 @@ class HttpFrontEnd:
                 self._files = await asyncio.to_thread(read_static_files)  # Too slow for a master's event loop.
             if path in self._files:
                 return web.Response(body=self._files[path].data, headers=self._files[path].headers)
+
         authorizer.check_origin(request.method, request.headers)
         if path == LOGIN:
             return await self.login.handle_login(request)
+
         try:
             caller = await authorizer.caller(request.headers, request.cookies)
         except Denied as error:
             return problem_of(error, 401)
         if caller.role is AccessRole.NONE:
             return problem_of(Denied("sign in, or send a token: see `jobrunner ui` and `jobrunner token create`"), 401)
+
         request[AUTHORIZER] = authorizer
         for on_authenticated in self.on_authenticated:
             on_authenticated(request)
@@ -216,6 +220,7 @@ class SharedUiServer:
         context = None
         address = ui_address(section)
         assert address is not None, "web.listen is not set"
+
         # A busy port or missing file must not crash the master: the cluster does not depend on the web UI.
         message = ""
         while True:
@@ -230,6 +235,7 @@ class SharedUiServer:
                     message = str(error)
                     logger.error("cannot serve the web UI at web.listen yet: %s", message)
                 await asyncio.sleep(_RETRY_S)
+
         logger.info("serving the web UI at %s://%s", "https" if context else "http", bound)
         await self._reload_certificate(context)
 
@@ -242,7 +248,8 @@ class SharedUiServer:
                     _load_certificate(context, self._section)
                     loaded = current
                     logger.info("loaded the new certificate %s", self._section.tls_cert)
-                except SpecError as error:  # Perhaps only one of the two files has been replaced so far.
+                except SpecError as error:
+                    # Perhaps only one of the two files has been replaced so far.
                     logger.warning("keeping the old certificate: %s", error)
 
 

@@ -29,7 +29,9 @@ class ClientBackend:
 
     async def log(self, info: AttemptInfo, stream: str, offset: int) -> LogChunk:
         addresses = []
-        if self.settings.worker.logs_url:  # Logs are in shared storage, so other workers can serve them too.
+
+        # If logs are in shared storage, other workers can serve them too.
+        if self.settings.worker.logs_url:
             cluster = await fetch_cluster_info(self.call, stale=True)
             addresses = [worker.address for worker in cluster.workers if worker.state != WorkerState.LOST]
         return await read_log(self, info, stream, offset, addresses)
@@ -44,7 +46,8 @@ async def serve_ui(source: ClientBackend, caller: Caller, *, port: int, ticket_s
     Cookies are signed with a per-process secret, so they are useless to any other process. Raises SpecError.
     """
 
-    async def generation(user: str) -> int:  # Grows with each revocation of tokens. This server revokes none.
+    # Grows with each revocation of tokens. This server revokes none.
+    async def generation(user: str) -> int:
         return 0
 
     authorizer = Authorizer(

@@ -32,7 +32,8 @@ class MasterBackend:
         self._leader: MasterClient | None = None
 
     async def call(self, message: Message) -> Message:
-        if isinstance(message, GetCluster) and self._is_follower():  # Only the leader knows the workers' health.
+        # Only the leader knows the workers' health.
+        if isinstance(message, GetCluster) and self._is_follower():
             with contextlib.suppress(Unavailable):
                 return await self._call_leader(GetCluster(after=message.after))
         try:
@@ -50,7 +51,8 @@ class MasterBackend:
         return False
 
     async def _call_leader(self, message: Message) -> Message:
-        timeout_s = 2 * self.settings.probe_timeout_s  # The leader may have to probe other masters in turn.
+        # The leader may have to probe other masters in turn.
+        timeout_s = 2 * self.settings.probe_timeout_s
         response = await self._leader_client().call(message, deadline_s=timeout_s, timeout_s=timeout_s)
         assert isinstance(response, Message)
         return response
@@ -91,7 +93,7 @@ class MasterWebHandler:
             cluster_id=parts.config.cluster_id,
             cluster_token=parts.config.cluster_token,
             host_names=[*settings.web.hosts.split(","), roster.own_address, *roster.other_addresses()],
-            generation=parts.master.token_generation,  # Grows whenever a user's tokens are revoked.
+            generation=parts.master.token_generation,
         )
         self._app = App(self._source)
         self._frontend = HttpFrontEnd(authorizer, self._handle, health=self._health)

@@ -22,12 +22,14 @@ async def worker_metrics(parts: WorkerParts) -> Iterable[Metric]:
     load = await asyncio.to_thread(measure_load, config.directory, config.capacity.memory_bytes)
     busy = sum(1 for _ in parts.core.running())
     free = parts.core.slots_max - busy
+
     seconds: dict[tuple[str, ...], float] = {}
     sizes: dict[tuple[str, ...], float] = {}
     for kind, phases in totals.phase_us.items():
         seconds |= {(kind.value, phase): us / 1e6 for phase, us in phases.items()}
     for kind, phases in totals.phase_bytes.items():
         sizes |= {(kind.value, phase): count for phase, count in phases.items()}
+
     return [
         build_info(),
         gauge("worker_session_start_time_seconds", "Start time of the worker's session with the masters.",
