@@ -36,17 +36,20 @@ class CommandLine(msgspec.Struct, frozen=True):
             if word.startswith("-D") and word != "-D":
                 unparsed.append(word[2:])
                 word = "-D"
+
             name = word.lstrip("-")
             if name == word or name not in _OPTIONS:
                 hint = "; quote a command that has arguments"
                 if name != word:
                     hint = nearest(name, _OPTIONS)
                 raise SpecError(f"{word!r} is not an option of Hadoop Streaming or of jobrunner{hint}")
+
             if name == "jobconf":
                 name = "D"
             option_values = values.setdefault(name, [])
             if name in IGNORED_FLAGS:
                 continue
+
             if not unparsed or _is_option(unparsed[-1]):
                 raise SpecError(f"{word} needs a value")
             option_values.append(unparsed.pop())
@@ -54,6 +57,7 @@ class CommandLine(msgspec.Struct, frozen=True):
                 raise SpecError(f"{word} takes one value, but got both {option_values[0]!r} and {option_values[-1]!r}")
             while name in _MULTI_VALUED and unparsed and not unparsed[-1].startswith("-"):
                 option_values.append(unparsed.pop())
+
         if "input" not in values:
             raise SpecError("-input is required: give at least one file, glob, directory or URL")
         return cls(values)

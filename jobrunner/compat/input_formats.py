@@ -77,7 +77,8 @@ class TextLines(msgspec.Struct, LineFormat, frozen=True, kw_only=True):
 
     @property
     def _chooses_splits(self) -> bool:
-        return not self.combines_files  # If True, `_split_starts` overrides the planner's choice of splits.
+        # If True, `_split_starts` overrides the planner's choice of splits.
+        return not self.combines_files
 
     def read(self, stream: BinaryIO, byte_range: ByteRange) -> RecordReader:
         return _TextReader(stream, byte_range, self)
@@ -94,7 +95,8 @@ class TextLines(msgspec.Struct, LineFormat, frozen=True, kw_only=True):
         with open_input(file.url) as stream:
             while data := read_exactly(stream, _SCAN_BYTES):
                 ends = [position + match.end() for match in re.finditer(b"\n", data)]
-                first = -(lines + 1) % self.lines_per_task  # The first of these lines that completes a task.
+                # The first of these lines that completes a task.
+                first = -(lines + 1) % self.lines_per_task
                 starts += ends[first :: self.lines_per_task]
                 position += len(data)
                 lines += len(ends)
@@ -123,6 +125,7 @@ class _TextReader(BatchReader):
                 block = with_newlines(data)
             else:
                 block = data
+
             if format.key_separator is not None:
                 keys, values = FieldSplit(format.key_separator).split(split_lines(block))
                 yield self._with_keys(keys, values)
@@ -216,7 +219,8 @@ class SequenceLines(msgspec.Struct, SeekingFormat, frozen=True, kw_only=True):
             return value
         if isinstance(value, float):
             if writable == "FloatWritable":
-                value = float(str(np.float32(value)))  # The shortest digits that identify it among 32-bit floats.
+                # The shortest digits that identify it among 32-bit floats.
+                value = float(str(np.float32(value)))
             value = java_double(value)
         elif value is None:
             value = "(null)"

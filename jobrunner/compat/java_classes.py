@@ -109,7 +109,8 @@ class FieldSelection(msgspec.Struct, frozen=True):
 
     def __call__(self, blocks: Iterator[bytes], workspace: Workspace) -> Iterator[bytes]:
         separator = self.separator
-        if self.is_mapper:  # The mapper joins its key and value without a separator, as in Hadoop.
+        # The mapper joins its key and value without a separator, as in Hadoop.
+        if self.is_mapper:
             separator = b""
         for block in blocks:
             lines = block.replace(INTERNAL_SEPARATOR, separator).split(b"\n")

@@ -83,6 +83,7 @@ def parse_key_parts(name: str, options: str) -> tuple[KeyPart, ...]:
             )
         else:
             raise SpecError(f"{name} must consist of options -kFIELD[.BYTE][nr][,FIELD[.BYTE][nr]], not {options!r}")
+
     if options and not parts:
         parts.append(KeyPart())
     return tuple(part if part.flags else msgspec.structs.replace(part, flags=flags) for part in parts)
@@ -150,6 +151,7 @@ class KeyPartitioner(msgspec.Struct, frozen=True):
             for part in self.hashed:
                 starts, ends, _ = part.locate(data, offsets, self.separator)
                 hashes = _extend_hashes(hashes, data.view(np.int8), starts, ends)
+
         hashes &= np.uint32(0x7FFFFFFF)
         return hashes
 

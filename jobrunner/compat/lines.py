@@ -160,7 +160,8 @@ def runs_of(
     """Yield runs of adjacent lines with equal keys, as the key and the unterminated lines, or only their `values`."""
     for block in resize_blocks(blocks, BLOCK_BYTES):
         lines = split_lines(block)
-        series_starts = _change_indexes(lines)  # Sorted lines often repeat, so parse each series of equal lines once.
+        # Sorted lines often repeat, so parse each series of equal lines once.
+        series_starts = _change_indexes(lines)
         distinct = lines.take(arrow.number_column(series_starts))
         keys, rest = fields.split(distinct)
         if values:
@@ -171,7 +172,8 @@ def runs_of(
         is_start[series_starts[_change_indexes(keys)]] = True
         is_start[::_RUN_LINES] = True
         starts = np.flatnonzero(is_start)
-        series = series_starts.searchsorted(starts, "right") - 1  # For each run, the series of its first line.
+        # For each run, the series of its first line.
+        series = series_starts.searchsorted(starts, "right") - 1
         run_keys = _to_list(joined(keys.take(arrow.number_column(series)), b"\n"))
         bounds = [*starts.tolist(), len(lines)]
         yield from zip(run_keys, map(items.__getitem__, map(slice, bounds, bounds[1:])), strict=True)

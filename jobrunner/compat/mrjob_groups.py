@@ -67,6 +67,7 @@ class Grouper:
         keys = KeyBuffer(0)
         rows: list[pa.RecordBatch] = []
         size = 0
+
         while size < self._bytes_max and self._has_only_ones and not self.is_done:
             if new_keys := self._read_ones():
                 keys.add(new_keys, are_strings=True)
@@ -75,10 +76,12 @@ class Grouper:
                 counted = list(counter.add_encoded(keys.take().encoded))
                 rows += counted
                 size += sum(map(rows_bytes, counted))
+
         if keys.bytes:
             rows += counter.add_encoded(keys.take().encoded)
         rows += counter.take()
         rows = list(filter(len, rows))
+
         if not rows:
             return None
         if len(rows) == 1:
@@ -110,7 +113,9 @@ class Grouper:
                 return 0
             groups[key].append(value)
         self.is_done = key is None or bool(self._printed)
-        group_bytes = _GROUP_BYTES + len(key or "")  # Assume that all keys are as long as the last.
+
+        # Assume that all keys are as long as the last.
+        group_bytes = _GROUP_BYTES + len(key or "")
         return (len(groups) - count) * group_bytes + _BATCH_PAIRS * _VALUE_BYTES
 
 

@@ -190,6 +190,7 @@ class _StepTranslator:
             files.add("DIRS, ARCHIVES", path, name, is_archive=True)
         for path in self._runner._opts["py_files"]:
             files.add("py_files", path)
+
         shipped_names = files.top_names
         code = compile(script.source, script.path, "exec", dont_inherit=True)
         for module in find_modules([], nested_code(code), []).local:
@@ -200,12 +201,14 @@ class _StepTranslator:
                 name += "/__init__.py"
             if module.file and name.partition("/")[0] not in shipped_names:
                 files.add("SCRIPT", module.file, name)
+
         return tuple(map(os.path.basename, self._runner._opts["py_files"]))
 
     def step(self, number: int) -> HadoopStep:
         """Return a step, counting from 0. Raises SpecError."""
         description = self._runner._get_step(number)
         jobconf = self._runner._jobconf_for_step(number)
+
         partitioner = self._partitioner
         defaults = {}
         if self._job.sort_values() and {"reducer", "combiner"} & description.keys():
@@ -215,19 +218,23 @@ class _StepTranslator:
             if partitioner == "KeyFieldBasedPartitioner":
                 defaults["mapreduce.partition.keypartitioner.options"] = "-k1,1"
         properties = Properties([*defaults.items(), *((name, str(value)) for name, value in jobconf.items())])
+
         has_reducer = "reducer" in description
         variables = {name.replace(".", "_"): str(value) for name, value in jobconf.items()}
+
         combiner = self._filters(number, "combiner")
         has_plain_keys = has_reducer and not any(map(_KEY_PROPERTY.search, properties.values))
         combine_function = None
         if len(combiner) == 1 and isinstance(combiner[0], StepFunction):
             combine_function = combiner[0]
         mapper = StepPhase(self._filters(number, "mapper", may_regroup=has_plain_keys, combiner=combine_function))
+
         reducer = None
         reducers = 0
         if has_reducer:
             reducer = StepPhase(self._filters(number, "reducer"))
             reducers = properties.integer("mapreduce.job.reduces", 0)
+
         return HadoopStep(
             properties=properties,
             variables=variables | {name: str(value) for name, value in self._runner._cmdenv().items()},
@@ -237,7 +244,8 @@ class _StepTranslator:
             reducers=reducers,
             partitioner=partitioner,
             output_format=self._output_format,
-            keeps_lines=properties.values.keys().isdisjoint(_SEPARATORS),  # Do not rebuild lines from key and value.
+            # Do not rebuild lines from key and value.
+            keeps_lines=properties.values.keys().isdisjoint(_SEPARATORS),
             file_scheme="file://",
         )
 
@@ -249,6 +257,7 @@ class _StepTranslator:
             return ()
         if command := description[role].get("command"):
             return (Program(f"{role}_cmd", tuple(shlex.split(command)), splits_at_cr=False),)
+
         function = StepFunction(
             script=self._script,
             step=number,
@@ -260,14 +269,17 @@ class _StepTranslator:
             may_regroup=may_regroup,
             combiner=combiner,
         )
-        if command := description[role].get("pre_filter"):  # grep exits with status 1 if nothing matches.
+
+        # grep exits with status 1 if nothing matches.
+        if command := description[role].get("pre_filter"):
             pre_filter = Program(f"{role}_pre_filter", ("/bin/sh", "-c", command), statuses=(0, 1), splits_at_cr=False)
             return pre_filter, function
         return (function,)
 
     def input_format(self, first: HadoopStep) -> FileInputFormat:
         if self._runner._uses_input_manifest():
-            return UnreadFiles()  # Gives each file a task. The mapper opens the file itself.
+            # Gives each file a task. The mapper opens the file itself.
+            return UnreadFiles()
         kind = self._choose_class("HADOOP_INPUT_FORMAT", self._job.hadoop_input_format(), steps.INPUT_FORMATS)
         separator = steps.mapper_separator(kind, first.properties)
         return steps.input_format(kind, first.properties, separator=separator, splits_at_cr=False)

@@ -148,7 +148,9 @@ class StepFunction(msgspec.Struct, frozen=True):
         if self.may_regroup and run.can_group_before_encoding:
             pairs = yield from self._grouped(run, pairs, workspace)
         yield from run.encoded(pairs)
-        for _ in blocks:  # Reading the input to its end also checks that it has not changed.
+
+        # Reading the input to its end also checks that it has not changed.
+        for _ in blocks:
             pass
 
     def _grouped(
@@ -179,7 +181,9 @@ class StepFunction(msgspec.Struct, frozen=True):
         arguments = [f"--step-num={self.step}", f"--{self.role}", *self.arguments]
         if self.is_raw:
             arguments += [self._local_file(workspace.input_file, workspace), workspace.input_file]
-        if "mrjob" in workspace.loaded:  # The job's class, which an earlier call of this attempt has cached.
+
+        # The job's class, which an earlier call of this attempt has cached.
+        if "mrjob" in workspace.loaded:
             with _patched(sys, argv=[sys.argv[0], *arguments]):
                 return workspace.loaded["mrjob"]()
         workspace.callback(os.environ.update, dict(os.environ))  # Callbacks run in reverse order.
@@ -219,17 +223,20 @@ class _FunctionRun:
         self._role = function.role
         self._step = function.step
         self._task = workspace.task
+
         self._stdout = _CapturedStdout()
         self._stderr = workspace.reporter()  # Parses Hadoop's "reporter:" lines, which update counters.
         self.printed = self._stdout.pieces
         self._text_stdout = _text_stream(self._stdout, "strict")
         self._text_stderr = _text_stream(self._stderr, "backslashreplace")
+
         with self.redirected():
             self._job = function.new_job(workspace)
             self._job.sandbox(_UnreadableStdin(), self._stdout, self._stderr)
             read, write = self._job.pick_protocols(self._step, self._role)
         self._read = _faster_read(read)
         self._write = _faster_write(write)
+
         self._method = {"mapper": "map_pairs", "combiner": "combine_pairs", "reducer": "reduce_pairs"}[self._role]
         is_inherited = getattr(type(self._job), self._method) is getattr(MRJob, self._method)
         self._calls_mapper = self._role == "mapper" and is_inherited and not function.is_raw
@@ -248,7 +255,8 @@ class _FunctionRun:
     def results(self, blocks: Iterator[bytes]) -> Iterator[Pair]:
         """Return the lazy results of the job's functions."""
         blocks = map(_strip_trailing_cr, blocks)
-        if self.groups_by_first_field:  # Unlike mrjob, this compares encoded keys, so 1 and 1.0 form separate groups.
+        # Unlike mrjob, this compares encoded keys, so 1 and 1.0 form separate groups.
+        if self.groups_by_first_field:
             groups = groups_of(self.report_progress(runs_of(blocks, FieldSplit())))
             return self.call(self._decoded(groups))
         pairs = self.report_progress(chain.from_iterable(map(self._pairs_of, resize_blocks(blocks, _DECODED_BYTES))))
@@ -261,7 +269,9 @@ class _FunctionRun:
         if self._reads_text:
             with contextlib.suppress(UnicodeDecodeError):  # The protocol reads such lines as Latin-1.
                 return zip(repeat(None), block.decode().split("\n")[:-1])
-        return (self._read(line) for line in block.split(b"\n")[:-1])  # map() would hide a StopIteration in _read.
+
+        # map() would hide a StopIteration in _read.
+        return (self._read(line) for line in block.split(b"\n")[:-1])
 
     def _decoded(self, groups: Iterable[tuple[bytes, Iterator[bytes]]]) -> Iterator[tuple[object, Iterator[object]]]:
         value_of = itemgetter(1)

@@ -135,12 +135,14 @@ class _ProgramRun:
                 unsent = memoryview(next(blocks, b""))
                 if not unsent:
                     self._close(self._stdin)
+
             started = time.monotonic()
             ready = self._wait()
             if ready:
                 idle_s = 0.0
             else:
                 idle_s += time.monotonic() - started
+
             moved_bytes = 0
             for pipe in ready:
                 if pipe is self._stdin:
@@ -157,12 +159,16 @@ class _ProgramRun:
                 else:
                     self._stderr.write(data)
             self._let_pipes_fill(moved_bytes)
+
             # Keep the attempt from timing out. `_check_for_hang` detects hangs instead, as it can also report stderr.
             self._workspace.task.progress()
             self._check_for_hang(idle_s)
+
         self._check_status()
         self._stderr.finish()
-        for _ in blocks:  # A program such as `head` may succeed without reading all of its input.
+
+        # A program such as `head` may succeed without reading all of its input.
+        for _ in blocks:
             pass
 
     def _wait(self) -> list[IO[bytes]]:

@@ -55,14 +55,16 @@ def choose_class(option: str, name: str | None, allowed: Sequence[str]) -> str:
 
 def input_format(kind: str, properties: Properties, *, separator: bytes | None, **options: Any) -> FileInputFormat:
     """Return one of INPUT_FORMATS, which all read subdirectories. `separator` joins key and value (None: no key)."""
-    properties.text("mapreduce.input.fileinputformat.input.dir.recursive")  # Read only to avoid an "ignored" warning.
+    # Read only to avoid an "ignored" warning.
+    properties.text("mapreduce.input.fileinputformat.input.dir.recursive")
     bytes_min = max(1, properties.integer("mapreduce.input.fileinputformat.split.minsize", 1, least=0))
     if kind.startswith("Sequence"):
         return SequenceLines(separator=separator, as_text="AsText" in kind, split_bytes_min=bytes_min)
     if kind == "KeyValueTextInputFormat":
         key_separator = properties.separator("mapreduce.input.keyvaluelinerecordreader.key.value.separator")
         first = key_separator.decode("utf-8", "surrogateescape")[0]
-        options["key_separator"] = bytes([ord(first) & 0xFF])  # Hadoop casts its first character to a byte.
+        # Hadoop casts its first character to a byte.
+        options["key_separator"] = bytes([ord(first) & 0xFF])
     elif kind == "NLineInputFormat":
         options["lines_per_task"] = properties.integer("mapreduce.input.lineinputformat.linespermap", 1)
     elif kind == "TextInputFormat":
@@ -122,17 +124,20 @@ class HadoopStep(msgspec.Struct, frozen=True, kw_only=True):
             reduce_stage=reduce_stage,
             file_scheme=self.file_scheme,
         )
+
         filters = self.mapper.filters
         fields = self._fields("map", self.mapper)
         if self.combiner or self.reducer:
             partitioner = self._key_partitioner()
         else:
             partitioner = KeyPartitioner()
+
         if self.combiner:
             filters += (
                 CombinerFilter(ShuffleSink(fields, self._reducer_separator(StepPhase()), partitioner), self.combiner),
             )
             fields = self._combined_fields(fields)
+
         if self.reducer is None:
             return Pipeline(setup, filters, self._sink(fields, is_last=is_last)), None
         mapper = Pipeline(setup, filters, ShuffleSink(fields, self._reducer_separator(self.reducer), partitioner))
@@ -164,7 +169,7 @@ class HadoopStep(msgspec.Struct, frozen=True, kw_only=True):
 
     def _sink(self, fields: FieldSplit, *, is_last: bool) -> Any:
         if not is_last:
-            return next_step  # A sink turns the last filter's lines into pairs. This one keeps their order.
+            return next_step
         if self.output_format == "SequenceFileOutputFormat":
             return OutputSink(fields)
         if self.keeps_lines:
@@ -238,6 +243,7 @@ def build_job(
         reduce_stage = f"{prefix}reduce" if step.reducer else ""
         mapper, reducer = step.pipelines(files.top_names, reduce_stage, is_last=number == len(steps))
         label = "the mapper and the combiner" if step.combiner else "the mapper"
+
         if last:
             last = builder.map(f"{prefix}map", mapper, last, label=label)
         else:
@@ -246,17 +252,21 @@ def build_job(
             partition = mapper.sink.partitioner
             label = "the reducer"
             last = builder.reduce(reduce_stage, reducer, last, tasks=step.reducers, partition=partition, label=label)
+
     settings = _settings([step.properties for step in steps])
+
     # Readers detect the codec, so the compression properties can be ignored.
     if steps[-1].output_format == "SequenceFileOutputFormat":
         builder.write(last, format=SequenceParts(key_class="Text", value_class="Text"))
     else:
         builder.write(last, format="hadoop")
         settings |= _compression_settings(steps[-1].properties)
+
     ignored = list[str]()
     for step in steps:
         _require_text(step.properties)
         ignored += step.properties.check_unread()
+
     job = job_from_graph(
         builder.build(settings=settings, expects_pairs=True),
         name=name,

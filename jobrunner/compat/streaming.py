@@ -32,7 +32,8 @@ def streaming_job(line: CommandLine, files: SideFiles, *, runs_here: bool = Fals
     if line.value("inputreader"):
         raise SpecError("-inputreader is not supported; to read XML or other records, use Job with a custom format")
     properties = _properties(line)
-    properties.check_references()  # Rejects ${...} references to values that only Hadoop has.
+    # Rejects ${...} references to values that only Hadoop has.
+    properties.check_references()
     _add_files(line, files)
     commands = _CommandParser(line, properties, files, runs_here=runs_here)
     ignored = [f"-{name}" for name in (*IGNORED, *IGNORED_FLAGS) if name in line.values]
@@ -43,7 +44,7 @@ def streaming_job(line: CommandLine, files: SideFiles, *, runs_here: bool = Fals
         reducer = commands.phase("reducer")
     mapper = commands.phase("mapper")
     combiner = StepPhase()
-    if reducer is not None and aggregate not in reducer.filters:  # `aggregate` emulates Hadoop's reducer of that name.
+    if reducer is not None and aggregate not in reducer.filters:
         combiner = commands.phase("combiner")
     elif line.value("combiner"):
         ignored.append("-combiner")
@@ -125,6 +126,7 @@ class _CommandParser:
         """Return the phase for "mapper", "combiner" or "reducer". Raises SpecError."""
         command = self._line.value(role)
         properties = self._properties
+
         identity = "IdentityReducer"
         if role == "mapper":
             identity = "IdentityMapper"
@@ -140,6 +142,7 @@ class _CommandParser:
             return StepPhase((selection,), is_text=False)
         if _JAVA_CLASS.fullmatch(command):
             raise SpecError(f"-{role} must be a program, not the Java class {command}; jobrunner runs no Java")
+
         statuses: tuple[int, ...] = (0,)
         if not properties.flag("stream.non.zero.exit.is.failure", True):
             statuses = tuple(range(256))
@@ -149,15 +152,18 @@ class _CommandParser:
         words = split_command(command)
         if not words:
             raise SpecError(f"-{role} must be a command, not {command!r}")
+
         operators = _SHELL_WORDS.intersection(command.split(), words)
         if operators:
             hint = "as in Hadoop, no shell runs the command; to use a shell, write sh -c '...'"
             logger.warning("-%s: %s is passed to %s as an argument: %s", role, min(operators), words[0], hint)
+
         program = words[0]
         shipped = self._files
         for name, path in shipped.files.items():
             if "/" in program and os.path.realpath(program) == os.path.realpath(path):
                 program = name
+
         # Ship the program and its script, since Hadoop's local runner finds them even without -file.
         for word in map(os.path.normpath, (program, *words[1:2])):
             top_name = word.partition("/")[0]
@@ -165,6 +171,7 @@ class _CommandParser:
             is_new = word not in shipped.files and top_name not in shipped.files
             if is_inside and is_new and os.path.isfile(word) and os.path.getsize(word) <= _SCRIPT_BYTES_MAX:
                 shipped.add(f"-{role}", word, word)
+
         is_shipped = os.path.normpath(program).partition("/")[0] in shipped.top_names
         is_relative = "/" in program and not os.path.isabs(program)
         paths = (os.environ.get("PATH"), dict(self._line.assignments("cmdenv")).get("PATH"))

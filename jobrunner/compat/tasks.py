@@ -57,25 +57,30 @@ class ShuffleSink(msgspec.Struct, frozen=True):
 
     def group(self, block: bytes) -> tuple[pa.Array, pa.Array]:
         """Return the distinct shuffle keys of a block, and one value per key that holds the key's lines in order."""
-        encoded = split_lines(block).dictionary_encode()  # Map output is repetitive, so parse distinct lines only.
+        # Map output is repetitive, so parse distinct lines only.
+        encoded = split_lines(block).dictionary_encode()
         lines = encoded.dictionary
         line_numbers = arrow.numbers_of(encoded.indices)
         keys, values = self.fields.split(lines)
         if self.separator is not None:
             lines = joined(keys, self.separator, values, b"\n")
+
         keys = keys.dictionary_encode()
-        if len(keys.dictionary) == len(lines):  # Each key has one distinct line, so store it once with a count.
+        if len(keys.dictionary) == len(lines):
+            # Each key has one distinct line, so store it once with a count.
             blocks = lines
             repeats = np.bincount(line_numbers)
         else:
             key_numbers = arrow.numbers_of(keys.indices)[line_numbers]
-            packed = key_numbers.astype(np.int64) << 32 | np.arange(len(key_numbers))  # Faster than a stable argsort.
+            # Sorting packed integers is faster than a stable argsort.
+            packed = key_numbers.astype(np.int64) << 32 | np.arange(len(key_numbers))
             packed.sort()
             order = packed & 0xFFFFFFFF
             data, offsets = arrow.binary_contents(lines.take(arrow.number_column(line_numbers[order])))
             bounds = np.append(0, np.cumsum(np.bincount(key_numbers)))
             blocks = arrow.wrap_binary(data, offsets[bounds])
             repeats = np.ones(len(blocks), np.int64)
+
         return self.partitioner.shuffle_keys(keys.dictionary), joined(blocks, numbers_as_bytes(repeats.astype(">u4")))
 
 
@@ -163,7 +168,8 @@ class Pipeline(msgspec.Struct, frozen=True):
     is_reduce: bool = False
 
     def __call__(self, batches: Iterator[pa.RecordBatch]) -> Iterator[pa.RecordBatch]:
-        columns = (batch.columns[-1] for batch in batches if len(batch))  # An empty block would end a program's input.
+        # An empty block would end a program's input.
+        columns = (batch.columns[-1] for batch in batches if len(batch))
         blocks: Iterator[bytes]
         if self.is_reduce:
             blocks = chain.from_iterable(map(_expand_values, columns))
@@ -175,4 +181,6 @@ class Pipeline(msgspec.Struct, frozen=True):
             blocks = map(block_of, columns)
         with Workspace(self.task_setup) as workspace:
             yield from self.sink(_apply_filters(blocks, self.filters, workspace), workspace)
-            workspace.refuse_extra_output()  # Fail if a program has written files to Hadoop's task output directory.
+
+            # Fail if a program has written files to Hadoop's task output directory.
+            workspace.refuse_extra_output()

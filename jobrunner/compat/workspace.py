@@ -77,7 +77,8 @@ class Workspace(contextlib.ExitStack):
         path = os.path.realpath(os.path.join(self.directory, path))
         if name in self._setup.files and os.path.isfile(path) and not os.access(path, os.X_OK):
             root = os.path.realpath(self.task.file(name))
-            if os.path.commonpath([root, path]) == root:  # An archive may contain links to other files.
+            # An archive may contain links to other files.
+            if os.path.commonpath([root, path]) == root:
                 os.chmod(path, 0o555)
 
     def refuse_extra_output(self) -> None:
@@ -96,13 +97,16 @@ class Workspace(contextlib.ExitStack):
         plan = self.task.plan
         reduce_stage = self._setup.reduce_stage
         is_map = task.stage != reduce_stage
+
         # Each Hadoop job has one map stage.
         map_stages = [stage for stage in plan.stages if stage.kind is TaskKind.MAP]
         stage_plan = plan.stage(task.stage)
         map_stage = stage_plan if is_map else plan.stage(stage_plan.edges[0].source)
+
         # Programs parse these ids, so they have Hadoop's form.
         job = f"{zlib.crc32(task.job.encode())}_{map_stages.index(map_stage) + 1:04d}"
         name = f"{job}_{'m' if is_map else 'r'}_{task.partition:06d}"
+
         properties = {
             "mapreduce.job.id": f"job_{job}",
             "mapreduce.job.name": plan.name,
@@ -117,6 +121,7 @@ class Workspace(contextlib.ExitStack):
             "mapreduce.task.timeout": str(plan.attempt.timeout_ms),
             "mapreduce.output.fileoutputformat.outputdir": self._uri(shown_url(plan.output.url)),
         }
+
         if isinstance(task.split, SplitInfo):
             properties["mapreduce.map.input.file"] = self._uri(self.input_file)
             properties["mapreduce.map.input.start"] = str(task.split.start)
