@@ -259,6 +259,7 @@ class Driver:
         )
         if snapshot is not None:
             machine.restore(snapshot.data())
+
         self._store = store
         self._machine = machine
         self._transport = transport
@@ -269,22 +270,29 @@ class Driver:
         self._on_completed = on_completed
         # The last value reported to `on_members`.
         self._reported_members: tuple[Membership, bool, tuple[MemberId, ...]] | None = None
+
         self._running = False
         self._is_cycle_scheduled = False
+
         self._advanced_until = 0.0  # Clock time up to which the engine has been advanced.
         self._current_at = -math.inf  # Every entry that was committed by this time has been applied.
         self._sampled_commit = 0  # The group's commit index at the time `_sampled_at`.
         self._sampled_at = -math.inf
         self._unconfirmed_until = -math.inf  # After a long pause, the engine's view is not trusted before this time.
+
         self._timer: asyncio.TimerHandle | None = None
         self._timer_due = 0.0
+
         self._proposals = PendingProposals(self._engine)
         self._transfers = PendingTransfers(self._engine)
         self._reads = PendingReads(self._engine)
+
         self._leading_term = 0
         self._reported_leader: tuple[int, MemberId | None] | None = None
+
         self._applied_bytes = self._applied_entries = 0  # Since the last snapshot.
         self._snapshotting: asyncio.Future[StoredSnapshot] | None = None
+
         self._loop = asyncio.get_running_loop()
         self._writer = LogWriter(store, clock, on_saved=self._saved_in_thread, on_failed=self._fatal)
 
@@ -486,7 +494,9 @@ class Driver:
             self._on_completed()
         if ready.save is None:
             return
-        if completed:  # Save in the next loop iteration, after the responses are sent.
+
+        # Save in the next loop iteration, after the responses are sent.
+        if completed:
             self._loop.call_soon(self._save, ready.save, ready.after_persist)
         else:
             self._save(ready.save, ready.after_persist)
@@ -511,7 +521,8 @@ class Driver:
         message: ConsensusMessage | None = None
         data = b""
         for send in sends:
-            if send.message != message:  # Up-to-date followers get the same message, so encode it once.
+            # Up-to-date followers get the same message, so encode it once.
+            if send.message != message:
                 message = send.message
                 data = encode_message(send.message)
             self._transport.send(send.to, data, send.bulk)
@@ -524,6 +535,7 @@ class Driver:
         first = engine.applied_index + 1
         if first > engine.commit_index or engine.installing:
             return completed
+
         deadline = self._clock.now() + APPLY_SECONDS_MAX
         for entry in engine.log.slice(first, engine.commit_index, APPLY_BYTES_MAX):
             result: object = None
@@ -532,12 +544,14 @@ class Driver:
             engine.applied(entry.index)
             self._applied_bytes += entry.size
             self._applied_entries += 1
+
             on_result = callbacks.pop(entry.index, None)
             if on_result is not None:
                 completed = True
                 on_result(result)
             if self._clock.now() >= deadline:
                 break
+
         if engine.applied_index < engine.commit_index or engine.transferring is not None:
             self._schedule()
         return completed
@@ -622,7 +636,8 @@ class Driver:
             logger.warning("the process was paused or blocked for %d ms", elapsed_ms)
             self._engine.skip_gap(elapsed_ms)
             detection_ms = 2 * self._settings.election_ms
-            if elapsed_ms > detection_ms:  # The engine needs this long to notice that its leader or quorum has gone.
+            # The engine needs this long to notice that its leader or quorum has gone.
+            if elapsed_ms > detection_ms:
                 self._unconfirmed_until = self._clock.now() + detection_ms / 1000
         elif elapsed_ms > 0:
             self._advanced_until += elapsed_ms / 1000
@@ -633,7 +648,8 @@ class Driver:
         wait_s = min(max(self._engine.wait_ms(), 1), self._settings.heartbeat_ms) / 1000
         due_at = self._clock.now() + wait_s
         if self._timer is not None:
-            if self._timer_due <= due_at + 0.0005:  # Not worth resetting for less than half a millisecond.
+            # Not worth resetting for less than half a millisecond.
+            if self._timer_due <= due_at + 0.0005:
                 return
             self._timer.cancel()
         self._timer_due = due_at
@@ -659,7 +675,8 @@ class Driver:
             if (done := self._writer.save(save, messages)) is not None:
                 self._saved(done)
 
-        def needs_cycle() -> bool:  # A redundant cycle after every save would cost as much as the save.
+        # A redundant cycle after every save would cost as much as the save.
+        def needs_cycle() -> bool:
             is_behind = engine.applied_index < engine.commit_index and not apply_follows
             return is_behind or engine.role is not role or engine.log.has_unsaved
 

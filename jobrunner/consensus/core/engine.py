@@ -246,6 +246,7 @@ class Engine(MemberState, ABC):
             return
         if sender not in self.members and self._is_outsider(sender, message):
             return
+
         if message.term < self.term:
             self._reply_to_stale(sender, message)
             return
@@ -253,6 +254,7 @@ class Engine(MemberState, ABC):
             # Step down first: a leader then records what each follower has stored, and must label it with the old term.
             self.become_follower(sender if isinstance(message, LeaderMessage) else None)
             self.enter_term(message.term)
+
         match message:
             case Append():
                 follower.on_append(self, sender, message)

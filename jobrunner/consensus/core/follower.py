@@ -41,9 +41,10 @@ def accept_leader(me: MemberState, sender: MemberId, commit: int = 0) -> None:
 
 def on_append(me: MemberState, sender: MemberId, message: Append) -> None:
     accept_leader(me, sender, message.commit)
-    if me.installing:  # A received snapshot is being saved, and will replace the log.
+    if me.installing:
         return
-    if message.prev_index < me.commit_index:  # A stale message. Committed entries are identical everywhere.
+    if message.prev_index < me.commit_index:
+        # A stale message. Committed entries are identical everywhere.
         me.send_after_save(sender, AppendReply(me.term, me.commit_index))
         return
     if not me.log.matches(message.prev_index, message.prev_term):
@@ -79,7 +80,8 @@ def on_snapshot_chunk(me: MemberState, sender: MemberId, message: SnapshotChunk)
 def add_chunk(me: MemberState, chunk: SnapshotChunk) -> bool:
     """Add a snapshot chunk. Return whether this member now has everything that the snapshot covers."""
     if chunk.index > me.commit_index and me.log.matches(chunk.index, chunk.snapshot_term):
-        me.commit_index = chunk.index  # Keep the log: it may hold the only copy of later entries.
+        # Keep the log: it may hold the only copy of later entries.
+        me.commit_index = chunk.index
     if chunk.index <= me.commit_index:
         me.incoming = None
         return True

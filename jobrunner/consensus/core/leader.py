@@ -117,7 +117,8 @@ def confirm_reads(me: MemberState, role: Leader) -> None:
 
 
 def begin_transfer(me: MemberState, role: Leader, target: MemberId | None) -> MemberId:
-    error_class = Refused if target is not None else Unavailable  # Without an explicit target, a retry may succeed.
+    # Without an explicit target, a retry may succeed.
+    error_class = Refused if target is not None else Unavailable
     if target is None:
         others = [voter for voter in me.voters if voter != me.member]
         target = max(others, key=lambda voter: (*_successor_rank(me, role.progress[voter]), voter), default=None)
@@ -347,10 +348,12 @@ def _append_to(me: MemberState, member: MemberId, progress: Progress, *, first: 
         if progress.inflight and progress.bulk != bulk:
             return False
         if bulk and progress.state is ProgressState.PROBE:
-            entries = []  # Find the match point first: a wrong guess would waste a large message.
+            # Find the match point first: a wrong guess would waste a large message.
+            entries = []
             bulk = False
         elif bulk:
             entries = me.log.slice(first, last, settings.bulk_bytes_max)
+
     prev_term = me.log.term_at(prev)
     assert prev_term is not None, (prev, me.log.first_index)
     me.send_now.append(
@@ -360,6 +363,7 @@ def _append_to(me: MemberState, member: MemberId, progress: Progress, *, first: 
             bulk,
         )
     )
+
     if entries or progress.state is ProgressState.PROBE:
         size = sum(entry.size for entry in entries)
         progress.sent(prev + len(entries), bytes=size, bulk=bulk, now_ms=me.now_ms)

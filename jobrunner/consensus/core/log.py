@@ -209,7 +209,8 @@ class Log:
         if self._cached_bytes <= self._cache_bytes_max:
             return
         index = min(index, self.durable_index)
-        goal_bytes = self._cache_bytes_max * 3 // 4  # Evict in batches, because each eviction shifts the whole list.
+        # Evict in batches, because each eviction shifts the whole list.
+        goal_bytes = self._cache_bytes_max * 3 // 4
         dropped_count = 0
         for entry in self._cached:
             if entry.index > index or self._cached_bytes <= goal_bytes:

@@ -108,6 +108,7 @@ def apply_change(membership: Membership, change: Change) -> Configuration:
     """Return the configuration after `change`. Raises MemberRefused."""
     voters = dict(membership.voters)
     learners = dict(membership.learners)
+
     match change:
         case AddLearner(member):
             if member.id in membership.members:
@@ -115,6 +116,7 @@ def apply_change(membership: Membership, change: Change) -> Configuration:
             if len(membership.members) >= MEMBERS_MAX:
                 raise MemberRefused(f"the group has {MEMBERS_MAX} members, which is the limit", member=member.id)
             learners[member.id] = member
+
         case Promote(id):
             if id not in learners:
                 reason = "is not a member"
@@ -122,6 +124,7 @@ def apply_change(membership: Membership, change: Change) -> Configuration:
                     reason = "is already a voter"
                 raise MemberRefused(f"{id} {reason}: only a learner can be promoted", member=id)
             voters[id] = learners.pop(id)
+
         case Remove(id):
             if id not in membership.members:
                 raise MemberRefused(f"{id} is not a member", member=id)
@@ -129,4 +132,5 @@ def apply_change(membership: Membership, change: Change) -> Configuration:
                 raise MemberRefused(f"cannot remove {id}: it is the last voter", member=id)
             voters.pop(id, None)
             learners.pop(id, None)
+
     return Configuration(tuple(voters.values()), tuple(learners.values()))

@@ -83,6 +83,7 @@ class Progress(msgspec.Struct):
                 self.catch_up_ms = None
             self.catch_up_index = last_index
             self.catch_up_begun_ms = now_ms
+
         if index > self.match:
             self.match = index
             self.advanced_ms = now_ms
@@ -90,12 +91,14 @@ class Progress(msgspec.Struct):
             return
         if self.snapshot is not None and index < self.snapshot.index:
             return
+
         if self.state is not ProgressState.REPLICATE:
             self.snapshot = None
             self.state = ProgressState.REPLICATE
             self.paused = False
             self._forget_inflight()
             self.next = self.match + 1
+
         self.next = max(self.next, self.match + 1)
         while self.inflight and self.inflight[0][0] <= index:
             self.inflight_bytes -= self.inflight.popleft()[1]

@@ -28,7 +28,8 @@ class RandomSource(Protocol):
 def quorums_in(log: Log, commit_index: int, commit_quorum: int) -> Quorums:
     """Return the quorums among the latest voters of a log that is known to be committed up to `commit_index`."""
     latest = log.memberships.current
-    if not commit_quorum or latest.index <= commit_index:  # A `commit_quorum` of 0 means a majority.
+    # A `commit_quorum` of 0 means a majority.
+    if not commit_quorum or latest.index <= commit_index:
         return quorums_of(len(latest.voters), commit_quorum)
     earlier_voters = log.memberships.at(latest.index - 1).voters or latest.voters
     return quorums_during_change(len(earlier_voters), len(latest.voters), commit_quorum)
@@ -49,27 +50,35 @@ class MemberState:
     ) -> None:
         """Initialize from durable state. If there is a `snapshot`, the state machine and `log` must reflect it."""
         assert log.first_index - 1 <= state.commit <= log.last_index, (state, log.last_index)
+
         self.member = member
         self.log = log
         self.snapshot = snapshot
         self.settings = settings
         self.rng = rng
+
         self.term = state.term
         self.vote = state.vote
         self.commit_index = state.commit
         self.applied_index = snapshot.index if snapshot is not None else 0
         self.now_ms = 0  # Engine time, which excludes process pauses.
+
         self.durable = state  # The state as of the last completed save.
         self.saving: SaveRequest | None = None  # The save in flight.
         self.saving_since_ms = 0
+
         self.send_now: list[OutgoingMessage] = []
         self.after_persist: list[OutgoingMessage] = []
+
         self.incoming: IncomingSnapshot | None = None
         self.received_snapshot: Snapshot | None = None  # Complete, and waiting to be saved or being saved.
+
         self.reads_ready: list[ReadState] = []  # Linearizable reads for which a quorum has confirmed the leader.
         self.reads_requested = 0  # Also the id of the latest read.
+
         self.elections = 0  # Elections started by this process.
         self._acknowledged: dict[MemberId, tuple[int, int]] = {}  # `acknowledged_by` values, saved on stepping down.
+
         is_only_voter = list(self.voters) == [member]
         self.role: Role = Follower(0 if is_only_voter else self.election_deadline())
 

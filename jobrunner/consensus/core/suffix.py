@@ -38,7 +38,8 @@ def _position_after(me: MemberState, index: int, term: int) -> CopyPosition:
 def read_piece(me: MemberState, position: CopyPosition) -> Append | SnapshotChunk:
     """Return the next piece for a requester at `position`, which must be behind the local log."""
     log = me.log
-    index, _ = log.conflict_hint(position.after_index, position.after_term)  # The last entry that may be shared.
+    # The last entry that may be shared.
+    index, _ = log.conflict_hint(position.after_index, position.after_term)
     term = log.term_at(index)
     if term is not None:
         entries = tuple(log.slice(index + 1, log.last_index, me.settings.bulk_bytes_max))

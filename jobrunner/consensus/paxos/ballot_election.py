@@ -35,7 +35,7 @@ def start(me: PaxosState) -> None:
         me.role = Follower(me.now_ms + me.settings.heartbeat_ms)
         return
     me.replies.clear()
-    me.role = Elector(me.now_ms, lost_leader=me.leader)  # The role of a member that is looking for a leader.
+    me.role = Elector(me.now_ms, lost_leader=me.leader)
     send_heartbeats(me, me.role)
 
 
@@ -56,8 +56,10 @@ def request_ballot(me: PaxosState, member: MemberId) -> None:
 
 
 def on_request(me: PaxosState, sender: MemberId) -> None:
-    if not me.can_join_election:  # Stay silent, since a member that is taking over counts any reply toward its quorum.
+    # Stay silent, since a member that is taking over counts any reply toward its quorum.
+    if not me.can_join_election:
         return
+
     role = me.role
     available = isinstance(role, Follower | Elector) and not me.has_live_leader()
     connected = isinstance(role, Proposer) or (isinstance(role, Elector) and role.connected_ms is not None)
@@ -72,6 +74,7 @@ def on_request(me: PaxosState, sender: MemberId) -> None:
         election_quorum=me.quorums.election,
     )
     me.send(sender, reply)
+
     if not available:
         return
     if sender in me.requesters or len(me.requesters) < MEMBERS_MAX:
@@ -103,7 +106,8 @@ def _maybe_start_prepare(me: PaxosState, role: Elector) -> None:
         role.connected_ms = me.now_ms
     better_ranked = ranked[: ranked.index(me.member)]
     if any(member in me.replies and me.replies[member][1].quorum_connected for member in better_ranked):
-        wait_ms = me.settings.election_ms  # Bounded, or members with different preferences would deadlock.
+        # Bounded, or members with different preferences would deadlock.
+        wait_ms = me.settings.election_ms
     elif any(member != role.lost_leader for member in better_ranked):
         wait_ms = RANK_DELAY_HEARTBEATS * me.settings.heartbeat_ms
     else:

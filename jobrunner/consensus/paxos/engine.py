@@ -32,12 +32,13 @@ class PaxosEngine(PaxosState, Engine):
             ballot_election.offer_handover(self, self.role)
 
     def on_leader_known(self) -> None:
-        if isinstance(self.role, Leader):  # Keep the leadership for a while: the preferred leader may be shutting down.
+        # Keep the leadership for a while: the preferred leader may be shutting down.
+        if isinstance(self.role, Leader):
             ballot_election.postpone_handover(self)
 
     def on_deadline(self) -> None:
         match self.role:
-            case Elector() as role:  # This member knows no leader, and is looking for one.
+            case Elector() as role:
                 ballot_election.send_heartbeats(self, role)
             case Proposer() as role:
                 prepare.retry(self, role)
@@ -51,7 +52,8 @@ class PaxosEngine(PaxosState, Engine):
                 prepare.on_acceptor_gone(self, role, member)
             case Follower(leader=leader) if leader == member:
                 ballot_election.start(self)
-            case Acceptor() if self.vote == member:  # This member was waiting for the lost peer to start leading.
+            case Acceptor() if self.vote == member:
+                # This member was waiting for the lost peer to start leading.
                 ballot_election.start(self)
 
     def on_peer_connected(self, member: MemberId) -> None:
@@ -66,7 +68,8 @@ class PaxosEngine(PaxosState, Engine):
 
     def on_saved(self, *, installed: bool) -> None:
         if isinstance(self.role, Proposer):
-            if installed:  # A snapshot was saved. It came from the donor, the member whose log is being adopted.
+            # The saved snapshot came from the donor, the member whose log is being adopted.
+            if installed:
                 self.role.donor = None  # Fetch the entries after the snapshot now.
             prepare.advance(self, self.role)
 
@@ -74,7 +77,8 @@ class PaxosEngine(PaxosState, Engine):
         role = self.role
         match message:
             case BallotRequest() | Prepare() if self._is_removed(sender) and message.end <= self.log_end:
-                pass  # Ignore a non-member, unless its log is newer and so may contain the entry that adds it.
+                # Ignore a non-member, unless its log is newer and so may contain the entry that adds it.
+                pass
             case BallotRequest():
                 ballot_election.on_request(self, sender)
             case BallotReply():

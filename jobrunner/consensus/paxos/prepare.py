@@ -41,12 +41,15 @@ def on_prepare(me: PaxosState, sender: MemberId, message: Prepare) -> None:
     if message.term < me.term:
         me.send_after_save(sender, HeartbeatReply(me.term))
         return
-    if me.installing:  # A snapshot is replacing the log. The candidate will repeat its request.
+    # Ignore the request while a snapshot replaces the log. The candidate will repeat it.
+    if me.installing:
         return
     if message.term > me.term:
         me.become_follower(None)
         me.enter_term(message.term)
-    if me.vote is None:  # A reply from another acceptor may have announced the ballot first.
+
+    # A reply from another acceptor may have announced the ballot first.
+    if me.vote is None:
         me.vote = sender
     if _has_promised(me, sender):
         me.role = Acceptor(me.election_deadline())

@@ -118,7 +118,8 @@ def enter_higher_term(me: RaftState, sender: MemberId, message: ElectionMessage)
         case PreVoteRequest() | PreVoteReply(granted=True) | PreVoteReply(missing=Append() | SnapshotChunk()):
             return True  # A pre-vote refers to a term that has not started.
     was_pre_candidate = isinstance(me.role, PreCandidate)
-    me.become_follower(None)  # Step down first, so that a leader records acknowledgements under the old term.
+    # Step down first, so that a leader records acknowledgements under the old term.
+    me.become_follower(None)
     me.enter_term(message.term)
     if was_pre_candidate and isinstance(message, PreVoteReply):
         me.role = Follower(me.early_deadline())  # Rejected only for a stale term, so retry soon.
@@ -140,7 +141,7 @@ def is_outsider(me: RaftState, sender: MemberId, message: ElectionMessage) -> bo
 def on_pre_vote_request(me: RaftState, sender: MemberId, message: PreVoteRequest) -> None:
     """Handle a pre-vote request. Either no live leader is known, or `message.term` is not above the current term."""
     role = me.role
-    if message.term <= me.term or me.installing:  # `installing`: a snapshot is replacing the log.
+    if message.term <= me.term or me.installing:
         me.send(sender, PreVoteReply(me.term, False))
         return
     assert not isinstance(role, Leader), "a leader rejects pre-votes for later terms"
@@ -150,7 +151,8 @@ def on_pre_vote_request(me: RaftState, sender: MemberId, message: PreVoteRequest
     else:
         me.send_now.append(OutgoingMessage(sender, catch_up.reject_with_missing_data(me, message), bulk=True))
     if me.now_ms < me.quick_election_until_ms:
-        if granted:  # Postpone our own campaign, since two simultaneous candidates would split the vote.
+        # Postpone our own campaign, since two simultaneous candidates would split the vote.
+        if granted:
             role.deadline_ms = max(role.deadline_ms, me.election_deadline())
     elif isinstance(role, Follower) or (isinstance(role, PreCandidate) and role.donor is None):
         # This member may reach a majority that the sender cannot. Campaign soon, but let the sender try first.
@@ -178,7 +180,8 @@ def count_pre_votes(me: RaftState, role: PreCandidate) -> None:
             start_election(me)
         case VoteResult.LOST:
             me.role = Follower(role.deadline_ms)
-        case VoteResult.PENDING if role.donor is not None:  # Ask again, since the log has changed.
+        case VoteResult.PENDING if role.donor is not None:
+            # Ask again, since the log has changed.
             for member in me.voters:
                 if member not in role.votes:
                     request_pre_vote(me, member)

@@ -33,23 +33,30 @@ class RaftEngine(RaftState, Engine):
                 elections.request_vote(self, role, member)
 
     def on_handover(self) -> None:
-        if elections.may_campaign(self):  # No pre-vote is needed, because the leader has stopped accepting proposals.
+        # No pre-vote is needed, because the leader has stopped accepting proposals.
+        if elections.may_campaign(self):
             elections.start_election(self, transfer=True)
 
     def on_saved(self, *, installed: bool) -> None:
         role = self.role
         if installed and isinstance(role, PreCandidate):
-            role.deadline_ms = self.now_ms  # It has caught up from a peer's snapshot, so it can campaign now.
+            # This member has caught up from a peer's snapshot, so it can campaign now.
+            role.deadline_ms = self.now_ms
         elif not installed and isinstance(role, Candidate):
             elections.count_own_vote(self, role)
 
     def on_election_message(self, sender: MemberId, message: ConsensusMessage) -> None:
         assert isinstance(message, ElectionMessage), message
-        if elections.is_outsider(self, sender, message):  # Most messages from non-members are ignored.
+
+        # Most messages from non-members are ignored.
+        if elections.is_outsider(self, sender, message):
             return
-        if isinstance(message, PreVoteRequest):  # Record even a rejected request: the leader may fail soon.
-            catch_up.record_donor(self, sender, message)  # A donor has a newer log, which this member may copy.
-        if message.term < self.term:  # Reply, so that a stale candidate learns the current term.
+        # Record even a rejected request: the leader may fail soon.
+        if isinstance(message, PreVoteRequest):
+            catch_up.record_donor(self, sender, message)
+
+        # Reply, so that a stale candidate learns the current term.
+        if message.term < self.term:
             if isinstance(message, PreVoteRequest):
                 self.send(sender, PreVoteReply(self.term, False))
             elif isinstance(message, VoteRequest):
@@ -57,6 +64,7 @@ class RaftEngine(RaftState, Engine):
             return
         if message.term > self.term and not elections.enter_higher_term(self, sender, message):
             return
+
         match message:
             case PreVoteRequest():
                 elections.on_pre_vote_request(self, sender, message)

@@ -125,7 +125,8 @@ def read_frames(data: bytes, header: SegmentHeader, *, path: str, is_last: bool)
     while offset < len(data):
         length = check_frame(data, offset, header)
         if length is None and end_of_nonzero(data, offset) == offset:
-            return  # Only zeros follow. If frames were lost here, the next segment's seed will not match.
+            # Only zeros follow. If frames were lost here, the next segment's seed will not match.
+            return
         if length is None:
             if not (is_last and _is_torn(data, offset, header) and not _frame_follows(data, offset, header)):
                 raise CorruptData(f"{path}: damaged record at offset {offset}", path=path, offset=offset)
@@ -221,7 +222,8 @@ class OpenSegment(msgspec.Struct):
         try:
             self.file.write(self.size, frame)
         except OSError:
-            with suppress(OSError):  # A partial frame, or zeros within a sector, would look like corruption.
+            # A partial frame, or zeros within a sector, would look like corruption.
+            with suppress(OSError):
                 self.file.truncate(self.size)
             raise
         self.preallocated = preallocated

@@ -80,6 +80,7 @@ def newest_snapshot(files: FileSystem, directory: str) -> StoredSnapshot | None:
             failure = failure or error
             file.close()
             continue
+
         file.sync()
         cached_data = None
         if file.size() >= CACHED_BYTES_MIN:
@@ -87,6 +88,7 @@ def newest_snapshot(files: FileSystem, directory: str) -> StoredSnapshot | None:
         return StoredSnapshot(
             index=snapshot.index, term=snapshot.term, membership=snapshot.membership, file=file, data=cached_data
         )
+
     if failure is not None:
         raise failure
     return None

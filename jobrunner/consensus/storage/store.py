@@ -224,6 +224,7 @@ class LogStore:
                 segment = self._segments[frames.segment_numbers[position] - self._segments[0].number]
                 offset = frames.offsets[position]
                 length = frames.lengths[position]
+
             for entry in self._read_frame(segment, offset, length).entries:
                 if first <= entry.index < end and entry.index <= last:
                     bytes_max -= entry.size
@@ -292,13 +293,16 @@ class LogStore:
                 f"{self.directory} has no log: a master that has lost its state must not vote again",
                 path=self.directory,
             )
+
         self._load_snapshot()
         if numbers[0] != 1 and self.snapshot is None:
             raise CorruptData(f"{_segment_path(self.directory, 1)} is missing", path=self.directory)
+
         for number in numbers:
             if number != numbers[0] + len(self._segments):
                 raise CorruptData(f"{_segment_path(self.directory, number - 1)} is missing", path=self.directory)
             self._load_segment(self.log, number, is_last=number == numbers[-1])
+
         last = self._segments[-1]
         last_frame = last.file.read(last.last_frame, last.size - last.last_frame)
         last.file.write(last.last_frame, last_frame)  # Rewrite it, in case an earlier sync of it failed.
@@ -306,6 +310,7 @@ class LogStore:
             segment.file.sync()
         self._files.sync_dir(self.directory)
         self._files.sync_dir(os.path.dirname(os.path.abspath(self.directory)))
+
         if self.snapshot is not None:
             self._reconcile_with_snapshot(self.snapshot)
             self.log.memberships.start_after_snapshot(self.snapshot.index, self.snapshot.membership)
@@ -327,18 +332,21 @@ class LogStore:
                 f"{path}: the log begins at {log.first_index}, the newest good snapshot ends at {snapshot.index}",
                 path=path,
             )
+
         numbers = (segment.number for segment in self._segments if segment.header.first_index == log.first_index)
         first_segment = max(numbers, default=0)
         if log.first_index == snapshot.index + 1:
             log.set_term_before_first(snapshot.term)
         if first_segment > self._segments[0].number and log.first_index == snapshot.index + 1:
             self._drop_segments(first_segment - 1)
+
         if log.last_index < snapshot.index or log.term_at(snapshot.index) not in (None, snapshot.term):
             log.reset(snapshot.index, snapshot.term)
             state = self.state
             if state.term < snapshot.term:
                 state = HardState(snapshot.term, None, 0)
             self._restart_log_after(snapshot.index, HardState(state.term, state.vote, snapshot.index))
+
         if self.state.commit < snapshot.index:
             self.state = HardState(self.state.term, self.state.vote, snapshot.index)
 
@@ -363,6 +371,7 @@ class LogStore:
         except BaseException:
             file.close()
             raise
+
         segment = OpenSegment(number=number, path=path, file=file, header=header, size=HEADER_BYTES)
         self._segments.append(segment)
         for frame in read_frames(data, header, path=path, is_last=is_last):
@@ -374,6 +383,7 @@ class LogStore:
             log.mark_loaded()
             self._record_frame(segment, frame.save, offset=frame.offset, length=frame.length, check=frame.check)
             log.trim_cache(log.last_index)
+
         if segment.size == HEADER_BYTES:
             raise CorruptData(f"{path}: the log segment holds no record", path=path, offset=HEADER_BYTES)
         if is_last and segment.size < len(data):
@@ -383,7 +393,8 @@ class LogStore:
 
     def _truncate_from(self, first: int) -> None:
         log = self.log
-        if first < log.first_index:  # The replaced entries and their predecessors were in a deleted segment.
+        if first < log.first_index:
+            # The replaced entries and their predecessors were in a deleted segment.
             log.reset(first - 1, None)
         elif first <= log.last_index:
             log.truncate(first)
@@ -394,7 +405,8 @@ class LogStore:
         snapshot = self.snapshot
         follows_snapshot = snapshot is not None and header.first_index == snapshot.index + 1
         if snapshot is not None and not self._segments and header.first_index > 1:
-            log.reset(header.first_index - 1, None)  # This is the oldest segment. Earlier entries were deleted.
+            # This is the oldest segment. Earlier entries were deleted.
+            log.reset(header.first_index - 1, None)
         elif header.seed != self._seed or (header.first_index != self._next_index and not follows_snapshot):
             raise CorruptData(f"{path} does not continue the segment before it", path=path, offset=0)
         elif snapshot is not None and header.first_index != self._next_index:
