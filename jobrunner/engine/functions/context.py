@@ -118,12 +118,15 @@ class Counter(msgspec.Struct):
         """Add `amount`, which may be negative. Raises Fatal if it is not a whole number."""
         if type(amount) is not int:
             amount = _whole_number(self.name, amount)
-        self.value += amount  # Keep calls out of this statement: a thread switch could lose an update.
+
+        # Keep calls out of this statement: a thread switch could lose an update.
+        self.value += amount
 
 
 def _whole_number(counter_name: str, amount: Any) -> int:
     integer = int(amount)
-    is_number = isinstance(amount, Number)  # Strings and Arrow scalars never equal an int.
+    # Strings and Arrow scalars never equal an int.
+    is_number = isinstance(amount, Number)
     if integer == amount or (not is_number and float(integer) == float(amount)):
         return integer
     raise Fatal(
@@ -210,7 +213,8 @@ class Task:
 
     def __post_init__(self, given_params: Params) -> None:
         self.parameters = TaskParams(given_params)
-        self._last_progress_at = self.clock()  # The agent already counts the start as progress.
+        # The agent already counts the start as progress.
+        self._last_progress_at = self.clock()
 
     @property
     def params(self) -> Params:
@@ -239,7 +243,8 @@ class Task:
 
     @property
     def partition(self) -> int:
-        names_read.add(TASK_NUMBER)  # A resumed run may then reuse this task's output only under the same number.
+        # A resumed run may then reuse this task's output only under the same number.
+        names_read.add(TASK_NUMBER)
         return self.attempt_id.partition
 
     @property
@@ -250,7 +255,8 @@ class Task:
     @property
     def stage_tasks(self) -> int:
         """The planned number of tasks of the stage. This property and the next four are internal."""
-        names_read.add(TASK_COUNT)  # A resumed run may then reuse this task's output only if the count is the same.
+        # A resumed run may then reuse this task's output only if the count is the same.
+        names_read.add(TASK_COUNT)
         return int(self.plan.stage(self.stage).tasks)
 
     @property
@@ -291,7 +297,9 @@ class Task:
     def file(self, name: str) -> str:
         if name in _files:
             return _files[name]
-        for shipped, path in _files.items():  # `name` may be a directory, or a file in a directory or archive.
+
+        # `name` may be a directory, or a file in a directory or archive.
+        for shipped, path in _files.items():
             if shipped.startswith(f"{name}/"):
                 return path[: len(name) - len(shipped)]
             if name.startswith(f"{shipped}/"):
@@ -314,7 +322,9 @@ class Task:
         if type(name) is not str:
             if not isinstance(name, str):
                 raise SpecError(f"counter {name!r:.100} needs a name of type str, not {type(name).__name__}")
-            name = str.__str__(name)  # Subclasses such as numpy.str_ cannot be serialized.
+
+            # Subclasses such as numpy.str_ cannot be serialized.
+            name = str.__str__(name)
         existing = self.counters.get(name)
         if existing is None:
             if is_built_in(name):
@@ -326,7 +336,8 @@ class Task:
                 )
             if name != name.encode(errors="replace").decode():
                 raise SpecError(f"counter {name!r:.100}: the name has bytes that are not valid UTF-8; use ascii(name)")
-            existing = self.counters.setdefault(name, Counter(name))  # Another thread may have just added it.
+            # Another thread may have just added it.
+            existing = self.counters.setdefault(name, Counter(name))
         return existing
 
     def count(self, name: str, amount: int) -> None:
@@ -435,7 +446,9 @@ def param(name: str, default: object = MISSING) -> object:
         raise SpecError(f"param {name!r}: a child process of a task cannot read parameters; pass it the value")
     if default is MISSING:
         raise SpecError(f"param {name!r} has no value outside a map or reduce function; give it a default")
-    if name not in read_outside:  # Remember the caller, for the error if a job then sets this parameter.
+
+    # Remember the caller, for the error if a job then sets this parameter.
+    if name not in read_outside:
         caller = sys._getframe(1)
         read_outside[name] = f"{caller.f_code.co_filename}:{caller.f_lineno}"
     return default
@@ -446,7 +459,9 @@ def running(current: Task) -> Iterator[Task]:
     """Make `current` this process's task for the duration of the block."""
     global _current
     assert _current is None, "only one attempt may run in a process"
-    current.parameters.refuse_read_outside_task()  # Fail if a parameter that the job sets was read at import time.
+
+    # Fail if a parameter that the job sets was read at import time.
+    current.parameters.refuse_read_outside_task()
     _current = current
     os.environ[IN_TASK] = "1"
     try:

@@ -26,7 +26,8 @@ class LoopThread:
 
     def _serve(self) -> None:
         while not self._is_closed:
-            with suppress(KeyboardInterrupt, SystemExit):  # If a coroutine raises these, its caller gets them too.
+            # If a coroutine raises these, its caller gets them too.
+            with suppress(KeyboardInterrupt, SystemExit):
                 self._loop.run_forever()
         self._loop.close()
 
@@ -55,8 +56,10 @@ class LoopThread:
 
     def _run_with_timeout(self, coroutine: Coroutine[object, object, None]) -> None:
         future = asyncio.run_coroutine_threadsafe(coroutine, self._loop)
-        if threading.current_thread() is not self._thread:  # Waiting in the loop's own thread would block it.
-            with suppress(TimeoutError):  # User code blocks the loop, or ignores its cancellation.
+        # Waiting in the loop's own thread would block it.
+        if threading.current_thread() is not self._thread:
+            # User code blocks the loop, or ignores its cancellation.
+            with suppress(TimeoutError):
                 future.result(_CLEANUP_TIMEOUT_S)
 
 

@@ -124,6 +124,7 @@ def _to_builtin(key: object) -> object:
     """Convert a numpy scalar or a value of pandas to the equal built-in value. Raises UnsupportedKey."""
     if is_missing(key):
         return None
+
     if isinstance(key, np.void):
         raise _unsupported(key, ", which is a mutable view of its array; convert it with .item()")
     if isinstance(key, np.generic):
@@ -135,6 +136,7 @@ def _to_builtin(key: object) -> object:
         if type(plain) is date:
             return datetime.combine(plain, _EPOCH.time())
         return plain
+
     if isinstance(key, datetime) and hasattr(key, "nanosecond"):
         if key.nanosecond == 0:
             return key.to_pydatetime()  # type: ignore[attr-defined]
@@ -143,6 +145,7 @@ def _to_builtin(key: object) -> object:
         if key.nanoseconds == 0:
             return timedelta(key.days, key.seconds, key.microseconds)
         raise _unsupported(key, ", which has nanoseconds")
+
     if isinstance(key, tuple(_ENCODERS)):
         raise _unsupported(key, ", which defines its own equality")
     raise _unsupported(key)
@@ -163,7 +166,8 @@ def _encode_int(key: int, nested: bool = False) -> bytes:
 def _encode_number(key: float | Decimal | Fraction, nested: bool) -> bytes:
     """Encode a number as its floor, followed by its fractional part if there is one."""
     try:
-        numerator, denominator = map(int, key.as_integer_ratio())  # A Fraction may consist of numpy ints.
+        # A Fraction may consist of numpy ints.
+        numerator, denominator = map(int, key.as_integer_ratio())
     except ValueError:
         return NAN
     except OverflowError:
@@ -297,6 +301,7 @@ def normalize_key(key: Any) -> Any:
     base = _base_type(type(key))
     if base is None:
         return normalize_key(_to_builtin(key))
+
     if base is tuple:
         return tuple(map(normalize_key, key))
     if base is datetime:
@@ -316,6 +321,7 @@ def normalize_key(key: Any) -> Any:
         return key
     if base not in (float, Decimal, Fraction):
         return decode_key(encode_key(key))
+
     try:
         exact = Fraction(*map(int, key.as_integer_ratio()))
     except (ValueError, OverflowError):
@@ -405,7 +411,8 @@ class Zones:
         if zones and all(map(is_, zones, repeat(zones[0]))):
             del zones[1:]
         for zone in zones:
-            clock = UTC if type(zone) is timezone else zone  # The clocks of fixed offsets never change.
+            # The clocks of fixed offsets never change.
+            clock = UTC if type(zone) is timezone else zone
             self._first = self._first or clock
             self.are_mixed |= clock is not None and clock is not self._first
 
@@ -546,11 +553,13 @@ def decode_keys(column: pa.Array) -> list[Any]:
     count = len(column)
     if count < _VECTORIZED_KEYS_MIN:
         return list(map(decode_key, column.to_pylist()))
+
     raw, offsets = binary_contents(column)
     tags = raw[offsets[:-1]]
     tag = b""
     if (tags == tags[0]).all():
         tag = tags[:1].tobytes()
+
     if tag == _STR:
         strings = str(raw[1:].data, "utf-8", "surrogatepass").split(_STR_TAG)
         if len(strings) == count:  # Otherwise a key contains the tag.
@@ -558,7 +567,8 @@ def decode_keys(column: pa.Array) -> list[Any]:
     if tag == _TUPLE:
         bodies = str(raw[2:-2].data, "utf-8", "surrogatepass").split(_TUPLE_SEPARATOR)
         return list(map(tuple, map(str.split, bodies, repeat(_STR_SEPARATOR))))
-    if tag == _NUMBER and len(raw) == 10 * count:  # An int64 takes 10 bytes, and a larger int takes more.
+    # An int64 takes 10 bytes, and a larger int takes more.
+    if tag == _NUMBER and len(raw) == 10 * count:
         words = np.ascontiguousarray(raw.reshape(count, 10)[:, 2:]).view(">u8").ravel() ^ np.uint64(_SIGN_BIT)
         return words.view(np.int64).tolist()  # type: ignore[no-any-return]
     if tag == _NONE:

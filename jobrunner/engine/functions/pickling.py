@@ -67,7 +67,8 @@ def register_classes(classes: Sequence[type]) -> None:
     """Register the classes of the job that this process runs."""
     global _order
     _registered_classes[:] = classes
-    _order = (), -1  # An impossible value, so that `order_classes` does not return early.
+    # An impossible value, so that `order_classes` does not return early.
+    _order = (), -1
     order_classes(tuple(range(len(classes))), memo_class_count(len(classes)))
 
 
@@ -134,7 +135,8 @@ def _memo_object(index: int) -> object:
 def _initial_memo() -> Any:
     pickler = pickle.Pickler(io.BytesIO())
     pickler.memo = {id(shared): (index, shared) for index, shared in enumerate(_memo_objects())}
-    return pickler.memo  # Assigning this view to another pickler is faster than assigning a dict.
+    # Assigning this view to another pickler is faster than assigning a dict.
+    return pickler.memo
 
 
 @cache
@@ -197,7 +199,8 @@ def _record_layout(cls: Any) -> ObjectLayout | None:
     if any(name not in slots and isdatadescriptor(getattr_static(cls, name, None)) for name in names):
         return None
     has_dict = bool(cls.__dictoffset__)
-    if len(names) < 2:  # For one name, attrgetter does not return a tuple.
+    # For one name, attrgetter does not return a tuple.
+    if len(names) < 2:
         return None
     if has_dict and not slots:
         return ObjectLayout(_dict_reader(names), _compile_restore(cls, names))
@@ -356,7 +359,9 @@ class RowPickler:
     def dump_snapshots(self, snapshots: Sequence[object], kinds: Sequence[type | None]) -> list[bytes]:
         """Return a row for each immutable value or snapshot of a flat value. `kinds` has the types of the values."""
         rows = self.dump_immutable(snapshots)
-        prefixes: dict[type | None, bytes] = {}  # The opcodes that fetch a type's `restore` from the memo.
+
+        # The opcodes that fetch a type's `restore` from the memo.
+        prefixes: dict[type | None, bytes] = {}
         for cls in set(kinds):
             if cls in layouts() and (restore := layouts()[cls].restore):
                 prefixes[cls] = pickle.BINGET + bytes([_memo_objects().index(restore)])

@@ -101,7 +101,8 @@ def used_generators() -> tuple[bool, ...]:
     used_numpy = False
     if numpy_random is not None:
         state = numpy_random.get_state(legacy=False)["state"]
-        words = state.get("key", [0])  # Only a Mersenne Twister has this entry.
+        # Only a Mersenne Twister has this entry.
+        words = state.get("key", [0])
         used_numpy = bool(words[0] != _WORD_AFTER_SEEDING)
     used_random = random.getrandbits(64) != _reference_generator.getrandbits(64)
 
@@ -271,7 +272,8 @@ def _copy_state(source: Any, target: Any) -> None:
     elif hasattr(source, "set_state"):  # RandomState also caches a Gaussian value.
         target.set_state(source.get_state(legacy=False))
     else:
-        target.__setstate__(source.__getstate__())  # Since numpy 2, includes the seed sequence used by `spawn`.
+        # Since numpy 2, includes the seed sequence used by `spawn`.
+        target.__setstate__(source.__getstate__())
 
 
 class _SeededImport:

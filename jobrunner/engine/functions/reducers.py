@@ -146,7 +146,8 @@ def _as_addend(value: Any) -> Any:
     if isinstance(value, timedelta):
         if getattr(value, "nanoseconds", 0):
             return value
-        return timedelta(value.days, value.seconds, value.microseconds)  # pandas would divide in a coarser unit.
+        # pandas would divide in a coarser unit.
+        return timedelta(value.days, value.seconds, value.microseconds)
     if not _numpy_kind(value) and is_missing(value):
         raise TypeError("it is a missing value, like None")
     value = _widened(value)
@@ -212,13 +213,16 @@ def _add(left: Any, right: Any) -> Any:
     """Add two results of `_as_addend`. NaNs are canonicalized, so that a retried map writes the same bytes."""
     try:
         total = left + right
-    except OverflowError:  # numpy refuses to add a very large Python int to an array of ints.
+    except OverflowError:
+        # numpy refuses to add a very large Python int to an array of ints.
         kinds = (_numpy_kind(left), _numpy_kind(right))
-        if "m" in kinds:  # Older versions of numpy wrap around instead, which is detected below.
+        # Older versions of numpy wrap around instead, which is detected below.
+        if "m" in kinds:
             raise TypeError("the sum does not fit in timedelta64; use a coarser unit") from None
         if "i" not in kinds:
             raise
         return _exact_integers(left) + _exact_integers(right)
+
     if type(total) is int:
         return total
     if type(total) is float:
@@ -227,6 +231,7 @@ def _add(left: Any, right: Any) -> Any:
         return _NAN
     if type(total) is Decimal:
         return _EXACT.add(left, right)
+
     kind = _numpy_kind(total)
     if kind == "i" and _has_wrapped(left, right, total):
         return _exact_integers(left) + _exact_integers(right)
@@ -243,7 +248,8 @@ def _has_wrapped(left: Any, right: Any, total: Any) -> bool:
 def _has_duration_wrapped(left: Any, right: Any, total: Any) -> bool:
     """Return whether a sum of timedelta64 has overflowed. NaT fails every comparison, so it is not an overflow."""
     for operand in (left, right):
-        if _numpy_kind(operand) == "m" and operand.dtype != total.dtype:  # The conversion of units can overflow, too.
+        # The conversion of units can overflow, too.
+        if _numpy_kind(operand) == "m" and operand.dtype != total.dtype:
             restored = operand.astype(total.dtype).astype(operand.dtype)
             if ((restored != operand) & (operand == operand)).any():
                 return True
@@ -326,8 +332,11 @@ def contains_nan(values: list[Any], seen_types: set[type] | None = None) -> bool
             break
         if seen_types is not None:
             seen_types |= types
-        if depth > 1:  # Drop duplicates, or cyclic references would make the list grow at every level.
+
+        # Drop duplicates, or cyclic references would make the list grow at every level.
+        if depth > 1:
             values = list(dict(zip(map(id, values), values, strict=True)).values())
+
         items: list[Any] = []
         for cls in types:
             instances = [value for value in values if type(value) is cls]
@@ -448,7 +457,8 @@ class Mean(FieldReducer, frozen=True):
             digits = max(_MEAN_DIGITS_MIN, len(total.as_tuple().digits))
             return Context(prec=digits).divide(total, count)
         if _numpy_kind(total) == "O" and all(type(number) is int for number in total.__array__().flat):
-            return (total / count).astype("float64")  # `_add` switched to Python ints to avoid an overflow.
+            # `_add` switched to Python ints to avoid an overflow.
+            return (total / count).astype("float64")
         return total / count
 
 
@@ -468,7 +478,8 @@ class Std(FieldReducer, frozen=True):
         number = _as_addend(value)
         if not isinstance(number, Real | Decimal):
             raise TypeError("a standard deviation needs numbers")
-        return 1, float(number), 0.0, 0.0 * float(number)  # The product is NaN for an infinity or a NaN.
+        # The product is NaN for an infinity or a NaN.
+        return 1, float(number), 0.0, 0.0 * float(number)
 
     def _merge(self, left: tuple[float, ...], right: tuple[float, ...]) -> tuple[float, ...]:
         count, origin, mean, squares = left

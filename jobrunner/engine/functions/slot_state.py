@@ -78,7 +78,9 @@ class JobSlotState:
 
         before = _attributes(instance)
         digests = {name: _digest(value) for name, value in before.items()}
-        with preserve_random_state():  # A task must draw the same numbers even if it is the first in its slot.
+
+        # A task must draw the same numbers even if it is the first in its slot.
+        with preserve_random_state():
             call(getattr(instance, "setup_slot", lambda: None))
         changed = {
             name: value
@@ -139,7 +141,8 @@ class JobSlotState:
                 if inspect.iscoroutine(result):
                     result = await result
                 return result, None
-            except BaseException as error:  # Raised below, so that its traceback has no frames of asyncio.
+            except BaseException as error:
+                # Raised below, so that its traceback has no frames of asyncio.
                 return None, error
 
         result, error = self.loop.run(outcome())

@@ -99,7 +99,8 @@ class FunctionTimer:
             return function(*arguments)
         finally:
             ended = clock()
-            clock_ns = began - before  # For a cheap function, the clock itself takes as long as the call.
+            # For a cheap function, the clock itself takes as long as the call.
+            clock_ns = began - before
             self._measurements += 1
             self._add(max(0, ended - began - clock_ns - (function_times.input_ns - input_before)))
 
@@ -124,7 +125,9 @@ class FunctionTimer:
                 self._items_left -= size
                 yield False, islice(source, size)
                 continue
-            first = iter(list(islice(source, 1)))  # Peek, without keeping a large item alive after its use.
+
+            # Peek, without keeping a large item alive after its use.
+            first = iter(list(islice(source, 1)))
             if not length_hint(first):
                 return
             if not self._items_left:
@@ -160,19 +163,23 @@ class FunctionTimer:
         began = self._clock()
         count = 0
         skipped = 0
-        unattributed_ns = 0  # The elapsed time of untimed runs, minus the estimates so far. It caps the next estimate.
+        # The elapsed time of untimed runs, minus the estimates so far. It caps the next estimate.
+        unattributed_ns = 0
+
         while True:
             ns_before = self._ns
             yield True, _SAMPLE_SIZE
             estimate_ns = min((self._ns - ns_before) * skipped // _SAMPLE_SIZE, unattributed_ns)
             self._add(estimate_ns)
             unattributed_ns -= estimate_ns
+
             count += skipped + _SAMPLE_SIZE
             now = self._clock()
             # If the budget is overdrawn, leave as many calls untimed as it takes for the budget to recover.
             debt_ns = (self._measurements - _INITIAL_MEASUREMENTS) * _NS_PER_MEASUREMENT - (now - self._began)
             calls_to_repay = max(0, debt_ns) * count // max(1, now - began)
-            skipped = min(calls_to_repay, count // 2)  # Keep untimed runs short: the last one gets no estimate.
+            # Keep untimed runs short: the last one gets no estimate.
+            skipped = min(calls_to_repay, count // 2)
             if skipped:
                 yield False, skipped
                 unattributed_ns += self._clock() - now

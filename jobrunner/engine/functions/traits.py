@@ -52,7 +52,8 @@ class FunctionTraits(msgspec.Struct, frozen=True):
 
 def traits_of(function: object) -> FunctionTraits:
     traits = getattr(function, _TRAITS, None)
-    if isinstance(traits, FunctionTraits):  # A proxy or a mock has every attribute.
+    # A proxy or a mock has every attribute.
+    if isinstance(traits, FunctionTraits):
         return traits
     return FunctionTraits()
 

@@ -95,8 +95,10 @@ class UserFunction(msgspec.Struct, frozen=True):
 
     def results(self, call: Callable[[object], Any], records: Iterable[object]) -> Iterator[Iterable[Any]]:
         """Yield the result of `call` for each record, skipping None. Raises BadResult."""
-        checked_code = None  # The code of a generator that is known to have no return value.
-        for record in records:  # map() would mistake a StopIteration from user code for the end.
+        # The code of a generator that is known to have no return value.
+        checked_code = None
+        # map() would mistake a StopIteration from user code for the end.
+        for record in records:
             result = call(record)
             cls = type(result)
             if (cls is GeneratorType and result.gi_code is checked_code) or cls in _PLAIN_ITERABLES:
@@ -187,7 +189,8 @@ def items_of(result: Any, origin: str = "", *, allows_bare_keys: bool = False) -
 
 def _chain_return(generator: Generator[object, None, object], origin: str, allows_bare_keys: bool) -> Iterator[object]:
     result = yield from generator
-    if result is not None and not isinstance(result, bool):  # True and False are treated as a status.
+    # True and False are treated as a status.
+    if result is not None and not isinstance(result, bool):
         origin = f"a return statement of {origin or 'the generator'}"
         yield from items_of(result, origin, allows_bare_keys=allows_bare_keys)
 
@@ -220,14 +223,18 @@ def _suggest_fix(result: object, *, allows_bare_keys: bool) -> str | None:
     single = "`yield key, value`, or return [(key, value)]"
     if allows_bare_keys:
         single = "`yield key`, or return [key]"
+
     if inspect.iscoroutine(result) or inspect.isasyncgen(result):
         return AWAIT_HINT
-    if hasattr(result, "columns"):  # Iterating over a DataFrame would yield its column names.
+    # Iterating over a DataFrame would yield its column names.
+    if hasattr(result, "columns"):
         return "only a @batch function may return tables, and they must be pyarrow tables"
-    if hasattr(type(result), "model_dump"):  # Iterating over a pydantic model would yield its fields as pairs.
+    # Iterating over a pydantic model would yield its fields as pairs.
+    if hasattr(type(result), "model_dump"):
         return _ONE_ROW_HINT
     if hasattr(type(result), "__dataclass_fields__") and not isinstance(result, Iterable):
         return _ONE_ROW_HINT
+
     if isinstance(result, _STRING_TYPES) or not isinstance(result, Iterable):
         return f"for a single result, write {single}"
     if isinstance(result, Mapping):
@@ -282,7 +289,8 @@ def prepare_function(function: Any, role: str, *, allows_bare_keys: bool = False
     if inspect.isroutine(function):
         return _prepare_routine(function, role, allows_bare_keys)
     call: Callable[[Callable[[], Any]], Any] = call_and_await
-    if is_async(function):  # An async class may open connections anywhere, which needs a running event loop.
+    # An async class may open connections anywhere, which needs a running event loop.
+    if is_async(function):
         call = slot_state().call_in_loop
     label = function_label(function, role)
     set_up = partial(FunctionTimer(label, is_setup=True).call, call)
@@ -330,7 +338,8 @@ def function_label(function: object, role: str) -> FunctionLabel | None:
         return None
     _, bracket, place = function_name(function).partition(" (")
     name = f"{short_name(function)}{bracket}{place}"[:FUNCTION_CHARS_MAX]
-    if not name.isprintable():  # A file name may be in any encoding.
+    # A file name may be in any encoding.
+    if not name.isprintable():
         name = ascii(name)[1:-1]
     return FunctionLabel(role, name, is_async=is_async(function), has_slot_setup=has_slot_setup(function))
 
@@ -358,7 +367,8 @@ def call_and_await(method: Callable[[], Any]) -> Any:
 
 
 def _check_slot_setup(result: object, function: object) -> None:
-    if inspect.isgenerator(result):  # A generator's body does not run until it is iterated.
+    # A generator's body does not run until it is iterated.
+    if inspect.isgenerator(result):
         raise BadResult(f"{function_name(function)}: setup_slot() cannot yield; emit pairs from setup() instead")
 
 
@@ -380,7 +390,8 @@ def with_limits(function: UserFunction, limits: CallLimits | None) -> UserFuncti
 
     def limited(record: object) -> object:
         while (delay_s := limiter.take()) != 0:
-            if delay_s is None:  # The reserved permits are used up or have expired.
+            if delay_s is None:
+                # The reserved permits are used up or have expired.
                 limiter.renew()
             else:
                 time.sleep(min(delay_s, PROGRESS_S))

@@ -129,6 +129,7 @@ class GraphBuilder:
             raise SpecError(f"stage {name} needs a reduce function")
         if tasks < 0 or (tasks and is_sorted):
             raise SpecError(f"stage {name} cannot have tasks={tasks}: it must be positive, and unset with TotalOrder()")
+
         if isinstance(partition, TotalOrder):
             partition = None
         stage = Stage(
@@ -250,7 +251,8 @@ def _connect(stages: _Stages, parent: str, reduce: Stage, *, is_shared: bool) ->
     shuffle = reduce.functions
     combines = combiner_of(shuffle) is not None
     if stages[parent].is_reduce and reduce.is_sorted and not combines and not is_shared:
-        return parent  # The stages that `_add_sampling` inserts do the partitioning.
+        # The stages that `_add_sampling` inserts do the partitioning.
+        return parent
     if stages[parent].is_reduce or is_shared:
         # A combiner needs Python pairs. Without one, RowForwarder copies the pairs in their encoded form.
         parent = _add_copy(stages, parent, forward if combines else RowForwarder())

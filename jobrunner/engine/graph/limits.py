@@ -83,7 +83,8 @@ def _milli_gpus(gpus: object) -> int:
     if isinstance(gpus, int | float) and not isinstance(gpus, bool):
         is_whole = 0 <= gpus <= GPUS_MAX and gpus == int(gpus)
         if is_whole or 0.001 <= gpus < 1:
-            return int(round(gpus * 1000, 6))  # Rounded down, so that six tasks with 1/6 fit on one device.
+            # Rounded down, so that six tasks with 1/6 fit on one device.
+            return int(round(gpus * 1000, 6))
     raise SpecError(f"{option('gpus')} must be a whole number up to {GPUS_MAX} or a fraction below 1, not {gpus!r}")
 
 
@@ -142,7 +143,9 @@ def _check_concurrency(concurrency: object, functions: Sequence[object]) -> None
         return
     if not functions or any(map(is_stage_function, functions)):
         raise SpecError(f"concurrency={concurrency} works only with a function of a record or a batch")
-    if any(function is not functions[0] for function in functions):  # Not all of them may be thread-safe.
+
+    # Not all of the functions may be thread-safe.
+    if any(function is not functions[0] for function in functions):
         raise SpecError(
             f"concurrency={concurrency} cannot apply to several functions that are not async; set it for each, "
             "as in Step(map=function, concurrency=8)"

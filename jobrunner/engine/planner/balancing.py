@@ -24,14 +24,16 @@ def balancing_rules(
     bytes_max = max(coalesce_bytes, buffer_bytes // _MEMORY_FACTOR)  # A coalesced task should not spill.
     rules = dict[str, BalancingRule]()
     for spec in specs:
-        if spec.is_side or spec.tasks == 1:  # A side stage only writes its parent's rows, and is not in the graph.
+        # A side stage only writes its parent's rows, and is not in the graph.
+        if spec.is_side or spec.tasks == 1:
             continue
         stage = stages[spec.name]
         rule = BalancingRule()
         if coalesce_bytes and stage.may_coalesce and may_have_fewer_tasks(specs, spec.name):
             bytes_min = coalesce_bytes
             if any(_calls_user_code(stages[name]) for name in one_to_one_group(specs, spec.name)):
-                bytes_min = 1  # A user's function may be slow even on a small input.
+                # A user's function may be slow even on a small input.
+                bytes_min = 1
             rule = BalancingRule(task_bytes_min=bytes_min, task_bytes_max=bytes_max, slots=slots)
         rule = _with_join_sides(rule, stage, edges=len(spec.edges))
         if rule.coalesces or rule.sides:
@@ -40,7 +42,8 @@ def balancing_rules(
 
 
 def _calls_user_code(stage: Stage) -> bool:
-    if stage.is_inserted or is_built_in_reducer(stage.function):  # An inserted stage only copies or samples rows.
+    # An inserted stage only copies or samples rows.
+    if stage.is_inserted or is_built_in_reducer(stage.function):
         return False
     return bool(user_functions(stage.function))
 

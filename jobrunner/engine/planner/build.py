@@ -114,7 +114,9 @@ def build_plan(
     _check_task_counts(len(splits), division, shuffling.reducers, settings.limits.tasks_max)
     sources = input_plans(graph, division.section)
     formats = {**graph.outputs, **graph.named_outputs}
-    if target.format is not None:  # A table's format, with what the committer has read, such as the table's schema.
+
+    # A table's format carries what the committer has read, such as the table's schema.
+    if target.format is not None:
         formats[MAIN_OUTPUT] = target.format
 
     stages = _StagePlanner(request, settings, division, shuffling, split_counts, formats).plan()
@@ -180,7 +182,9 @@ def _stage_splits(graph: JobGraph, division: InputDivision) -> tuple[Splits, dic
             splits += division.splits[source]
             if division.last_records and division.splits[source]:
                 limits[len(splits) - 1] = division.last_records[source]
-        if len(splits) == first:  # With one empty split, a stage without input needs no special handling.
+
+        # With one empty split, a stage without input needs no special handling.
+        if len(splits) == first:
             splits.append([])
         counts[stage.name] = len(splits) - first
     return Splits.pack(splits), counts, limits
@@ -205,6 +209,7 @@ def _output_plan(request: JobRequest, format: OutputFormat, target: OutputTarget
     if format.is_text and compression in _HADOOP_CODECS and not isinstance(format, Text | Lines | HadoopText):
         fix = "use gzip or zstd, which programs that read tables understand"
         raise SpecError(f"the compression {compression} does not work with {type(format).__name__}; {fix}")
+
     extension = format.extension
     if format.is_text:
         extension += _EXTENSIONS[compression]
@@ -214,10 +219,10 @@ def _output_plan(request: JobRequest, format: OutputFormat, target: OutputTarget
         format,
         extension,
         commit=target.commit,
-        can_create=target.can_create,  # This and the next two: the atomic operations that the store supports.
+        can_create=target.can_create,
         can_swap=target.can_swap,
         can_withdraw=target.can_withdraw,
-        not_promised=target.not_promised,  # The guarantees that the output's store lacks.
+        not_promised=target.not_promised,
         table_version=target.table_version,
         limit=request.limit,
         is_on_overlay=is_on_overlay(target.url),
@@ -248,14 +253,18 @@ class _StagePlanner:
         self._has_given_reducers = bool(request.options["reducers"])
         self._keeps_unreadable_records = request.graph.keeps_unreadable_records(division.section.bad_records)
         self._is_in_memory = 0 <= division.bytes * _IN_MEMORY_FACTOR < shuffling.host_bytes
+
         self._resources = _default_resources(request.graph, settings)
         limits = [stage_request(stage.resources, self._resources).memory_bytes for stage in self._graph.stages]
         self._memory_bytes = min(filter(None, limits), default=0)
         self._buffer_bytes = _capped_buffer(settings.shuffle.buffer_bytes_max, self._memory_bytes)
+
         self._spare_bytes = 0
-        if settings.shuffle.buffer_bytes_max >= ShuffleSection().buffer_bytes_max:  # A lower setting forces spills.
+        # A lower setting forces spills.
+        if settings.shuffle.buffer_bytes_max >= ShuffleSection().buffer_bytes_max:
             least_bytes = min(limit or shuffling.slot_bytes for limit in limits)
             self._spare_bytes = min(_SPARE_BYTES_MAX, max(0, least_bytes - _WORKING_BYTES) // 2)
+
         reducers = [stage for stage in self._graph.stages if stage.edge_kind is EdgeKind.SHUFFLE]
         self._reducer_of = {parent: stage for stage in reducers for parent in stage.parents}
         self._tasks_min: dict[str, int] = {}  # For the stages that run or feed an expensive function.
@@ -264,6 +273,7 @@ class _StagePlanner:
             tasks = min(request.options["mappers"] or small_task_count(slots), settings.limits.tasks_max)
             self._tasks_min = dict.fromkeys(shuffles_before_expensive_calls(self._graph), tasks)
         self._tasks = self._count_tasks(split_counts)
+
         is_small = 0 <= division.data_bytes <= settings.output.regroup_bytes
         self._is_small_and_remote = is_small and not is_local(request.output) and not request.options["mappers"]
         self._regrouped = self._find_regrouped(formats)
@@ -278,7 +288,9 @@ class _StagePlanner:
             buffer_bytes=self._buffer_bytes,
             slots=self._shuffling.slots,
         )
-        for name in rules.keys() & self._tasks_min.keys():  # Do not coalesce below the minimum task count.
+
+        # Do not coalesce below the minimum task count.
+        for name in rules.keys() & self._tasks_min.keys():
             rules[name] = replace(rules[name], slots=self._tasks_min[name])
         with_headers = stages_with_headers(specs, rules)
         return [
@@ -403,7 +415,8 @@ class _StagePlanner:
         if stage.is_reduce:
             cuts = self._shuffling.cuts if stage.samples_input else None
             return self._shuffle(self._tasks[stage.name], sort_values=stage.sort_values, cuts=cuts)
-        if reducer := self._reducer_of.get(stage.name):  # A map stage partitions its output for that stage.
+        # A map stage partitions its output for that stage.
+        if reducer := self._reducer_of.get(stage.name):
             return self._shuffle_of(reducer)
         partitions = 0 if self._is_final(stage) else 1
         return self._shuffle(partitions, sort_values=stage.sort_values)
@@ -411,7 +424,8 @@ class _StagePlanner:
     def _shuffle(self, reducers: int, *, sort_values: bool = False, cuts: list[bytes] | None = None) -> ShufflePlan:
         section = self._settings.shuffle
         compression = section.compression
-        if compression == "auto":  # Compression does not pay off for rows that reach neither a disk nor a network.
+        # Compression does not pay off for rows that reach neither a disk nor a network.
+        if compression == "auto":
             compression = "none" if self._is_in_memory else "lz4"
         resolved: dict[str, Any] = asdict(section) | {
             "buffer_bytes_max": self._buffer_bytes,
@@ -489,6 +503,7 @@ def build_job(
     if request.limit:
         not_promised += (limit_note(request.limit),)
     fills_slots = options["mappers"] or all(workload.fills_slots for workload in workloads_of(request.graph))
+
     submit = SubmitJob(
         job=plan.job,
         name=plan.name,
@@ -509,18 +524,19 @@ def build_job(
         speculative_max=_speculative_max(settings, sum(stage.tasks for stage in plan.stages)),
         sources=shown_sources,
         lock_service=settings.output.external_lock,
-        rules=_host_rules(plan, settings),  # The paths that workers must reach, and the limits for host failures.
+        rules=_host_rules(plan, settings),
         large_blobs=_large_blobs(plan_blob, code.bundle, code.spools, settings.limits),
         keeps=_retention(plan),
         key=request.key,
         operations={StageName(stage): name for stage, name in request.graph.operations.items()},
         labels={StageName(stage.name): _display_label(stage.label) for stage in request.graph.stages},
-        is_split_by_size=not fills_slots,  # The input's size set the number of maps, rather than slots or `mappers`.
+        is_split_by_size=not fills_slots,
         queue=options["queue"] or DEFAULT_QUEUE,
         priority=Priority(options["priority"]),
         slots_max=options["slots_max"] or 0,
         resources=_default_resources(request.graph, settings),
     )
+
     return BuiltJob(
         plan=plan,
         blobs={plan.code: code.bundle, submit.plan: plan_blob},
@@ -539,7 +555,8 @@ def _retention(plan: JobPlan) -> WorkRetention | None:
 
 
 def _display_label(label: str) -> str:
-    label = label.encode(errors="replace").decode()  # A file name may be in any encoding.
+    # A file name may be in any encoding.
+    label = label.encode(errors="replace").decode()
     return shorten(label, _LABEL_CHARS_MAX)
 
 

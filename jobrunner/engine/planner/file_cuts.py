@@ -137,10 +137,12 @@ class CutChooser(msgspec.Struct, frozen=True):
         whole_bytes_max = task_bytes // _WHOLE_FILE_DIVISOR
         if not self.format._can_seek_to_row:
             whole_bytes_max = max(whole_bytes_max, _TINY_FILE_BYTES)
+
         # Examine every file that may be cut, but warn only of unsplittable files far larger than a normal split.
         split_bytes = self.section.split_bytes
         context = replace(context, split_bytes=whole_bytes_max, _scale_split_bytes=lambda size: split_bytes)
         self._mark_unsplittable(context)
+
         may_quote_newlines = isinstance(self.format, LineFormat) and self.format._may_quote_newlines
         for entry in self.entries:
             size = entry.file.bytes
@@ -188,13 +190,16 @@ class CutChooser(msgspec.Struct, frozen=True):
         """Return whether to divide Parquet files by rows, even though each task then decodes extra rows."""
         if not (self.workload.calls_python and self.workload.may_share_records and self.format._can_seek_to_row):
             return False
-        scan = self.workload.scan  # Row group counts, if a dataset has read the Parquet footers.
+
+        # Row group counts, if a dataset has read the Parquet footers.
+        scan = self.workload.scan
         if isinstance(goal, SplitBySize):
             return scan is not None and scan.groups < self.request.usable_slots()
         tasks = task_count(self.entries, goal)
         if tasks == 1 or scan is None:
             return tasks > 1
-        if tasks <= self.request.usable_slots():  # All tasks run at once, so one extra row group delays the job.
+        # If all tasks run at once, one extra row group delays the job.
+        if tasks <= self.request.usable_slots():
             return scan.groups < SPLITS_PER_SLOT * tasks
         return scan.groups < tasks
 

@@ -40,7 +40,8 @@ class FileToSplit(msgspec.Struct, gc=False):
 
     def initial_ranges(self) -> list[FileRange]:
         """Return one range for the whole file, or equal ranges if its cut is TextRanges."""
-        size = abs(self.file.wanted_bytes)  # An unknown size (-1) counts as 1, so that the file gets a range.
+        # An unknown size (-1) counts as 1, so that the file gets a range.
+        size = abs(self.file.wanted_bytes)
         cut = self.file.cut
         if not isinstance(cut, TextRanges):
             return [FileRange(self.index, 0, size)]
@@ -114,27 +115,31 @@ def _balanced_splits(
 ) -> Iterator[Split]:
     """Yield splits of similar size: about as many as the goal asks for, or fewer if the files cannot be cut."""
     overhead_bytes = 0  # Added to the size of each file.
-    if is_file_a_record:  # With the mean size as overhead, the number of files weighs as much as their bytes.
+    # With the mean size as overhead, the number of files weighs as much as their bytes.
+    if is_file_a_record:
         overhead_bytes = bytes_to_split(entry.file for entry in entries) // max(1, len(entries)) + 1
     elif isinstance(goal, PreferredTasks) and goal.count < len(entries):
-        overhead_bytes = opening_bytes([entries[0].file.url])  # The cost of opening a file, counted as bytes.
+        overhead_bytes = opening_bytes([entries[0].file.url])
     can_cut_any_file = not is_file_a_record and any(entry.can_cut_anywhere for entry in entries)
     entries_to_read = [entry for entry in entries if entry.file.bytes or is_file_a_record]
     pieces = [(entry, piece) for entry in entries_to_read for piece in entry.initial_ranges()]
 
-    tasks_left = task_count(entries, goal)  # This and `bytes_left` include the split that is being filled.
+    # This and `bytes_left` include the split that is being filled.
+    tasks_left = task_count(entries, goal)
     bytes_left = sum(piece.length + overhead_bytes for _, piece in pieces)
     split = Split()
     filled_bytes = 0
     for position, (entry, piece) in enumerate(pieces):
         can_cut = can_cut_any_file and entry.can_cut_anywhere
-        while True:  # Finish splits until the rest of the piece fits in the current one.
+        # Finish splits until the rest of the piece fits in the current one.
+        while True:
             target_bytes = divide_up(bytes_left, tasks_left)
             free_bytes = target_bytes - filled_bytes
             tolerance = target_bytes // _TOLERANCE_DIVISOR
             if can_cut:
                 is_full = free_bytes <= tolerance
-            else:  # The piece is added if at least half of it fits, and enough pieces remain for the later tasks.
+            else:
+                # The piece is added if at least half of it fits, and enough pieces remain for the later tasks.
                 needs_own_split = not can_cut_any_file and len(pieces) - position < tasks_left
                 is_full = needs_own_split or 2 * free_bytes < piece.length + overhead_bytes
             is_finished = (is_full and tasks_left > 1) or len(split) >= section.split_files_max

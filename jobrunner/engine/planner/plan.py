@@ -415,16 +415,20 @@ def group_inputs(files: Sequence[PlannedInput], splits: Splits) -> tuple[InputPa
     numbers = [number for number in splits.files() if is_external(files[number])]
     by_directory = groupby(numbers, key=lambda number: files[number].url.rpartition("/")[0])
     runs = [(directory.split("/"), next(run)) for directory, run in by_directory]
+
     depth = max((len(parts) for parts, _ in runs), default=0)
     while len(runs) > INPUT_PATHS_MAX and depth > 1:
         depth -= 1
         shorter = [(parts[:depth], first) for parts, first in runs]
         merged = [next(run) for _, run in groupby(shorter, key=lambda run: run[0])]
-        if len(merged) == 1:  # Keep sibling directories apart, because some of them may be mount points.
+        # Keep sibling directories apart, because some of them may be mount points.
+        if len(merged) == 1:
             break
         runs = merged
+
     stride = max(1, math.ceil(len(runs) / INPUT_PATHS_MAX))
     first_files = [first for _, first in runs[::stride]]
+
     paths = []
     for first, end in pairwise([*first_files, len(files)]):
         members = numbers[bisect_left(numbers, first) : bisect_left(numbers, end)]

@@ -52,7 +52,8 @@ def plan_splits(listing: Sequence[PlannedInput], request: SplitRequest, probe: F
     has_whole_files = False
     for workload, inputs in zip(request.workloads, by_source, strict=True):  # A workload describes one input.
         format = workload.format
-        if not isinstance(format, FileInputFormat):  # Each entry is already a split, so its range is a dummy.
+        if not isinstance(format, FileInputFormat):
+            # Each entry is already a split, so its range is a dummy.
             splits.append([[FileRange(index, 0, 1)] for index in range(len(files), len(files) + len(inputs))])
             files += inputs
             has_whole_files |= bool(inputs)

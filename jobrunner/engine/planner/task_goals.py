@@ -78,7 +78,9 @@ class SplitRequest(msgspec.Struct, frozen=True, kw_only=True):
         """Return the minimum number of tasks for an input, if it has a minimum."""
         if self.mappers:
             return divide_up(self.mappers, len(self.workloads))
-        if not workload.fills_slots:  # Only a slow workload needs all slots even for a small input.
+
+        # Only a slow workload needs all slots even for a small input.
+        if not workload.fills_slots:
             return None
         if workload.prefers_small_splits:
             return small_task_count(self.usable_slots(), input_bytes)
@@ -89,7 +91,9 @@ class SplitRequest(msgspec.Struct, frozen=True, kw_only=True):
         read_bytes = int(input_bytes * max(work.share, 1 / _SPLIT_FACTOR_MAX))  # `share`: the fraction that is read.
         tasks = max(1, divide_up(read_bytes, self.split_bytes(read_bytes)))
         tasks_max = max(1, min(work.groups, (input_bytes + work.opening_bytes) // TASK_BYTES_MIN))
-        if calls_python:  # Python is slow enough that it pays to divide a row group among several tasks.
+
+        # Python is slow enough that it pays to divide a row group among several tasks.
+        if calls_python:
             tasks_for_rows = max(work.rows // _PYTHON_ROWS_MIN, min(work.rows, read_bytes // TASK_BYTES_MIN))
             tasks_max = max(tasks_max, self.limit_to_slots(tasks_for_rows))
         if tasks >= tasks_max:
@@ -125,7 +129,8 @@ class GoalChooser:
         tasks_min = request.tasks_min(workload, input_bytes)
         if tasks_min is None:
             return self._choose_for_idle_slots(files, workload, input_bytes)
-        if request.mappers:  # All files are empty, so the inputs get equal shares.
+        if request.mappers:
+            # All files are empty, so the inputs get equal shares.
             return RequiredTasks(tasks_min)
         tasks_for_bytes = divide_up(input_bytes, self._split_bytes)
         tasks_for_files = divide_up(len(files), request.section.split_files_max)
@@ -139,7 +144,7 @@ class GoalChooser:
             return PreferredTasks(request.scan_tasks(input_bytes, workload.scan, calls_python=workload.calls_python))
         if workload.needs_whole_files:
             return SplitBySize()
-        work_bytes = opening_bytes(file.url for file in files if file.bytes)  # The cost of opening, in bytes read.
+        work_bytes = opening_bytes(file.url for file in files if file.bytes)
         work_bytes += sum(file.bytes * (_ASSUMED_RATIO if compression_of(file.url) else 1) for file in files)
         tasks = work_bytes // TASK_BYTES_MIN
         if workload.calls_python and workload.format._can_seek_to_row:
@@ -168,7 +173,8 @@ def effective_settings(files: Sequence[InputFile], request: SplitRequest) -> Inp
         large_bytes = _large_split_bytes(section.split_bytes, sum(file.bytes for file in files), request.slots)
         split_bytes = max(split_bytes, large_bytes)
     if split_bytes == default.split_bytes and all(workload.shuffles_every_pair for workload in request.workloads):
-        split_bytes = small_split_bytes(bytes_to_split(files))  # Without a combiner, large splits have no benefit.
+        # Without a combiner, large splits have no benefit.
+        split_bytes = small_split_bytes(bytes_to_split(files))
     if request.mappers and section.split_files_max == default.split_files_max:
         section = replace(section, split_files_max=_FILES_UNLIMITED)
     return replace(section, split_bytes=split_bytes)

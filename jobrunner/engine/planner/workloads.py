@@ -39,6 +39,7 @@ def workloads_of(graph: JobGraph) -> list[Workload]:
     before_python = _upstream_stages(graph, lambda stage: _calls_python(stage.function))
     # Each map task may write a file to every partition directory, so fewer tasks write fewer files.
     writes_partitions = len(graph.stages) == 1 and bool(graph.output_format.partitioning())
+
     workloads = []
     for stage in graph.stages:
         for source in stage.sources:
@@ -46,15 +47,18 @@ def workloads_of(graph: JobGraph) -> list[Workload]:
             has_unsized_work = format._has_unsized_work or format._one_record_per_file
             # A @batch function with a built-in reducer is fast, and shuffles fewer rows if its splits are larger.
             combines_batches = is_batch(source.map) and isinstance(stage.functions.reduce, BuiltinReducer)
+
             # The programs of Streaming and mrjob need no whole files, because Hadoop may also divide their input.
             needs_whole_files = is_stage_function(source.map) and not traits_of(source.map).runs_program
             # A dataset's fused (chained) operators take a whole split, but pass only records or batches to user code.
             calls_per_record = is_fused(source.map) and bool(
                 user_functions(source.map) or stage.name in before_expensive | before_python
             )
+
             is_per_record = not (is_batch(source.map) or is_stage_function(source.map))
             needs_small_tasks = stage.name in before_small_tasks or _needs_small_tasks(graph, stage, source.map)
             is_slow = needs_small_tasks or stage.name in before_expensive or _is_expensive(source.map)
+
             workload = Workload(
                 format=format,
                 fills_slots=has_unsized_work or is_slow,

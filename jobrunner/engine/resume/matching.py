@@ -89,7 +89,8 @@ class History(msgspec.Struct):
 
     def add(self, store: WorkStore) -> None:
         """Read the lineage's journals in a store. Raises OSError."""
-        store.check_origin(self.lineage)  # Refuses files that another user may have written: they contain pickles.
+        # Refuses files that another user may have written: they contain pickles.
+        store.check_origin(self.lineage)
         names = set(store.names(self.lineage))
         journals = sorted(name for name in names if name.endswith(JOURNAL))
         is_parallel = not (is_local(store.url) or store.url.startswith(WORKER) or is_file_server(store.url))
@@ -186,7 +187,7 @@ def _has_version(file: PlannedInput) -> bool:
 def _is_same_code(first: Fingerprint, second: Fingerprint, *, ignores_code: bool) -> bool:
     if ignores_code:
         return first.invariants == second.invariants
-    return first.parts == second.parts  # The hash of each component of the stage's code and settings, by name.
+    return first.parts == second.parts
 
 
 def task_keys(run: RunRecord, *, ignores_code: bool = False) -> dict[str, list[str]]:
@@ -200,7 +201,8 @@ def task_keys(run: RunRecord, *, ignores_code: bool = False) -> dict[str, list[s
     def stage_key(name: str, source: int | None) -> str:
         fingerprint = find_fingerprint(name, source)
         assert fingerprint is not None, name
-        if ignores_code:  # Two inputs may differ only in their map functions, so their numbers tell them apart.
+        # Two inputs may differ only in their map functions, so their numbers tell them apart.
+        if ignores_code:
             return digest(name, fingerprint.invariants, source)
         return digest(name, fingerprint.parts)
 
@@ -246,6 +248,7 @@ class _Matcher:
         self._history = history
         self._ignores_code = ignores_code
         self._last_failed_run = history.last_with_too_many_bad_records(run)
+
         self._exact_keys = task_keys(run)
         self._exact_earlier_keys = {id: task_keys(earlier) for id, earlier in history.runs.items()}
         self._keys = self._exact_keys
@@ -253,12 +256,14 @@ class _Matcher:
         if ignores_code:
             self._keys = task_keys(run, ignores_code=True)
             self._earlier_keys = {id: task_keys(earlier, ignores_code=True) for id, earlier in history.runs.items()}
+
         # Maps (run, stage, partition) to the job that ran the task.
         self._producing_jobs: dict[tuple[str, str, int], str] = {}
         for id, earlier in history.runs.items():
             for code in earlier.earlier_code:
                 self._producing_jobs |= {(id, code.stage, partition): code.job for partition in code.tasks}
         self._after_earlier_code = {id: _stages_after_earlier_code(past) for id, past in history.runs.items()}
+
         self._finished_tasks: dict[str, dict[str, list[StoredTask]]] = {}  # By stage and key.
         for earlier, task in history.known_tasks():
             attempt = task.record.report.attempt
@@ -269,9 +274,11 @@ class _Matcher:
         self._stages_with_bad_records = {
             report.attempt.stage for report in reports if BAD_RECORDS_KEPT in report.counters
         }
+
         self._reads: dict[str, set[str]] = {}  # By stage, the keys of `RunRecord.values` that it or an ancestor read.
         self._opened: dict[str, set[tuple[str, str]]] = {}  # By stage, the files that it or an ancestor opened.
         self._unobserved: set[str] = set()  # Stages whose file reads are unknown, and their descendants.
+
         self._fingerprint = _fingerprint_lookup(run)
         self._latest_fingerprint = _fingerprint_lookup(history.latest)
         self._changed_values_by_run = {id: _changed_values(run, earlier) for id, earlier in history.runs.items()}
@@ -281,15 +288,18 @@ class _Matcher:
         keys = self._keys[stage.name]
         finished_by_key = self._finished_tasks.get(stage.name, {})
         result = StageMatch()
+
         ancestor_reads: set[str] = set()
         for edge in stage.edges:
             ancestor_reads |= self._reads[edge.source]
             result.opened |= self._opened[edge.source]
         reads = self._reads[stage.name] = set(ancestor_reads)
         opened = self._opened[stage.name] = set(result.opened)
+
         follows_unobserved = any(edge.source in self._unobserved for edge in stage.edges)
         if follows_unobserved or any(task.record.reuse_blocker for tasks in finished_by_key.values() for task in tasks):
             self._unobserved.add(stage.name)
+
         earlier_keys = {key for keys in self._earlier_keys.values() for key in keys.get(stage.name, ())}
         coalesced = self._coalesced_keys(stage.name)
         for partition, key in enumerate(keys):
@@ -297,10 +307,11 @@ class _Matcher:
                 reason = UNFINISHED
             else:
                 reason = self._reason_for_new_key(stage, partition)
+
             for task in finished_by_key.get(key, ()):
                 reads.update(task.record.reads)
                 opened.update(task.record.opened)
-                if task.record.reuse_blocker:  # Why the files that the task opened are unknown.
+                if task.record.reuse_blocker:
                     reason = task.record.reuse_blocker
                 elif follows_unobserved or len(result.opened) > _OPENED_FILES_MAX:
                     reason = "the files that the tasks before them opened cannot be compared"
@@ -314,11 +325,13 @@ class _Matcher:
                 elif partition in result.earlier_jobs or partition not in result.reusable:  # Prefer current code.
                     result.reusable[partition] = task
                     result.earlier_jobs[partition] = earlier_job
+
             # Without a record, assume that the task read every value.
             if key not in finished_by_key and key not in coalesced:
                 reads.update(*self._changed_values_by_run.values())
             if partition not in result.reusable:
                 result.reasons[reason] += 1
+
         return result
 
     def _coalesced_keys(self, name: str) -> set[str]:
@@ -357,15 +370,19 @@ class _Matcher:
         changed = self._changed_values_by_run[record.run]
         if names := changed.intersection(record.reads) or changed & ancestor_reads:
             return _describe_changes(names)
+
         earlier = self._history.runs[record.run]
-        keeps_classes = earlier.classes == self._run.classes[: len(earlier.classes)]  # Pickles refer to them by number.
+        # Pickles refer to classes by number.
+        keeps_classes = earlier.classes == self._run.classes[: len(earlier.classes)]
         if not keeps_classes or earlier.memo_class_count != self._run.memo_class_count:
             return "the job's classes changed"
+
         if POSITION in record.reads and record.report.attempt.partition != partition:
             return "they depend on their task number, which changed"
         name = record.report.attempt.stage
         if TASK_COUNT in record.reads and _task_count(earlier, name) != _task_count(self._run, name):
             return "they depend on the number of tasks, which changed"
+
         calls = record.report.notes.calls.values()
         if any(must_fail_job(counts, self._run.max_error_rate) for counts in calls):
             return "too many of their calls failed"
@@ -374,6 +391,7 @@ class _Matcher:
             return "their calls failed in a run with too many bad records"
         if self._may_have_other_bad_records(name):
             return "they store bad records, which may differ between runs"
+
         if task.is_complete:
             return ""
         return "their output was deleted to free space"
@@ -500,6 +518,7 @@ def keep_splits(
     ranks = {number: rank for rank, number in enumerate(dict.fromkeys(file_numbers))}
     find_fingerprint = _fingerprint_lookup(run)
     earlier_lookups = {id: _fingerprint_lookup(earlier) for id, earlier in history.runs.items()}
+
     files: dict[int, PlannedInput] = {}
     kept_ranges: dict[int, list[FileRange]] = {}
     reused_splits: dict[str, list[list[FileRange]]] = {}
@@ -508,6 +527,7 @@ def keep_splits(
         stage = next((stage for stage in earlier.stages if stage.name == attempt.stage and stage.reads_splits), None)
         if stage is None or not task.is_complete:
             continue
+
         source = _source_of(earlier, stage, attempt.partition)
         fingerprint = find_fingerprint(stage.name, source)
         earlier_fingerprint = earlier_lookups[earlier.run](stage.name, source)
@@ -515,10 +535,13 @@ def keep_splits(
             continue
         if not _is_same_code(fingerprint, earlier_fingerprint, ignores_code=ignores_code):
             continue
+
         earlier_split = _split_of(earlier, stage, attempt.partition)
         split = [replace(piece, file=numbers.get(_identity(earlier.inputs[piece.file]), -1)) for piece in earlier_split]
-        if not split or any(piece.file < 0 for piece in split):  # A file has changed or is no longer an input.
+        if not split or any(piece.file < 0 for piece in split):
+            # A file has changed or is no longer an input.
             continue
+
         earlier_files = {new.file: earlier.inputs[piece.file] for new, piece in zip(split, earlier_split, strict=True)}
         consecutive = range(ranks[split[0].file], ranks[split[-1].file] + 1)
         is_in_order = [ranks[file] for file in earlier_files] == list(consecutive)
@@ -529,6 +552,7 @@ def keep_splits(
             reused_splits.setdefault(stage.name, []).append(split)
             for piece in split:
                 insort(kept_ranges.setdefault(piece.file, []), piece, key=_BY_START)
+
     roots = [stage for stage in run.stages if stage.reads_splits]
     return files, {root.name: _fill_gaps(run, root, reused_splits.get(root.name, []), kept_ranges) for root in roots}
 
@@ -536,7 +560,8 @@ def keep_splits(
 def _overlapping(target: FileRange, kept_ranges: dict[int, list[FileRange]]) -> list[FileRange]:
     """Return the `kept_ranges` that overlap `target`. The ranges of each file must be disjoint and sorted."""
     ranges = kept_ranges.get(target.file, [])
-    if not target.length:  # An empty file, in a format that reads each file as one record.
+    if not target.length:
+        # An empty file, in a format that reads each file as one record.
         return ranges
     first = bisect_right(ranges, target.start, key=lambda piece: piece.start + piece.length)
     end = bisect_left(ranges, target.start + target.length, key=_BY_START)

@@ -109,6 +109,7 @@ def run_of(plan: JobPlan) -> RunRecord:
     """Return the record of a plan that keeps finished work."""
     resume = plan.resume
     assert resume is not None
+
     values = {parameter(name): digest(resume.lineage, text) for name, text in plan.params.items()}
     values[ALL_PARAMETERS] = digest(values)
     values[BAD_RECORD_POLICY] = digest(
@@ -116,6 +117,7 @@ def run_of(plan: JobPlan) -> RunRecord:
     )
     # A function with a timeout runs in a child process, which draws other random numbers from the same seed.
     values |= zip(SEEDS, (f"{seed} {plan.has_timeouts}" for seed in plan.seeds), strict=False)
+
     return RunRecord(
         run=resume.run,
         job=plan.job,

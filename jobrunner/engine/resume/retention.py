@@ -122,7 +122,9 @@ def _shrink(usage: _Usage, bytes_to_free: int) -> int:
         if freed < bytes_to_free:
             remove_tree(path)
             freed += size
-    with contextlib.suppress(OSError):  # Deleting files must not postpone the expiry.
+
+    # Deleting files must not postpone the expiry.
+    with contextlib.suppress(OSError):
         os.utime(usage.path, (usage.written_at, usage.written_at))
     return freed
 
@@ -136,7 +138,8 @@ def move_to_cache(root: str, limits: ResumeSection) -> None:
             os.makedirs(target, mode=0o700, exist_ok=True)
             for path in sorted(Path(root, lineage).iterdir(), key=lambda path: path.suffix != JOURNAL):
                 bytes_left -= path.stat().st_size
-                if path.suffix == JOURNAL:  # Append: tasks that wrote directly to the cache used the same name.
+                # Append: tasks that wrote directly to the cache used the same name.
+                if path.suffix == JOURNAL:
                     with open(os.path.join(target, path.name), "ab") as journal:
                         journal.write(path.read_bytes())
                 elif bytes_left >= 0 and not is_disk_nearly_full(target):

@@ -33,7 +33,9 @@ def checkpoint_key(checkpoint: str, scope: str, settings: ResumeSection) -> str:
     """Return the signing key for a scope (a user and an output), or "" for a private checkpoint. Raises SpecError."""
     if is_local(checkpoint):
         root = checkpoint_store(checkpoint).url
-        with contextlib.suppress(OSError):  # The first use of the store reports the error.
+
+        # The first use of the store reports the error.
+        with contextlib.suppress(OSError):
             os.makedirs(root, exist_ok=True)
         if not other_writers_along(root):
             return ""
@@ -56,7 +58,8 @@ def _read_or_create(path: str) -> bytes:
         with tempfile.NamedTemporaryFile("w", dir=directory) as new, contextlib.suppress(FileExistsError):
             print(secrets.token_hex(_KEY_BYTES), file=new, flush=True)
             os.fsync(new.fileno())
-            os.link(new.name, path)  # If several runs race, only the first creates the key.
+            # If several runs race, only the first creates the key.
+            os.link(new.name, path)
             logger.warning("checkpoint: created the key %s; to resume on another machine, copy it there", path)
     with open(path, "rb") as file:
         return file.read().strip()

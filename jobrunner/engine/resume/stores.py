@@ -249,7 +249,8 @@ class RemoteStore(WorkStore):
                 sink.sync()
 
     def create(self, lineage: str) -> None:
-        if not is_object_store(self.url):  # Object stores have no directories, and `makedirs` would create a bucket.
+        # Object stores have no directories, and `makedirs` would create a bucket.
+        if not is_object_store(self.url):
             with self._locate(lineage) as (filesystem, path):
                 filesystem.makedirs(path, exist_ok=True)
 

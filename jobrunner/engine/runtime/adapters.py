@@ -40,21 +40,23 @@ class InputReader:
         self.task = task
         self.cursor = task.cursor = RecordCursor()  # Tracks the current record, for error reports.
         task.bad_records = source.bad
-        task.whole_split = task.split  # The input sets `task.split` to each byte range as it is read.
+        # The input sets `task.split` to each byte range as it is read.
+        task.whole_split = task.split
         self._records = 0
         self._step: Iterator[object] = iter(())
 
     @property
     def records(self) -> int:
         """The number of records read so far."""
-        return self._records - length_hint(self._step)  # A limit may leave part of the current step unread.
+        # A limit may leave part of the current step unread.
+        return self._records - length_hint(self._step)
 
     def read(self, traits: FunctionTraits) -> Iterable[object]:
         if traits.takes == "records":
             return read_once(timed_as_input(self.steps()))
         if traits.takes == "lists":
             return timed_as_input(self._counted_lists())
-        if traits.takes == "stored":  # The batches exactly as the previous stage wrote them.
+        if traits.takes == "stored":
             return cast(StepOutput, self.input).stored(self.task.progress)
         # An external program is fed ahead of its output, so its errors cannot be attributed to the current batch.
         return timed_as_input(self._batches(tracks_position=not traits.runs_program))
@@ -82,11 +84,12 @@ class InputReader:
 
     def _check_paths(self, records: list[object] | pa.RecordBatch) -> None:
         if not isinstance(self.input, StepOutput):
-            refuse_package_paths(records)  # A path into the job's packages would not match the worker's copy.
+            # A path into the job's packages would not match the worker's copy.
+            refuse_package_paths(records)
 
     def _lists(self) -> Iterator[list[object]]:
         for source in self.input.readers(batches=False):
-            for records in phased("read", source):  # Counts the time towards the phase "read".
+            for records in phased("read", source):
                 self._check_paths(records)
                 self.cursor.enter(source, len(records))
                 yield records
@@ -122,11 +125,13 @@ def map_results(function: UserFunction, reader: InputReader, policy: ErrorPolicy
 def _result_groups(function: UserFunction, reader: InputReader, policy: ErrorPolicy | None) -> _ResultGroups:
     reporting_progress = partial(with_progress, progress=reader.task.progress)
     yield reporting_progress(function.run_setup())
+
     if function.is_concurrent:
         yield from _call_concurrently(function, reader, policy)
     elif function.traits.is_stage_function:
         call = TimedCalls(function.call, function.label, returns_iterable=True).call
-        allows_bare_keys = function.allows_bare_keys  # With Count(), a function may yield keys without values.
+        # With Count(), a function may yield keys without values.
+        allows_bare_keys = function.allows_bare_keys
         yield reporting_progress(items_of(call(reader.read(function.traits)), allows_bare_keys=allows_bare_keys))
     elif function.traits.takes != "records":
         call = TimedCalls(function.call, function.label, returns_iterable=False).call
@@ -137,6 +142,7 @@ def _result_groups(function: UserFunction, reader: InputReader, policy: ErrorPol
         )
     else:
         yield from _call_per_record(function, reader)
+
     reader.leave()
     yield reporting_progress(function.run_close())
 
@@ -145,8 +151,10 @@ def _call_per_record(function: UserFunction, reader: InputReader) -> _ResultGrou
     reporting_progress = partial(with_progress, progress=reader.task.progress)
     calls = TimedCalls(function.call, function.label, returns_iterable=True)
     for step in reader.steps():
-        is_slow = length_hint(step) == 1  # The step size drops to 1 if records are slow to process.
-        for call, records in calls.runs(step):  # For a sample of the records, `call` is a timed wrapper.
+        # The step size drops to 1 if records are slow to process.
+        is_slow = length_hint(step) == 1
+        # For a sample of the records, `call` is a timed wrapper.
+        for call, records in calls.runs(step):
             if function.is_plain_generator:
                 pairs = chain.from_iterable(map(call, records))
             else:

@@ -63,6 +63,7 @@ class AsyncCalls:
         self._timer = FunctionTimer(function.label)  # Calls overlap, so this times the task's waits for them.
         self._convert_result = convert_result
         self._convert_item = convert_item
+
         self._guard = guard
         if guard is not None:
             guard.make_call = self._make_call
@@ -70,9 +71,11 @@ class AsyncCalls:
         self._skips_failures = guard is not None and guard.policy.on_error != "fail"
         self._reports_argument = reports_argument
         self._is_stage_function = function.traits.is_stage_function
+
         self._task = task()
         self._loop = slot_state().loop
         self._cursor: RecordCursor = self._task.cursor or RecordCursor()  # The record that errors are blamed on.
+
         self._limiter: RateLimiter | None = None
         if function.limits.rate:
             self._limiter = slot_state().limiter(function.limits)
@@ -83,11 +86,14 @@ class AsyncCalls:
         else:
             self._window_max = self._concurrency * WINDOW_FACTOR
             self._items_max = ITEMS_MAX
+
         self._changed = threading.Event()  # A call has finished, or has produced items.
         self._unstarted: deque[tuple[RecordCall, object]] = deque()  # Calls on their way to the loop, with arguments.
+
         # Owned by the task's thread.
         self._window: deque[RecordCall] = deque()
         self._started_count = 0
+
         # Owned by the event loop.
         self._running: dict[RecordCall, asyncio.Task[None]] = {}  # In the order of the input.
         self._paused: dict[RecordCall, asyncio.Future[None]] = {}  # Generators that wait for the consumer.
@@ -122,7 +128,8 @@ class AsyncCalls:
 
     def _wait_for_change(self) -> None:
         self._timer.call(self._changed.wait)
-        self._changed.clear()  # Before the conditions are checked again, so that no change is missed.
+        # Clear before the conditions are checked again, so that no change is missed.
+        self._changed.clear()
 
     def _wait_until(self, condition: Callable[[], object]) -> None:
         while not condition():
@@ -155,7 +162,8 @@ class AsyncCalls:
     def _start(self, call: RecordCall, argument: object) -> None:
         self._started_count += 1
         self._unstarted.append((call, argument))
-        if len(self._unstarted) == 1:  # Otherwise a wake-up, which is expensive, is already pending.
+        # A wake-up is expensive, and one is already pending unless this call is the first.
+        if len(self._unstarted) == 1:
             self._loop.call_soon(self._start_calls)
 
     def _make_call(self, call: RecordCall, argument: object) -> None:
@@ -165,7 +173,8 @@ class AsyncCalls:
         self._wait_until(lambda: call.ended_at)
 
     def _consume(self, call: RecordCall) -> Iterator[Iterable[Any]]:
-        is_done = bool(call.ended_at)  # Read before taking the items, or the call's last items could be missed.
+        # Read before taking the items, or the call's last items could be missed.
+        is_done = bool(call.ended_at)
         if is_done:
             self._window.popleft()
 
@@ -211,7 +220,9 @@ class AsyncCalls:
                 blame_record(error, call.record)
             call.error = error
             self._cancel_after(call)
-        context.named_rows = None  # The call has returned, so later rows are written directly.
+
+        # The call has returned, so later rows are written directly.
+        context.named_rows = None
         del self._running[call]
         self._finished_count += 1
         call.ended_at = time.monotonic()
@@ -282,7 +293,8 @@ class AsyncCalls:
     async def _take_permit(self, limiter: RateLimiter) -> None:
         async with self._permit_lock:
             while (delay_s := limiter.take()) != 0:
-                if delay_s is None:  # The reserved permits are used up or have expired.
+                if delay_s is None:
+                    # The reserved permits are used up or have expired.
                     await asyncio.to_thread(limiter.renew)
                 else:
                     await asyncio.sleep(min(delay_s, PROGRESS_S))

@@ -69,7 +69,8 @@ def run_or_reuse(
     """
     assert plan.resume is not None
     attempt = _RecordedAttempt(run, plan, progress)
-    order_classes(plan.resume.class_order, plan.resume.memo_class_count)  # Pickle classes as the resumed run did.
+    # Pickle classes as the resumed run did.
+    order_classes(plan.resume.class_order, plan.resume.memo_class_count)
     try:
         return attempt.finish(compute)
     except (OSError, StorageFailed) as error:
@@ -88,7 +89,8 @@ def _free_disk(root: str, error: BaseException) -> None:
     """Delete finished work at once if an attempt has filled its disk, so that the retry has more space."""
     cause = error if isinstance(error, OSError) else error.__cause__
     if isinstance(cause, OSError) and cause.errno in (errno.ENOSPC, errno.EDQUOT):
-        with contextlib.suppress(OSError, TypeError):  # If the error has no path, leave pruning to the agent.
+        # If the error has no path, leave pruning to the agent.
+        with contextlib.suppress(OSError, TypeError):
             path = Path(cause.filename)
             if next(filter(Path.exists, path.parents)).stat().st_dev == os.stat(root).st_dev:
                 retention.prune(root, ResumeSection(bytes_max=1))
@@ -100,18 +102,22 @@ class _RecordedAttempt(OutputObserver):
     def __init__(self, run: ipc.ExecuteAttempt, plan: JobPlan, progress: Callable[[], None]) -> None:
         resume = plan.resume
         assert resume is not None
+
         self._run = run
         self._start = run.start
         self._plan = plan
         self._resume = resume
         self._progress = progress
+
         self._local_stores = run.finished if resume.bytes_max else ()
         self._checkpoint: WorkStore | None = None
         if resume.checkpoint:
             self._checkpoint = checkpoint_store(resume.checkpoint, resume.checkpoint_key)
         self._environment = process_environment()
+
         self._writers: list[tuple[str, OutputWriter]] = []  # The output's name and the writer of each file.
         self._files: dict[str, str | _LocalCopy] = {}  # The local path or the copy of each output file, by name.
+
         stage = plan.stage(run.start.attempt.stage)
         self._fingerprints = [fingerprint for fingerprint in resume.fingerprints if fingerprint.stage == stage.name]
         self._side_partitions = stage.side_partitions
@@ -122,6 +128,7 @@ class _RecordedAttempt(OutputObserver):
     def finish(self, compute: Callable[[], AttemptResult]) -> AttemptResult:
         if self._start.earlier is not None:
             return self._take_over(self._start.earlier)
+
         rerun_reason = ""
         if location := self._resume.record_of(self._start.attempt):
             try:
@@ -129,10 +136,12 @@ class _RecordedAttempt(OutputObserver):
                 result = self._copy(store, record)
             except _ReuseError as reason:
                 rerun_reason = str(reason)[:TEXT_CHARS_MAX]
-                self.close()  # A copy that turned out to be damaged has created files.
+                # A copy that turned out to be damaged has created files.
+                self.close()
             else:
                 self._keep(replace(record, report=result), store)
                 return result
+
         named_files = {path for fingerprint in self._fingerprints for path in fingerprint.files}
         opens_input = any(isinstance(source.format, Files) for source in self._plan.sources)
         with (
@@ -142,6 +151,7 @@ class _RecordedAttempt(OutputObserver):
             self.observing(self._plan.job),
         ):
             result = compute()
+
         observed = opened_files.observer.reads
         record = FinishedTask(
             run="",
@@ -154,6 +164,7 @@ class _RecordedAttempt(OutputObserver):
             reuse_blocker=observed.reuse_blocker,
         )
         self._keep(record)
+
         if rerun_reason:
             return replace(result, notes=replace(result.notes, rerun_reason=rerun_reason))
         return result
@@ -193,6 +204,7 @@ class _RecordedAttempt(OutputObserver):
             record = records.decode_record(store.read(f"{resume.lineage}/{name}", offset, length))
         if not isinstance(record, FinishedTask):
             raise _ReuseError("their record is damaged")
+
         for name, value in resume.environments[record.environment].items():
             if self._environment.values.get(name) != value:
                 raise _ReuseError(f"{name} changed")
@@ -204,6 +216,7 @@ class _RecordedAttempt(OutputObserver):
                 if len(resume.reusable[stage]) > _TASKS_WITH_FILE_NAMES_MAX:
                     raise _ReuseError("a file that the code opens changed")
                 raise _ReuseError(f"the file {path!r} changed")
+
         if record.input != self._hash_input_digests():
             raise _ReuseError("a task that they read produced different output")
         return store, record
@@ -247,7 +260,8 @@ class _RecordedAttempt(OutputObserver):
         digests = []
         for edge, outputs in zip(self._start.inputs, self._run.outputs, strict=True):
             edge_digests = msgspec.msgpack.decode(outputs.read(), type=MapOutputs).digest
-            if edge.share:  # The attempt reads a slice: only some of the maps and partitions.
+            if edge.share:
+                # The attempt reads a slice: only some of the maps and partitions.
                 edge_digests = edge_digests[edge.share.first : edge.share.last]
             digests.append(edge_digests)
         partitions = [edge.share and (edge.share.reducer, edge.share.partitions) for edge in self._start.inputs]
@@ -336,12 +350,16 @@ class _RecordedAttempt(OutputObserver):
         result = record.report
         resume = self._resume
         has_block = isinstance(result, MapResult) and result.bytes > 0
-        if isinstance(result, OutputResult):  # The report may only summarize the files, but the record lists them all.
+
+        # The report may only summarize the files, but the record lists them all.
+        if isinstance(result, OutputResult):
             result = replace(result, files=[writer.describe(output) for output, writer in self._writers])
+
         paths = [self._path_of(writer) for _, writer in self._writers]
         if has_block:
             paths.insert(0, self._run.block_file)
         names = [f"{resume.run}.{result.token}.{number}" for number in range(len(paths))]
+
         # These notes describe the attempt, not its result.
         notes = replace(result.notes, phase_us={}, phase_bytes={}, functions=(), warnings=(), is_reused=False)
         with_existing_files = replace(
@@ -356,12 +374,14 @@ class _RecordedAttempt(OutputObserver):
             with_new_files = replace(with_existing_files, block=names[0], block_bytes=size, parts=tuple(names[1:]))
         else:
             with_new_files = replace(with_existing_files, block="", block_bytes=0, parts=tuple(names))
+
         if self._local_stores and all(paths):
             with contextlib.suppress(OSError):
                 if source is not None and source.url in self._local_stores:
                     self._keep_locally(source.url, with_existing_files, [])
                 else:
                     self._keep_locally(self._root_for(paths), with_new_files, paths)
+
         if self._checkpoint is None:
             return
         if source is not None and self._is_checkpoint(source):
@@ -399,12 +419,14 @@ class _RecordedAttempt(OutputObserver):
         try:
             descriptor = os.open(journal, os.O_WRONLY | os.O_APPEND | os.O_CLOEXEC)
             first_records: tuple[records.JournalRecord, ...] = ()
-        except FileNotFoundError:  # Slots that race here each write the first lines, which is harmless.
+        except FileNotFoundError:
+            # Slots that race here each write the first lines, which is harmless.
             make_directories(directory, levels=2)
             descriptor = os.open(journal, os.O_WRONLY | os.O_APPEND | os.O_CREAT | os.O_CLOEXEC, 0o600)
             first_records = (self._environment,)
             if self._plan.listing is None:
                 first_records = (records.run_of(self._plan), *first_records)
+
         try:
             if first_records:
                 os.write(descriptor, encode_records(*first_records))
@@ -427,7 +449,8 @@ class _RecordedAttempt(OutputObserver):
         """Link a file into the local store, or copy it from another file system. Return False if it does not fit."""
         try:
             os.link(path, target)
-        except FileExistsError:  # `target` may be a hard link to another file, which copying would overwrite.
+        except FileExistsError:
+            # `target` may be a hard link to another file, which copying would overwrite.
             return False
         except OSError:
             if os.path.getsize(path) > self._resume.bytes_max or retention.is_disk_nearly_full(os.path.dirname(target)):
@@ -473,7 +496,8 @@ class _LocalCopy:
             if self._bytes_max is not None and self._bytes > self._bytes_max:
                 self.delete()
             if self.path:
-                with open_with_named_errors(self.path, "a") as file:  # Reopen each time, to save file descriptors.
+                # Reopen each time, to save file descriptors.
+                with open_with_named_errors(self.path, "a") as file:
                     file.write(data)
         except OSError:
             self.delete()
@@ -516,7 +540,9 @@ def _values_read(result: AttemptResult, *, has_side_partitions: bool) -> tuple[s
 def process_environment() -> Environment:
     """Describe this process's interpreter, hash seed, packages and time zone, once the job's code is loaded."""
     values = {"the version of Python": sys.version.partition(" ")[0], "package jobrunner": jobrunner.__version__}
-    values[_HASH_SEED] = digest(hash("jobrunner"))  # Python does not reveal a random seed, so compare its effect.
+
+    # Python does not reveal a random seed, so compare its effect.
+    values[_HASH_SEED] = digest(hash("jobrunner"))
     values["the format of the shuffle"] = str(ROWS_VERSION)
     for name, distribution in installed_distributions().items():
         values.setdefault(f"package {name}", distribution.version)

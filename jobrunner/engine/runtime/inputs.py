@@ -103,7 +103,8 @@ class SplitInput:
         open_range: Callable[..., RecordReader] = partial(open_file_range, hints=task.scan_hints)
         if budget:
             open_range = budget.open_file_range
-            task.scan_hints.key_ranges = ()  # Skipping by key would change which records fall within the limit.
+            # Skipping by key would change which records fall within the limit.
+            task.scan_hints.key_ranges = ()
         with reading_ranges(self._remote_ranges()):
             for file_range in self._ranges:
                 if budget and not budget.left:
@@ -201,20 +202,24 @@ def fetch_input(
     edges = run.start.inputs
     if len(edges) > 1:
         limits = msgspec.structs.replace(limits, fetch_bytes_max=limits.fetch_bytes_max // len(edges))
+
     stage = plan.stage(run.start.attempt.stage)
     runs = list[StoredRun]()
     stored = list[StoredBatches]()
     open_copy = None
     if edges and plan.resume is not None and plan.resume.checkpoint:
         open_copy = CheckpointBlocks(plan.resume).open
+
     digests = []
     fetched_bytes = 0
     for edge, outputs in zip(edges, run.outputs, strict=True):
         parent = plan.stage(edge.stage)
         first_partition = 0
-        if stage.reads_extra_partitions:  # A block file has its ordinary partitions, headers, then named outputs.
+        # A block file has its ordinary partitions, headers, then named outputs.
+        if stage.reads_extra_partitions:
             first_partition = parent.output_partitions + (parent.header_partitions if stage.is_side else 0)
         partitions, maps = _partitions_and_maps(edge, first_partition + run.start.attempt.partition)
+
         fetch = PartitionFetch(
             outputs=msgspec.msgpack.decode(outputs.read(), type=MapOutputs),
             partitions=partitions,
@@ -233,6 +238,7 @@ def fetch_input(
         fetched = fetch_runs(fetch, maps)
         digests.append(fetched.input_digest)
         fetched_bytes += fetched.bytes
+
         has_batches = parent.batch_partitions > 0 and not stage.is_side
         if edge.is_broadcast:
             task.broadcasts[edge.stage] = partial(_read_pairs, fetched.runs, task.progress)
@@ -242,6 +248,7 @@ def fetch_input(
             stored.append(StoredRuns(fetched.runs, task.progress))
         else:
             runs += fetched.runs
+
     broadcast_digests = tuple(digest for edge, digest in zip(edges, digests, strict=True) if edge.is_broadcast)
     task.cache = stage_cache(task.job, task.stage, broadcast_digests)  # Holds values built from the broadcasts.
     stopwatch.add_bytes("fetch", fetched_bytes)
@@ -250,7 +257,8 @@ def fetch_input(
 
 def _partitions_and_maps(edge: EdgeInput, default_partition: int) -> tuple[range, range | None]:
     """Return the partitions that an attempt reads over an edge, and the range of maps, or None for all."""
-    if share := edge.share:  # The task reads given ranges of both. `share.reducer` is its first partition.
+    if share := edge.share:
+        # The task reads given ranges of both. `share.reducer` is its first partition.
         return range(share.reducer, share.reducer + share.partitions), range(share.first, share.last)
     return range(default_partition, default_partition + 1), None
 

@@ -154,7 +154,8 @@ def _load_all(data: bytes) -> list[Any]:
         return pickling.load_rows(data)
     except MemoryError:
         raise
-    except Exception as error:  # It is not the function's error, so `on_error` must not skip the record.
+    except Exception as error:
+        # It is not the function's error, so `on_error` must not skip the record.
         raise _cannot_isolate(f"{_MUST_PICKLE}: {error}") from None
 
 
@@ -265,12 +266,15 @@ class _FunctionProxy:
         processes = self._processes
         if self._key in processes.children:
             pid, connection = processes.children[self._key]
-            if connection.poll():  # An idle child sends nothing, so this is EOF: the child has died between tasks.
+            # An idle child sends nothing, so this is EOF: the child has died between tasks.
+            if connection.poll():
                 del processes.children[self._key]
                 processes.forker.kill(pid)
         if self._key not in processes.children:
             processes.children[self._key] = processes.forker.start()
-        if self._timeout_s:  # Random stream 0 is reserved for the functions without a timeout, which run in the slot.
+
+        # Random stream 0 is reserved for the functions without a timeout, which run in the slot.
+        if self._timeout_s:
             processes.next_stream = max(processes.next_stream, 1)
         begin = replace(self._begin, stream=processes.next_stream)
         processes.next_stream += 1
@@ -288,7 +292,8 @@ class _FunctionProxy:
             message = f"the function {ended} while it was being {'closed' if method == 'close' else 'set up'}"
             raise IsolatedError(FailureReport(EndCause.EXITED, message, "")) from None
         response.is_record_error = False
-        if is_restart:  # The first setup has already reported its counters and rows.
+        # The first setup has already reported its counters and rows.
+        if is_restart:
             response.counters = {}
             response.named_rows = []
         return self._result_of(response)
@@ -411,11 +416,14 @@ class _FunctionProxy:
                         return response
             except (EOFError, OSError):
                 time.sleep(_EXIT_POLL_S)
-            waited_s += min(time.monotonic() - began, 2 * PROGRESS_S)  # A longer gap means that we were suspended.
+            # A longer gap means that we were suspended.
+            waited_s += min(time.monotonic() - began, 2 * PROGRESS_S)
             waited_s = min(waited_s, self._processes.results.call_duration_s())
             if timeout_s:
                 self._task.progress()
-            status = forker.poll(pid)  # EOF is not reliable: a grandchild may keep the connection open.
+
+            # EOF is not reliable: a grandchild may keep the connection open.
+            status = forker.poll(pid)
         del self._processes.children[self._key]
         if status is None:
             forker.kill(pid)
@@ -423,7 +431,9 @@ class _FunctionProxy:
 
         if status is None:
             raise _ProcessEndedError(f"took longer than timeout={timeout_s:g} s", is_timeout=True)
-        if -status in EXTERNAL_SIGNALS:  # No record is to blame, so the attempt ends as it would without a child.
+
+        # No record is to blame for an external signal, so the attempt ends as it would without a child.
+        if -status in EXTERNAL_SIGNALS:
             os.kill(os.getpid(), signal.SIGKILL)
         cause = signal_name(-status) if status < 0 else f"status {status}"
         raise _ProcessEndedError(f"ended its process with {cause}")
@@ -481,7 +491,8 @@ class _FunctionServer:
         self._named_rows = deque[bytes]()
 
     def serve(self) -> None:
-        faulthandler.enable(file=2, all_threads=False)  # The attempt's log then shows the line that has crashed.
+        # The attempt's log then shows the line that has crashed.
+        faulthandler.enable(file=2, all_threads=False)
         request: _ChildRequest | None
         while (request := self._connection.recv()) is not None:
             if isinstance(request.method, _BeginTask):

@@ -76,7 +76,8 @@ class StageCode(msgspec.Struct, frozen=True):
         try:
             return run_or_reuse(run, self.plan, progress, partial(self._compute, run, progress, tracker))
         finally:
-            if not (self.stateful or self.reuse_processes):  # Later tasks cannot inherit what this one has read.
+            # Later tasks cannot inherit what this one has read.
+            if not (self.stateful or self.reuse_processes):
                 opened_files.observer.forget_tasks()
 
     def _compute(
@@ -144,16 +145,20 @@ def load_code(code_file: str, plan_file: str) -> JobCode:
 
         enter_files(bundle.files, code_file)
     preload(_urls_of(plan))
-    len(plan.splits)  # Decode the splits once, before slots are forked.
+
+    # Decode the splits once, before slots are forked.
+    len(plan.splits)
     open_before_import = portability.open_files()
     side_files_directory = ""
     if bundle.files:
         side_files_directory = os.getcwd()
     functions = _import_functions(bundle, worker_directory)
-    if side_files_directory:  # A module may have changed directory, but tasks expect their side files here.
+    # A module may have changed directory, but tasks expect their side files here.
+    if side_files_directory:
         os.chdir(side_files_directory)
     if plan.resume is not None:
-        process_environment()  # Cached before slots are forked, and before tasks change variables.
+        # Cached before slots are forked, and before tasks change variables.
+        process_environment()
     if bundle.reuse_processes:
         stateful = range(0)
     else:
@@ -214,7 +219,8 @@ def load_whole_plan(plan_file: str) -> JobPlan:
 
 
 def _functions_of(stage: StagePlan, functions: JobFunctions) -> StageFunctions:
-    if stage.is_side:  # The planner has added this stage only to write rows to output files.
+    # The planner has added this stage only to write rows to output files.
+    if stage.is_side:
         return StageFunctions()
     return functions.stages[stage.name]
 

@@ -55,7 +55,9 @@ def run_map(
     stage = plan.stage(run.start.attempt.stage)
     stopwatch.begin("fetch" if run.outputs else "map")
     task = Task(run.start.attempt, plan.params, run.scratch + "/user", on_progress=progress, plan=plan)
-    if code.maps and stage.reads_splits:  # Each of the job's inputs has its own map function.
+
+    # Each of the job's inputs has its own map function.
+    if code.maps and stage.reads_splits:
         code = code.for_source(plan.split(plan.split_index(run.start.attempt)).source)
     try:
         records, input_digest = _open_input(run, plan, stage, task, tracker)
@@ -98,7 +100,8 @@ def _open_input(
         if not stage.reads_splits:
             return StepOutput(fetched, bad), input_digest
     else:
-        stage_cache.cache_clear()  # Free what earlier tasks have built from broadcasts.
+        # Free what earlier tasks have built from broadcasts.
+        stage_cache.cache_clear()
     split = plan.split(plan.split_index(task.attempt_id))
     limit = dict(plan.split_limits).get(split.number, 0)
     return SplitInput(plan, split, task, bad, limit=limit), input_digest
@@ -127,7 +130,9 @@ class MapRunner:
         """Return the attempt's nonzero counters, and its notes, such as warnings and bad records."""
         bad = self.bad
         calls = bad.calls
-        if self._name and not calls:  # Count calls anyway: a resumed run with `on_error` may reuse this task.
+
+        # Count calls anyway: a resumed run with `on_error` may reuse this task.
+        if self._name and not calls:
             calls = {self._name: CallCounts(self._reader.records)}
         built_in = {**self._input.counters(self._reader.records), "map.output_records": self.written}
         nonzero = {name: count for name, count in built_in.items() if count}

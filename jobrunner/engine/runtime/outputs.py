@@ -105,6 +105,7 @@ class NamedRows:
                 "number of times; write it from a map or reduce function"
             )
             raise self._error
+
         with self._lock:
             if type(row) is dict or not isinstance(row, pa.Table | pa.RecordBatch):
                 rows = self._rows[name]
@@ -116,6 +117,7 @@ class NamedRows:
                 if len(rows) >= _CHUNK_ROWS:
                     self._store_rows(name)
                 return
+
             with _name_output_in_errors(name), as_bad_output():
                 batches = [pa.RecordBatch.from_struct_array(column) for column in capture_table(row)]
             self._store_rows(name, *batches)
@@ -212,7 +214,8 @@ class FinalOutputs:
         self._buffers: dict[str, RowBuffer] = {}
         names = plan.named_outputs
         if plan.merge_files:
-            names += (FOOTPRINT,)  # A merge lists the table files that it replaces in this reserved output.
+            # A merge lists the table files that it replaces in this reserved output.
+            names += (FOOTPRINT,)
         self.named = NamedRows(task, names, self._add_named)
 
     # --- the result ---
@@ -308,7 +311,8 @@ class FinalOutputs:
             pass
         format = self._output.format
         if format._writes_rows() and format._shares_schema and not file.schema:
-            file.schema = NO_PAIRS  # If other tasks yield rows, this part is rewritten with their schema.
+            # If other tasks yield rows, this part is rewritten with their schema.
+            file.schema = NO_PAIRS
         return 0
 
     def _write_rows(self, fill: Callable[[RowBuffer], object]) -> int:
@@ -428,7 +432,8 @@ class _RegroupedOutputs(FinalOutputs):
         def next_partition() -> Iterator[pa.RecordBatch]:
             for name, partition_chunks in regrouped.items():
                 with _name_output_in_errors(name):
-                    for serialized in next(partition_chunks):  # Numbering makes the digest depend on the order.
+                    # Numbering makes the digest depend on the order.
+                    for serialized in next(partition_chunks):
                         yield _side_row(name, serialized, next(numbers))
 
         path = Path(self._run.block_file)
@@ -451,7 +456,7 @@ def block_report(
         counters=counters,
         notes=notes,
         input_digest=input_digest,
-        weights=summary.weights if has_weights else None,  # The sizes of the largest partitions and keys.
+        weights=summary.weights if has_weights else None,
     )
 
 

@@ -123,7 +123,8 @@ class ErrorGuard:
     def original(self, record: object) -> object:
         """Return a copy of the record if it may be retried or kept, because the function may modify its argument."""
         if self._needs_original and type(record) is not TracedBatch:
-            return defensive_copy(copy_if_table(record))  # The pickle of a slice would include the whole table.
+            # The pickle of a slice would include the whole table.
+            return defensive_copy(copy_if_table(record))
         return record
 
     def pauses(self, tries: int) -> Iterator[float]:
@@ -338,6 +339,7 @@ def _only_row(batch: TracedBatch) -> dict[str, object]:
 
 def may_be_caused_by_record(error: BaseException) -> bool:
     """Return False for an error of the job or the worker. It would recur, so skipping would drop every record."""
-    if isinstance(error, IsolatedError):  # The function ran in a child process, and its error is already classified.
+    if isinstance(error, IsolatedError):
+        # The function ran in a child process, and its error is already classified.
         return error.is_record_error
     return isinstance(error, Exception) and not isinstance(error, JobrunnerError | MemoryError | ImportError)

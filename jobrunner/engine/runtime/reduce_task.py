@@ -103,7 +103,8 @@ class ReduceRunner:
 
     def _call(self) -> Iterator[Iterable[Any]]:
         runs = _runs_to_merge(self._fetched.runs, self._stage.shuffle, self.task)
-        if traits_of(self._reducer).takes == "stored":  # It takes the batches as the maps wrote them, without a merge.
+        if traits_of(self._reducer).takes == "stored":
+            # The reducer takes the batches as the maps wrote them, without a merge.
             function = prepare_function(self._reducer, "reduce")
             yield function.with_setup_and_close(function.call(self._fetched.stored))
         elif self.gives == "shuffle_rows":
@@ -115,7 +116,8 @@ class ReduceRunner:
     def locate_errors(self) -> Iterator[None]:
         """Add the function's name to errors about its results, and the key to MemoryErrors and user code's errors."""
         error_types: tuple[type[Exception], ...] = (BadPair, BadValue, UnsupportedKey)
-        if self._stage.has_results:  # The results are job output, not the input of another function.
+        if self._stage.has_results:
+            # The results are job output, not the input of another function.
             error_types = (BadPair, BadOutput)
         with name_function_in_errors(f"reduce function {function_name(self._reducer)}", *error_types):
             try:

@@ -97,11 +97,13 @@ class LocalAttempts:
         spec = self._specs[attempt.stage]
         if attempt.partition >= (tasks := self.tasks_of(spec.name)):
             raise SpecError(f"{attempt}: stage {spec.name} has tasks 0 to {tasks - 1}")
+
         shares = shares_of(spec, self._slices_of(spec), attempt.partition, self.tasks_of)
         edges = tuple(
             EdgeInput(edge.source, share=share, is_broadcast=edge.kind is EdgeKind.BROADCAST) for edge, share in shares
         )
         outputs = tuple(self._run_sources(attempt, edge) for edge in edges)
+
         schemas = dict(schemas or {})
         token = Token(next(self._tokens))
         schema = schemas.pop(spec.output, "")
@@ -118,6 +120,7 @@ class LocalAttempts:
             outputs=outputs,
             finished=self.finished,
         )
+
         done = self._code[spec.name].run_attempt(run, lambda: None, None)
         if isinstance(done, MapResult):
             self._map_results[attempt] = done
@@ -132,7 +135,8 @@ class LocalAttempts:
 
     def _slices_of(self, spec: StageSpec) -> list[Slice]:
         """Return the partitions and maps that each task of the stage reads, as the masters would choose them."""
-        if spec.balancing is None:  # Its partitions are never coalesced or split.
+        if spec.balancing is None:
+            # The stage's partitions are never coalesced or split.
             return []
         if spec.name not in self._slices:
             maps = [self.tasks_of(edge.source) for edge in spec.edges]
@@ -148,7 +152,8 @@ class LocalAttempts:
         """Run the unfinished tasks whose output an edge carries, and return their MapOutputs."""
         tasks = self.tasks_of(edge.stage)
         partitions = range(tasks)
-        if edge.share:  # The reader needs only some of the upstream tasks.
+        if edge.share:
+            # The reader needs only some of the upstream tasks.
             partitions = range(edge.share.first, edge.share.last)
         done = self._run_or_get_results(str(reader), edge.stage, partitions)
         return ipc.EncodedOutputs(data=msgspec.msgpack.encode(_map_outputs(done, tasks)))

@@ -67,7 +67,8 @@ def write_results(
     """Write all results of an attempt, and return its report. Propagates errors from user code and I/O."""
     stage = plan.stage(run.start.attempt.stage)
     is_reduce = stage.kind is TaskKind.REDUCE
-    if stage.has_results:  # The results are the records of an output, rather than the input of another function.
+    if stage.has_results:
+        # The results are the records of an output, rather than the input of another function.
         write = _OUTPUT_METHODS[runner.gives]
         if traits_of(code.reduce if is_reduce else code.map).runs_program:  # A Hadoop Streaming program.
             write = FinalOutputs.write_columns
@@ -78,10 +79,12 @@ def write_results(
                 runner.written = write(outputs, results)
             runner.bad.flush()
             return outputs.finish(input_digest, runner.tally)
+
     if is_reduce and runner.gives == "shuffle_rows":
         summary = _store_sorted(run, stage, runner, input_digest)
     else:
         summary = _store(run, plan, code, runner, input_digest)
+
     stopwatch.add_bytes("reduce" if is_reduce else "write", summary.bytes)
     # Weights are the sizes of the largest partitions and keys.
     has_weights = summary is not NO_ROWS and (not is_reduce or stage.batch_partitions > 0)
@@ -95,26 +98,36 @@ def _store(
     task = runner.task
     side = SidePartitions(plan, run.start, task)
     runner.bad.store = partial(side.named.write_reserved, BAD_RECORDS)
+
     results = runner.results()
     if plan.named_outputs and stage.kind is TaskKind.MAP and (code.combine is not None or code.partition is not None):
-        results = side.named.allow_only_during(results)  # Combiners and partitioners must not write named outputs.
+        # Combiners and partitioners must not write named outputs.
+        results = side.named.allow_only_during(results)
+
     with ExitStack() as stack:
         writer: BatchWriter | MapOutputWriter
-        if runner.gives == "partitioned":  # Record batches that the function has assigned to partitions itself.
+        if runner.gives == "partitioned":
+            # Record batches that the function has assigned to partitions itself.
             writer = stack.enter_context(_batch_writer(run, stage, task))
         else:
             writer = _pair_writer(run, stage, code, task)
+
         with runner.locate_errors():
             runner.written = _add_results(writer, runner, results)
         task.progress()
         runner.bad.flush()
+
         side_partitions, has_side_rows = side.partitions()
         if writer.empty and not has_side_rows:  # Write no file: readers skip outputs of 0 bytes.
             return NO_ROWS
-        if stage.header_partitions and isinstance(writer, MapOutputWriter):  # A BatchWriter stores its headers itself.
+
+        # A BatchWriter stores its headers itself.
+        if stage.header_partitions and isinstance(writer, MapOutputWriter):
             side_partitions.insert(0, writer.headers)
         summary = writer.finish(runner.tally, input_digest, side_partitions)
-    side.named.flush()  # Raises if a partition function has tried to write to a named output.
+
+    # Raises if a partition function has tried to write to a named output.
+    side.named.flush()
     return summary
 
 
@@ -147,12 +160,14 @@ def _batch_writer(run: ipc.ExecuteAttempt, stage: StagePlan, task: Task) -> Batc
 def _pair_writer(run: ipc.ExecuteAttempt, stage: StagePlan, code: StageFunctions, task: Task) -> MapOutputWriter:
     scratch = run.scratch
     cuts = stage.shuffle.cuts
-    if stage.kind is TaskKind.REDUCE:  # `code` and `cuts` describe the stage's input shuffle, not its output.
+    if stage.kind is TaskKind.REDUCE:
+        # `code` and `cuts` describe the stage's input shuffle, not its output.
         scratch += "/given"
         code = StageFunctions()
         cuts = None
     elif isinstance(code.map, RowForwarder) and code.map.by_range:
         cuts = sampled_cuts(stage.output_partitions)
+
     return MapOutputWriter(
         scratch_dir=scratch,
         path=run.block_file,

@@ -369,16 +369,19 @@ def describe_failure(error: BaseException) -> FailureReport:
         position = error.position
         record = error.record
         if not record and _RECORD_ATTRIBUTE in original_error(error).__dict__:
-            position = RecordPosition(position.url, -1)  # Only the offset of the batch's first row is known.
+            # Only the offset of the batch's first row is known.
+            position = RecordPosition(position.url, -1)
     elif isinstance(error, BadInput):
         position = RecordPosition(error.fields["url"], error.fields["offset"])
         if isinstance(error, BadRecord):
             error.add_note(_SKIP_HINT)
+
     error = original_error(error)
     record = error.__dict__.get(_RECORD_ATTRIBUTE, record)
     if batch := error.__dict__.pop(_BATCH_ATTRIBUTE, None):
         error.add_note(f"(in the batch of {batch.describe()})")
         position = batch.position() or (position and RecordPosition(position.url, -1))
+
     if isinstance(error, IsolatedError):
         return msgspec.structs.replace(error.report, message=summary(error), position=position, record=record)
     if isinstance(error, ModuleNotFoundError):
@@ -414,7 +417,8 @@ def user_traceback(error: BaseException) -> str:
         return ""
     try:
         shown = traceback.TracebackException(type(error), error, first_frame)
-        while shown.stack[-1].filename.startswith(_PACKAGE_PATH):  # Frames of param() or the memory signal handler.
+        # Drop the frames of param() and of the memory signal handler.
+        while shown.stack[-1].filename.startswith(_PACKAGE_PATH):
             shown.stack.pop()
         text = "".join(shown.format())
     except Exception:

@@ -39,7 +39,8 @@ def check_loop_variables(functions: Iterable[object]) -> None:
             continue
         code = function.__code__
         earlier, token = _noted_variables[function]
-        if _latest_tokens.get(code, token) is token:  # The definition has not been executed again.
+        if _latest_tokens.get(code, token) is token:
+            # The definition has not been executed again.
             continue
         for name, value in _variables(function).items():
             old = earlier.get(name, value)

@@ -50,11 +50,14 @@ def package_digest(name: str) -> PackageDigest:
             files = list(islice(_files_under(roots), _FILES_MAX + 1))
         else:
             files = [spec.origin or ""]
+
         if len(files) > _FILES_MAX or sum(map(os.path.getsize, files)) > _BYTES_MAX:
             return PackageDigest(_recorded_digest(name, roots or files))
         contents = {path: Path(path).read_bytes() for path in sorted(files)}
-    except (ImportError, ValueError, OSError):  # The module has no files, or they are in an archive.
+    except (ImportError, ValueError, OSError):
+        # The module has no files, or they are in an archive.
         return PackageDigest()
+
     sources = (b"\n%b\n" % content for path, content in contents.items() if path.endswith(".py"))
     imports = {module.decode() for source in sources for module in _IMPORT.findall(source)}
     site = os.path.dirname((roots or files)[0])

@@ -135,7 +135,9 @@ def find_history(scope: str, cluster: ClusterStores, checkpoint: str = "", key: 
 
     for store in cluster.stores:
         read(store, list_lineages)
-    if shared_store is not None:  # Read the checkpoint last, so that its copies are preferred. They outlive workers.
+
+    # Read the checkpoint last, so that its copies are preferred. They outlive workers.
+    if shared_store is not None:
         read(shared_store, list_lineages)
     uncommitted = [lineage for lineage in stores_by_lineage if started_ms(lineage) > cluster.committed_ms]
     for lineage in sorted(uncommitted, reverse=True):
@@ -144,7 +146,8 @@ def find_history(scope: str, cluster: ClusterStores, checkpoint: str = "", key: 
             read(store, history.add)
         if shared_store in stores_by_lineage[lineage] and history.damaged and not any(history.known_tasks()):
             fix = f"run without {option('resume', True)}"
-            if key and not history.tasks:  # If any record were readable, the key would be right.
+            # If any record were readable, the key would be right.
+            if key and not history.tasks:
                 raise SpecError(
                     f"checkpoint: the work in {shared_store}/{lineage} is not signed with your key, so it may contain "
                     f"another user's code; set resume.key_file to the key of the first run, or {fix}"
@@ -203,12 +206,14 @@ class Resumption:
         self._is_resuming = cluster is not None
         self._advice = cluster.advice if cluster is not None and not checkpoint else ""
         self._ignores_code = ignores_code
+
         self._key = ""
         if checkpoint:
             self._key = checkpoint_key(checkpoint, scope, settings)
         self._history = None
         if cluster is not None:
             self._history = find_history(scope, cluster, checkpoint, self._key)
+
         self._run = new_id()
         if self._history is None:
             self._lineage = scope + self._run
@@ -264,12 +269,14 @@ class Resumption:
                 reducers=self._reducers,
             )
             plan = self._code.added_to(plan, resume, self._history)
+
         if self._history is not None and self._code is not None:
             plan = self._resumed_plan(plan, self._code, self._history)
         elif self._is_resuming:
             logger.warning("resume: nothing to reuse: no finished work is kept for this output; running all tasks")
             if self._advice:
                 logger.warning("resume: %s", self._advice)
+
         if self._checkpoint:
             self._begin_checkpoint(plan)
         return plan
@@ -282,7 +289,9 @@ class Resumption:
             raise SpecError(f"ignore_code_changes: saved rows may use a class that the job no longer has: {missing}")
         if not code.fingerprinter.may_be_seeded():  # The user's program sets no random seed of its own.
             plan = replace(plan, seeds=history.latest.seeds)
-        if not code.sees_whole_splits:  # The output of a `@whole_split` function depends on where the splits end.
+
+        # The output of a `@whole_split` function depends on where the splits end.
+        if not code.sees_whole_splits:
             plan = _with_earlier_splits(plan, history, ignores_code=self._ignores_code)
         plan, matches = with_reusable(plan, history, ignores_code=self._ignores_code)
         _refuse_second_append(plan, matches, history)
@@ -325,7 +334,9 @@ class JobCodeFingerprints:
                 roles["input format"] = None
                 if stage.sources:
                     roles["input format"] = formats.get(source)
-                if stage.output:  # For any other stage, a separate "side stage" writes the named outputs.
+
+                # For a stage without an output, a separate "side stage" writes the named outputs.
+                if stage.output:
                     roles |= named_formats
                     roles[f"format of output {stage.output}"] = formats.get(stage.output)
                 self.stages[stage.name, source] = self.fingerprinter.of(dict(sorted(roles.items())), functions)
@@ -346,8 +357,9 @@ class JobCodeFingerprints:
         """Return the plan with `resume`, its fingerprints, and the class numbers of the rows in `history`."""
         if history is None:
             classes = tuple(dict.fromkeys(self._classes))
-            memo_size = memo_class_count(len(classes))  # How many classes are preloaded into pickle's memo table.
-        else:  # Rows refer to classes by number, so the numbers of earlier runs must stay valid.
+            memo_size = memo_class_count(len(classes))
+        else:
+            # Rows refer to classes by number, so the numbers of earlier runs must stay valid.
             classes = tuple(dict.fromkeys([*history.latest.classes, *self._classes]))
             memo_size = history.latest.memo_class_count
         numbers = {name: number for number, name in enumerate(self._classes)}
@@ -369,7 +381,8 @@ class JobCodeFingerprints:
             stage = plan.stage(StageName(name))
             settings = shared | _settings_parts(plan, stage, source)
             invariant_code = self._invariants.get((name, source))
-            if stage.is_side:  # The only user code of a side stage is its output formats.
+            # The only user code of a side stage is its output formats.
+            if stage.is_side:
                 invariant_code = code
             fingerprint = Fingerprint(
                 stage=name,
@@ -430,18 +443,23 @@ def _settings_parts(plan: JobPlan, stage: StagePlan, source: int) -> dict[str, s
         "the number of reducers": digest(shuffle.reducers),
         "the partitioning": digest(shuffle.cuts, shuffle.sort_values),
     }
-    if stage.regroup_bytes:  # Each task divides its rows among as many writers as the stage has tasks.
+    # Each task divides its rows among as many writers as the stage has tasks.
+    if stage.regroup_bytes:
         parts["the number of writers"] = digest(stage.tasks)
+
     if stage.reads_splits:
         input_plan = plan.sources[source]
         parts["an option of the input format"] = digest(describe_format(input_plan.format))
         options = {name: value for name, value in asdict(input_plan).items() if name not in _INPUT_IGNORED}
         parts |= {f"input.{name}": digest(value) for name, value in options.items()}
-    if plan.merge_files:  # Any stage may convert the new rows, and only reduce stages read the table.
+
+    # Any stage may convert the new rows, and only reduce stages read the table.
+    if plan.merge_files:
         target = load_format(plan.output.format).target
         parts["the schema of the table"] = digest(replace(target, merged_version=None))
         if stage.kind is TaskKind.REDUCE:
             parts["the table"] = digest(plan.merge_files)
+
     outputs = plan.outputs or {MAIN_OUTPUT: plan.output}
     for name, output in outputs.items():
         if stage.has_results and name in (stage.output, *plan.named_outputs):
@@ -459,13 +477,16 @@ def _with_earlier_splits(plan: JobPlan, history: "History", *, ignores_code: boo
     from jobrunner.engine.resume.matching import keep_splits, with_layout
 
     if any(stage.kind is TaskKind.MAP and len(stage.one_to_one) > 1 for stage in plan.stages):
-        return plan  # Such a stage pairs the tasks of its parents by number.
+        # Such a stage pairs the tasks of its parents by number.
+        return plan
     if any(stage.reads_splits and stage.regroup_bytes for stage in plan.stages):
-        return plan  # Such a stage must have as many tasks as the side stage that writes its rows.
+        # Such a stage must have as many tasks as the side stage that writes its rows.
+        return plan
     earlier, splits = keep_splits(run_of(plan), history, ignores_code=ignores_code)
     files = list(plan.inputs)
     for number, file in earlier.items():
-        files[number] = with_layout(files[number], file)  # Divide the file as the earlier run did.
+        # Divide the file as the earlier run did.
+        files[number] = with_layout(files[number], file)
     return with_splits(plan, files, splits)
 
 
@@ -534,7 +555,8 @@ def _describe(
         reasons = sum((outcome.reasons for outcome in outcomes), Counter())
         if any(stage.name in coalesced for stage in stages):
             tasks = f"at most {tasks}"
-            del reasons[UNFINISHED]  # Merging small partitions may have made the unfinished tasks unnecessary.
+            # Merging small partitions may have made the unfinished tasks unnecessary.
+            del reasons[UNFINISHED]
         earlier = Counter(job for outcome in outcomes for job, numbers in outcome.earlier_code.items() for _ in numbers)
         clauses = [f"{name}: {sum(len(outcome.reusable) for outcome in outcomes)} of {tasks} tasks can be reused"]
         clauses += [f"{count} of them ran with the code of job {job}" for job, count in earlier.items()]

@@ -86,7 +86,8 @@ class JobFingerprinter:
         """Fingerprint functions by their role, such as "map function". `others` are the functions of other stages."""
         try:
             return _StageSnapshot(self, functions, others).result()
-        except Exception as error:  # Inspecting an object can run user code, which must not fail the submission.
+        except Exception as error:
+            # Inspecting an object can run user code, which must not fail the submission.
             reuse_blocker = f"the code cannot be inspected ({type(error).__name__})"
             return CodeFingerprint(parts={}, reuse_blockers=[reuse_blocker])
 
@@ -163,7 +164,8 @@ class _Statement(msgspec.Struct, frozen=True, eq=False):
             case ast.Assign(targets=[ast.Attribute(value=ast.Name(id=name))]) if self.affects == {name}:
                 has_call = any(isinstance(node, ast.Call) and _root_name(node) == name for node in ast.walk(self.node))
                 if not has_call and is_job_module(_package_of(namespace.get(name))):
-                    return False  # The stages that reach this attribute compare its value.
+                    # The stages that reach this attribute compare its value.
+                    return False
         values = (namespace[name] for name in self.affects & namespace.keys())
         code = (value for value in values if callable(value) or isinstance(value, ModuleType))
         return not _HARMLESS_PACKAGES.issuperset(map(_package_of, code))
@@ -203,6 +205,7 @@ def _statement(statement: ast.stmt) -> _Statement:
             case ast.Attribute(ctx=ast.Store() | ast.Del()) | ast.Subscript(ctx=ast.Store() | ast.Del()):
                 affects.add(_root_name(node))
         nodes += ast.iter_child_nodes(node)
+
     return _Statement(statement, binds=frozenset(binds), affects=frozenset(affects))
 
 
@@ -427,7 +430,9 @@ class _StageSnapshot(JobSnapshot):
     def _read_value(self, reached: ReachedValue) -> None:
         """Fingerprint a value. For a large one, reuse the fingerprint from the whole job's snapshot if possible."""
         job_value = self._job.snapshot._values.get(id(reached.value))
-        classes = self._job.snapshot.class_numbers  # Class numbers depend on other stages, so must not be hashed.
+
+        # Class numbers depend on other stages, so must not be hashed.
+        classes = self._job.snapshot.class_numbers
         if job_value is None or job_value.size < _LARGE_BYTES or any(id(part) in classes for part in job_value.code):
             super()._read_value(reached)
             return
@@ -439,13 +444,16 @@ class _StageSnapshot(JobSnapshot):
     def _represent_object(self, value: Any) -> Any:
         if id(value) in self.class_numbers:
             return "class", self._label(value)
-        if type(value) is CallLimits:  # Limits affect only timing, and are often lowered after a failure.
+
+        # Limits affect only timing, and are often lowered after a failure.
+        if type(value) is CallLimits:
             return "limits"
         return super()._represent_object(value)
 
     def _reduce(self, value: Any) -> list[Any]:
         match f"{type(value).__module__.partition('.')[0]}.{type(value).__name__}":
-            case "pydantic.Decorator":  # The other attributes of Decorator and TypeAdapter contain memory addresses.
+            # The other attributes of Decorator and TypeAdapter contain memory addresses.
+            case "pydantic.Decorator":
                 return [value.func, value.info]
             case "pydantic.TypeAdapter":
                 return [value._type, value._config]
@@ -456,11 +464,13 @@ class _StageSnapshot(JobSnapshot):
         return super()._reduce(value)
 
     def _internals(self, cls: type) -> dict[str, Any]:
-        internals = super()._internals(cls)  # The attributes that are needed only to rebuild the class.
+        internals = super()._internals(cls)
         internals = {
             name: internals[name] for name in internals if name != "__firstlineno__" and not _DERIVED.fullmatch(name)
         }
-        if issubclass(cls, msgspec.Struct):  # Its options are not in its `__dict__`.
+
+        # A Struct's options are not in its `__dict__`.
+        if issubclass(cls, msgspec.Struct):
             config = cls.__struct_config__
             internals |= {f"option {name}": getattr(config, name) for name in dir(config) if not name.startswith("_")}
             internals["fields"] = cls.__struct_encode_fields__, cls.__struct_defaults__
@@ -497,6 +507,7 @@ class _StageSnapshot(JobSnapshot):
         parts: dict[str, str] = {}
         for cls, structure_hash in zip(list(self.classes), self._shapes, strict=True):
             parts[f"class {self._label(cls)}"] = digest(structure_hash, self.fingerprint(self._internals(cls)))
+
         for reached in list(self._values.values()):
             names = [self._name(place) for place in reached.places if "." not in place[1]]
             parts |= dict.fromkeys(names, reached.fingerprint.hex())
@@ -504,6 +515,7 @@ class _StageSnapshot(JobSnapshot):
                 self._reuse_blockers.append(
                     f"{self._name(reached.places[-1])} cannot be compared with its earlier value"
                 )
+
         for module in dict.fromkeys(self._included.values()):
             included = [
                 ast.dump(statement.node) for statement in self._job.statements[module] if statement in self._included
@@ -512,9 +524,11 @@ class _StageSnapshot(JobSnapshot):
         for statement, module in self._included.items():
             for path in self._files_read(module, statement):
                 parts[f"the file {os.path.relpath(path)!a}"] = file_digest(path)
+
         parts |= self._module_parts()
         if not {"import_module", "__import__"}.isdisjoint(self.names):
             self._reuse_blockers.append("the code imports modules by computed names")
+
         documented = (*self._functions.values(), *self.classes)
         docstrings = {owner.__doc__ for owner in documented if isinstance(owner.__doc__, str)}
         strings: frozenset[str] = frozenset()

@@ -87,7 +87,8 @@ def file_version(path: str) -> str:
 
     The value is a hash for a small file, and the size and modification time for a large one.
     """
-    path = package_copy.path_of(path)  # For a file in a shipped package, use this worker's copy.
+    # For a file in a shipped package, use this worker's copy.
+    path = package_copy.path_of(path)
     with contextlib.suppress(OSError, ValueError):
         status = os.stat(path)
         if stat.S_ISDIR(status.st_mode):
@@ -139,7 +140,8 @@ class ReadObserver:
     def reset(self) -> None:
         """Forget everything, and observe nothing until the next `observing`."""
         self._import_reads = ReadSet()
-        self._variables: Mapping[str, str] = os.environ  # As the import has left them, since tasks may change them.
+        # The variables as the import has left them, since tasks may change them.
+        self._variables: Mapping[str, str] = os.environ
         self._task_reads: set[tuple[str, str]] = set()  # (path, version) of the files read since `forget_tasks`.
         self._last_input: set[tuple[str, str]] = set()  # The input files that the last task opened.
         self._reuse_blocker = ""
@@ -171,7 +173,8 @@ class ReadObserver:
         opens_input: Whether each input record is a file that user code opens. Later tasks are assumed not to use it.
         """
         _start_listening()
-        if self._pid != os.getpid():  # Keep the earlier flags: children forked by the import may still read files.
+        # Keep the earlier flags: children forked by the import may still read files.
+        if self._pid != os.getpid():
             self._pid = os.getpid()
             self._child_flags.append(mmap.mmap(-1, 1))
         self._directory = directory
@@ -261,7 +264,8 @@ class ReadObserver:
         self.activity += event != "jobrunner.variable"
         try:
             _HANDLERS[event](self, *arguments)
-        except (OSError, TypeError, ValueError):  # The arguments are invalid, so the audited call will fail.
+        except (OSError, TypeError, ValueError):
+            # The arguments are invalid, so the audited call will fail.
             pass
 
     def _on_open(self, file: str | bytes | int, mode: str | None, flags: int) -> None:
@@ -269,18 +273,23 @@ class ReadObserver:
             if any(_STARTS_INTERPRETER.search(caller) for caller in _callers()):
                 self._add_reuse_blocker(_CHILD_STARTED)
             return
+
         path = os.fsdecode(file)
         if is_installed(path) or not _is_caused_by_job():
             return
         if mode is None and self._opens_data_directory(path):
             self._add_reuse_blocker(_OPENED_DIRECTORY)
-        if path.endswith(".pyc"):  # An import does not open the source if the cached bytecode is current.
+
+        # An import does not open the source if the cached bytecode is current.
+        if path.endswith(".pyc"):
             with contextlib.suppress(ValueError):
                 path = importlib.util.source_from_cache(path)
+
         access = flags & os.O_ACCMODE
         absolute = _absolute(path)
         if flags & os.O_EXCL and os.path.lexists(absolute):  # The call will fail, and create nothing.
             return
+
         starts_empty = flags & (os.O_TRUNC | os.O_EXCL)
         reads = access != os.O_WRONLY and not starts_empty and absolute not in self._created
         writes = access != os.O_RDONLY
@@ -289,6 +298,7 @@ class ReadObserver:
         if opened := self._current_reads.get(absolute):
             opened.is_read |= reads and bool(opened.version)
             opened.is_written |= writes
+
         if writes and (starts_empty or not os.path.exists(absolute)) and len(self._created) < FILES_MAX:
             self._created.add(absolute)
 
@@ -318,7 +328,8 @@ class ReadObserver:
 
     def _on_library(self, name: str | bytes | None) -> None:
         path = os.fsdecode(name or "")
-        if os.sep in path and _is_caused_by_job():  # The loader searches the system for any other name.
+        # The loader searches the system for a name without a directory.
+        if os.sep in path and _is_caused_by_job():
             self._note_read(path)
 
     def _on_program(self, program: str | bytes | None, arguments: Any = (), *others: object) -> None:
@@ -382,7 +393,8 @@ class ReadObserver:
         if _absolute(".") != self._working_directory:
             path = absolute
         worker_prefixes = (self._directory + os.sep, os.path.realpath(self._directory) + os.sep)
-        if path.startswith(worker_prefixes):  # A link to a shipped file, whose directory differs in each run.
+        if path.startswith(worker_prefixes):
+            # A link to a shipped file, whose directory differs in each run.
             path = real
         version = file_version(path)
         if version == _SPECIAL:
@@ -420,7 +432,8 @@ def _start_listening() -> None:
 
 def _absolute(path: str) -> str:
     try:
-        if os.pardir in path:  # `abspath` would collapse "link/..", which changes the meaning.
+        # `abspath` would collapse "link/..", which changes the meaning.
+        if os.pardir in path:
             return os.path.join(os.getcwd(), path)
         return os.path.abspath(path)
     except OSError:  # The working directory has been deleted.
@@ -461,6 +474,7 @@ def _is_caused_by_job(unless: re.Pattern[str] | None = None) -> bool:
     """
     if threading.current_thread().name == REQUEST_THREAD:
         return False
+
     is_jobrunner_io = False
     callee = ""
     for file in _callers():
@@ -470,6 +484,7 @@ def _is_caused_by_job(unless: re.Pattern[str] | None = None) -> bool:
         if file.endswith(_NETRC) and _is_library(file):
             return False
         callee = file
+
         if file.startswith(_PUBLIC_READERS):
             return True
         if file.startswith(_JOBRUNNER_IO):
@@ -480,6 +495,7 @@ def _is_caused_by_job(unless: re.Pattern[str] | None = None) -> bool:
             return not is_jobrunner_io
         elif unless is not None and unless.search(file):
             return False
+
     return not is_jobrunner_io and threading.current_thread().name != _STORE_THREAD
 
 

@@ -43,10 +43,12 @@ def enter_environment(code_file: str, *, on_install: Callable[[], None], on_conf
     """
     requirements = open_code(Path(code_file).read_bytes()).requirements
     assert requirements is not None
+
     name = hashlib.sha256(msgspec.msgpack.encode([requirements, sys.version, sys.prefix])).hexdigest()[:32]
     directory = _environments_root(os.path.dirname(os.path.dirname(code_file))) / name
     usage_lock = os.open(f"{directory}.lock", os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600)
     fcntl.flock(usage_lock, fcntl.LOCK_SH)  # Held until this process exits.
+
     if not (directory / "ready").exists():
         on_install()
         with open(f"{directory}.install", "w") as install_lock:
@@ -55,15 +57,20 @@ def enter_environment(code_file: str, *, on_install: Callable[[], None], on_conf
                 _prune(directory.parent)
                 _create(directory, requirements, locks=[usage_lock, install_lock.fileno()])
     os.utime(directory)
+
     provided_modules = {entry.partition(".")[0] for entry in os.listdir(_site_packages(directory))}
     loaded_versions = versions_of(provided_modules & sys.modules.keys())
-    sys.dont_write_bytecode = False  # uv writes no bytecode, so every job would otherwise compile the packages.
+
+    # uv writes no bytecode, so every job would otherwise compile the packages.
+    sys.dont_write_bytecode = False
     old_path = list(sys.path)
     site.addsitedir(str(_site_packages(directory)))
     sys.path[:] = [path for path in sys.path if path not in old_path] + old_path
+
     installed = installed_distributions()
     if any(installed[name].version != version for name, version in loaded_versions.items()):
         on_conflict()
+
     sys.executable = str(directory / "bin" / "python")
     os.environ["VIRTUAL_ENV"] = str(directory)
     os.environ["PATH"] = f"{directory / 'bin'}{os.pathsep}{os.environ.get('PATH', os.defpath)}"
@@ -92,18 +99,22 @@ def _create(directory: Path, requirements: Requirements, *, locks: Sequence[int]
     shutil.rmtree(directory, ignore_errors=True)
     print(f"installing the job's requirements into {directory}", flush=True)
     run_uv(["venv", "--quiet", "--no-project", "--python", sys.executable, str(directory)], directory.parent, locks)
+
     for package in requirements.packages:
         (directory / package.name).write_bytes(package.data)
     (directory / requirements.file_name).write_text(requirements.text, "utf-8")
+
     install = ["pip", "install", "--python", str(directory)]
     options = ["--preview-features=pylock"]
     if requirements.file_name == "requirements.txt":
         (directory / "supported.txt").write_text("\n".join(DEPENDENCIES))
-        (directory / "excluded.txt").write_text("jobrunner")  # On PyPI, this name is an unrelated project.
+        # On PyPI, this name is an unrelated project.
+        (directory / "excluded.txt").write_text("jobrunner")
         options = ["--constraints=supported.txt", "--excludes=excluded.txt"]
     run_uv([*install, *options, "--requirements", requirements.file_name], directory, locks)
     if any(_site_packages(directory).glob("numpy-1.*")):
         run_uv([*install, "--no-deps", ARROW_FOR_NUMPY_1], directory, locks)
+
     worker_packages = [path for path in sys.path if path.endswith(("site-packages", "dist-packages"))]
     # Interpreters that tasks start find the worker's packages through this file.
     (_site_packages(directory) / "worker.pth").write_text("\n".join(worker_packages))

@@ -91,13 +91,16 @@ class Fingerprinter:
                     (parameter.name, parameter.default) for parameter in inspect.signature(cls).parameters.values()
                 ]
                 parts.append(vars(cls).get("model_config"))
+
         for name in _FIELD_LISTS:
             fields = vars(cls).get(name, ())
             if isinstance(fields, dict):
                 fields = fields.values()
             for field in fields:
                 parts += [getattr(field, option, None) for option in _FIELD_OPTIONS]
-        self._classes_by_name = True  # A worker computes shapes before it has numbered all classes.
+
+        # A worker computes shapes before it has numbered all classes.
+        self._classes_by_name = True
         try:
             return self.fingerprint([parts, [self.class_numbers.get(id(base)) for base in cls.__bases__]])
         finally:
@@ -122,6 +125,7 @@ class Fingerprinter:
         if entry := self._memo.get(id(value)):
             _, representation = entry
             return representation
+
         self.visit(value)
         self._memo[id(value)] = value, ("cycle",)
         if cls in (list, tuple):
@@ -135,11 +139,13 @@ class Fingerprinter:
             result = self._hash_unordered(cls.__name__, map(self._represent, value))
         else:
             result = self._represent_object(value)
+
         self._memo[id(value)] = value, result
         return result
 
     def _hash(self, name: str, parts: Any) -> tuple[bytes]:
-        if ATOMS.issuperset(map(type, parts)):  # The fast path for large tables of plain values.
+        # The fast path for large tables of plain values.
+        if ATOMS.issuperset(map(type, parts)):
             represented = parts
         else:
             represented = [self._represent(part) for part in parts]
@@ -161,6 +167,7 @@ class Fingerprinter:
             return "class", f"{_without_main_alias(value.__module__)}.{value.__qualname__}"
         if issubclass(cls, ModuleType):
             return "module", _without_main_alias(value.__name__)
+
         if cls is FunctionType:
             return self._represent_function(value)
         if cls is CodeType:
@@ -171,6 +178,7 @@ class Fingerprinter:
                 return self._hash("cell", [value.cell_contents])
             except ValueError:  # The cell is empty.
                 return ("cell",)
+
         if cls in (PickleBuffer, bytearray):
             data = PickleBuffer(value).raw()
             self.size += len(data)
@@ -194,11 +202,13 @@ class Fingerprinter:
         is_container = type(value).__module__ in CONTAINER_MODULES
         if is_random_generator(value):
             self.generators[id(value)] = value
+
         try:
             parts = self._reduce(value)
         except RecursionError:
             raise
-        except Exception:  # Possibly a lock or a connection, or an error in a user-defined __reduce__.
+        except Exception:
+            # Possibly a lock or a connection, or an error in a user-defined __reduce__.
             self._unpicklable_count += 1
             if cls is ContextVar:
                 parts = [cls, value.get(None)]
@@ -206,10 +216,13 @@ class Fingerprinter:
                 parts = [cls, getattr(value, "__dict__", None)]
             is_container = cls in (ContextVar, threading.local)
         result = self._hash("object", parts)
+
         if id(cls) in self.class_numbers:
             self.has_job_instance = True
-        elif self._unpicklable_count > unpicklable_before and not is_container:  # Handles differ in each process.
-            if cls.__module__ not in ("_thread", "threading"):  # Handles cause a warning, but locks need none.
+        elif self._unpicklable_count > unpicklable_before and not is_container:
+            # Handles differ in each process.
+            # Handles cause a warning, but locks need none.
+            if cls.__module__ not in ("_thread", "threading"):
                 self.handle = cls
             return "handle", cls.__qualname__
         return result
@@ -251,7 +264,7 @@ def _without_null_counts(array: tuple[Any, ...] | None) -> tuple[object, ...] | 
 def _reduce_like_pickler(value: object) -> Any:
     if value is os.environ:
         return reduce_environment(value)
-    if reducer := REDUCERS.get(type(value)):  # The pickler's reduce functions for particular types.
+    if reducer := REDUCERS.get(type(value)):
         return reducer(value)
     return reduce_validated_call(value) or value.__reduce_ex__(5)  # pydantic.validate_call needs its own reducer.
 
@@ -270,7 +283,8 @@ def has_custom_metaclass(cls: type) -> bool:
 
 
 def is_type_alias(value: object) -> bool:
-    return type(value).__name__ == "TypeAliasType"  # The class may come from typing or typing_extensions.
+    # The class may come from typing or typing_extensions.
+    return type(value).__name__ == "TypeAliasType"
 
 
 def alias_value(alias: Any) -> object:

@@ -101,7 +101,8 @@ def _audit(event: str, arguments: tuple[Any, ...]) -> None:
             _created_paths.add(os.path.abspath(os.fsdecode(arguments[0])))
     if event == "open" and not arguments[_OPEN_FLAGS] & os.O_TRUNC:
         return
-    if event == "os.remove" and arguments[1] != -1:  # Uses dir_fd, as in shutil.rmtree, which has its own event.
+    # A removal with dir_fd is typically part of shutil.rmtree, which has its own event.
+    if event == "os.remove" and arguments[1] != -1:
         return
     for index in _PATH_ARGUMENTS.get(event, ()):
         if isinstance(arguments[index], int):  # A file descriptor.
@@ -155,10 +156,13 @@ def install_bundle_importer(bundle: Bundle) -> None:
 def _register_source(file: str, source: bytes) -> None:
     """Register `source` in linecache so that tracebacks show it for `file`."""
     try:
-        lines = io.StringIO(decode_source(source)).readlines()  # `splitlines` would also split at form feeds.
+        # `splitlines` would also split at form feeds.
+        lines = io.StringIO(decode_source(source)).readlines()
     except (SyntaxError, UnicodeDecodeError):
         return
-    linecache.cache[file] = (len(source), None, lines, file)  # Without an mtime, linecache never checks the file.
+
+    # Without an mtime, linecache never checks the file.
+    linecache.cache[file] = (len(source), None, lines, file)
 
 
 class _BundleFinder:
@@ -201,8 +205,10 @@ class _BundleLoader(SourceFileLoader):
         return compile(self._module.source, self._module.file, "exec", dont_inherit=True)
 
     def exec_module(self, module: ModuleType) -> None:
-        if not self._module.was_imported:  # The submitter has not imported it, so there are no side effects to repeat.
-            with importing_in_task(module):  # Reseeds the module's random generators for this task.
+        # The submitter has not imported it, so there are no side effects to repeat.
+        if not self._module.was_imported:
+            # Reseeds the module's random generators for this task.
+            with importing_in_task(module):
                 super().exec_module(module)
             return
         tree = parse_module(self._module.source, self._module.file)

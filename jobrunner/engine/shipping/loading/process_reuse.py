@@ -93,6 +93,7 @@ def _reaches_state(pending: list[object], names: set[str], *, trusts_libraries: 
     referents = _user_referents if trusts_libraries else _referents
     seen: dict[int, object] = {}
     modules: list[ModuleType] = []
+
     while pending:
         value = pending.pop()
         if id(value) not in seen:
@@ -105,9 +106,12 @@ def _reaches_state(pending: list[object], names: set[str], *, trusts_libraries: 
                 return True
             else:
                 pending += parts
-        if not pending:  # A module can be passed to any function, so treat every name as a possible attribute.
+
+        # A module can be passed to any function, so treat every name as a possible attribute.
+        if not pending:
             attributes = (vars(module)[name] for module in modules for name in names & vars(module).keys())
             pending = [value for value in attributes if id(value) not in seen]
+
     return any("__getattr__" in vars(module) and not _is_stateless_module(module.__name__) for module in modules)
 
 
@@ -122,7 +126,8 @@ def _referents(value: Any, names: set[str]) -> Iterable[object] | None:
     if cls in _IMMUTABLE or _is_stateless_callable(value):
         return ()
     if cls in (tuple, frozenset):
-        if ATOMS.issuperset(map(type, value)):  # Avoids visiting each item of a large table of constants.
+        # Avoids visiting each item of a large table of constants.
+        if ATOMS.issuperset(map(type, value)):
             return ()
         return tuple(value)
     if cls is partial:
@@ -190,7 +195,7 @@ def _function_referents(
 ) -> list[object] | None:
     code = function.__code__
     parts = [*(function.__defaults__ or ()), *(function.__kwdefaults__ or {}).values(), *vars(function).values()]
-    for operation, name in operations(code):  # The bytecode instructions that use a name.
+    for operation, name in operations(code):
         if trusts_libraries and operation == "STORE_ATTR" and _assigns_only_to_self(code):
             continue
         if trusts_libraries and operation == "IMPORT_NAME" and _is_library_name(name):

@@ -100,11 +100,13 @@ def make_cell() -> CellType:
 
 @cache
 def make_sentinel(module: str, name: str) -> object:
-    return eval(f"sentinel({name!r})", {"__name__": module})  # A PEP 661 sentinel takes its caller's module.
+    # A PEP 661 sentinel takes its caller's module.
+    return eval(f"sentinel({name!r})", {"__name__": module})
 
 
 def make_alias(name: str, scope: dict[str, object]) -> object:
-    exec(f"type {name} = __value__", scope)  # Only the `type` statement evaluates its value lazily.
+    # Only the `type` statement evaluates its value lazily.
+    exec(f"type {name} = __value__", scope)
     return scope[name]
 
 
@@ -138,25 +140,32 @@ class _Restorer(Fingerprinter):
     def run(self) -> Any:
         snapshot = self._snapshot
         for module in snapshot.modules:
-            if not module.is_importable:  # Create these first, because other modules may import them.
+            # Create these first, because other modules may import them.
+            if not module.is_importable:
                 self._modules[module.name] = _empty_module(module)
         for module in snapshot.modules:
             if module.is_importable:
                 self._modules[module.name] = _import(module.name)
         for module in snapshot.modules:
-            if not module.is_importable:  # An import above may have replaced the empty module by loading its file.
+            # An import above may have replaced the empty module by loading its file.
+            if not module.is_importable:
                 self._modules[module.name] = sys.modules.get(module.name, self._modules[module.name])
         for name in snapshot.submodules:
-            with contextlib.suppress(ImportError):  # The name may refer to an attribute instead of a submodule.
+            # The name may refer to an attribute instead of a submodule.
+            with contextlib.suppress(ImportError):
                 importlib.import_module(name)
+
         register_classes([self._class(number) for number in range(len(snapshot.classes))])
         self._set_internals(is_last_try=False)
+
         pickles = _SnapshotUnpickler(snapshot.pickles, self._resolve)
         self._restore_values(pickles)
         self._set_internals(is_last_try=True)
         functions = pickles.load()
+
         apply_settings(snapshot.settings)
         apply_variables(snapshot.variables)
+
         if snapshot.has_generators:
             self.generators.clear()
             self.fingerprint([self._values, functions])  # As a side effect, this fills `self.generators`.
@@ -174,11 +183,14 @@ class _Restorer(Fingerprinter):
         for value, equal in zip(values, imported, strict=True):
             chosen = equal
             if not value.problem:
-                shipped = pickles.load()  # Load it even if unused, because the pickles form one stream.
+                # Load it even if unused, because the pickles form one stream.
+                shipped = pickles.load()
                 if equal is MISSING or value.group in replaced_groups:
                     chosen = shipped
             self._values.append(chosen)
-            if changed_groups and type(equal) is CachedFunction:  # Cached results may depend on replaced values.
+
+            # Cached results may depend on replaced values.
+            if changed_groups and type(equal) is CachedFunction:
                 equal.cache_clear()
             for place in value.places:
                 self._assign(place, chosen)
@@ -196,7 +208,8 @@ class _Restorer(Fingerprinter):
         if kind == "value":
             return self._values[key]
         submitter_path = os.fsdecode(key)
-        path = package_copy.path_of(submitter_path)  # A path inside a shipped package maps to this worker's copy.
+        # A path inside a shipped package maps to this worker's copy.
+        path = package_copy.path_of(submitter_path)
         if path != submitter_path:
             package_copy.redirected_path = submitter_path
         return path if kind == "str" else Path(path)
@@ -209,7 +222,8 @@ class _Restorer(Fingerprinter):
 
     def _assign(self, place: Place, value: object) -> None:
         _, path = place
-        if "." not in path and self._look_up(place) is not value:  # A dotted path, like `job.map`, is only read.
+        # A dotted path, like `job.map`, is only read.
+        if "." not in path and self._look_up(place) is not value:
             setattr(self._owner(place), path, value)
 
     def _class(self, number: int) -> type:
@@ -252,11 +266,13 @@ class _Restorer(Fingerprinter):
         for candidate in candidates.values():
             # Objects that are distinct in the submitter must not become one object here.
             is_taken = id(candidate) in self._matched_objects and not value.problem
-            if is_taken or not value.fingerprint:  # A value that is nested too deeply has no fingerprint.
+            # A value that is nested too deeply has no fingerprint.
+            if is_taken or not value.fingerprint:
                 continue
             if self.fingerprint(candidate, is_ordered=not value.problem) == value.fingerprint:
                 self._matched_objects[id(candidate)] = candidate
                 return candidate
+
         if not value.problem:
             return MISSING
         for candidate in candidates.values():
@@ -266,6 +282,7 @@ class _Restorer(Fingerprinter):
                 consequence = "tasks use the one created by this worker's import"
                 warn(f"{value.name} cannot be compared with the submitter's value; {consequence}")
                 return candidate
+
         outcome = "does not set it"
         if candidates:
             outcome = "produces a value that differs from the submitter's"
@@ -290,7 +307,9 @@ class _Restorer(Fingerprinter):
 def _import(name: str) -> ModuleType:
     if name != "__main__":
         return importlib.import_module(name)
-    sys.modules[name] = importlib.import_module(MAIN_ALIAS)  # Import under an alias so that its main guard is false.
+
+    # Import under an alias so that its main guard is false.
+    sys.modules[name] = importlib.import_module(MAIN_ALIAS)
     return sys.modules[name]
 
 

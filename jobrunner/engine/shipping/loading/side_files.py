@@ -55,10 +55,13 @@ def _write_packages(packages: PackageFiles, directory: str) -> None:
     for file in packages.files:
         path = prepare_path(file.name)
         _write(file, path)
-        os.utime(path, ns=(0, packages.modified_ns[file.name]))  # `resume` compares large files by their times.
+        # `resume` compares large files by their times.
+        os.utime(path, ns=(0, packages.modified_ns[file.name]))
     for name, text in packages.metadata.items():
         Path(prepare_path(f"/.metadata/{name}/METADATA")).write_text(text, "utf-8")
-    for path in packages.left_out:  # Not shipped. On another host the link dangles, so reading fails visibly.
+
+    # These files are not shipped. On another host the link dangles, so reading fails visibly.
+    for path in packages.left_out:
         with contextlib.suppress(FileExistsError):
             os.symlink(path, prepare_path(path))
     for root in set(packages.roots.values()):
@@ -67,7 +70,8 @@ def _write_packages(packages: PackageFiles, directory: str) -> None:
             if package_copy.path_of(parent) == parent and not os.path.islink(directory + parent):
                 _link_all(directory + parent, source=parent)
     for subdirectory, _, _ in os.walk(directory):
-        os.chmod(subdirectory, 0o500)  # Read-only, because files written here would be lost when the job ends.
+        # Read-only, because files written here would be lost when the job ends.
+        os.chmod(subdirectory, 0o500)
 
 
 def _extract(directory: str, write: Callable[[str], None]) -> None:
@@ -135,7 +139,8 @@ def _unpack(archive: SideFile, path: str) -> None:
         with zipfile.ZipFile(packed) as zipped:
             for member in zipped.infolist():
                 extracted = zipped.extract(member, path)
-                if (member.external_attr >> 16) & 0o100:  # The owner's execute bit, which zipfile does not restore.
+                # The owner's execute bit, which zipfile does not restore.
+                if (member.external_attr >> 16) & 0o100:
                     os.chmod(extracted, 0o755)
     else:
         with tarfile.open(packed) as tar:
@@ -144,7 +149,8 @@ def _unpack(archive: SideFile, path: str) -> None:
             tar.extractall(path)
     os.unlink(packed)
     for directory, _, _ in os.walk(path):
-        os.chmod(directory, 0o700)  # Only root could empty a read-only directory.
+        # Only root could empty a read-only directory.
+        os.chmod(directory, 0o700)
 
 
 def _link_all(directory: str, *, source: str) -> None:

@@ -31,7 +31,7 @@ def compares_paths_in(snapshot: JobSnapshot, directories: Iterable[str]) -> bool
     values = chain(snapshot.given_values, *snapshot.lookups, *operands)
     if any(f"{value}{os.sep}".startswith(prefixes) for value in values if type(value) in (str, PosixPath)):
         return True
-    encoded = list(map(os.fsencode, prefixes))  # `given_splits` hold the input other than files, such as items.
+    encoded = list(map(os.fsencode, prefixes))
     return any(prefix in data for data in map(_data_of, snapshot.given_splits) for prefix in encoded)
 
 

@@ -44,7 +44,8 @@ class _Variable(msgspec.Struct, frozen=True):
 
     def is_rebound(self) -> bool:
         current = vars(self.owner).get(self.name, MISSING)
-        if current is self.value or type(current) is ModuleType:  # An import inside a function binds a module.
+        # An import inside a function binds a module.
+        if current is self.value or type(current) is ModuleType:
             return False
         is_atom = type(current) in ATOMS and type(current) is type(self.value)  # An immutable scalar.
         return not (is_atom and current == self.value)
@@ -205,7 +206,8 @@ class Isolation(Fingerprinter):
         results = b""
         if info.currsize:
             self._memo = dict(self._references)
-            results = self.fingerprint(gc.get_referents(function))  # A cache has no API to list its results.
+            # A cache has no API to list its results.
+            results = self.fingerprint(gc.get_referents(function))
         return _CacheState(hits=info.hits, misses=info.misses, results=results)
 
     def is_job_module(self, module: str | None) -> bool:
@@ -292,6 +294,7 @@ def _is_mock(value: object) -> bool:
     mock = sys.modules.get("unittest.mock")
     if mock is None:
         return False
-    if type(value) is FunctionType:  # `create_autospec` wraps its mock in a function.
+    # `create_autospec` wraps its mock in a function.
+    if type(value) is FunctionType:
         value = vars(value).get("mock")
     return issubclass(type(value), mock.NonCallableMock)

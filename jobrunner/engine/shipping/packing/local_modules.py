@@ -172,17 +172,21 @@ class _ModuleSearch:
             else:
                 search = [*spec.submodule_search_locations]
                 package = name
+
             if not spec.has_location:
                 self._modules[name] = ModuleSource(name, "", search=search)
                 continue
+
             assert spec.origin is not None, name
             loader: Any = spec.loader
-            if not hasattr(loader, "get_code"):  # The pytest loader provides neither source nor code.
+            # The pytest loader provides neither source nor code.
+            if not hasattr(loader, "get_code"):
                 loader = SourceFileLoader(name, spec.origin)
             source = loader.get_data(spec.origin)
             self._modules[name] = ModuleSource(
                 name=name, file=spec.origin, source=source, search=search, was_imported=name in sys.modules
             )
+
             # For an imported module, the caller has already scanned the functions that tasks can reach.
             self.scan(_code_with_imports(source, spec.origin), package=package, is_required=name not in sys.modules)
         return [self._modules[name] for name in sorted(self._modules)]
@@ -212,7 +216,8 @@ class _ModuleSearch:
             return None
         try:
             return PathFinder.find_spec(name, package.submodule_search_locations)
-        except KeyError:  # For a directory without __init__.py, PathFinder expects the parent in sys.modules.
+        except KeyError:
+            # For a directory without __init__.py, PathFinder expects the parent in sys.modules.
             paths = [os.path.join(directory, child) for directory in package.submodule_search_locations]
             spec = ModuleSpec(name, loader=None)
             spec.submodule_search_locations = list(filter(os.path.isdir, paths))
@@ -235,7 +240,9 @@ def _loaded_spec(name: str) -> ModuleSpec | None:
     module = sys.modules.get(name)
     if not isinstance(module, ModuleType):
         return None
-    spec = module.__dict__.get("__spec__")  # getattr would trigger the import of a lazy module.
+
+    # getattr would trigger the import of a lazy module.
+    spec = module.__dict__.get("__spec__")
     if isinstance(spec, ModuleSpec) and spec.name == name:
         return spec
     return None
@@ -308,7 +315,8 @@ def _imports(code: CodeType, package: str) -> Iterator[tuple[str, tuple[str, ...
             yield name, members
         elif package:
             parent = package.rsplit(".", level - 1)[0]
-            absolute = f"{parent}.{name}".rstrip(".")  # In `from . import x`, the name is empty.
+            # In `from . import x`, the name is empty.
+            absolute = f"{parent}.{name}".rstrip(".")
             yield absolute, members
 
 
@@ -316,6 +324,7 @@ def _imports(code: CodeType, package: str) -> Iterator[tuple[str, tuple[str, ...
 def _code_with_imports(source: bytes, file: str) -> Iterable[CodeType]:
     try:
         codes = nested_code(compile(source, file, "exec", dont_inherit=True))
-    except (SyntaxError, ValueError):  # Importing the module in a task raises the same error.
+    except (SyntaxError, ValueError):
+        # Importing the module in a task raises the same error.
         return []
     return [code for code in codes if _may_import(code) or not _DYNAMIC_IMPORTS.isdisjoint(code.co_names)]

@@ -37,6 +37,7 @@ def read_packages(modules: Sequence[ModuleSource], projects: Sequence[Path], spo
     roots = {root for module in modules if (root := _package_of(module)) and not (root / _SKIP).exists()}
     if not roots and not projects:
         return None
+
     installed, metadata = _installed_projects(projects, roots)
     ignored = {path for root in roots for path in _ignored_by_git(root.resolve())}
     roots |= installed
@@ -44,14 +45,17 @@ def read_packages(modules: Sequence[ModuleSource], projects: Sequence[Path], spo
     if len(paths) > _FILES_MAX:
         names = ", ".join(sorted(map(str, roots)))
         raise SpecError(f"cannot ship over {_FILES_MAX} files in {names}; to omit a directory, create {_SKIP} in it")
+
     has_data = any(path.suffix not in (".py", ".pyi", ".typed") for path in paths)
     if not (has_data or installed or any(_USES_FILES.search(module.source) for module in modules)):
         return None
+
     omitted = {path for path in paths if _is_ignored(path, ignored)}
     if omitted_names := sorted(set(map(str, omitted)) - {module.file for module in modules}):
         logger.warning(
             "package files that Git ignores do not ship: %s; use files=", first_few(omitted_names, _SHOWN_MAX, ", ")
         )
+
     shipped = _files_within_limits([path for path in paths if path not in omitted])
     return PackageFiles(
         roots={str(spelling): str(root.resolve()) for root in sorted(roots) for spelling in (root, root.resolve())},

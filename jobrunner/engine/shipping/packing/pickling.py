@@ -54,8 +54,11 @@ def pack_job(
     """
     snapshot = snapshot or snapshot_of(job)
     spools = spools or BlobSpools(sys.maxsize)
-    if not job.keeps_processes:  # A job that reuses processes accepts the state that earlier tasks leave.
-        refuse_leftover_state(snapshot)  # Raises if the job would see state left here by an earlier inline run.
+
+    # A job that reuses processes accepts the state that earlier tasks leave.
+    if not job.keeps_processes:
+        # Raises if the job would see state left here by an earlier inline run.
+        refuse_leftover_state(snapshot)
     imported = [name for name, module in snapshot.modules.items() if module.is_importable]
     dependencies = find_modules([name for name in imported if name in snapshot.used], snapshot.codes, imported)
     modules = dependencies.local
@@ -73,8 +76,10 @@ def pack_job(
         projects = reader.directories
         versions = {name: version for name, version in versions.items() if name not in reader.pins}
     packages = None if in_place else read_packages(modules, projects, spools)
-    if packages and not compares_paths_in(snapshot, packages.roots):  # Paths that the job compares must not change.
-        snapshot.package_roots = tuple(packages.roots)  # Redirect paths into these packages to the worker's copy.
+    # Paths that the job compares must not change.
+    if packages and not compares_paths_in(snapshot, packages.roots):
+        # Redirect paths into these packages to the worker's copy.
+        snapshot.package_roots = tuple(packages.roots)
     texts = _function_sources(snapshot.codes, modules)
     bundle = Bundle(
         pickled=b"",
@@ -92,13 +97,18 @@ def pack_job(
     )
     sizes = _sizes_by_name(bundle)
     used_bytes = sum(sizes.values()) + sum(map(len, texts.values()))
-    if used_bytes > bytes_max // 16:  # Compress an extra time only if the exact size may matter.
+
+    # Compress an extra time only if the exact size may matter.
+    if used_bytes > bytes_max // 16:
         used_bytes = len(pack_code(bundle))
-    try:  # The values get the remaining space, minus a margin of 1/64.
+
+    # The values get the remaining space, minus a margin of 1/64.
+    try:
         pickled = snapshot.pickle(max(_VALUES_BYTES_MIN, (bytes_max - used_bytes) * 63 // 64))
     except SpecError:
         raise
-    except Exception as error:  # Pickling runs user-defined __reduce__ and __getstate__ methods.
+    except Exception as error:
+        # Pickling runs user-defined __reduce__ and __getstate__ methods.
         raise _unpicklable_job_error(job, error) from error
     packed = pack_code(msgspec.structs.replace(bundle, pickled=pickled))
     if len(packed) > bytes_max and sum(sizes.values()) > len(pickled):

@@ -80,6 +80,7 @@ class RequirementsReader:
     def _expand_lines(self, lines: Sequence[str], parent: Path, depth_left: int) -> Iterator[str]:
         if not depth_left:
             raise SpecError(f"the requirements have more than {_DEPTH_MAX} levels of -r includes in {parent}")
+
         for line in lines:
             line = re.sub(r"(^|\s+)#.*", "", line).strip()
             if include := _INCLUDE.fullmatch(line):
@@ -131,7 +132,8 @@ class RequirementsReader:
         return f"./{file.name}"
 
     def _note_pin(self, line: str) -> None:
-        with contextlib.suppress(InvalidRequirement, KeyError):  # Leave options and group markers to uv.
+        # Leave options and group markers to uv.
+        with contextlib.suppress(InvalidRequirement, KeyError):
             requirement = Requirement(line)
             if not requirement.marker or requirement.marker.evaluate():
                 for specifier in requirement.specifier:

@@ -36,6 +36,7 @@ def load_files(files: dict[str, FoundFile], spools: BlobSpools, blob: str, *, by
     by_size = sorted(files, key=lambda name: files[name].size)
     totals = accumulate(files[name].size for name in by_size)
     large = sorted(name for name, total in zip(by_size, totals, strict=True) if total > bytes_max)
+
     references = {}
     if large:
         largest = files[by_size[-1]]
@@ -44,13 +45,14 @@ def load_files(files: dict[str, FoundFile], spools: BlobSpools, blob: str, *, by
         offsets = {name: spool.append(_chunks(files[name])) for name in large}
         spool.finish()
         references = {name: spool.reference(offsets[name]) for name in large}
+
     return [
         SideFile(
             name=name,
             data=references.get(name) or b"".join(_chunks(file)),
             archive=file.key == "archives",
             executable=os.access(file.path, os.X_OK),
-            is_stored=name in references,  # If so, `data` only refers to a range of the large blob.
+            is_stored=name in references,
         )
         for name, file in files.items()
     ]

@@ -122,21 +122,26 @@ class JobSnapshot(Fingerprinter):
         self.package_roots: tuple[str, ...] = ()  # Paths into these are pickled as paths into a worker's copy.
         # The reachable dicts, sets and expression constants, which `compares_paths_in` searches for file paths.
         self.lookups: list[Iterable[object]] = []
+
         self._current_value: ReachedValue | None = None
         self._holders: dict[int, tuple[object, ReachedValue]] = {}  # Instance id -> first value that contains it.
         self._scanned: set[str] = set()  # The unimported modules whose code has been searched.
         self._annotations: list[object] = []  # Pickled with their functions, but not compared.
         self._is_job_module_by_name: dict[str | None, bool] = {}
+
         self._globals: dict[int, list[Place]] = {}  # Value id -> its locations in `modules`.
         self._values: dict[int, ReachedValue] = {}
         self._unread: list[ReachedValue] = []  # Values that are not fingerprinted yet.
+
         self.classes: list[type] = []
         self._shapes: list[bytes] = []  # For each of `classes`, a hash of its name, bases and fields.
+
         self._functions: dict[int, FunctionType] = {}
         self.names: dict[str, None] = {}  # Names used by any of the functions.
         self._assigned: set[str] = set()  # The names of the globals that the functions assign.
         self._module_values: dict[str, ModuleType] = {}  # Modules whose attributes the functions can read.
         self._libraries: dict[str, None] = {}  # The installed modules that the functions can reach.
+
         if self.is_job_module(defining_module):
             self._add_module(defining_module)
             self.used.clear()
@@ -177,6 +182,7 @@ class JobSnapshot(Fingerprinter):
             self.lookups.append(value)
         elif "_shipped_constants" in vars(cls):  # An expression of a dataset.
             self.lookups.append(value._shipped_constants())
+
         if issubclass(cls, type):
             self._add_class(value)
             return
@@ -187,13 +193,17 @@ class JobSnapshot(Fingerprinter):
             else:
                 self._libraries[value.__name__] = None
             return
+
         if self._current_value and self._has_identity(cls):
             _, holder = self._holders.setdefault(id(value), (value, self._current_value))
             if holder.group is not self._current_value.group:
                 self._current_value.group.parent = holder.group
+
         if cls is FunctionType and id(value) not in self._functions and not self.is_library_object(value):
             self._add_function(value)
-        is_singleton = value is None or (cls is tuple and not value)  # Unrelated globals share such an object.
+
+        # Unrelated globals share such an object.
+        is_singleton = value is None or (cls is tuple and not value)
         if id(value) not in self._values and not is_singleton:
             for place in self._globals.get(id(value), ()):
                 self._add_value(value, place)
@@ -229,7 +239,9 @@ class JobSnapshot(Fingerprinter):
     def _add_subclasses(self) -> None:
         if "__subclasses__" not in self.names:
             return
-        for base in self.classes:  # The list grows, so this also finds the subclasses of subclasses.
+
+        # The list grows, so this also finds the subclasses of subclasses.
+        for base in self.classes:
             subclasses: list[type] = type.__subclasses__(base)
             for subclass in subclasses:
                 self._add_class(subclass)
@@ -256,7 +268,8 @@ class JobSnapshot(Fingerprinter):
             value = namespace[key]
             self._globals.setdefault(id(value), []).append((name, key))
             if issubclass(type(value), JobDefinition):
-                for part in ROLES:  # The object in `job = Job(map=Model())` has no other name than `job.map`.
+                # The object in `job = Job(map=Model())` has no other name than `job.map`.
+                for part in ROLES:
                     self._globals.setdefault(id(getattr(value, part)), []).append((name, f"{key}.{part}"))
 
     def _add_function(self, function: FunctionType) -> None:
@@ -265,6 +278,7 @@ class JobSnapshot(Fingerprinter):
         module = module_of_globals(function)
         if module is not None and not self.is_job_module(module.__name__):  # A wrapper from a library's decorator.
             return
+
         codes = nested_code(code)
         self.codes += codes
         self._annotations.append(annotations_of(function))
@@ -272,6 +286,7 @@ class JobSnapshot(Fingerprinter):
         self.names |= dict.fromkeys(names)
         self._assigned |= {name for operation, name in operations(code) if operation == "STORE_GLOBAL"}
         self._add_imports(codes, function.__globals__.get("__package__") or "")
+
         if module is not None:
             self._add_module(module.__name__)
             if self._reads_any_global(code, names):
@@ -298,7 +313,8 @@ class JobSnapshot(Fingerprinter):
         for name in names:
             if name in namespace and (not _is_dunder(name) or name in ("__getattr__", "__version__")):
                 value = resolve_global(namespace, name)
-                if not (is_lazy_import(value) and _is_importable(module)):  # Workers may be able to import it.
+                # Workers may be able to resolve a lazy import themselves.
+                if not (is_lazy_import(value) and _is_importable(module)):
                     self._add_value(value, (module, name))
 
     def _add_value(self, value: object, place: Place) -> None:
@@ -316,7 +332,9 @@ class JobSnapshot(Fingerprinter):
             self._add_module(cls.__module__)
         elif cls.__module__ in sys.modules and cls.__module__ not in ("types", "abc"):  # make_dataclass uses these.
             return
-        for base in (*cls.__bases__, type(cls)):  # Bases get lower numbers, so that workers restore them first.
+
+        # Bases get lower numbers, so that workers restore them first.
+        for base in (*cls.__bases__, type(cls)):
             self._add_class(base)
         number = self.class_numbers[id(cls)] = len(self.classes)
         self.classes.append(cls)
@@ -348,6 +366,7 @@ class JobSnapshot(Fingerprinter):
         except Exception:
             self._mark_skipped(values, bytes_max)
             pickles = self._pickle_values(values, _LimitedBuffer(sys.maxsize))
+
         classes = [self._class_record(number, bytes_max) for number in range(len(self.classes))]
         numbers = {reached: number for number, reached in enumerate(values)}
         records = [self._value_record(reached, numbers[reached.group]) for reached in values]
@@ -368,14 +387,17 @@ class JobSnapshot(Fingerprinter):
         name = self._describe(reached)
         _, variable = reached.places[0]
         is_assigned = variable in self._assigned
+
         if reached.problem and reached.handle is not None:
             type_name = f"{reached.handle.__module__}.{reached.handle.__qualname__}"
             logger.warning("%s: a %s cannot be sent to workers; tasks use the one created on import", name, type_name)
+
         is_in_helper_module = all(
             isinstance(owner, str) and owner not in (self.defining_module, "__main__") for owner, _ in reached.places
         )
         # Another module's unpicklable value is usually a client or a pool, so workers accept their own with a warning.
         may_differ = is_in_helper_module and not reached.is_too_large
+
         return restore.SavedValue(
             name=name,
             places=reached.places,
@@ -396,7 +418,8 @@ class JobSnapshot(Fingerprinter):
 
     def functions(self) -> list[FunctionType]:
         """Return the reachable functions that are defined in the job's own modules."""
-        codes = set(self.codes)  # Excludes the wrapper functions that library decorators create.
+        # Excludes the wrapper functions that library decorators create.
+        codes = set(self.codes)
         return [function for function in self._functions.values() if function.__code__ in codes]
 
     def _submodules(self) -> list[str]:
@@ -432,14 +455,17 @@ class JobSnapshot(Fingerprinter):
                 reached.problem = too_large
             except SpecError:
                 raise
-            except Exception as error:  # Pickling runs user-defined __reduce__ and __getstate__ methods.
+            except Exception as error:
+                # Pickling runs user-defined __reduce__ and __getstate__ methods.
                 reached.problem = " ".join(f"{type(error).__name__}: {error}".split())
             earlier[id(reached.value)] = number
+
         total = sum(sizes.values())
         for reached in sorted(filter(self._may_be_imported, sizes), key=lambda reached: -sizes[reached]):
             if total > bytes_max:
                 reached.problem = too_large
                 total -= sizes[reached]
+
         for reached in values:
             reached.is_too_large = reached.problem == too_large
             if reached.problem and not self._may_be_imported(reached):
@@ -447,7 +473,9 @@ class JobSnapshot(Fingerprinter):
                     f"{self._describe(reached)} cannot be sent to workers: {reached.problem}; build it in setup(), "
                     'or at the top level of a file that starts the job only under `if __name__ == "__main__":`'
                 )
-            if reached.problem:  # A dict built from a set has a different order in each process.
+
+            # A dict built from a set has a different order in each process.
+            if reached.problem:
                 reached.fingerprint = self.fingerprint(reached.value, is_ordered=False)
 
     def _may_be_imported(self, reached: ReachedValue) -> bool:
@@ -472,10 +500,13 @@ class JobSnapshot(Fingerprinter):
         cls = self.classes[number]
         skeleton = None  # A pickle that creates the class without its attributes.
         internals = {}
-        with contextlib.suppress(Exception):  # Workers report the error if they need these pickles.
+
+        # Workers report the error if they need these pickles.
+        with contextlib.suppress(Exception):
             constructor, arguments = _reduce_class(cls)[:2]
             is_plain = type(cls) in (type, ABCMeta) and not issubclass(cls, tuple)
-            if is_plain and "__slots__" in vars(cls):  # cloudpickle would set `__slots__` only after class creation.
+            # cloudpickle would set `__slots__` only after class creation.
+            if is_plain and "__slots__" in vars(cls):
                 _, _, _, namespace, *_ = arguments
                 namespace["__slots__"] = vars(cls)["__slots__"]
             internals = {name: pickled(value) for name, value in self._internals(cls).items()}
@@ -535,6 +566,7 @@ class _SnapshotPickler(CodePickler):
         refuse_ray_object(value)
         cls = type(value)
         snapshot = self._snapshot
+
         if cls is FunctionType and not snapshot.is_library_object(value):
             module = module_of_globals(value)
             if module is None or module.__name__ not in snapshot.modules:
@@ -543,19 +575,24 @@ class _SnapshotPickler(CodePickler):
             attributes["__annotations__"] = annotations_of(value)
             arguments = value.__code__, module, value.__closure__
             return restore.make_function, arguments, attributes, None, None, restore.set_attributes
+
         if cls is CellType:  # Filled after creation, to support shared and recursive closures.
             with contextlib.suppress(ValueError):
                 return restore.make_cell, (), {"cell_contents": value.cell_contents}, None, None, restore.set_attributes
             return restore.make_cell, ()
+
         if cls is CachedFunction and not snapshot.is_library_object(value):
             return reduce_cached(value)
+
         is_sentinel = cls is getattr(builtins, "sentinel", None)
-        if is_sentinel or is_type_alias(value):  # These pickle by name, but workers cannot import a notebook.
+        # These pickle by name, but workers cannot import a notebook.
+        if is_sentinel or is_type_alias(value):
             saved_module = snapshot.modules.get(value.__module__)
             if saved_module is not None and not saved_module.is_importable:
                 if is_sentinel:
                     return restore.make_sentinel, (saved_module.name, value.__name__)
                 return _reduce_alias(value)
+
         if value is os.environ:
             return reduce_environment(value)
         if name := global_generator_name(value):
@@ -586,7 +623,8 @@ class _LimitedBuffer(io.BytesIO):
             super().write(chunk)
             if self._compressor is None and self.tell() > self._bytes_max:
                 self._compressor = zlib.compressobj(1)
-                chunk = self.getvalue()  # Compression starts only now, so it must catch up.
+                # Compression starts only now, so it must catch up.
+                chunk = self.getvalue()
             if self._compressor is not None:
                 self._compressed += len(self._compressor.compress(chunk) + self._compressor.flush(zlib.Z_SYNC_FLUSH))
                 if self._compressed > self._bytes_max:
@@ -598,7 +636,9 @@ def _reduce_alias(alias: Any) -> tuple[object, ...]:
     if alias.__type_params__ or sys.version_info < (3, 12):
         cls: Any = type(alias)
         return partial(cls, type_params=alias.__type_params__), (alias.__name__, alias_value(alias))
-    scope = {"__name__": alias.__module__}  # The value is added later, because an alias may be recursive.
+
+    # The value is added later, because an alias may be recursive.
+    scope = {"__name__": alias.__module__}
     return restore.make_alias, (alias.__name__, scope), (scope, alias_value(alias)), None, None, restore.fill_alias
 
 
@@ -609,7 +649,8 @@ def _reduce_class(cls: type) -> Any:
 def annotations_of(function: FunctionType) -> dict[str, object]:
     try:
         return function.__annotations__
-    except Exception:  # Python 3.14 evaluates annotations here, and they may use TYPE_CHECKING-only names.
+    except Exception:
+        # Python 3.14 evaluates annotations here, and they may use TYPE_CHECKING-only names.
         return {}
 
 
@@ -637,7 +678,8 @@ def _is_importable(name: str) -> bool:
     """Return whether a worker can import the module without executing the line that submits this job."""
     namespace = vars(sys.modules[name])
     if is_loaded_under_alias(name) and any(frame.f_globals is namespace for frame in _running_frames()):
-        return False  # The module's top level may work only inside the program that loaded it.
+        # The module's top level may work only inside the program that loaded it.
+        return False
     if name != "__main__" and not getattr(namespace["__spec__"], "_initializing", False):
         return True
     file = namespace.get("__file__")

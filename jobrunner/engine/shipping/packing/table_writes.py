@@ -36,7 +36,8 @@ def refuse_table_writes(modules: Sequence[ModuleSource], roots: Iterable[str]) -
     unread = {module.name: module for module in modules if module.was_imported}
     pending = list(roots)
     if "__main__" in pending:
-        pending.append(MAIN_ALIAS)  # Workers import the submitter's script under this name.
+        # Workers import the submitter's script under this name.
+        pending.append(MAIN_ALIAS)
     while pending:
         for name in accumulate(pending.pop().split("."), "{}.{}".format):
             if (module := unread.pop(name, None)) is not None:
@@ -49,7 +50,8 @@ def refuse_table_writes(modules: Sequence[ModuleSource], roots: Iterable[str]) -
 def _top_level_of(source: bytes, file: str) -> list[ast.AST]:
     try:
         return list(_nodes_run_on_import(parse_module(source, file)))
-    except (SyntaxError, ValueError):  # The file was edited after its import. Workers report the error.
+    except (SyntaxError, ValueError):
+        # The file was edited after its import. Workers report the error.
         return []
 
 

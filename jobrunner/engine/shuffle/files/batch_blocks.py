@@ -100,7 +100,8 @@ class StoredRuns:
 
     def _groups(self) -> Iterator[tuple[_BatchLayout, list[Frame]]]:
         """Yield the frames of each batch: a single one, or consecutive small ones with the same flat schema."""
-        layouts_of = lru_cache(maxsize=1)(_decode_layouts)  # Most block files have the same schemas.
+        # Most block files have the same schemas.
+        layouts_of = lru_cache(maxsize=1)(_decode_layouts)
         group: list[Frame] = []
         group_layout = None
         group_bytes = 0

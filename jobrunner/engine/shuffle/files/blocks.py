@@ -162,9 +162,11 @@ class PartitionFile:
         index = BlockIndex(
             digest=digest, schemas=schemas, offsets=self.offsets, lengths=self.lengths, checksums=self.checksums
         )
+
         size = self.position + self._file.write(_encode_tail(index, description))
         self._file.close()
         failpoint("map.block.temp")
+
         # A restarted worker reuses the files that have their final names, so only a complete file is renamed. There is
         # no fsync: if a power failure tears the file, a checksum fails and the map is rerun.
         os.replace(self.path, path)
@@ -200,7 +202,8 @@ def adopt_block(copy: Path, path: Path, report: MapResult) -> int:
         # Verify every block now. Once the copy is accepted, a draining worker may leave with the intact original.
         for partition in range(len(index.lengths)):
             reader.check(index, partition)
-    if index.digest != report.digest or description.rows < report.rows:  # A report omits rows sent to all reducers.
+    # A report omits rows sent to all reducers.
+    if index.digest != report.digest or description.rows < report.rows:
         raise CorruptData(f"{copy}: not the recorded output", path=str(copy))
     # After a restart, `scan_blocks` deletes a file whose description and path name different attempts.
     description = msgspec.structs.replace(
@@ -224,13 +227,16 @@ def locate_blocks(read_at: ReadAt, size: int, partitions: range | None, name: st
         partitions = range(trailer.partitions)
     if partitions.stop > trailer.partitions:
         raise CorruptData(f"{name}: has {trailer.partitions} partitions, not {partitions.stop}", path=name)
-    first = max(partitions.start - 1, 0)  # A block starts where the previous one ends.
+
+    # A block starts where the previous one ends.
+    first = max(partitions.start - 1, 0)
     length = (partitions.stop - first) * _INDEX_ENTRY.size
     data = _read_exactly(read_at, length, trailer.index_offset + first * _INDEX_ENTRY.size, name)
     entries = _INDEX_ENTRY.iter_unpack(data)
     start = len(_MAGIC)
     if partitions.start:
         start, _ = next(entries)
+
     index = BlockIndex(digest=trailer.digest, schemas=trailer.schemas, offsets=[], lengths=[], checksums=[])
     for end, checksum in entries:
         if not len(_MAGIC) <= start <= end <= trailer.index_offset:
@@ -259,7 +265,8 @@ def _read_trailer(read_at: ReadAt, size: int, name: str) -> _Trailer:
 
 def _read_exactly(read_at: ReadAt, length: int, offset: int, name: str) -> bytes:
     data = b""
-    while len(data) < length:  # One call reads less than 2 GiB.
+    # One call reads less than 2 GiB.
+    while len(data) < length:
         more = read_at(length - len(data), offset + len(data))
         if not more:
             raise CorruptData(f"{name}: ends {length - len(data)} bytes early", path=name)

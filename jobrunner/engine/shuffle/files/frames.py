@@ -102,7 +102,8 @@ class ColumnEncoder:
         if data_type.id in _OFFSET_TYPES:
             all_offsets = np.frombuffer(buffers[1], _OFFSET_TYPES[data_type.id], column.offset + len(column) + 1)
             offsets: Integers = all_offsets[column.offset :]
-            lengths = (offsets[1:] - offsets[:-1]).astype(np.int32, copy=False)  # Read as u32, so overflow is safe.
+            # The lengths are read as u32, so overflow is safe.
+            lengths = (offsets[1:] - offsets[:-1]).astype(np.int32, copy=False)
             self._add_fixed(lengths.view(np.uint8).data, width=_LENGTH_BYTES)
             self._sections.append((memoryview(buffers[2] or b""), offsets[self._bounds].tolist()))
         elif pa.types.is_boolean(data_type):

@@ -125,7 +125,8 @@ def merge_all(
     level = 0
     groups = list(_groups(runs, limits))
     while len(groups) > 1:
-        make_directories(scratch, levels=2)  # Create at most the last two directories of the path, <job>/<slot>.
+        # Create at most the last two directories of the path, <job>/<slot>.
+        make_directories(scratch, levels=2)
         merged: list[SortedRun] = []
         for number, group in enumerate(groups):
             path = scratch / f"merge-{level}-{number}.run"
@@ -212,7 +213,8 @@ def sort_group(
     make_directories(scratch, levels=2)
     with TemporaryDirectory(dir=scratch, ignore_cleanup_errors=True) as directory:
         merged = _sort_externally(until_zones_are_mixed(), limits, Path(directory, "first"))
-        if zones.are_mixed:  # Mixed time zones are ordered by instant, not by wall-clock time, so sort again.
+        # Mixed time zones are ordered by instant, not by wall-clock time, so sort again.
+        if zones.are_mixed:
             keyed = (_keyed_by_value(key, rows.column("value"), zones) for rows in chain(merged, batches))
             merged = _sort_externally(keyed, limits, Path(directory, "second"))
         for rows in merged:

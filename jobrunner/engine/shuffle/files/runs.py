@@ -195,6 +195,7 @@ def join_small_runs(runs: Iterable[StoredRun], limits: ShufflePlan) -> list[Sort
             groups.append([run])
             sizes.append(size)
             can_extend = is_small
+
     joined: list[SortedRun] = []
     for group, size in zip(groups, sizes, strict=True):
         if len(group) == 1:
@@ -294,23 +295,28 @@ def resize_batches(batches: Iterable[pa.RecordBatch], limits: ShufflePlan) -> It
     pending: list[pa.RecordBatch] = []
     count = 0
     size = 0
+
     for batch in batches:
         batch_size = rows_bytes(batch)
         would_overflow = count + len(batch) > rows_max or size + batch_size > bytes_max
-        is_half_full = 2 * count >= rows_max or 2 * size >= bytes_max  # If so, filling the batch is not worth a copy.
+        # Filling a batch that is half full is not worth a copy.
+        is_half_full = 2 * count >= rows_max or 2 * size >= bytes_max
         if pending and (pending[-1].schema != batch.schema or (would_overflow and is_half_full)):
             yield from cut_rows(concat_rows(pending), rows_max=rows_max, bytes_max=bytes_max)
             pending = []
             count = 0
             size = 0
+
         pending.append(batch)
         count += len(batch)
         size += batch_size
+
         if count >= rows_max or size >= bytes_max:
             *full_batches, rest = cut_rows(concat_rows(pending), rows_max=rows_max, bytes_max=bytes_max)
             yield from full_batches
             pending = [rest]
             count = len(rest)
             size = rows_bytes(rest)
+
     if pending:
         yield from cut_rows(concat_rows(pending), rows_max=rows_max, bytes_max=bytes_max)

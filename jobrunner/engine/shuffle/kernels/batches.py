@@ -18,7 +18,8 @@ def batch_bytes(batch: pa.RecordBatch | pa.Array) -> int:
     """Return the size of the values, without the rest of the buffers of which they are a slice."""
     try:
         return int(batch.nbytes)
-    except (pa.ArrowTypeError, pa.ArrowNotImplementedError):  # Arrow cannot measure a slice of a view type.
+    except (pa.ArrowTypeError, pa.ArrowNotImplementedError):
+        # Arrow cannot measure a slice of a view type.
         return int(batch.get_total_buffer_size())
 
 
@@ -30,7 +31,8 @@ def cut_batch(batch: pa.RecordBatch, *, rows_max: int, bytes_max: int) -> Iterat
         middle = len(batch) // 2
         halves = (batch.slice(0, middle), batch.slice(middle, len(batch) - middle))
         halves = (_with_used_dictionaries(halves[0]), _with_used_dictionaries(halves[1]))
-        is_shared = 2 * sum(map(batch_bytes, halves)) > 3 * size  # Each half would repeat most of the bytes.
+        # Each half would repeat most of the bytes.
+        is_shared = 2 * sum(map(batch_bytes, halves)) > 3 * size
         if len(batch) > rows_max or not is_shared:
             for half in halves:
                 yield from cut_batch(half, rows_max=rows_max, bytes_max=bytes_max)
@@ -137,6 +139,7 @@ class _Checksums:
     def add(self, array: pa.Array) -> None:
         if not len(array):
             return
+
         data_type = array.type
         if isinstance(data_type, pa.BaseExtensionType):
             self.add(array.storage)
@@ -166,7 +169,8 @@ class _Checksums:
     def _add_dictionary(self, array: pa.DictionaryArray) -> None:
         dictionary = array.dictionary
         indices = array.indices
-        if indices.null_count:  # A null index and an index of a null entry are the same value.
+        # A null index and an index of a null entry are the same value.
+        if indices.null_count:
             null = pa.nulls(1, dictionary.type)
             indices = indices.cast(pa.int64()).fill_null(number_column(np.array([len(dictionary)], np.int64))[0])
             dictionary = pa.concat_arrays([dictionary, null])
@@ -181,6 +185,7 @@ class _Checksums:
         """Add an array without nulls."""
         if not len(array):
             return
+
         data_type = array.type
         if isinstance(data_type, pa.StructType):
             for number in range(data_type.num_fields):

@@ -187,6 +187,7 @@ class CapturedValues:
         kinds = self._kinds
         copiers = self._copiers
         immutable = IMMUTABLE
+
         for value in values:
             kind = type(value)
             copy = value
@@ -201,12 +202,14 @@ class CapturedValues:
                         items = (value,)
                     elif kind is dict:
                         items = (*copy.values(), *copy)
+
                 for item in items:
                     if type(item) not in immutable:
                         row = self._pickles[len(snapshots)] = self._pickler.dump(value)
                         self.bytes += len(row)
                         kind = copy = None  # type: ignore[assignment]
                         break
+
             snapshots.append(copy)
             kinds.append(kind)
             if kind is None and self.bytes > bytes_max:
@@ -273,7 +276,9 @@ def concat_rows(batches: Sequence[pa.RecordBatch]) -> pa.RecordBatch:
     """Concatenate one or more batches. Values are pickled if their types differ."""
     if len(batches) == 1:
         return batches[0]
-    if _concat_batches is not None:  # A merge joins many small slices, so the cost of each matters.
+
+    # A merge joins many small slices, so the cost of each matters.
+    if _concat_batches is not None:
         with contextlib.suppress(pa.ArrowInvalid):  # The schemas differ.
             return make_rows(*_concat_batches(list(batches)).columns)
     keys = concat_keys([keys_of(rows) for rows in batches])

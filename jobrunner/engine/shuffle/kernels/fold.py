@@ -51,12 +51,14 @@ def fold_rows(rows: pa.RecordBatch, reducer: BuiltinReducer) -> pa.RecordBatch:
 
 
 def _fold_by_hash(rows: pa.RecordBatch, reducer: BuiltinReducer) -> pa.RecordBatch:
-    if is_mean(rows.column("value")):  # The partial results of Mean are (total, count) structs.
+    # The partial results of Mean are (total, count) structs.
+    if is_mean(rows.column("value")):
         keys, totals, counts = aggregate("sum", rows.column("key"), *rows.column("value").flatten())
         return make_rows(keys, mean_column(totals, counts))
     if isinstance(reducer, Sum | Count):
         shared_value = constant_value(rows.column("value"))
-        if shared_value is not None:  # Counting keys is faster than summing values.
+        # Counting keys is faster than summing values.
+        if shared_value is not None:
             counted = count_rows(rows.column("key"))
             totals = numbers_of(counted.column("value")) * shared_value
             return make_rows(counted.column("key"), number_column(totals))
@@ -106,7 +108,8 @@ def _fold_in_python(
     values: list[object] = []
     decoded_start = 0  # The row of the first of `values`.
     for start, end in pairwise([*first_rows.tolist(), len(rows)]):
-        if end > decoded_start + len(values):  # Python objects are much larger than rows, so decode a few at a time.
+        # Python objects are much larger than rows, so decode a few at a time.
+        if end > decoded_start + len(values):
             decoded_start = start
             values = values_list(column.slice(start, max(end - start, _DECODED_ROWS)))
         group = values[start - decoded_start : end - decoded_start]

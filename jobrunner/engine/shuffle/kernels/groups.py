@@ -83,7 +83,9 @@ class ValueIterator:
         """Return True if the iterator has raised StopIteration, not merely yielded the last item."""
         if isinstance(self.source, ItemStream):
             return self.source.is_exhausted
-        self.source.append(None)  # A list iterator sees new items until it has raised StopIteration.
+
+        # A list iterator sees new items until it has raised StopIteration.
+        self.source.append(None)
         remaining = length_hint(self.items)
         self.source.pop()
         return not remaining
@@ -169,12 +171,15 @@ class GroupIterator:
         calls = TimedCalls(function.call, function.label, returns_iterable=True)
         skips_validation = function.is_plain_generator
         values_left = self._step  # The number of values until the current step ends.
-        for call, groups in calls.runs(chain.from_iterable(all_groups)):  # `call` is timed for a sample of groups.
+
+        # `call` is timed for a sample of groups.
+        for call, groups in calls.runs(chain.from_iterable(all_groups)):
             for key, source, size in groups:
                 values_left -= size
                 if values_left < 0:
                     self._step = self._next_step(self._step)
                     values_left = self._step - size
+
                 values = ValueIterator()
                 self.key = values.key = key
                 if values_left >= 0:  # The whole group fits in the current step.
@@ -205,9 +210,11 @@ class GroupIterator:
             keys = first_keys.to_list()
             last_key = keys.pop()
             last_start = int(starts[-1])
+
             if keys:
                 value_lists = _value_lists(keys, rows, starts, sorts=sorter is not None)
                 yield zip(keys, value_lists, np.diff(starts).tolist(), strict=True)
+
             streamed = self._rows_of_group(rows.slice(last_start), batches)
             if sorter:
                 lists = sorter(last_key, streamed)
@@ -272,7 +279,8 @@ def sorted_values(key: object, values: list[Any], is_native: bool = False) -> li
 def value_sort_keys(key: object, values: list[object], zones: Zones) -> pa.Array:
     """Return a binary sort key for each of a key's values, adding their time zones to `zones`. Raises BadValue."""
     zones.add_keys(values)
-    if zones.are_mixed:  # Times in different zones are ordered by instant, not by wall-clock time.
+    # Times in different zones are ordered by instant, not by wall-clock time.
+    if zones.are_mixed:
         values = list(map(by_instant, values))
     return encode_values(repeat(key), values, required_by="sort_values")
 
@@ -282,7 +290,8 @@ def with_first_keys(batches: Iterable[pa.RecordBatch]) -> Iterator[pa.RecordBatc
     last = None  # The last row of the previous batch.
     for rows in batches:
         parts = [keys_of(batch) for batch in (last, rows) if batch is not None]
-        if any(part.originals is not None for part in parts):  # Some keys differ from their decoded form.
+        if any(part.originals is not None for part in parts):
+            # Some keys differ from their decoded form.
             keys = concat_keys(parts)
             starts = group_starts(keys.encoded)
             sizes = np.diff(starts, append=len(keys))

@@ -57,7 +57,9 @@ def strings_to_words(raw: Bytes, offsets: Integers, out: Words, skip: int) -> In
         bounds = offsets[first : first + _CHUNK_ROWS + 1].astype(np.int64)
         starts = bounds[:-1] + skip
         unused_bits = WORD_BYTES - (bounds[1:] - starts)
-        unused_bits *= 8  # The loaded bits past the end of the string. numpy returns 0 for shifts of 64 or more.
+
+        # The loaded bits past the end of the string. numpy returns 0 for shifts of 64 or more.
+        unused_bits *= 8
         np.left_shift(windows[starts], unused_bits.view(np.uint64), out=out[first : first + _CHUNK_ROWS])
         chunks.append(first + np.flatnonzero(unused_bits < 0))
     return np.concatenate(chunks)
@@ -150,7 +152,8 @@ class TextCounter:
         if not self.add_if_mostly_short(strings):
             self._are_disjoint = False
             self._add_long(strings)
-            self._count_pending_long()  # User code may own the memory of `strings` and reuse it.
+            # User code may own the memory of `strings` and reuse it.
+            self._count_pending_long()
 
     def add_if_mostly_short(self, strings: pa.Array, skip: int = 0) -> bool:
         """Count the strings if most of them fit in integers, ignoring their first byte if `skip` is 1.

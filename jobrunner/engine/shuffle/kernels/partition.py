@@ -84,7 +84,8 @@ def row_words(column: pa.Array) -> tuple[Integers, Integers, Bytes, Words]:
     lengths = offsets[1:] - offsets[:-1]
     start = int(offsets[0])
     size = int(offsets[-1]) - start
-    padded = np.zeros(size + 8, np.uint8)  # The padding allows an 8-byte read in the last row.
+    # The padding allows an 8-byte read in the last row.
+    padded = np.zeros(size + 8, np.uint8)
     if size:
         padded[:size] = np.frombuffer(column.buffers()[2], dtype=np.uint8)[start : start + size]
     return offsets[:-1] - start, lengths, padded, sliding_words(padded)
@@ -113,9 +114,11 @@ class PartitionFunction:
 
     def numbers(self, keys: KeyColumns) -> ReducerNumbers:
         """Return the reducer of each key. Raises TaskError."""
-        if self._function.traits.takes == "batches":  # Hadoop's partitioners take a whole column of bytes.
+        # Hadoop's partitioners take a whole column of bytes.
+        if self._function.traits.takes == "batches":
             return np.asarray(self._function.call(without_tags(keys.encoded), self._reducers), np.uint32)
-        if keys.originals is None:  # Decoding gives each key as it was emitted, so none needs normalizing.
+        if keys.originals is None:
+            # Decoding gives each key as it was emitted, so none needs normalizing.
             call = self._function.call
         else:
             call = self._call_normalized
@@ -136,7 +139,8 @@ class PartitionFunction:
         """Call the function so that equal keys, such as 1 and 1.0, get one reducer even if it uses `str(key)`."""
         try:
             return self._function.call(normalize_key(key), reducers)
-        except (AttributeError, TypeError):  # The function needs the key's own type, such as a named tuple's fields.
+        except (AttributeError, TypeError):
+            # The function needs the key's own type, such as a named tuple's fields.
             return self._function.call(key, reducers)
 
     def close(self) -> None:
@@ -173,7 +177,8 @@ class OutputDigest:
     def add(self, partition: int, hashes: Words) -> None:
         """Add the `row_hashes` of some rows of a partition."""
         total = int(np.add.reduce(hashes, dtype=np.uint64))
-        weight = 2 * partition + 1  # An odd factor loses no bit of the sum.
+        # An odd factor loses no bit of the sum.
+        weight = 2 * partition + 1
         self.value = (self.value + weight * total) % (1 << 64)
 
     def add_span(self, first: int, counts: Integers, hashes: Words) -> None:
@@ -239,7 +244,9 @@ def _hash_values(values: pa.Array) -> Words:
     bits: Words = stored(values, np.uint64)
     if pa.types.is_int64(values.type):
         return mix(bits + _GAMMA)
-    nans = np.isnan(bits.view(np.float64))  # A sum may produce any NaN bit pattern, so normalize them.
+
+    # A sum may produce any NaN bit pattern, so normalize them.
+    nans = np.isnan(bits.view(np.float64))
     if nans.any():
         bits = np.where(nans, _NAN, bits)
     return mix(bits + _MULTIPLIER_1)
@@ -279,7 +286,9 @@ class HeavyHitters:
         size = min(rows, _SAMPLE_MAX, max(_SAMPLE_MIN, rows // 32))
         if isinstance(keys, KeyColumns):
             size = min(size, 1 + _TRACKED_BYTES_MAX * rows // (keys.bytes + 1))
-        chosen = keys.take(number_column(_sample_rows(rows, size)))  # A slice would keep all of `keys` in memory.
+
+        # A slice would keep all of `keys` in memory.
+        chosen = keys.take(number_column(_sample_rows(rows, size)))
         sample = encode(chosen)
         self._rows += rows
         self._sampled += size

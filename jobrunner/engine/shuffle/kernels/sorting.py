@@ -76,23 +76,29 @@ def _sort_ties(keys: "_KeyWords | _FixedKeyWords", order: Integers, ties: _Ties,
     rows = order[positions]
     lengths = keys.lengths(rows)
     same_group = groups[1:] == groups[:-1]
-    if int(lengths.max()) <= offset:  # Words are zero-padded, so tied rows may still differ in length.
+
+    # Words are zero-padded, so tied rows may still differ in length.
+    if int(lengths.max()) <= offset:
         if ((lengths[1:] != lengths[:-1]) & same_group).any():
             order[positions] = rows[_sort_words(lengths.astype(np.uint64), groups).rows]
         return _Ties(positions[:0], groups[:0]), 0
+
     words = keys.words(rows, offset)
     unequal = np.flatnonzero((words[1:] != words[:-1]) & same_group)
     if len(unequal) * _SPARSE_RATIO > len(rows):
         permutation, remaining, bytes_compared = _sort_words(words, groups)
         order[positions] = rows[permutation]
         return _Ties(positions[remaining.positions], remaining.groups), bytes_compared
-    if len(unequal):  # Most rows are still tied, so sort only the groups that contain differences.
+
+    # Most rows are still tied, so sort only the groups that contain differences.
+    if len(unequal):
         is_unsorted = np.zeros(int(groups[-1]) + 1, np.bool_)
         is_unsorted[groups[unequal]] = True
         unsorted = np.flatnonzero(is_unsorted[groups])
         permutation = unsorted[np.lexsort((words[unsorted], groups[unsorted]))]
         order[positions[unsorted]] = rows[permutation]
         words[unsorted] = words[permutation]
+
     remaining = _find_ties((words[1:] != words[:-1]) | ~same_group)
     return _Ties(positions[remaining.positions], remaining.groups), 8
 
@@ -125,7 +131,8 @@ class _PackedLayout:
         self.word_bits = (int(words.max()) - self.smallest).bit_length()
         self.dropped_bits = 0
         if group_bits + self.word_bits + self.row_bits > 64:
-            self.word_bits += 1  # Rounding down the smallest word, below, can make the differences one bit longer.
+            # Rounding down the smallest word, below, can make the differences one bit longer.
+            self.word_bits += 1
             self.dropped_bits = group_bits + self.word_bits + self.row_bits - 64
             # Words that differ only in their dropped bits must stay equal after the subtraction.
             self.smallest = self.smallest >> self.dropped_bits << self.dropped_bits
@@ -188,7 +195,8 @@ def sort_groups(column: pa.Array) -> tuple[Integers, Integers]:
     ranks[distinct] = np.arange(len(distinct))
     ranks = ranks[indices]
     if ranks.dtype == np.uint16:
-        return np.argsort(ranks, kind="stable"), sizes  # numpy uses radix sort for 16-bit integers.
+        # numpy uses radix sort for 16-bit integers.
+        return np.argsort(ranks, kind="stable"), sizes
     return _sort_words(ranks).rows, sizes
 
 
@@ -204,7 +212,9 @@ def sorted_chunks(
     gatherers = list(map(_gather_function, rows.columns))
     if key_order is None:
         key_order = order
-    orders = [key_order, order, order]  # For the columns key, value and original (the key as it was emitted).
+
+    # For the columns key, value and original (the key as it was emitted).
+    orders = [key_order, order, order]
     count = max(1, min(_GATHER_ROWS, bytes_max * len(rows) // rows_bytes(rows)))
     for start in range(0, len(order), count):
         yield make_rows(
@@ -230,12 +240,14 @@ def sort_rows(rows: pa.RecordBatch) -> pa.RecordBatch:
 
 def cut_positions(keys: pa.Array, order: Integers, cuts: Sequence[bytes], *, composite: bool) -> Integers:
     """Return the number of keys less than each encoded key in `cuts`. `order` holds the indices that sort `keys`."""
-    if composite:  # Each key is escaped and followed by its value, for Distinct(). Escape the cuts likewise.
+    # Each key is escaped and followed by its value, for Distinct(). Escape the cuts likewise.
+    if composite:
         cuts = [cut.replace(b"\x00", b"\x00\xff") + b"\x00" for cut in cuts]
     column = binary_column(cuts)
     length_max = max(map(len, cuts), default=0)
     counts = np.zeros(len(cuts), np.int64)
-    for bit in reversed(range(len(order).bit_length())):  # A binary search for all cuts at once.
+    # A binary search for all cuts at once.
+    for bit in reversed(range(len(order).bit_length())):
         candidates = np.minimum(counts + (1 << bit), len(order))
         rows, positions = np.unique(order[candidates - 1], return_inverse=True)
         heads = pc.binary_slice(keys.take(number_column(rows)), 0, length_max)  # Truncate long keys before copying.

@@ -31,6 +31,7 @@ def table_chunks(table: object, *, bytes_max: int, keys_only: bool) -> Iterator[
     if not isinstance(table, pa.RecordBatch | pa.Table):
         expected = "a pa.RecordBatch or pa.Table with columns key and value"
         raise BadPair(f"expected {expected}, got {table!r:.200} of type {type(table).__name__}")
+
     names = list(table.schema.names)
     allowed_names = [["key", "value"], ["value", "key"]]
     allowed = "key and value"
@@ -39,6 +40,7 @@ def table_chunks(table: object, *, bytes_max: int, keys_only: bool) -> Iterator[
         allowed = "key and optionally value"
     if names not in allowed_names:
         raise BadPair(f"expected a table with columns {allowed}, got columns {', '.join(names) or 'none'}")
+
     chunks = [table]
     if isinstance(table, pa.Table):
         chunks = table.to_batches()
@@ -150,7 +152,8 @@ def _normalize_layout(column: pa.Array) -> pa.Array:
         return cast_bytes(column, pa.string())
     if pa.types.is_fixed_size_binary(data_type) and data_type.byte_width and column.null_count == 0:
         cells = np.frombuffer(column.buffers()[1], np.uint8).reshape(-1, data_type.byte_width)
-        return fixed_width(cells[column.offset : column.offset + len(column)])  # Unlike a cast, this does not copy.
+        # Unlike a cast, this does not copy.
+        return fixed_width(cells[column.offset : column.offset + len(column)])
     if pa.types.is_large_binary(data_type) or pa.types.is_fixed_size_binary(data_type) or data_type == pa.binary_view():
         return cast_bytes(column, pa.binary())
     return column

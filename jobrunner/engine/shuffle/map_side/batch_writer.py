@@ -113,11 +113,13 @@ class BatchWriter:
 
     def _buffer_batch(self, partition: _Partition, batch: pa.RecordBatch, size: int) -> None:
         memory = batch.get_total_buffer_size()
-        is_slice = memory > size + size // 4  # Its buffers are much larger than its values.
+        # A slice's buffers are much larger than its values.
+        is_slice = memory > size + size // 4
         is_written_now = self._partition_count == 1 and self._reaches_size(len(batch), size, 1)
         if is_slice and 2 * memory > self._plan.buffer_bytes and not is_written_now:
             with suppress(pa.ArrowInvalid, pa.ArrowNotImplementedError):
-                batch = copy_if_table(batch)  # Otherwise, the large buffers behind each slice would force a spill.
+                # Without a copy, the large buffers behind each slice would force a spill.
+                batch = copy_if_table(batch)
             memory = batch.get_total_buffer_size()
         elif is_slice:
             memory -= self._already_counted_bytes(batch)
@@ -206,6 +208,7 @@ class BatchWriter:
             if self._spill is not None:
                 self._spill.close()
             file = self._block_file()
+
             digests = hashlib.blake2b(digest_size=8)
             for number in range(self._partition_count):
                 rows = 0
@@ -215,10 +218,12 @@ class BatchWriter:
                         digests.update(number.to_bytes(8, "little") + partition.digest.digest())
                     rows = partition.rows
                 file.end(rows)
+
             ordinary = slice(self._row_partitions)
             weights = Weights(heaviest_partitions(file.lengths[ordinary], file.rows[ordinary]))
             for batches in side_partitions:
                 write_partition(file, batches, self._plan)
+
             digest = 0
             if not self.empty:
                 digest = int.from_bytes(digests.digest(), "little")
@@ -232,6 +237,7 @@ class BatchWriter:
                 tally=tally,
                 input_digest=input_digest,
             )
+
         rows = sum(file.rows) - sum(file.rows[self._row_partitions : self._partition_count])
         return BlockSummary(digest=digest, rows=rows, bytes=size, spills=self._spills, weights=weights)
 

@@ -56,11 +56,13 @@ def blocks_handler(
             return web.Response(status=400, text="no such stage or partitions\n")
         if len(query.maps) > 1 and len(query.maps) * (query.end - query.first) > BLOCKS_MAX:
             return web.Response(status=400, text=f"more than {BLOCKS_MAX} blocks\n")
+
         parts = await in_thread(lambda: list(_response_parts(str(root), query)))
         size = sum(len(part.head) + part.length for part in parts)
         if not any(part.length for part in parts):
             on_sent(size)
             return web.Response(body=b"".join(part.head for part in parts))
+
         response = web.StreamResponse(headers={"Content-Type": "application/octet-stream"})
         response.content_length = size
         with contextlib.suppress(ConnectionError):  # The reducer has received everything, or was killed.
@@ -87,7 +89,9 @@ def _response_parts(root: str, query: BlocksRequest) -> Iterator[_BlockResponse]
     partitions = range(query.first, query.end)
     preloaded_bytes = 0
     sent_schemas = b""
-    for partition, number, token in query.maps:  # The task number, attempt number and fencing token of each map.
+
+    # The task number, attempt number and fencing token of each map.
+    for partition, number, token in query.maps:
         path = block_file(root, AttemptId(job, StageName(query.stage), partition, number), Token(token))
         data = b""
         try:
@@ -102,8 +106,10 @@ def _response_parts(root: str, query: BlocksRequest) -> Iterator[_BlockResponse]
             status = BlockStatus.MISSING if isinstance(error, FileNotFoundError) else BlockStatus.CORRUPT
             yield _BlockResponse(HEADER.pack(partition, status, 0, False, 0, 0))
             continue
+
         preloaded_bytes += len(data)
-        has_schemas = index.schemas != sent_schemas  # Schemas are sent only if they differ from the last ones.
+        # Schemas are sent only if they differ from the last ones.
+        has_schemas = index.schemas != sent_schemas
         pieces = [
             HEADER.pack(partition, BlockStatus.OK, index.digest, has_schemas, len(index.schemas), crc32(index.schemas))
         ]
@@ -161,7 +167,9 @@ async def _send_range(transport: asyncio.Transport, part: _BlockResponse) -> Non
     offset = part.offset
     end = part.offset + part.length
     file = await in_thread(open, part.path, "rb", 0)
-    socket = os.dup(transport.get_extra_info("socket").fileno())  # asyncio refuses to watch a transport's fd.
+
+    # asyncio refuses to watch a transport's fd.
+    socket = os.dup(transport.get_extra_info("socket").fileno())
     try:
         while offset < end:
             try:

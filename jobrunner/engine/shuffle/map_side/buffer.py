@@ -177,7 +177,8 @@ def partial_column(
 def partial_numbers(numbers: np.ndarray, reducer: BuiltinReducer | None) -> pa.Array:
     """Return `partial_column` for an int64 or float64 array, which it may modify."""
     if numbers.dtype == np.float64 and isinstance(reducer, Sum | Mean):
-        numbers += 0.0  # Normalizes -0.0 to 0.0, as these reducers do for Python values.
+        # Normalizes -0.0 to 0.0, as these reducers do for Python values.
+        numbers += 0.0
     if isinstance(reducer, Std):
         return value_column(list(map(reducer._first, numbers.tolist())))
     if isinstance(reducer, Mean):
@@ -250,6 +251,7 @@ class _PairChunk:
         value_type = type(self._first_value)
         type_ = type
         tuple_ = tuple
+
         for pair in pairs:
             try:
                 if type_(pair) is tuple_:
@@ -264,6 +266,7 @@ class _PairChunk:
             values.append(value)
         else:
             return None
+
         self._captured = CapturedValues()
         if isinstance(self._reducer, Sum | Mean | Std):
             values = list(map(self._reducer._start, keys, values))
@@ -369,7 +372,9 @@ class PairBuffer:
             return 0, False
         chunk = _PairChunk(first[0], self._reducer, self._bytes_max // 4)
         chunk.read(iter(first))
-        requested = 1  # The chunk has fewer pairs if the source is exhausted, or if its pickles reach their limit.
+
+        # The chunk has fewer pairs if the source is exhausted, or if its pickles reach their limit.
+        requested = 1
         step = 1
         while len(chunk.keys) == requested < self._chunk_rows and chunk.has_room(step):
             step = min(chunk.step, self._chunk_rows - requested)
@@ -480,13 +485,16 @@ class GroupBuffer:
                 self._uncounted += len(keys)
             if self._uncounted * _GROUP_BYTES + self._uncounted_keys.bytes >= self._bytes_max:
                 self._update_counts()
+
             if rest is None:
                 return len(keys)
             self._convert_counts_to_groups()
             pairs = rest
             self._uncounted_keys = None
+
         known_keys = len(self._groups)
         targets = self._read(pairs)
+
         new_keys = _keys_after(self._groups, known_keys)
         size, may_hold_nan = _measure_keys(new_keys)
         self._bytes += size
@@ -505,7 +513,8 @@ class GroupBuffer:
                 first = self._nan_groups[encoded]
                 duplicate = self._groups.pop(key)
                 merged[id(duplicate)] = first
-                merged[id(first)] = first  # Its new values move too, so that all stay in input order.
+                # The first list's new values move too, so that all stay in input order.
+                merged[id(first)] = first
             elif NAN in encoded:
                 self._nan_groups[encoded] = self._groups[key]
         self._load_pickles()
@@ -525,7 +534,8 @@ class GroupBuffer:
 
     def _convert_counts_to_groups(self) -> None:
         self._update_counts()
-        for rows in map(sort_rows, self._counts):  # Sorted, because the order of Arrow's groups is unspecified.
+        # Sorted, because the order of Arrow's groups is unspecified.
+        for rows in map(sort_rows, self._counts):
             counts = values_list(rows.column("value"))
             single_count: list[object] = [1]
             lists_of_ones = map(single_count.__mul__, counts)
@@ -548,6 +558,7 @@ class GroupBuffer:
                 key, _ = _checked_pair(pair)
                 values = self._group_by_normal_form(key)
             targets.append(values)
+
             if type(value) in _SMALL_TYPES:
                 values.append(value)
                 objects += 1
@@ -560,9 +571,11 @@ class GroupBuffer:
                     values.append(value)
                     objects += 1 + len(value)
                     continue
+
             self._bytes += self._append_copy(values, value)
             if self._bytes >= self._bytes_max:
                 break
+
         self._bytes += _OBJECT_BYTES * objects
         return targets
 
@@ -579,12 +592,14 @@ class GroupBuffer:
         if value_type is str or value_type is bytes:
             values.append(value)
             return _OBJECT_BYTES + len(value)
+
         snapshot, restore = self._layouts.get(value_type, NO_LAYOUT)
         copy = snapshot(value)
         size = _SEQUENCE_BYTES.get(value_type, _HASH_TABLE_BYTES)
         items = copy
         if value_type is dict:
             items = (*copy, *copy.values())
+
         for item in items:
             if type(item) is str or type(item) is bytes:
                 size += _OBJECT_BYTES + len(item)
@@ -595,6 +610,7 @@ class GroupBuffer:
                 self._pickle_targets.append((values, len(values)))
                 values.append(None)
                 return 4 * _OBJECT_BYTES + 4 * len(self._pickles[-1])  # A rough estimate of the unpickled size.
+
         if restore is None:
             values.append(copy)
         else:
@@ -684,7 +700,8 @@ class KeyBuffer:
         cache = self._cache
         try:
             indices = cache.look_up(keys)
-        except TypeError:  # An unhashable key. `key_columns` either converts it or names it in an error.
+        except TypeError:
+            # An unhashable key. `key_columns` either converts it or names it in an error.
             self._drop_cache(is_useful=False)
             return False
         self._parts.append(indices)

@@ -165,7 +165,8 @@ class FunctionCombiner(NullCombiner):
     def __init__(
         self, buffer: PairBuffer, function: object, bytes_max: int, caller: GroupIterator, *, sorts_values: bool
     ) -> None:
-        super().__init__(buffer)  # For the function's output, and for all pairs once the function is bypassed.
+        # For the function's output, and for all pairs once the function is bypassed.
+        super().__init__(buffer)
         self._groups = GroupBuffer(bytes_max * 3 // 2)  # Use some of the memory meant for combined rows, which are few.
         self._group_iterator = caller  # Calls the function for each key, and tracks the current key for errors.
         self._function = prepare_function(function, "combine")

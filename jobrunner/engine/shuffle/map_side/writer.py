@@ -165,8 +165,10 @@ class MapOutputWriter:
         self._cuts = cuts
         self._has_headers = has_headers
         self._partitioner: PartitionFunction | None = None  # Created lazily from `partition_fn`.
+
         self._half_buffer = plan.buffer_bytes // 2  # One half is for the pair buffer, and the other for pending rows.
         self._pending_bytes_max = self._half_buffer
+
         self._is_composite = isinstance(combine, Distinct)  # Each key includes its value. See kernels/columns.py.
         self._sorts_values = plan.sort_values and is_reduced
         groups = groups or GroupIterator()
@@ -174,12 +176,14 @@ class MapOutputWriter:
             combine, self._half_buffer, groups, merges_keys=is_reduced, sorts_values=self._sorts_values
         )
         self._flush_phase = "map" if combine is None else "combine"  # Only jobs that combine report that phase.
+
         self._is_ended = False
         self._pending: list[pa.RecordBatch] = []  # Combined but unsorted.
         self._pending_bytes = 0
         self.headers: list[pa.RecordBatch] = []  # Rows that start every partition. Complete after `end`.
         self._spills: list[_Spill] = []
         self._heavy_hitters = HeavyHitters()
+
         self._accumulate(self._combiner.run_setup())
 
     def add(self, pairs: Iterable[object], progress: Callable[[], None] = lambda: None) -> int:
@@ -201,7 +205,8 @@ class MapOutputWriter:
             for chunk in chunks(source):
                 yield self._buffer.add_counted(chunk)
         else:
-            while rows := self._buffer.fill(source):  # The combiner may switch to another buffer at any flush.
+            # The combiner may switch to another buffer at any flush.
+            while rows := self._buffer.fill(source):
                 yield rows
 
     def add_table(self, table: pa.RecordBatch | pa.Table) -> int:
@@ -213,7 +218,8 @@ class MapOutputWriter:
         if isinstance(self._buffer, GroupBuffer):
             return self.add(table_pairs(table))
         if self._combiner.reducer is None:
-            self._pending_bytes_max = self._half_buffer * 3 // 2  # Tables leave the pair buffer's memory free.
+            # Tables leave the pair buffer's memory free.
+            self._pending_bytes_max = self._half_buffer * 3 // 2
         keys_only = isinstance(self._buffer, KeyOnlyBuffer)
         for keys, values in table_chunks(table, bytes_max=self._half_buffer // 2, keys_only=keys_only):
             # Pairs that were added earlier go first, so that the values of a key stay in the order of their emission.
@@ -264,7 +270,9 @@ class MapOutputWriter:
         size = rows_bytes(rows)
         if size > self._plan.record_bytes_max:
             self._check_row_sizes(rows)
-        if self._sorts_values and not self._pending:  # Fail early if reducers cannot sort this value.
+
+        # Fail early if reducers cannot sort this value.
+        if self._sorts_values and not self._pending:
             first = rows.slice(0, 1)
             encode_values(keys_of(first).to_list(), values_list(first.column("value")), required_by="sort_values")
         self._pending.append(rows)
@@ -277,7 +285,9 @@ class MapOutputWriter:
         size = sizes[row]
         if size > self._plan.record_bytes_max:
             keys = keys_of(rows)
-            if self._is_composite:  # Only the first row of each key stores the key's original form.
+
+            # Only the first row of each key stores the key's original form.
+            if self._is_composite:
                 keys = KeyColumns(key_prefixes(keys.encoded), keys.originals)
                 row = keys.encoded.index(keys.encoded[row]).as_py()
             (key,) = keys.take(number_column(np.array([row]))).to_list()
@@ -297,7 +307,8 @@ class MapOutputWriter:
 
     def _spill(self) -> None:
         """Spill the pending rows to the scratch directory, as one sorted run per reducer."""
-        make_directories(self._scratch, levels=3)  # The path ends in <job>/<slot>, or in a subdirectory of that.
+        # The path ends in <job>/<slot>, or in a subdirectory of that.
+        make_directories(self._scratch, levels=3)
         path = self._scratch / f"spill-{len(self._spills)}.run"
         with phase("write"), PartitionFile(path) as file:
             pending = concat_rows(self._pending)
@@ -354,7 +365,8 @@ class MapOutputWriter:
     def _by_reducer(self, numbers: np.ndarray) -> tuple[Integers, Integers]:
         """Return the indices that stably sort reducer numbers, and the bounds of each reducer's range."""
         if self._reducers <= 65_536:
-            numbers = numbers.astype(np.uint16)  # numpy uses radix sort for 16-bit integers.
+            # numpy uses radix sort for 16-bit integers.
+            numbers = numbers.astype(np.uint16)
         order = np.argsort(numbers, kind="stable")
         return order, offsets_of(np.bincount(numbers, minlength=self._reducers))
 
@@ -401,10 +413,12 @@ class MapOutputWriter:
             pending = key_columns([]).with_values(value_column([]))
         self._pending = []
         partitioned = self._partitioned(pending)
+
         # The user's close() must run before the file has its final name. A worker that restarts offers that file as the
         # task's result, which would lack the counters of close(), and hide its failure.
         if self._partitioner is not None:
             self._partitioner.close()
+
         summary = write_partitions(
             self._path,
             self._final_partitions(partitioned),
@@ -416,6 +430,7 @@ class MapOutputWriter:
             side_partitions=side_partitions,
             keys=self._heavy_hitters.heaviest(),
         )
+
         for spill in self._spills:
             spill.path.unlink(missing_ok=True)
         rows = summary.rows - self._reducers * sum(map(len, self.headers))
@@ -499,9 +514,11 @@ def write_partitions(
                 write_span(file, _digested_span(part, first, digest), part.counts, plan)
             else:
                 write_partition(file, _digested(part, first, digest), plan)
+
         weights = Weights(heaviest_partitions(file.lengths, file.rows), keys)
         for batches in side_partitions:
             write_partition(file, batches, plan)
+
         size = file.publish(
             path,
             attempt=attempt,

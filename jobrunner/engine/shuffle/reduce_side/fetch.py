@@ -164,6 +164,7 @@ def fetch_runs(fetch: PartitionFetch, numbers: range | None = None) -> FetchedRu
     outputs = fetch.outputs
     if numbers is None:
         numbers = range(len(outputs.owner))
+
     missing = list(numbers)
     while True:
         _fetch_from_workers(fetch, missing)
@@ -172,12 +173,14 @@ def fetch_runs(fetch: PartitionFetch, numbers: range | None = None) -> FetchedRu
         missing = [number for number in missing if fetch.runs[number] is None]
         if not missing:
             break
+
         _wait_for_locations(fetch, missing)
         # A map that is not deterministic may have been rerun while we waited. The blocks that we hold and the digest
         # that we report are those of the old outputs, so they must not be combined with the new ones.
         if replaced := replaced_outputs(outputs, fetch.outputs, numbers):
             attempts = [fetch.attempt(number) for number in replaced]
             raise LostOutput(attempts, LossKind.MISSING, "their reruns gave different output")
+
     runs = ordered_runs(fetch.runs)
     digest = sum(outputs.digest[number] for number in numbers) % (1 << 64)
     return FetchedRuns(list(runs), digest, sum(run.length for run in runs))
@@ -195,7 +198,8 @@ def ordered_runs(by_map: Sequence[MapRuns | None]) -> list[BytesRun | FileRun]:
 def _fetch_from_workers(fetch: PartitionFetch, numbers: list[int]) -> None:
     """Fetch the outputs that are on a worker, into `fetch.runs` and `fetch.lost`."""
     outputs = fetch.outputs
-    remote: dict[int, list[int]] = {}  # Map numbers by owner, which is the index of the worker that stores them.
+    # Map numbers by owner, which is the index of the worker that stores them.
+    remote: dict[int, list[int]] = {}
     for number in numbers:
         owner = outputs.owner[number]
         if not outputs.bytes[number]:
@@ -403,7 +407,8 @@ class _WorkerFetcher:
 
     def abandon(self) -> None:
         """Make `fetch` return without blaming the worker. A connection attempt is not interrupted."""
-        with self._lock, suppress(OSError):  # The worker may have reset the connection.
+        # The worker may have reset the connection.
+        with self._lock, suppress(OSError):
             self._is_abandoned = True
             if self._socket is not None:
                 self._socket.shutdown(socket.SHUT_RDWR)
@@ -492,7 +497,8 @@ class _WorkerFetcher:
                 return connection, self._post(connection, body, cleanup)
             except TimeoutError:
                 raise
-            except OSError:  # The worker may have closed the connection while it was idle, so open a new one.
+            except OSError:
+                # The worker may have closed the connection while it was idle, so open a new one.
                 if self._is_abandoned:
                     raise
                 connection.close()
@@ -513,6 +519,7 @@ class _WorkerFetcher:
         partition, status, digest, has_schemas, schemas_length, schemas_checksum = header
         if partition != number:
             raise ConnectionError(f"requested map {number}, got {partition}")
+
         fetch = self._fetch
         if status != BlockStatus.OK:
             if status == BlockStatus.MISSING:
@@ -521,11 +528,13 @@ class _WorkerFetcher:
                 kind = LossKind.CORRUPT
             fetch.lost[number] = LossReason(kind, f"{self._address} has no complete output of map {number}")
             return
+
         if has_schemas:
             self._schemas = _read(response, schemas_length)
         is_intact = crc32(self._schemas) == schemas_checksum
         entries = BLOCK_ENTRY.iter_unpack(_read(response, BLOCK_ENTRY.size * len(fetch.partitions)))
         runs: MapRuns = {}
+
         # Read on after a mismatch, because the next map's header follows these blocks in the same response.
         for partition, (length, checksum) in zip(fetch.partitions, entries, strict=True):
             received_checksum = 0
@@ -533,6 +542,7 @@ class _WorkerFetcher:
                 runs[partition], received_checksum = self._read_block(response, length)
             is_intact = is_intact and received_checksum == checksum
         self._progress()
+
         # Checksums show only that the blocks are intact. The digest shows that they are the output that the masters
         # have recorded, and hence the one that the other reducers read.
         if digest != fetch.outputs.digest[number]:

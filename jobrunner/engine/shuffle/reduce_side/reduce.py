@@ -64,7 +64,8 @@ def reduce_rows(
     """Yield the output as (key, value) rows. Requires `gives_rows(reducer)`."""
     if isinstance(reducer, BuiltinReducer):
         return _folded_runs(runs, reducer, limits, scratch)
-    return with_first_keys(merge_all(runs, limits, scratch))  # Equal keys, such as 1 and 1.0, get one form.
+    # Equal keys, such as 1 and 1.0, get one form.
+    return with_first_keys(merge_all(runs, limits, scratch))
 
 
 def _as_columns(rows: pa.RecordBatch) -> pa.RecordBatch:
@@ -119,7 +120,8 @@ def _rows_that_fit(runs: Sequence[SortedRun], limits: ShufflePlan) -> pa.RecordB
 
 def _finish(batches: Iterator[pa.RecordBatch], reducer: BuiltinReducer) -> Iterator[Iterator[tuple[object, object]]]:
     """Convert folded batches with distinct keys to iterators of output pairs."""
-    if isinstance(reducer, Distinct):  # Its rows have one key for each distinct (key, value) pair.
+    # The rows of Distinct have one key for each distinct (key, value) pair.
+    if isinstance(reducer, Distinct):
         batches = fold_batches(map(count_distinct, batches), Count())
         reducer = Count()
     for rows in batches:
