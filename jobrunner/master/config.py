@@ -81,7 +81,9 @@ def check_new_group(section: ClusterSection, masters: int) -> None:
     rule = "cluster.commit_quorum must be 0 (a majority)"
     if size and section.consensus != "paxos":
         raise SpecError(f"{rule}, not {size}, unless cluster.consensus is paxos")
-    if size == 1:  # Even with one master, since more may be added.
+
+    # Check even with one master, since more may be added.
+    if size == 1:
         raise SpecError(f"{rule} or at least 2: with 1, a single lost disk would lose acknowledged writes")
     if size and masters == 1:
         raise SpecError(f"{rule}, not {size}, since there is only one master")

@@ -92,6 +92,7 @@ def worker_lost(state: MasterState, session: WorkerSession, reason: str, *, is_a
     """Drop the attempts of a worker whose session has ended, and recompute its map output where still needed."""
     worker = f"worker {session.name} ({session.address})"
     state.event_log.add(state.at_ms, worker, "lost", reason)
+
     attempts = list(state.assigned.by_session.get(session.id, {}).values())
     is_announced = is_announced and all(running.attempt.attempt < EXCUSED_ATTEMPTS_MAX for running in attempts)
     culprit = None
@@ -100,12 +101,14 @@ def worker_lost(state: MasterState, session: WorkerSession, reason: str, *, is_a
         culprit = _count_loss(state, session, attempts)
     else:
         excuse_mass_loss(state, (), is_independent=not _has_suspect_task(state, attempts))
+
     for running in attempts:
         cause = f"worker {session.name} was lost: {reason}"
         state.drop_attempt(running, EndCause.LOST_WORKER, cause, worker_id=session.name)
     state.assigned.end_session(session.id)
     if culprit is not None:
         _fail_culprit(state, culprit)
+
     for job in state.active.values():
         if job.phase == JobPhase.RUNNING and job.submit.keeps is WorkRetention.CHECKPOINT:
             _fall_back_to_checkpoint(job, session.id)
@@ -115,6 +118,7 @@ def worker_lost(state: MasterState, session: WorkerSession, reason: str, *, is_a
                     f"{reason}; {count} of the outputs of {stage.spec.name} were stored there and must be recomputed"
                 )
                 job.add_event(state.at_ms, "worker lost", cause=cause, worker=worker)
+
         access.forget_worker(state, job, session)
         evacuate_unreachable(state, job)
         job.workers_used.pop(session.id, None)
@@ -151,8 +155,10 @@ def _count_loss(state: MasterState, session: WorkerSession, attempts: list[Assig
         attempt.token: attempt for attempt in attempts if attempt.token not in queued_tokens or attempt.is_borrowing
     }
     borrowers = [attempt for attempt in started.values() if attempt.is_borrowing]  # See scheduling/lending.py.
-    if len(borrowers) == 1 and borrowers[0].size.slots == session.slots:  # It borrowed every slot, so it ran alone.
+    if len(borrowers) == 1 and borrowers[0].size.slots == session.slots:
+        # The attempt borrowed every slot, so it ran alone.
         started = {borrowers[0].token: borrowers[0]}
+
     is_independent = not _has_suspect_task(state, started.values())
     worker = f"worker {session.name} on {session.host.hostname}"
     loss = WorkerLoss(directory=session.directory, worker=worker, at_ms=state.at_ms, is_independent=is_independent)
@@ -166,6 +172,7 @@ def _count_loss(state: MasterState, session: WorkerSession, attempts: list[Assig
         if assigned.token in started:
             _add_loss(losses, loss, losses_max=job.submit.rules.losses_max)
     excuse_mass_loss(state, started.values(), is_independent=is_independent)
+
     candidates = [attempt for attempt in started.values() if attempt.kind not in COMMIT_KINDS] or list(started.values())
     if len(candidates) != 1:
         return None
@@ -203,14 +210,17 @@ def excuse_mass_loss(state: MasterState, interrupted: Collection[AssignedAttempt
     independent_count = sum(at_ms >= since_ms for at_ms in state.event_log.independent_losses_ms)
     if independent_count < _INDEPENDENT_LOSSES_MIN:
         return
+
     for job in state.active.values():
         # This many losses excuse any task, because no task ran on more than `losses_max` of the lost workers.
         sufficient_count = job.submit.rules.losses_max + _INDEPENDENT_LOSSES_MIN
         if is_independent and independent_count <= sufficient_count:
             tasks = [(name, partition) for name, stage_losses in job.losses.items() for partition in stage_losses]
-        else:  # Earlier tasks are already excused, and a full scan for each lost worker would take too long.
+        else:
+            # Earlier tasks are already excused, and a full scan for each lost worker would take too long.
             job_attempts = (running.attempt for running in interrupted if running.attempt.job == job.submit.job)
             tasks = [(attempt.stage, attempt.partition) for attempt in job_attempts]
+
         for name, partition in tasks:
             stage = job.stage(name)
             assert stage is not None
@@ -252,22 +262,26 @@ def lose_output(state: MasterState, reader: AttemptId, lost: list[AttemptId], ki
     job = state.jobs.get(reader.job)
     if job is None or job.phase != JobPhase.RUNNING:
         return
+
     unusable_workers: list[SessionId] = []
     for attempt in lost:
         stage = _stage_if_output_is_current(job, attempt)
         if stage is None:
             continue
+
         owner = SessionId(stage.owner[attempt.partition])
         # Output that is missing twice may mean that a different worker now listens at the owner's address.
         if kind == LossKind.UNREACHABLE or (kind == LossKind.MISSING and attempt.partition in stage.corruptions):
             unusable_workers.append(owner)
         if kind == LossKind.UNREACHABLE:
             continue
+
         _rerun(state, job, stage, [attempt.partition])
         cause = f"{reader.stage}/{reader.partition} found it {kind}"
         job.add_attempt_event(attempt, state.at_ms, "output lost", cause=cause)
         if _fail_if_lost_too_often(state, job, stage, attempt, kind):
             return
+
     running = state.find_attempt(reader)
     if running is None or not unusable_workers:
         return
@@ -404,7 +418,8 @@ def _reopen(state: MasterState, job: JobRecord, stage: StageRecord, partitions: 
 
 def rerun_inputs(state: MasterState, job: JobRecord, stage: StageRecord, partitions: Sequence[int]) -> None:
     """Recompute any input of reopened tasks that was lost while no task needed it."""
-    if job.submit.keeps is WorkRetention.CHECKPOINT:  # Readers find the input in the checkpoint.
+    if job.submit.keeps is WorkRetention.CHECKPOINT:
+        # Readers find the input in the checkpoint.
         return
     for edge in stage.spec.edges:
         source = job.stages[edge.source]

@@ -33,10 +33,12 @@ def fail_attempt(
     if running is None or running.session != reporter:
         # A worker resends its report if the response was lost. Do not count the failure twice.
         return Verdict.GONE
+
     state.end_running(job, stage, running, failure.cause)
     worker = state.describe_worker(reporter)
     session = state.sessions.live[reporter]
     job.add_attempt_event(failure.attempt, state.at_ms, failure.cause, worker=worker, cause=failure.message)
+
     # Check before recording this failure. With a single worker, it would otherwise count as a repeat of itself.
     is_permanent = failure.cause in FAILS_JOB or _is_repeated_failure(state, job, stage, reporter, failure)
     job.add_unsuccessful(
@@ -56,18 +58,23 @@ def fail_attempt(
             record=failure.record,
         )
     )
+
     # A worker that lacks a mount must not use up the retries of a task that others could run. `deny` excludes it.
     if access.deny(state, job, stage, failure.attempt, session, failure.denials):
         lost_output.evacuate_unreachable(state, job)
         return Verdict.ACCEPTED
-    if failure.cause == EndCause.LOST_INPUT and partition in stage.moving:  # A copy from a draining worker failed.
+    if failure.cause == EndCause.LOST_INPUT and partition in stage.moving:
+        # A copy from a draining worker failed.
         lost_output.copy_failed(state, job, stage, partition)
     if failure.is_crash and running.kind not in COMMIT_KINDS and not stage.attempts_of(partition):
         stage.isolated[partition] = _next_isolation(stage.isolated.get(partition, IsolationLevel.NONE), failure)
+
     if failure.cause not in COUNTS_AS_FAILURE:
         return Verdict.ACCEPTED
     if failure.cause == EndCause.MEMORY and grow_memory(stage, running, session, state.assigned.shapes):
-        return Verdict.ACCEPTED  # The next attempt gets more memory, so this failure is not counted.
+        # The next attempt gets more memory, so this failure is not counted.
+        return Verdict.ACCEPTED
+
     stage.faults.setdefault(partition, []).append(session.place)
     if len(stage.faults[partition]) >= job.submit.failures_max or is_permanent:
         error = JobError(
@@ -80,7 +87,9 @@ def fail_attempt(
             record=failure.record,
         )
         state.give_up_task(job, stage, error)
-        if stage.spec.kind == TaskKind.RETRACT:  # A retraction has no retry limit, so exclude this worker for a while.
+
+        # A retraction has no retry limit, so exclude this worker for a while.
+        if stage.spec.kind == TaskKind.RETRACT:
             denial = Denial(OUTPUT_PATH, DenialKind.TEMPORARY, failure.message)
             access.deny(state, job, stage, failure.attempt, session, [denial])
     return Verdict.ACCEPTED

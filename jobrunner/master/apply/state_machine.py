@@ -119,7 +119,7 @@ def apply_entry(state: MasterState, entry: commands.CommandEntry) -> Result:
     if entry.epoch != state.epoch and state.external_locks.locks:
         mark_locks_in_doubt(state)
     state.epoch = entry.epoch
-    state.service.names.granted.clear()  # The waiters to which the previous entry has granted a lock.
+    state.service.names.granted.clear()
     try:
         return _HANDLERS[type(entry.command)](state, entry.command)
     except (Refused, Unavailable) as refusal:
@@ -143,7 +143,8 @@ def _register(state: MasterState, command: commands.RegisterSession) -> Result:
     number = state.sessions.choose_worker_id(command.directory, command.name, is_same_machine)
     slots = command.slots
     previous = state.sessions.latest(command.directory)
-    if previous is not None and command.capacity.reserved is not None:  # A restarted elastic worker keeps its slots.
+    # A restarted elastic worker keeps its slots.
+    if previous is not None and command.capacity.reserved is not None:
         slots = previous.slots
     session = WorkerSession(
         id=SessionId(state.locks.next_token()),
@@ -232,11 +233,14 @@ def _submit(state: MasterState, command: commands.Submit) -> Result:
     submit = command.job
     if submit.job in state.jobs:
         return True
+
     for hash, data in command.blobs.items():
         state.blobs.put(hash, 0, len(data), data)
-    if submit.report is not None:  # The submitter found that there is nothing to run.
+    if submit.report is not None:
+        # The submitter found that there is nothing to run.
         state.add_idle_run(submit)
         return False
+
     try:
         check_stages(submit.stages)
     except SpecError as error:
@@ -247,6 +251,7 @@ def _submit(state: MasterState, command: commands.Submit) -> Result:
     for spec in submit.stages:
         if spec.locations:
             state.blobs.locations(spec.locations)  # Rejects an undecodable blob.
+
     _reserve_output(state, submit)
     job = state.jobs[submit.job] = state.active[submit.job] = JobRecord(submit, submitted_ms=state.at_ms)
     state.index_job(job)
@@ -307,7 +312,8 @@ def _commit_job(state: MasterState, command: commands.CommitJob) -> Result:
 def _recheck(state: MasterState, command: commands.Recheck) -> Result:
     if command.job in state.active:
         with JobErrorBoundary(state, command.job):
-            access.recheck(state, state.active[command.job])  # Let excluded workers test their access again.
+            # Let excluded workers test their access again.
+            access.recheck(state, state.active[command.job])
     return None
 
 
@@ -315,7 +321,8 @@ def _give_up(state: MasterState, command: commands.GiveUp) -> Result:
     job = state.active.get(command.job)
     if job is not None and job.phase == command.phase:
         with JobErrorBoundary(state, command.job):
-            access.give_up(state, job)  # Abort the job or its cleanup if a task still has no eligible worker.
+            # Abort the job or its cleanup if a task still has no eligible worker.
+            access.give_up(state, job)
     return None
 
 
@@ -335,7 +342,8 @@ def _forget_jobs(state: MasterState, command: commands.ForgetJobs) -> Result:
 
 def _assign(state: MasterState, command: commands.Assign) -> Result:
     started = 0
-    open_stages: dict[JobId, list[StageRecord]] = {}  # Cached per job: assigning a task affects no other stage.
+    # Cached per job: assigning a task affects no other stage.
+    open_stages: dict[JobId, list[StageRecord]] = {}
     # The leader has counted even stale placements as load, so make it recount the load of all these workers.
     state.assigned.mark_changed(placement.session for placement in command.placements)
     for placement in command.placements:
@@ -458,7 +466,8 @@ def _set_sinks(state: MasterState, command: commands.SetSinks) -> Result:
 def _record_notification(state: MasterState, command: commands.RecordNotification) -> Result:
     job = state.jobs.get(command.job)
     if state.outbox.record(command.job, command.sink, command.event, command.problem) and job is not None:
-        if job.cleaned_up:  # Snapshots cache the encoding of cleaned-up records, so modify a copy.
+        # Snapshots cache the encoding of cleaned-up records, so modify a copy.
+        if job.cleaned_up:
             job = state.jobs[command.job] = copy(job)
         job.add_event(state.at_ms, "notification dropped", cause=f"{command.sink}: {command.problem}")
         job.version += 1

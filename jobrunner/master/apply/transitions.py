@@ -102,8 +102,11 @@ def reopen_narrow_tables(state: MasterState, job: JobRecord) -> list[tuple[Stage
     """
     if not job.has_mixed_schemas:
         return []
+
     job.has_mixed_schemas = False
-    job.is_counted = True  # Every task is already in the job's counters, so the reruns must not count twice.
+    # Every task is already in the job's counters, so the reruns must not count twice.
+    job.is_counted = True
+
     id = job.submit.job
     reopened = []
     for stage in job.final_stages():
@@ -112,15 +115,19 @@ def reopen_narrow_tables(state: MasterState, job: JobRecord) -> list[tuple[Stage
         narrow = {task: winner.attempt for task, winner in winners.items() if _is_narrow(job, stage, winner.files)}
         if not narrow:  # The narrow tables belong to another final stage.
             continue
+
         for partition in narrow:
             job.add_written(winners[partition].files, -1)  # Subtracts these files from the job's totals.
         state.locks.unseal(id, stage.spec.name, narrow)
         for partition, attempt in narrow.items():
-            stage.revoke(partition, attempt, state.locks.next_token())  # A late duplicate report must not win.
+            # A late duplicate report must not win.
+            stage.revoke(partition, attempt, state.locks.next_token())
             stage.transition(partition, TaskEvent.OUTPUT_LOST)
+
         cause = f"{len(narrow)} of {stage.spec.tasks} parts had a schema other than {schema}"
         job.add_event(state.at_ms, "rewritten", cause=cause)
         reopened.append((stage, list(narrow)))
+
     job.version += 1
     return reopened
 
@@ -165,18 +172,21 @@ def assign(state: MasterState, job: JobRecord, stage: StageRecord, placement: Pl
     session = placement.session
     resources = task_resource_request(job, stage, partition, state.assigned.shapes)
     size = attempt_size_on(resources, state.sessions.live[session])
-    if stage.spec.kind in COMMIT_KINDS:  # A commit task needs no slot, so it fits any worker.
+    # A commit task needs no slot, so it fits any worker.
+    if stage.spec.kind in COMMIT_KINDS:
         size = ONE_SLOT
     elif partition in stage.moving:
         size = copy_size_on(state.sessions.live[session])
     if size is None or not access.allows(job, stage, partition, session):
         return False
+
     # Use the job's own strings, not the placement's copies. Sharing them among attempts makes snapshots faster.
     attempt = AttemptId(job.submit.job, stage.spec.name, partition, stage.next_attempt(partition))
     running = stage.assign(attempt, state.locks.next_token(), session, size, at_ms=state.at_ms)
     running.is_borrowing = placement.is_borrowing
     stage.record_start(partition, state.at_ms - job.submitted_ms, state.sessions.live[session].name)
     state.assigned.add(running, job.submit)
+
     job.workers_used[session] = None
     job.add_attempt_event(attempt, state.at_ms, "assigned", worker=state.describe_worker(session), cause=cause)
     job.version += 1
@@ -201,7 +211,8 @@ def commit(state: MasterState, job: JobRecord) -> bool:
         return False
     job.add_event(state.at_ms, job.state, cause="every partition is sealed")
     for stage in job.stages.values():
-        for running in stage.attempts():  # Map reruns for a partition that has since been sealed.
+        # Map reruns for a partition that has since been sealed.
+        for running in stage.attempts():
             state.drop_attempt(running, EndCause.SUPERSEDED, "every partition is sealed")
     job.version += 1
     return True
@@ -211,16 +222,20 @@ def end_attempt(state: MasterState, reporter: SessionId, item: Ended) -> Verdict
     """Apply one item of a worker's report. Return None if it needs a live session and the reporter has none."""
     job = state.jobs.get(item.attempt.job)
     if job is None:
-        return Verdict.GONE  # GONE: the job has ended or does not know the attempt. The worker deletes its files.
+        return Verdict.GONE  # The worker deletes the attempt's files.
     stage = job.stage(item.attempt.stage)
     if stage is None or not _was_assigned(stage, item):
         return Verdict.GONE
-    if item.traffic and item.token in state.assigned.by_token:  # Do not count a duplicate report twice.
+
+    # Do not count a duplicate report twice.
+    if item.traffic and item.token in state.assigned.by_token:
         job.tally.traffic = add_traffic(job.tally.traffic, item.traffic)
+
     if isinstance(item, OutputResult):
         return _seal(state, job, stage, reporter, item)
     if isinstance(item, CommitTaskResult):
         return _end_commit_task(state, job, stage, reporter, item)
+
     # The results above are in shared storage, and outlive their worker. Map output is on the reporter's disk: if it
     # were recorded for a session that has already ended, no later loss of a worker would reopen its task.
     if reporter not in state.sessions.live:
@@ -245,22 +260,27 @@ def _seal(state: MasterState, job: JobRecord, stage: StageRecord, reporter: Sess
         if winner.token != item.token:
             _end_if_running(state, job, stage, item, EndCause.SUPERSEDED)
             return Verdict.LOST  # It lost to another attempt.
+
         # The winner's worker resends its report if the response was lost. Responding with LOST would make it delete the
         # files that are to be published.
         is_same = (winner.files, winner.input_digest) == (item.files, item.input_digest)
         if is_same:
             return Verdict.WON
         return Verdict.REFUSED
+
     if job.phase != JobPhase.RUNNING or not stage.spec.final:
         return Verdict.GONE
+
     # A disconnected reducer may report after one of its maps was rerun with different output. The other partitions read
     # the new output, so accepting this result would lose or duplicate keys.
     if not _input_is_current(job, stage, item):
         _reject_old_input(state, job, stage, item)
         return Verdict.LOST
+
     if message := widen_schema(job, stage, item):
         state.fail_job(job, JobError("schema", message, str(item.attempt.task), str(item.attempt)))
         return Verdict.GONE
+
     sealed = SealedOutput(
         attempt=item.attempt.attempt,
         token=item.token,
@@ -270,6 +290,7 @@ def _seal(state: MasterState, job: JobRecord, stage: StageRecord, reporter: Sess
     )
     state.locks.seal(item.attempt.job, item.attempt.stage, partition, sealed)
     running = _finish(state, job, stage, item)
+
     bytes_before = job.written.bytes
     job.add_written(item.files)
     written_bytes = job.written.bytes - bytes_before
@@ -305,7 +326,8 @@ def _check_tally(
         return
     parents = {str(name): [edge.source for edge in other.spec.edges] for name, other in job.stages.items()}
     complete = {str(name) for name, other in job.stages.items() if other.complete}
-    if job.all_sealed():  # Treat all stages as complete, even those with lost output that is no longer needed.
+    # Treat all stages as complete, even those with lost output that is no longer needed.
+    if job.all_sealed():
         complete = set(parents)
     error_text = job.tally.failed_calls_error(parents, complete, job.submit.max_error_rate)
     if error_text and not job.submit.may_fail_all_calls:
@@ -381,8 +403,10 @@ def _record_output(
     """Finish a task that produces intermediate output. Return False if the job failed instead."""
     if not lost_output.accept_output(state, job, stage, item):
         return False
+
     partition = item.attempt.partition
-    is_counted = stage.owner[partition] > 0  # The task has produced output before, even if it was since discarded.
+    # The task has produced output before, even if it was since discarded.
+    is_counted = stage.owner[partition] > 0
     running = _finish(state, job, stage, item)
     if isinstance(item, MapResult):
         _record_run_statistics(state, job, stage, running, item, read=item.read_bytes, written=item.bytes)
@@ -390,13 +414,16 @@ def _record_output(
         partition, attempt=item.attempt.attempt, token=item.token, owner=owner, digest=item.digest, bytes=item.bytes
     )
     job.workers_used[owner] = None
+
     _add_to_tally(state, job, stage, owner, item, is_rerun=is_counted)
     if not is_counted and item.weights is not None and _is_partitioned(job, stage):
         stage.sizes = stage.sizes or PartitionSizes()
         stage.sizes.add(item.weights, file_bytes=item.bytes, file_rows=item.rows)
     _check_tally(state, job, stage, item)
+
     if stage.was_complete and not job.ended:
-        job.balance_readers(stage)  # Every task has produced output, so it can be divided among the reducers.
+        # Every task has produced output, so it can be divided among the reducers.
+        job.balance_readers(stage)
     return True
 
 
@@ -425,10 +452,12 @@ def _end_commit_task(
     if event is None or is_late or is_invalid or stage.state_of(0) == TaskState.DONE:
         _end_if_running(state, job, stage, item, EndCause.SUPERSEDED)
         return Verdict.GONE
+
     running = _finish(state, job, stage, item)
     _record_run_statistics(state, job, stage, running, item)
     owner = SessionId(max(0, reporter))  # `stage.owner` is an unsigned array.
     stage.record_output(0, attempt=item.attempt.attempt, token=item.token, owner=owner, digest=0, bytes=0)
+
     if item.outcome == CommitOutcome.REFUSED and job.error is None:
         job.error = JobError("commit_refused", item.detail, str(item.attempt.task), str(item.attempt))
     is_killed = job.error is not None and job.error.kind == KILL_ERROR
@@ -436,6 +465,7 @@ def _end_commit_task(
         event = JobEvent.WITHDRAWN_AFTER_KILL
     if event in (JobEvent.PUBLISHED, JobEvent.PUBLISHED_AFTER_ALL):
         job.report = item.report
+
     state.transition_job(job, event)
     return Verdict.ACCEPTED
 
@@ -458,17 +488,20 @@ def _finish(
         if running.token == item.token:
             finished = running
             if job.exclusions.denied:
-                access.confirm(job, stage, running.session)  # The worker has shown that it can reach the task's paths.
+                # The worker has shown that it can reach the task's paths.
+                access.confirm(job, stage, running.session)
             stage.end_running(running, EndCause.DONE)
             state.assigned.remove(running, job.submit)
         else:
             state.drop_attempt(running, EndCause.SUPERSEDED, f"attempt {item.attempt.attempt} has finished")
+
     stage.transition(item.attempt.partition, TaskEvent.FINISHED)
     stage.memory.pop(item.attempt.partition, None)
     if (losses := job.losses.get(stage.spec.name)) is not None:
         losses.pop(item.attempt.partition, None)
         if not losses:
             del job.losses[stage.spec.name]
+
     job.add_attempt_event(item.attempt, state.at_ms, "done")
     job.version += 1
     return finished

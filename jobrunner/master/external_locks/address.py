@@ -44,7 +44,8 @@ class ExternalLockAddress(msgspec.Struct, frozen=True):
 def parse_external_lock(url: str) -> ExternalLockAddress:
     """Parse a lock service URL. Raises SpecError, never including a possible password in the message."""
     match = _URL.fullmatch(url)
-    without_options = re.split(rf"\?(?:{'|'.join(_OPTIONS)}|recipe)=", url)[0]  # A password may contain "?" too.
+    # A password may contain "?" too.
+    without_options = re.split(rf"\?(?:{'|'.join(_OPTIONS)}|recipe)=", url)[0]
     if "@" in without_options:
         raise SpecError(
             "output.external_lock must not contain a user or password; "
@@ -52,6 +53,7 @@ def parse_external_lock(url: str) -> ExternalLockAddress:
         )
     if match is None or match["kind"] not in _DEFAULT_PORTS:
         raise SpecError(f"output.external_lock must be {_URL_FORMS}, not {url.partition('?')[0]!r}")
+
     kind = match["kind"]
     hosts = []
     for text in match["hosts"].split(","):
@@ -59,10 +61,12 @@ def parse_external_lock(url: str) -> ExternalLockAddress:
         if host is None or not 0 < int(host["port"] or 1) < 65_536:
             raise SpecError(f"output.external_lock must list HOST or HOST:PORT, separated by commas, not {text!r}")
         hosts.append((host["name"].strip("[]"), int(host["port"] or _DEFAULT_PORTS[kind])))
+
     path = (match["path"] or "").rstrip("/")
     has_dot_segment = any(segment in (".", "..") for segment in path.split("/"))
     if "//" in path or _CONTROL_CHAR.search(path) or has_dot_segment:
         raise SpecError(f"the path in output.external_lock must consist of names with one / between them, not {path!r}")
+
     return ExternalLockAddress(
         kind=kind,
         shown=f"{kind}://{match['hosts']}",

@@ -52,6 +52,7 @@ class ConsulSession:
             _, entry = self._client.kv.get(key, consistency="consistent")
             if entry is not None and entry["Flags"] != _LOCK_FLAGS:
                 return "`consul lock -n`, which uses it as a semaphore"
+
             holder = None
             if entry:
                 holder = entry.get("Session")
@@ -63,6 +64,7 @@ class ConsulSession:
                     return None
                 return "Consul's lock delay, after the previous holder was lost"
             _, session = self._client.session.info(holder)
+
         if entry["Value"]:
             return str(entry["Value"].decode(errors="replace"))
         if session:

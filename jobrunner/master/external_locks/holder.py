@@ -78,7 +78,9 @@ class LockHolder:
         """Set the session and the locks to hold. `locks` must not be mutated afterwards."""
         self._desired = session, locks
         self._changed.set()
-        if not self._thread.ident:  # Start only now: without the session id, the thread would open a new session.
+
+        # Start only now: without the session id, the thread would open a new session.
+        if not self._thread.ident:
             self._thread.start()
 
     def stop(self) -> None:
@@ -102,7 +104,8 @@ class LockHolder:
                 self._disconnect()
                 self._session = self._open(self._address, id)
             if self._session.id != id:
-                return ExternalLockReport(self._session.id)  # A session must be in the log before it holds a lock.
+                # A session must be in the log before it holds a lock.
+                return ExternalLockReport(self._session.id)
             self._session.renew()
             report = self._reconcile_locks(self._session, locks)
             self._problem = ""
@@ -111,19 +114,22 @@ class LockHolder:
         except ExternalSessionEnded:
             self._disconnect()
             return ExternalLockReport("")
-        except Exception as error:  # Each library has its own exceptions. A later poll may succeed.
+        except Exception as error:
+            # Each library has its own exceptions. A later poll may succeed.
             self._disconnect()
             return self._report_failure(error, id, locks)
 
     def _report_failure(self, error: Exception, id: str, locks: Mapping[JobId, ExternalLock]) -> ExternalLockReport:
         is_final = isinstance(error, ExternalLockError) and error.is_final  # A retry cannot succeed.
         has_session = id and time.monotonic() - self._responded_at < TTL_S
-        if not has_session and all(lock.is_over for lock in locks.values()):  # No job needs its lock any more.
+        if not has_session and all(lock.is_over for lock in locks.values()):
+            # No job needs its lock any more.
             return ExternalLockReport("", [ExternalLockResponse(job, None) for job in locks])
         previous_problem = self._problem
         if isinstance(error, ExternalLockError):
             self._problem = f"which rejects the request: {error}"
-        elif not previous_problem:  # Keep the first reason, because each new reason would add a log entry.
+        elif not previous_problem:
+            # Keep the first reason, because each new reason would add a log entry.
             self._problem = self._explain(error)
         if self._problem != previous_problem:
             logger.warning("%s: %s", self._address.shown, self._problem)
@@ -161,8 +167,10 @@ class LockHolder:
                     responses.append(ExternalLockResponse(job, ExternalLockState.WAITING, f"held by {holder}"))
                 else:
                     responses.append(ExternalLockResponse(job, ExternalLockState.HELD))
+
         if job_by_lock:
             return ExternalLockReport(session.id, responses)
+
         session.end()
         self._session = None
         return ExternalLockReport("", responses)

@@ -48,12 +48,15 @@ class _DisconnectingHandler(SequentialThreadingHandler):  # type: ignore[misc]
 class ZooKeeperSession:
     def __init__(self, address: ExternalLockAddress, id: str) -> None:
         client_id = None
-        if id:  # Resume this session, which an earlier leader may have opened.
+        if id:
+            # Resume this session, which an earlier leader may have opened.
             number, _, password = id.partition(":")
             client_id = (int(number), bytes.fromhex(password))
+
         auth_data = None
         if secret := read_secret(address):
             auth_data = [("digest", secret)]
+
         hosts = ",".join(f"[{host}]:{port}" if ":" in host else f"{host}:{port}" for host, port in address.hosts)
         options = address.options
         self._node_template = _NODE_TEMPLATES[options.get("recipe", "kazoo")]
@@ -70,6 +73,7 @@ class ZooKeeperSession:
             keyfile=options.get("key"),
             logger=logger,
         )
+
         self._client.start_async().wait(CALL_S)
         try:
             self.id = self._session_id()
@@ -111,7 +115,8 @@ class ZooKeeperSession:
                 )
             queue = self._queue(lock)
             own_node = self._own_node(queue, job)
-        if not queue:  # This job's node was not created, or has been deleted. The next call tries again.
+        if not queue:
+            # This job's node was not created, or has been deleted. The next call tries again.
             return "an unknown client"
         if queue[0] == own_node:
             return None

@@ -99,5 +99,7 @@ def reset_for_new_group(state: MasterState, now_ms: int) -> None:
     state.sessions.draining.clear()
     for client in list(state.service.clients.live):
         state.service.end(client, now_ms, failed=True)
-    state.service.names.granted.clear()  # Ending sessions may have granted locks to waiters, who are gone too.
+
+    # Ending sessions may have granted locks to waiters, who are gone too.
+    state.service.names.granted.clear()
     state.at_ms = 0

@@ -124,7 +124,8 @@ async def wait_admission(config: MasterConfig, host: str, port: int) -> Admissio
     if not record.directory:
         record = BootstrapRecord(uuid.uuid4().hex)
         record.write(config.directory)
-    if record.seen_at_bootstrap:  # A previous run decided to bootstrap, but exited before writing its log.
+    if record.seen_at_bootstrap:
+        # A previous run decided to bootstrap, but exited before writing its log.
         return Admission.BOOTSTRAP
     others = {member: address for member, (_, address) in config.members.items() if member != config.member}
     peers: dict[MemberId, PeerStatus] = {}

@@ -198,6 +198,7 @@ class GroupMembership:
         section = self._config.settings.raft
         commit_quorum = self._config.settings.cluster.commit_quorum
         loop = asyncio.get_running_loop()
+
         responsive = 0
         needed = 0
         voters: set[MemberId] = set()
@@ -207,8 +208,10 @@ class GroupMembership:
             status = self._driver.status()
             waited_ms = (loop.time() - began_at) * 1000
             voters = change({voter.id for voter in status.members.voters})
-            margin_ms = 2 * section.heartbeat_ms  # Allows for in-flight messages and the driver's coarse clock.
+            # Allows for in-flight messages and the driver's coarse clock.
+            margin_ms = 2 * section.heartbeat_ms
             responsive = len(voters & self._responsive(status, within_ms=waited_ms - margin_ms))
+
             may_be_up = member in self._responsive(status, within_ms=section.election_ms)
             needed = voters_needed_for_change(
                 len(status.members.voters),
@@ -218,6 +221,7 @@ class GroupMembership:
             )
             if responsive >= needed:
                 return
+
         self._require_leader()
         raise QuorumAtRisk(
             f"of the {len(voters)} voters after this change, {responsive} can be reached, but {needed} are needed",
@@ -234,7 +238,8 @@ class GroupMembership:
         section = self._config.settings.raft
         commit_quorum = self._config.settings.cluster.commit_quorum
         loop = asyncio.get_running_loop()
-        deadline = loop.time() + section.election_ms / 1000  # A new leader has not heard from its followers yet.
+        # A new leader has not heard from its followers yet.
+        deadline = loop.time() + section.election_ms / 1000
         while True:
             self._require_leader()
             status = self._driver.status()
@@ -301,6 +306,7 @@ class GroupMembership:
                     await peers.call(AddMaster(config.master_id, config.member, config.address))
                     group = await peers.call(GetMasters())
                     assert isinstance(group, MasterList), group
+
                     predecessors = [
                         master for master in group.masters if master.id == config.master_id and master.votes
                     ]
@@ -371,12 +377,14 @@ def find_replacement(driver: Driver, section: RaftSection, *, led_s: float) -> t
     """
     after_s = section.replace_after_ms / 1000 or math.inf
     unresponsive_s = 2 * section.election_ms / 1000
+
     status = driver.status()
     followers: dict[MemberId, FollowerStatus] = {follower.member: follower for follower in status.followers}
     for old in status.members.voters:
         old_status = followers.get(old.id)
         if old_status is None:
             continue
+
         silent_s = led_s if old_status.silent_ms is None else old_status.silent_ms / 1000
         for new in (*status.members.learners, *status.members.voters):
             if new.master_id == old.master_id and new.id != old.id and new.id in followers:

@@ -174,15 +174,18 @@ class Roster:
             commit_index=0,
             applied_index=0,
         )
+
         timeout_s = self._config.settings.probe_timeout_s
         try:
             body = await fetch(self._http, peer.address, "/member", bytes_max=_MEMBER_BYTES_MAX, timeout_s=timeout_s)
             response = msgspec.json.decode(body, type=MasterInfo)
-            if response.member == member:  # A different member may have taken over the address.
+            # A different member may have taken over the address.
+            if response.member == member:
                 info = response
         except (JobrunnerError, msgspec.MsgspecError) as error:
             logger.debug("master %d: %s", peer.master_id, error)
         finally:
             del self._probes[member]
+
         self._infos[member] = info
         return info

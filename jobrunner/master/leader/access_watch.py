@@ -68,6 +68,7 @@ def _next_command(
     needed = access.unmet_requirement(state, job)
     denied = job.exclusions.denied  # The workers that could not access one of the job's paths.
     should_recheck = any(not worker.may_retry for worker in denied.values())
+
     if needed is None:
         timer.stranded_at = None
         pause_s = _RECHECK_BACKOFF.max_s
@@ -76,6 +77,7 @@ def _next_command(
             timer.stranded_at = timer.checked_at = now
         waited_s = now - timer.stranded_at
         pause_s = min(_RECHECK_BACKOFF.max_s, max(_RECHECK_BACKOFF.first_s, waited_s * _RECHECK_FRACTION))
+
         if access.has_network_retries(job, needed):
             should_recheck = True
             pause_s = _RECHECK_BACKOFF.pause_s(job.exclusions.network_retries)
@@ -84,6 +86,7 @@ def _next_command(
             if _is_retrying(job):
                 return None
             return GiveUp(job.submit.job, job.phase)
+
     if not should_recheck or now - timer.checked_at < pause_s:
         return None
     timer.checked_at = now

@@ -103,33 +103,39 @@ class Controller:
         self.epoch = epoch
         self.has_backlog = False  # Some changed workers are not reconciled yet, so the next tick is due at once.
         self.level = 1  # The highest feature level (version of the log's commands) that all masters support.
+
         self.leases = Leases(limits.ttl_s)
         self.lock_timers = LockTimers(limits.locks)
         self.rate_limits = RateLimits(now)
         self.workers: dict[SessionId, WorkerReconciler] = {}
         self.sharing = limits.sharing
+
         self._limits = limits
         self._ticked_at = now
         self._pending_keys: set[str] = set()  # Keys of pending proposals.
         self._is_election_recorded = False  # This master's election has been proposed for the cluster event log.
         self._sessions_seen: tuple[AssignmentIndex, int] | None = None  # The index and its `sessions_version`.
         self._changed: dict[SessionId, None] = {}
+
         self._capacity = WorkerCapacity()
         self._pending_work = PendingWork()
         self._usage = UsageHistory(limits.sharing, now)
         self._workers_with_queue: dict[SessionId, None] = {}
         self._median_run_ms: dict[tuple[JobId, StageName], float] = {}  # The median attempt run time of each stage.
         self._reported_run_s: dict[JobId, float] = {}  # Each job's run time reported since the last tick.
+
         self._failures = FailureTracker()
         self._locator = InputLocator()
         self._stragglers = StragglerFinder(limits.slow_ms_min)
         self._lending = SlotLending(self._capacity)
         self.health = WorkerHealth(limits.settings.worker.avoid_ms / 1000)
         self._access = AccessMonitor(self._capacity, self.health)
+
         self.loads: dict[SessionId, WorkerLoad] = {}  # The latest host load reported by each worker.
         self.scaling = ScaleWorkers(slots=[], planned_slots=0, shortages=[])  # The autoscaler's latest request.
         self._scaled_at = now
         self._wanted_slots: dict[SessionId, int] = {}  # The slot counts that the scaler is waiting for.
+
         self._blob_seen_at: dict[Hash, float] = {}  # When each unreferenced blob was first seen or last queried.
         self._blobs_due = self._hand_over_due = now
 
@@ -153,6 +159,7 @@ class Controller:
         worker = self.workers.get(session)
         if worker is not None:
             worker.on_report(items)
+
         tasks = [item for item in items if not isinstance(item, CommitTaskResult)]
         if tasks:
             last = tasks[-1].attempt
@@ -167,11 +174,13 @@ class Controller:
                     self._stragglers.record_run_time(*key, mean_ms)
                 if max(mean_ms, median_ms) > LONG_MS:  # Shorter run times may be dominated by CPU contention.
                     self.health.record_success(session, mean_ms / max(median_ms, 1.0), now)
+
         for item in items:
             if isinstance(item, AttemptFailure):
                 if item.cause in COUNTS_AS_FAILURE and not item.denials:  # Denials report inaccessible paths.
                     self._failures.add(session, item.attempt, now)
                 continue
+
             task = item.attempt
             failed_workers = self._failures.of(task.job, task.stage, task.partition)
             for other in sorted(failed_workers - {session}):
@@ -220,20 +229,26 @@ class Controller:
     def tick(self, state: MasterState, now: float) -> tuple[list[Proposal], list[Instruct]]:
         """Return the commands to propose and the instructions to send."""
         self._extend_deadlines_after_pause(now)
-        self.rate_limits.inherit(state.active)  # The first tick records the jobs that an earlier leader may have run.
+        # The first tick records the jobs that an earlier leader may have run.
+        self.rate_limits.inherit(state.active)
         self._track_sessions(state, now)
         self._changed |= self.health.changes(now)
         if self._wanted_slots and now - self._scaled_at > _SCALER_TIMEOUT_S:
             self._set_wanted_slots({})
+
         drops: Drops = {}
         instructions = self._reconcile(state, drops, now)
+
         lost = self.leases.lost(now)
-        for id, _ in lost:  # Stop scheduling on them while EndSession is pending.
+        # Stop scheduling on lost workers while EndSession is pending.
+        for id, _ in lost:
             self._capacity.remove(id)
+
         proposals = [Proposal(f"end {id}", commands.EndSession(id, reason)) for id, reason in lost]
         proposals += self._revoke(state, drops)
         is_moving = NOT_HELD in drops or _drop_key(EndCause.UNSTARTED) in self._pending_keys
         proposals += self._proposals(state, now, is_moving=is_moving)
+
         proposals = [proposal for proposal in proposals if proposal.key not in self._pending_keys]
         self._pending_keys.update(proposal.key for proposal in proposals)
         return proposals, instructions
@@ -280,11 +295,13 @@ class Controller:
         if seen is not None and seen[0] is state.assigned and seen[1] == version:
             return
         self._sessions_seen = (state.assigned, version)
+
         live = state.sessions.live
         session_settings = self._limits.settings.session
         heartbeat_ms = heartbeat_ms_of(session_settings, len(live))
         self.leases.ttl_s = self._limits.ttl_s * heartbeat_ms / session_settings.heartbeat_ms
         self.leases.track_only(live, now)
+
         self.workers = {id: self.workers.get(id) or WorkerReconciler() for id in live}
         self._stragglers.retain_workers(live)
         self._lending.retain_workers(live)
@@ -303,17 +320,20 @@ class Controller:
         batch = list(islice(changed, self._limits.reconciled_max))
         self._changed = dict.fromkeys(islice(changed, len(batch), None))
         self.has_backlog = bool(self._changed)
+
         instructions = []
         for id in batch:
             worker = self.workers.get(id)
             if worker is None or not worker.has_sent_heartbeat:
                 continue
+
             worker.collect_drops(state, id, drops)
             instruct = worker.instruct(state, id, self.epoch, self._limits.instructions_max)
             if instruct is not None:
                 instructions.append(instruct)
                 if worker.may_have_more:
                     self._changed[id] = None
+
             for attempt in self._stragglers.overtaken(state, id):  # Those that lost to a speculative attempt.
                 self.health.record_overtaken(id, str(attempt.task), now)
             self._stragglers.find_stragglers(state, id, self.health.slowdown(id))
@@ -336,7 +356,8 @@ class Controller:
     def _revoke(self, state: MasterState, drops: Drops) -> Iterator[Proposal]:
         for (cause, reason), tokens in drops.items():
             key = _drop_key(cause)
-            if key in self._pending_keys:  # `tick` will skip this proposal, so revisit these workers in the next tick.
+            if key in self._pending_keys:
+                # `tick` will skip this proposal, so revisit these workers in the next tick.
                 self._changed |= {state.assigned.by_token[token].session: None for token in tokens}
             yield Proposal(key, commands.DropAttempts(tokens, cause, reason))
 
@@ -346,9 +367,11 @@ class Controller:
             if id in state.active:
                 self._usage.add_run(state.active[id].submit, seconds, now)
         self._reported_run_s.clear()
+
         self._pending_work.update(state)
         for id in self._pending_work.ready_to_commit:
             yield Proposal(f"commit {id}", commands.CommitJob(id))
+
         rule = self.placement_rule(state, now)
         if self._may_assign and self._capacity.slots_of:
             placer = self._placer(state, rule, now)
@@ -359,6 +382,7 @@ class Controller:
                 yield Proposal("assign", commands.Assign(placements))
             elif not is_moving:
                 yield from self._rebalance(state, placer, rule, now)
+
         timed = chain(self.lock_timers.proposals(state.service, now), self._access.proposals(state, rule, now))
         for key, command in timed:
             yield Proposal(key, command)
@@ -461,15 +485,18 @@ class Controller:
             yield Proposal("level", commands.RaiseLevel(self.level))
         if self._limits.sinks != state.outbox.wanted:
             yield Proposal("sinks", commands.SetSinks(self._limits.sinks))
+
         excess = min(len(state.jobs) - len(state.active) - self._limits.jobs_kept_max, FORGOTTEN_JOBS_MAX)
         if excess > 0:
             forgotten = (id for id, job in state.jobs.items() if job.cleaned_up and self._is_forgotten_by_workers(job))
             deletable = list(islice(forgotten, excess))
             if deletable:
                 yield Proposal("forget jobs", commands.ForgetJobs(deletable))
+
         lost = list(state.sessions.lost)
         if len(lost) > LOST_WORKERS_KEPT_MAX:
             yield Proposal("forget workers", commands.ForgetWorkers(lost[:-LOST_WORKERS_KEPT_MAX]))
+
         # Prune the caches only once they far outgrow the active jobs, to amortize the cost of the scan.
         if len(self._median_run_ms) + len(self._failures) > 4 * len(state.active) + 16:
             self._median_run_ms = {key: ms for key, ms in self._median_run_ms.items() if key[0] in state.active}
@@ -478,6 +505,7 @@ class Controller:
             self._locator.keep_only(state.active)
         if len(self._usage.used) > 4 * len(state.active) + 100:
             self._usage.keep_only(state.active)
+
         if now >= self._blobs_due:
             self._blobs_due = now + _BLOB_SCAN_INTERVAL_S
             self.rate_limits.keep_only(state.active)

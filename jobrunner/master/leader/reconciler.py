@@ -75,6 +75,7 @@ class WorkerReconciler(msgspec.Struct):
     def on_heartbeat(self, heartbeat: WorkerHeartbeat, epoch: Epoch) -> None:
         self.has_sent_heartbeat = True
         self.heartbeats += 1
+
         received = 0
         if heartbeat.epoch == epoch:
             received = heartbeat.sequence
@@ -83,11 +84,13 @@ class WorkerReconciler(msgspec.Struct):
         else:
             self.unacked_heartbeats = 0
         self.received = received
+
         self.held = {held.token: held for held in heartbeat.held}
         self.waiting = {held.token: held for held in heartbeat.held if held.waits}
         self.heartbeats_waited = {
             held.token: self.heartbeats_waited.get(held.token, 0) + 1 for held in heartbeat.held if not held.running
         }
+
         if self.unacked_heartbeats >= RESEND_HEARTBEATS:
             _drop_unacknowledged(self.sent, received)
             _drop_unacknowledged(self.stopped, received)
@@ -147,27 +150,34 @@ class WorkerReconciler(msgspec.Struct):
         _keep_only(self.sent, assigned)
         _keep_only(self.stopped, self.held)
         _keep_only(self.unreachable, assigned)
+
         sequence = self.sequence + 1
         obsolete = [token for token in self.held if token not in assigned and token not in self.stopped][:items_max]
         self.stopped |= dict.fromkeys(obsolete, sequence)
         items: list[Instruction] = [Stop(token, EndCause.SUPERSEDED) for token in obsolete]
-        slots, capacity = state.assigned.shape_of(session)  # Only an elastic worker has `capacity.reserved`.
+
+        # Only an elastic worker has `capacity.reserved`.
+        slots, capacity = state.assigned.shape_of(session)
         if capacity.reserved is not None and slots not in self.resized and len(items) < items_max:
             self.resized = {slots: sequence}
             items.append(Resize(slots))
+
         unsent = [running for token, running in assigned.items() if token not in self.sent and token not in self.held]
         for running in sorted(unsent, key=attrgetter("token"))[: items_max - len(items)]:
             start = _start_instruction(state, running, is_first=running.attempt.job not in self.checked_jobs)
-            items_max -= len(start.inputs[1:])  # Each input after the first counts as another item.
+            # Each input after the first counts as another item.
+            items_max -= len(start.inputs[1:])
             items_max -= start.schema_bytes // _START_BYTES  # A large schema counts as several items.
             if items and len(items) >= items_max:
                 break
             items.append(start)
             self.sent[running.token] = sequence
+
         reclaims = self._next_reclaims(assigned, sequence, max(0, items_max - len(items)))
         items += reclaims
         items += self._next_forgets(state, session, sequence, max(0, items_max - len(items)))
         self.may_have_more = len(items) >= items_max
+
         if not items:
             return None
         self.sequence = sequence
@@ -187,7 +197,8 @@ class WorkerReconciler(msgspec.Struct):
         tokens = [token for token, sent in self.reclaimed.items() if not sent][:count_max]
         for token in tokens:
             self.reclaimed[token] = sequence
-            self.sent.setdefault(token, sequence)  # An earlier leader may have sent its Start.
+            # An earlier leader may have sent its Start.
+            self.sent.setdefault(token, sequence)
         return [Reclaim(token) for token in tokens]
 
     def _next_forgets(self, state: MasterState, session: SessionId, sequence: int, count_max: int) -> list[Forget]:
@@ -221,6 +232,7 @@ def _start_instruction(state: MasterState, running: AssignedAttempt, *, is_first
         for edge in job.inputs_of(stage, running.attempt.partition)
         if stage.needs_input(running.attempt.partition)
     )
+
     may_fail_once = running.attempt.partition not in stage.faults and job.submit.failures_max > 1
     return Start(
         attempt=running.attempt,

@@ -53,7 +53,8 @@ class KvStore:
 
     def _is_satisfied(self, compare: lock_protocol.Compare) -> bool:
         item = self.items.get(compare.key)
-        if item is None:  # A missing key has no value, and both of its revisions are 0.
+        # A missing key has no value, and both of its revisions are 0.
+        if item is None:
             return compare.modified in (None, 0) and compare.created in (None, 0) and compare.value is None
         return (
             compare.modified in (None, item.modified)
@@ -66,15 +67,18 @@ class KvStore:
     ) -> lock_protocol.KeyValue | None:
         if not step.key or len(step.key.encode()) > limits.name_bytes_max:
             raise Refused(f"a key must have 1 to {limits.name_bytes_max} bytes")
+
         old_item = staged.get(step.key, self.items.get(step.key))
         if isinstance(step, lock_protocol.Get):
             return old_item
         if isinstance(step, lock_protocol.Delete):
             staged[step.key] = None
             return old_item
+
         if len(step.value) > limits.value_bytes_max:
             limit = f"the limit is {limits.value_bytes_max}"
             raise Refused(f"the value of {step.key} has {len(step.value)} bytes, but {limit}")
+
         revision = self.revision + 1
         item = lock_protocol.KeyValue(
             key=step.key,
@@ -167,6 +171,7 @@ class KvStore:
                 f"revision {revision} was requested, but changes up to {self.compacted} have been compacted",
                 compacted=self.compacted,
             )
+
         matching = (change for change in self._history_from(revision) if change.key.startswith(prefix))
         changes: list[lock_protocol.KeyChange] = []
         complete_count = 0  # Number of changes that belong to complete revisions.
@@ -174,12 +179,14 @@ class KvStore:
         for change in islice(matching, skipped, None):
             if changes and changes[-1].revision != change.revision:
                 complete_count = len(changes)
+
             budget -= _change_bytes(change)
             if budget < 0 and complete_count:
                 return changes[:complete_count], change.revision
             if budget < 0 and changes:
                 return changes, _encode_cursor(change.revision, skipped + len(changes))
             changes.append(change)
+
         return changes, max(revision, self.revision + 1)
 
     def _history_from(self, revision: int) -> Sequence[lock_protocol.KeyChange]:

@@ -106,11 +106,13 @@ class NamedLocks:
             owner=owner,
             since_ms=at_ms,
         )
+
         if not lock.waiters and lock.is_free(shared=operation.shared):
             self.locks[operation.name] = lock
             return LockGrant(self._grant(operation.name, lock, request, at_ms))
         if not operation.wait:
             return LockConflict(lock.owner())
+
         if len(lock.waiters) >= limits.waiters_max:
             raise Refused(f"lock {operation.name}: {len(lock.waiters)} clients are waiting, which is the limit")
         lock.waiters[client, ticket] = request

@@ -59,6 +59,8 @@ class LockService:
         """End a session, and release its locks and ephemeral keys. Return False if it has already ended."""
         if self.clients.end(client) is None:
             return False
-        self.names.end_client(client, at_ms, failed=failed)  # A failed client's locks enter their lock delay.
+
+        # A failed client's locks enter their lock delay.
+        self.names.end_client(client, at_ms, failed=failed)
         self.keys.end_client(client, self.limits)
         return True

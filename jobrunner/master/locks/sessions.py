@@ -80,7 +80,9 @@ class SessionTable:
         preferred = requested
         if previous is not None:
             preferred = previous.name
-        if not self._number_counts[preferred]:  # Fast path: the search below scans all workers.
+
+        # Fast path: the search below scans all workers.
+        if not self._number_counts[preferred]:
             return preferred
         others = (worker for worker in self.live.values() if worker.directory != directory)
         taken = {worker.name for worker in others if not is_same_machine(worker)}

@@ -58,7 +58,8 @@ class PackedWinners(Mapping[int, SealedOutput]):
         self._data += key + encoded
 
     def _index(self, partition: int, start: int, size: int) -> None:
-        if partition >= len(self._positions):  # Append zeros, with some spare room so that growth is rare.
+        # Append zeros, with some spare room so that growth is rare.
+        if partition >= len(self._positions):
             self._positions.extend(bytes(partition + partition // 8 + 64 - len(self._positions)))
         if self._positions[partition]:
             raise ValueError(f"partition {partition} has a winner")

@@ -26,11 +26,13 @@ def run_event(notification: Notification, status: JobStatus, namespace: str) -> 
         if status.error.traceback is not None:
             error["stackTrace"] = status.error.traceback
         run_facets["errorMessage"] = error
+
     job_type = _facet("JobTypeJobFacet", "2-0-4", processingType="BATCH", integration="JOBRUNNER", jobType="JOB")
     output = dataset(status.output)
     if notification.event == "committed":
         totals = {"rowCount": status.written.records, "size": status.written.bytes, "fileCount": status.written.files}
         output["outputFacets"] = {"outputStatistics": _facet("OutputStatisticsOutputDatasetFacet", "1-0-2", **totals)}
+
     return {
         "eventType": _EVENT_TYPES[notification.event],
         "eventTime": rfc3339(notification.at_ms),

@@ -109,15 +109,18 @@ class NotificationSender:
             problem = await self._post(session, notification)
             if not problem:
                 failpoint("master.notice.taken")
+
             while True:
                 try:
                     await self._record(notification, problem)
                     break
                 except NotLeader:
                     return
-                except JobrunnerError as error:  # The log is busy. Retry the write to avoid a duplicate delivery.
+                except JobrunnerError as error:
+                    # The log is busy. Retry the write to avoid a duplicate delivery.
                     logger.info("notification for %s: %s", notification.sink, error)
                     await asyncio.sleep(_RECORD_RETRY_S)
+
             if problem:
                 logger.warning(
                     "notification %s of %s for %s: %s", notification.event, notification.job, notification.sink, problem
@@ -133,6 +136,7 @@ class NotificationSender:
             secret = ""
             if sink.secret_file:
                 secret = await asyncio.to_thread(Path(sink.secret_file).read_text)
+
             body, headers = await self._body_and_headers(notification, sink, secret.strip())
             async with session.post(sink.url, data=body, headers=headers, allow_redirects=False) as response:
                 if 200 <= response.status < 300:
@@ -150,7 +154,8 @@ class NotificationSender:
             return type(error).__name__
         except (OSError, UnicodeDecodeError) as error:
             return f"secret_file: {getattr(error, 'strerror', None) or type(error).__name__}"
-        except Exception as error:  # A bug. Count it as a failed attempt so that retries stay bounded.
+        except Exception as error:
+            # A bug. Count it as a failed attempt so that retries stay bounded.
             logger.exception("notification %s of %s for %s", notification.event, notification.job, notification.sink)
             return type(error).__name__
 

@@ -129,15 +129,18 @@ class LeastLoadedWorkers:
         capacity = self._capacity
         skipped = []
         chosen = None
+
         while heap and chosen is None:
             excess, id = heap[0]
             if id in capacity.reserved:
                 heappop(heap)
                 continue
+
             slots = capacity.slots_of[id]
             used = capacity.load_of(id)
             queued_max = prefetch_limit(slots, self._depth)
-            if used - slots != excess:  # Another selector placed an attempt on this worker.
+            if used - slots != excess:
+                # Another selector placed an attempt on this worker.
                 if used - slots < queued_max:
                     heapreplace(heap, (used - slots, id))
                 else:
@@ -152,9 +155,11 @@ class LeastLoadedWorkers:
                 if excess + 1 >= queued_max:
                     heappop(heap)
                 elif self.fills_one_worker_at_a_time and excess >= 0:
-                    heap[0] = excess + 1, id  # Keep this worker on top of the heap until its queue is full.
+                    # Keep this worker on top of the heap until its queue is full.
+                    heap[0] = excess + 1, id
                 else:
                     heapreplace(heap, (excess + 1, id))
+
         for entry in skipped:
             heappush(heap, entry)
         return chosen
@@ -256,6 +261,7 @@ class FittingWorkers:
         all_slots, _ = shape
         skipped = []
         chosen = None
+
         while heap and chosen is None:
             excess, id = heap[0]
             current_excess = self._capacity.load_of(id) - all_slots
@@ -264,11 +270,13 @@ class FittingWorkers:
             elif current_excess != excess:
                 heapreplace(heap, (current_excess, id))
             elif -excess < slots:
-                break  # The remaining workers have no more free slots than this worker.
+                # The remaining workers have no more free slots than this worker.
+                break
             elif milli_gpus > self._free_milli_gpus(id) or id in excluded:
                 skipped.append(heappop(heap))
             else:
                 chosen = id
+
         for entry in skipped:
             heappush(heap, entry)
         return chosen

@@ -280,6 +280,7 @@ class FairOrder:
         self._once = once
         self._usage_factor = usage.decay_factor(now)
         self._waits_since: dict[Hashable, float] = {}
+
         queues: dict[str, Claimant] = {}
         users: dict[tuple[str, str], Claimant] = {}
         for job in jobs:
@@ -290,12 +291,14 @@ class FairOrder:
                 if user is None:
                     user = users[submit.queue, submit.user] = self._user_claimant(submit, job.number)
                 user.heap.append((claimant.turn, claimant))
+
         for (name, _), user in users.items():
             queue = queues.get(name)
             if queue is None:
                 queue = queues[name] = self._queue_claimant(name, user.number)
             self._heapify_with_aging(user.key, user.heap)
             queue.heap.append((user.turn, user))
+
         for queue in queues.values():
             self._heapify_with_aging(queue.key, queue.heap)
         self._heap = [(queue.turn, queue) for queue in queues.values() if queue.slots < queue.slots_max]
@@ -333,9 +336,11 @@ class FairOrder:
         weight = PRIORITY_WEIGHTS[submit.priority]
         if self._once:
             slots_max = slots + 1
-        elif submit.slots_max:  # Include queued attempts, which may get a slot at any time.
+        elif submit.slots_max:
+            # Include queued attempts, which may get a slot at any time.
             slots = _assigned_slots(open_job.job)
             slots_max = submit.slots_max
+
         used = int(self._usage.used.get(submit.job, 0.0) / self._usage_factor)
         return Claimant(
             key=submit.job,
@@ -366,7 +371,8 @@ class FairOrder:
                     oldest_since = waiting_since
         if oldest_position >= 0 and self._usage.promoted_at.get(parent, -inf) <= aging_cutoff:
             _, claimant = heap[oldest_position]
-            heap[oldest_position] = ((0.0, 0.0, claimant.number), claimant)  # A turn of 0 comes before all others.
+            # A turn of 0 comes before all others.
+            heap[oldest_position] = ((0.0, 0.0, claimant.number), claimant)
         heapify(heap)
 
     def first(self) -> Claimant | None:

@@ -78,16 +78,20 @@ class SlotLending:
         placements: list[Placement] = []
         if not self._lenders:
             return placements
+
         for open_job in jobs:
             job = open_job.job
             stages = [stage for stage in open_job.stages if _may_borrow(job, stage)]
             if not stages:
                 continue
+
             credit = sum(lender.credit[job.submit.job] for lender in self._lenders.values())
             for stage in stages:
                 count = min(credit, count_max - len(placements))
-                if count <= 0:  # The credit is negative if lenders stopped waiting while borrowers still run.
+                # The credit is negative if lenders stopped waiting while borrowers still run.
+                if count <= 0:
                     break
+
                 key = (job.submit.job, stage.spec.name)
                 # The placements of this tick are not applied yet, so their tasks still look open.
                 placed_tasks = {other.partition for other in placed if (other.job, other.stage) == key}
@@ -115,6 +119,7 @@ class SlotLending:
         for partition in tasks:
             if slots_max <= 0 or not available or skipped >= _SKIPPED_MAX:
                 return
+
             resources = task_resource_request(job, stage, partition, state.assigned.shapes)
             excluded = rule.excluded(job, stage, partition)
             needed = ((id, slots_for(resources, state.assigned.shape_of(id))) for id in available if id not in excluded)
@@ -122,10 +127,12 @@ class SlotLending:
             if chosen is None:
                 skipped += 1
                 continue
+
             id, slots = chosen
             remaining_slots = available.pop(id) - slots
             if remaining_slots:
-                available[id] = remaining_slots  # Reinsert the worker last, to spread the new output over the workers.
+                # Reinsert the worker last, to spread the new output over the workers.
+                available[id] = remaining_slots
             capacity.update(id, capacity.slots_of[id], capacity.load_of(id) + slots)
             self._lenders.setdefault(id, _Lender(Counter(), Counter()))  # So that `update` counts the borrower.
             slots_max -= slots

@@ -222,7 +222,8 @@ class DataLocalMaps:
                     if allows(self._job, self._stage, partitions[-1], id):
                         return partitions[-1]
                     break  # Another worker on the same host may have access.
-                partitions.pop()  # If its placement is never applied, `_take_next` still finds the map.
+                # If its placement is never applied, `_take_next` still finds the map.
+                partitions.pop()
         return None
 
     def _take_local(self, slots_max: float) -> PlacedMap | None:
@@ -251,6 +252,7 @@ class DataLocalMaps:
                     local_map = self._local_map(worker)
                     if local_map is not None:
                         return local_map, worker, 1  # Queue a data-local map at that worker instead.
+
                 if placement or (candidates is not None and not candidates):
                     return placement
                 if is_unrestricted:
@@ -258,6 +260,7 @@ class DataLocalMaps:
                         return None
                     self._blocked = range(partition, same_requirement_until(self._job, self._stage, partition))
                 self._skipped += 1
+
             self._next_map = next(self._later_maps, None)
         return None
 

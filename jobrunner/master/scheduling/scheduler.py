@@ -130,15 +130,19 @@ class Placer:
     def _place_tasks(self) -> None:
         """Allocate free slots in fair-share order, then prefetch short attempts in the same order."""
         if self._capacity.reserved and self._place_reserved():
-            return  # Continue in the next tick, when these slots count toward shares and limits.
+            # Continue in the next tick, when these slots count toward shares and limits.
+            return
+
         jobs = list(self._pending_work.open.values())
         is_full = not (self._capacity.free or self._state.assigned.queued)
         if is_full and not any(self._prefetch_depth(entry.job, entry.stages[0]) for entry in jobs):
             return  # All slots are running long attempts.
+
         # Skip jobs that fit no worker. Aging promotes the job that has waited longest, and would always pick them.
         shapes = self._state.assigned.shapes  # The slot counts and capacities of the live workers.
         jobs = [entry for entry in jobs if has_fitting_task(entry.job, entry.stages, shapes)]
         order = FairOrder(jobs, self._state.assigned.slots, self._usage, slots=self._capacity.slots, now=self._now)
+
         may_prefetch = True
         while (first := order.first()) is not None and len(self.placements) < self._placements_max:
             assert first.job is not None
@@ -148,22 +152,27 @@ class Placer:
             if tasks.stage is None:
                 order.remove_first()
                 continue
+
             if self._needs_extra_resources(job):
                 self._schedule_wide_job(order, job, tasks, slots_left(used=first.slots, limit=first.slots_max))
                 continue
+
             depth = 0 if order.is_capped else self._prefetch_depth(job, tasks.stage)
             if order.has_one_job and may_prefetch and not order.is_capped:
                 self._fill_remaining_capacity(job, tasks, depth)
                 return
+
             if self._place(job, tasks, self._candidates_for(depth=0)):
                 order.allocate_to_first()
             elif tasks.stage is None:
                 order.remove_first()
             elif self._candidates_for(depth=0):
-                may_prefetch = False  # The job cannot use the free slots, so it waits for another worker.
+                # The job cannot use the free slots, so it waits for another worker.
+                may_prefetch = False
                 order.remove_first()
             elif not (depth and may_prefetch):
-                self.waiting_job = job  # Stop here. If later jobs prefetched, no slot would become free for this job.
+                # Stop here. If later jobs prefetched, no slot would become free for this job.
+                self.waiting_job = job
                 return
             elif self._place_many(job, tasks, depth, count_max=depth):
                 order.allocate_to_first()
@@ -349,14 +358,17 @@ class Placer:
         setup_attempts = self._state.assigned.setup_attempts
         if len(state.queued) == len(setup_attempts):
             return
+
         setups_left = self._startable_job_count()
         queues = list(state.setup_queues.items())
-        if setups_left <= 0:  # Each (queue, user, priority) with no started job may still start one, up to a limit.
+        if setups_left <= 0:
+            # Each (queue, user, priority) with no started job may still start one, up to a limit.
             started_queues = {setup_queue_of(state.jobs[id]) for id in (*state.started, *setup_attempts)}
             queues = [(name, queue) for name, queue in queues if name not in started_queues]
             starting_count = len(self._pending_work.awaiting_first_task) + len(setup_attempts)
             setups_left = min(len(queues), 2 * STARTING_JOBS_MAX * len(self._capacity.slots_of) - starting_count)
         setups_left = min(setups_left, self._placements_max - len(self.placements))
+
         # Number the jobs round-robin across the queues, because the lowest number wins a tie.
         waiting = [
             OpenJob(position * len(queues) + number, job, [job.commit_stages[_SETUP]])
@@ -366,6 +378,7 @@ class Placer:
         counts = state.assigned.slots
         slots = self._capacity.slots
         order = FairOrder(waiting, counts, self._usage, slots=slots, now=self._now, once=True)
+
         while setups_left > 0 and (first := order.first()) is not None:
             assert first.job is not None
             self._place_commit_task(first.job.job, first.job.stages[0])

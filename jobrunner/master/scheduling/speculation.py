@@ -97,7 +97,9 @@ class StragglerFinder:
             return 0.0
         if key not in self._medians:
             self._medians[key] = median(self._run_ms[key])
-        if run_ms < SLOW_FACTOR * self._medians[key]:  # The common case, which needs no partition sizes.
+
+        # The common case, which needs no partition sizes.
+        if run_ms < SLOW_FACTOR * self._medians[key]:
             return 0.0
         return run_ms / max(1.0, self._medians[key] * _relative_size(job, stage, partition))
 
@@ -200,7 +202,9 @@ def _relative_size(job: JobRecord, stage: StageRecord, partition: int) -> float:
     sizes = job.partition_sizes(stage)
     if sizes is None:
         return 1.0
-    task_slice = stage.slice_of(partition)  # `pieces` is the number of tasks that share a split partition.
+
+    # `pieces` is the number of tasks that share a split partition.
+    task_slice = stage.slice_of(partition)
     size = sum(sizes.bytes.get(number, 0) for number in range(task_slice.first, task_slice.end))
     return max(1.0, size / task_slice.pieces * stage.spec.tasks / max(1, sizes.total_bytes))
 

@@ -36,6 +36,7 @@ class CloneDetector:
         future: asyncio.Future[Connection] = asyncio.get_running_loop().create_future()
         waiting = self._waiting.setdefault(session.id, set())
         waiting.add(future)
+
         try:
             with contextlib.suppress(TimeoutError):
                 async with asyncio.timeout(wait_s):

@@ -87,6 +87,7 @@ class RequestDispatcher:
         self._locks = LockRequests(master)
         self._changes = ChangeLog()
         self._map_outputs_cache = MapOutputsCache(PART_BYTES)
+
         # The requests that only read the state. Each has the field `stale`.
         self._reads: dict[type, Callable[[MasterState, Any], msgspec.Struct]] = {
             worker_protocol.GetMapOutputs: self._map_outputs_cache.part,
@@ -99,6 +100,7 @@ class RequestDispatcher:
             client_protocol.GetColumns: tasks.task_columns,
             client_protocol.GetClusterEvents: views.cluster_events,
         }
+
         self._handlers: dict[type, Callable[[Any], Awaitable[msgspec.Struct]]] = {
             **dict.fromkeys(self._reads, self._read),
             worker_protocol.RegisterWorker: self._register,
@@ -143,8 +145,10 @@ class RequestDispatcher:
     async def _register(self, message: worker_protocol.RegisterWorker) -> worker_protocol.Registration:
         controller = self._master.require_leader()
         existing = self._master.state.sessions.find_process(message.directory, message.process)
-        if existing is not None:  # A retry: the lease must not expire before the response is sent.
+        if existing is not None:
+            # A retry: the lease must not expire before the response is sent.
             controller.leases.renew(existing.id, self._master.now())
+
         session: SessionId = await self._master.propose(
             commands.RegisterSession(
                 directory=message.directory,
@@ -157,6 +161,7 @@ class RequestDispatcher:
                 capacity=message.capacity,
             )
         )
+
         # Renew the lease again, because a process that is retrying its registration sends no heartbeats yet.
         controller.leases.renew(session, self._master.now())
         session_settings = self._master.settings.session
@@ -170,7 +175,8 @@ class RequestDispatcher:
         controller.on_heartbeat(message, now)
         session_settings = self._master.settings.session
         heartbeat_ms = heartbeat_ms_of(session_settings, len(self._master.state.sessions.live))
-        if heartbeat_ms > session_settings.heartbeat_ms:  # A large cluster: batch heartbeats to share a read barrier.
+        # A large cluster: batch heartbeats to share a read barrier.
+        if heartbeat_ms > session_settings.heartbeat_ms:
             batch_s = heartbeat_ms / 1000 / _HEARTBEAT_BATCHES
             await asyncio.sleep(batch_s - now % batch_s)
             if self._master.require_leader() is not controller:
@@ -227,7 +233,8 @@ class RequestDispatcher:
         return Ack()
 
     async def _reserve_calls(self, message: worker_protocol.ReserveCalls) -> worker_protocol.CallsReserved:
-        await self._master.barrier()  # Otherwise a deposed leader and its successor could both grant calls.
+        # Without the barrier, a deposed leader and its successor could both grant calls.
+        await self._master.barrier()
         if message.job not in self._master.state.active:
             raise JobEnded(f"job {message.job} has ended")
         controller = self._master.require_leader()
@@ -311,12 +318,14 @@ class RequestDispatcher:
         for spec in message.stages:
             if spec.tasks > limits.tasks_max:
                 raise Refused(f"stage {spec.name} has {spec.tasks} tasks: limits.tasks_max is {limits.tasks_max}")
-        if message.report is not None:  # A run with nothing to do needs no slot or lock.
+
+        # A run with nothing to do needs no slot or lock.
+        if message.report is not None:
             return client_protocol.SubmitResponse(message.job, await self._master.propose(commands.Submit(message)))
         if message.job not in self._master.state.jobs:
             self._check_new_job(message)
         for spec in message.stages:
-            if not spec.locations:  # The hash of the blob that lists the hosts of each input split.
+            if not spec.locations:
                 continue
             stored_blob = self._master.state.blobs.complete.get(spec.locations)
             for data in filter(None, (blobs.get(spec.locations), stored_blob)):
@@ -366,7 +375,8 @@ class RequestDispatcher:
         try:
             controller = self._master.require_leader()
         except NotLeader as error:
-            if error.fields["leader"]:  # Another master leads. Otherwise, report that there is no quorum.
+            # Another master leads. Otherwise, report that there is no quorum.
+            if error.fields["leader"]:
                 return status
             return without_quorum(status)
 
@@ -380,7 +390,8 @@ class RequestDispatcher:
     async def _wait_job(self, message: client_protocol.WaitJob) -> JobStatus:
         self._master.require_leader()
         if message.job not in self._master.state.jobs:
-            await self._master.barrier()  # A deposed leader may have missed the submission.
+            # A deposed leader may have missed the submission.
+            await self._master.barrier()
         waiter = _Waiter(message.job, message.version, message.cleaned_up, asyncio.get_running_loop().create_future())
         if not self._should_wake(waiter):
             self._waiters.add(waiter)

@@ -232,7 +232,8 @@ class LargeBlobs:
         with self._transfer_slot():
             try:
                 await self._store(blob, size, write)
-            except Refused:  # The disk is full. Drain the upload, since the client reads the error only afterwards.
+            except Refused:
+                # The disk is full. Drain the upload, since the client reads the error only afterwards.
                 while unread:
                     await asyncio.wait_for(read(min(unread, _DISCARD_CHUNK_BYTES)), STALL_S)
                 raise
@@ -253,11 +254,13 @@ class LargeBlobs:
             request = BlobRequest("copy", blob, os.path.getsize(self._path(blob)))
         except OSError:
             return _NOT_FOUND
+
         voters = self._voters()
         quorum = quorums_of(len(voters), self._config.settings.cluster.commit_quorum).commit
         errors: list[JobrunnerError] = []
         calls = [asyncio.create_task(post(self._http, voter.address, request)) for voter in self._other_voters()]
         statuses = [200] * (len(voters) - len(calls))  # Count this master's own copy, if it is a voter.
+
         try:
             for call in asyncio.as_completed(calls):
                 try:
@@ -265,11 +268,13 @@ class LargeBlobs:
                 except JobrunnerError as error:
                     errors.append(error)
                 if len(statuses) >= quorum and (statuses.count(200) >= quorum or statuses[-1] == 202):
-                    break  # Do not wait for unresponsive masters. Cancelling a request does not stop the copy.
+                    # Do not wait for unresponsive masters. Cancelling a request does not stop the copy.
+                    break
         finally:
             for task in calls:
                 task.cancel()
                 task.add_done_callback(lambda done: done.cancelled() or done.exception())  # Mark errors as retrieved.
+
         if len(statuses) >= quorum:
             return 200 if statuses.count(200) >= quorum else 202
         text = f"no quorum of the masters can store the job's data: {'; '.join(map(str, errors))}"

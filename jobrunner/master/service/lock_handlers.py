@@ -85,7 +85,8 @@ class LockRequests:
     async def _open(self, message: lock_protocol.OpenClient) -> lock_protocol.OpenClientResponse:
         controller = self._master.require_leader()
         existing = self._service.clients.by_key.get(message.key)
-        if existing is not None:  # A retry: the lease must not expire before the response is sent.
+        if existing is not None:
+            # A retry: the lease must not expire before the response is sent.
             controller.lock_timers.renew(self._service, existing, self._master.now())
         client: ClientId = await self._master.propose(BeginClient(message.key, message.owner, message.ttl_ms))
         controller.lock_timers.renew(self._service, client, self._master.now())
@@ -100,7 +101,9 @@ class LockRequests:
         self._service.clients.session(message.client)  # Raises SessionEnded.
         if controller.lock_timers.is_ending(message.client):
             raise Unavailable(f"the session of client {message.client} is expiring")
-        held = self._service.names.tokens(message.client)  # The response lists the locks that the client has lost.
+
+        # The response lists the locks that the client has lost.
+        held = self._service.names.tokens(message.client)
         return lock_protocol.KeepAliveResponse([token for token in message.held if token not in held])
 
     async def _close(self, message: lock_protocol.CloseClient) -> Ack:

@@ -37,7 +37,7 @@ _ROLES: dict[type, AccessRole] = {
 
 async def check_permitted(grant: Grant, message: msgspec.Struct, master: StateAccess) -> None:
     """Raise Denied unless the holder of `grant` may send this request. Also raises NotLeader and UnknownJob."""
-    grant.require(_ROLES.get(type(message)))  # A grant holds the user and the role of a personal token.
+    grant.require(_ROLES.get(type(message)))
     if isinstance(message, client.SubmitWithBlobs):
         message = message.job
     if isinstance(message, client.SubmitJob) and message.user != grant.user:

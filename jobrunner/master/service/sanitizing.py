@@ -44,6 +44,7 @@ def sanitized(command: AnyCommand) -> AnyCommand:
         case commands.RecordExternalLock():
             responses = [replace(response, detail=sanitize(response.detail)) for response in command.responses]
             return replace(command, responses=responses)
+
     return command
 
 
@@ -74,7 +75,8 @@ def _sanitize_result(item: Ended) -> Ended:
         message=sanitize(item.message),
         traceback=sanitize(item.traceback),
         tail=sanitize(item.tail),
-        record=mask_text(item.record),  # The record is user data, so it is escaped only when displayed.
+        # The record is user data, so it is escaped only when displayed.
+        record=mask_text(item.record),
         denials=tuple(replace(denial, reason=sanitize(denial.reason)) for denial in item.denials),
     )
 

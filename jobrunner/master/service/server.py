@@ -100,6 +100,7 @@ def trigger_failpoints(command: AnyCommand, result: object, state: MasterState) 
             stage = job.stage(item.attempt.stage)
             if stage is None:
                 continue
+
             if stage.spec.final:
                 failpoint("master.seal.applied")
             elif isinstance(item, worker_protocol.CommitTaskResult) and stage.spec.kind == TaskKind.PUBLISH:
@@ -158,8 +159,10 @@ class MasterServer:
         self.settings = config.settings
         self.state = MasterState()
         self._snapshots = SnapshotEncoder()
-        self._snapshot_buffer = bytearray()  # Safe to reuse: the driver saves each snapshot before requesting the next.
+        # Safe to reuse: the driver saves each snapshot before requesting the next.
+        self._snapshot_buffer = bytearray()
         self.stopped: asyncio.Future[BaseException | None] = asyncio.get_running_loop().create_future()
+
         self._config = config
         self._clock = SystemClock()
         self._loop = asyncio.get_running_loop()
@@ -167,6 +170,7 @@ class MasterServer:
         self._requests = RequestDispatcher(self)
         self._is_new_group = store.log.last_index == 1  # The log has only the initial configuration.
         self._must_join = store.log.last_index == 0  # An empty directory: this master must join the group.
+
         self._controller: Controller | None = None
         self._leader_address = ""
         self._epoch = 0
@@ -176,10 +180,12 @@ class MasterServer:
         self._lock_holders: LockHolders | None = None  # Created on the leader once a job needs an external lock.
         self._beacons = {role: RoundRobin(partial(self._connections_of, role)) for role in ("client", "worker")}
         self._failure_logged_at = -math.inf  # When a failed tick was last logged.
+
         self._tasks: set[asyncio.Task[None]] = set()
         self._workers: dict[str, Connection] = {}  # Connections for instructions, by the worker's directory.
         self._clones = CloneDetector()
         self._read_quota = TurnQuota(_READS_PER_TURN)
+
         self._links = self._make_links()
         self._server = self._make_server()
         self._http = ClusterSession(config.cluster_token, certificates_of(config.settings.cluster))
@@ -187,6 +193,7 @@ class MasterServer:
         self._server.streams[LARGE_BLOBS_PATH] = self._large_blobs.serve
         self._server.submit_streams[LARGE_BLOBS_PATH] = partial(self._large_blobs.serve, only_uploads=True)
         self._roster = Roster(config, self._links, self._http, on_change=self._broadcast, on_removed=self.request_stop)
+
         self._corruption = CorruptionMonitor(
             config.member,
             check_s=self.settings.raft.check_ms / 1000,
@@ -195,6 +202,7 @@ class MasterServer:
             fetch=self._fetch,
         )
         self._server.values["/state-hash/"] = self._corruption.read_hash
+
         self._driver = self._make_driver(store)
         self._server.values[PEER_STATUS_PATH] = PeerStatusHandler(config, self._driver).read_status
         self.membership = GroupMembership(
@@ -205,6 +213,7 @@ class MasterServer:
             addresses=self._roster.other_addresses,
             info_of=lambda member: self._roster.info_of(member, self.own_info()),
         )
+
         parts = MasterParts(
             master=self,
             config=config,
@@ -230,7 +239,7 @@ class MasterServer:
             fast_path=self._try_fast_path,  # Serves simple lock and key operations without an asyncio task.
         )
         server.generation = self.token_generation
-        server.values["/blobs/"] = self._get_blob  # `values` has the handlers that return the bytes at a path.
+        server.values["/blobs/"] = self._get_blob
         server.values["/member"] = self._get_member
         server.values["/backup"] = self._get_backup
         return server
@@ -350,12 +359,15 @@ class MasterServer:
         if self._controller is not None:
             if not isinstance(result, JobrunnerError):
                 trigger_failpoints(entry.command, result, self.state)
-            if not isinstance(entry.command, RunOperation):  # Client operations affect neither jobs nor workers.
+
+            # Client operations affect neither jobs nor workers.
+            if not isinstance(entry.command, RunOperation):
                 self.wake()
         return result
 
     def snapshot(self) -> bytes | bytearray:
-        with gc_paused(freezes=False):  # Garbage collection would scan the encoder's large temporary lists.
+        # Garbage collection would scan the encoder's large temporary lists.
+        with gc_paused(freezes=False):
             return self._snapshots.encode(self.state, self._snapshot_buffer)
 
     def restore(self, data: bytes | bytearray) -> None:
@@ -378,6 +390,7 @@ class MasterServer:
         )
         self._controller = Controller(Epoch(epoch), self.now(), limits)
         logger.info("became the leader in epoch %d", epoch)
+
         if self.state.level < LEVEL:
             self._start_task(self._agree_on_level(self._controller))
         self._announce(epoch, self._roster.own_address)
@@ -422,7 +435,8 @@ class MasterServer:
         self._push_to("worker", self._announcement("worker"))
 
     def _announcement(self, role: str) -> LeaderChanged:
-        beacon_ms = 0  # The interval at which the announcement is repeated. 0 stands for `session.beacon_ms`.
+        # The interval at which the announcement is repeated. 0 stands for `session.beacon_ms`.
+        beacon_ms = 0
         if role == "worker":
             beacon_ms = beacon_ms_of(self.settings.session, len(self.state.sessions.live))
         return LeaderChanged(Epoch(self._epoch), self._leader_address, beacon_ms)
@@ -470,6 +484,7 @@ class MasterServer:
         controller = self._controller
         if controller is None:
             return
+
         try:
             self._corruption.tick(self.state, self.now())
             if self._lock_holders is not None or self.state.external_locks.locks:
@@ -477,6 +492,7 @@ class MasterServer:
                 self._lock_holders.update(self.state.external_locks)
             for event in self.membership.tick(self.now()):
                 self._propose_for(controller, Proposal(event.who, event))
+
             proposals, instructions = controller.tick(self.state, self.now())
             for proposal in proposals:
                 self._propose_for(controller, proposal)
@@ -512,7 +528,8 @@ class MasterServer:
             return
         try:
             connection.push(instruct)
-        except SpecError as error:  # The frame is too large. Only schemas are unbounded in size.
+        except SpecError as error:
+            # The frame is too large. Only schemas are unbounded in size.
             starts = [item for item in instruct.items if isinstance(item, worker_protocol.Start)]
             start = max(starts, key=lambda item: item.schema_bytes)
             message = f"the schema of the output is too large: {error}"
@@ -563,7 +580,8 @@ class MasterServer:
 
     async def token_generation(self, user: str) -> int:
         """Return a user's token generation, a number that grows with each revocation. Raises Unavailable."""
-        is_personal = bool(user)  # A login cookie issued for the cluster token has no user and cannot be revoked.
+        # A login cookie issued for the cluster token has no user and cannot be revoked.
+        is_personal = bool(user)
         if is_personal and self.is_stale():
             raise Unavailable(
                 "this master is out of touch with a leader and may have missed a revocation, so it accepts no "
@@ -577,7 +595,8 @@ class MasterServer:
         return self._driver.stale_s() >= _STALE_S_MAX
 
     def decode(self, role: str, body: bytes) -> msgspec.Struct:
-        if role in ("master", "bulk"):  # "bulk" is a master's second connection, for large messages.
+        # "bulk" is a master's second connection, for large messages.
+        if role in ("master", "bulk"):
             return PeerFrame(body)
         return self._decoder.decode(body)
 
@@ -704,18 +723,22 @@ class MasterServer:
 
     async def cluster_info(self, after: int | None) -> ClusterInfo:
         infos = []
-        if after is None:  # Only the first page lists the masters, because querying a dead master is slow.
+        # Only the first page lists the masters, because querying a dead master is slow.
+        if after is None:
             infos = await self._roster.infos(self.own_info())
+
         jobs: dict[str, int] = dict(self.state.ended_counts)
         for job in self.state.active.values():
             if not job.ended:
                 jobs[job.state] = jobs.get(job.state, 0) + 1
+
         avoided = {}
         loads = {}
         if self._controller is not None:
             avoided = self._controller.health.reasons(self.now())
             loads = self._controller.loads
         workers, next = views.worker_page(self.state, self.suspects(), avoided, loads, after=after)
+
         leader_id = self._roster.master_id_of(self._leader_address)
         consensus = consensus_info(self.settings.cluster, len(self._voters()))
         return ClusterInfo(
@@ -747,19 +770,23 @@ async def serve_master(
     except (CorruptData, SpecError):
         store.close()
         raise
+
     server = MasterServer(config, store, load_web)
     loop = asyncio.get_running_loop()
     loop.add_signal_handler(signal.SIGTERM, server.request_stop)
     if handle_sigint:
         loop.add_signal_handler(signal.SIGINT, server.request_stop)
+
     address = await server.start(host, port)
     logger.info("master %d (member %s) listens on %s, pid %d", config.master_id, config.member, address, os.getpid())
+
     error = await server.stopped
     if error is None:
         await server.hand_over()
         await server.stop()
         logger.info("stopped")
         return 0
+
     logger.critical("%s: %s", type(error).__name__, error)
     if not isinstance(error, JobrunnerError):
         return 1

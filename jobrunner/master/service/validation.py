@@ -96,8 +96,11 @@ def _check_job(job: SubmitJob) -> None:
     _check_amounts("resources", job.resources)
     if job.key is not None:
         _check_key(job.key)
-    if job.report is None:  # Only a run with nothing to do is submitted with its report.
-        _check_range("the length of the output", len(job.output), 1, URL_CHARS_MAX)  # "" would overlap every path.
+
+    # Only a run with nothing to do is submitted with its report.
+    if job.report is None:
+        # "" would overlap every path.
+        _check_range("the length of the output", len(job.output), 1, URL_CHARS_MAX)
         _check_range("the number of stages", len(job.stages), 1, STAGES_MAX)
         check_stages(job.stages)
     else:
@@ -106,6 +109,7 @@ def _check_job(job: SubmitJob) -> None:
     for spec in job.stages:
         _check_lengths(_ID_CHARS_MAX, {"locations": spec.locations})
         _check_amounts("resources", spec.resources)
+
     _check_range("the number of large blobs", len(job.large_blobs), 0, _LARGE_BLOBS_MAX)
     for blob in job.large_blobs:
         _check_format("blob", blob.hash, HASH, "a SHA-256 hash")
@@ -190,6 +194,7 @@ def validate_result(job: JobRecord | None, item: worker_protocol.Ended) -> worke
         return without_invalid_weights(job, item)
     if isinstance(item, worker_protocol.CommitTaskResult):
         return replace(item, detail=item.detail[:MESSAGE_CHARS_MAX])
+
     if isinstance(item, worker_protocol.AttemptFailure):
         position = item.position and replace(item.position, url=item.position.url[:URL_CHARS_MAX])
         reported = item.denials[: INPUT_PATHS_MAX + 1]  # One for each input path, and one for the output.
@@ -202,6 +207,7 @@ def validate_result(job: JobRecord | None, item: worker_protocol.Ended) -> worke
             position=position,
             denials=denials,
         )
+
     try:
         _check_files(item)
     except SpecError as error:

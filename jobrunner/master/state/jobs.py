@@ -451,7 +451,8 @@ class JobRecord(msgspec.Struct):
 
     def may_lend(self) -> bool:
         """Return whether an attempt that waits for lost input can lend its slots to the tasks that recompute it."""
-        if len(self.requests()) > 1 or self.submit.resources.milli_gpus:  # A process keeps its GPUs until it exits.
+        # A process keeps its GPUs until it exits.
+        if len(self.requests()) > 1 or self.submit.resources.milli_gpus:
             return False
         # `memory` lists the tasks that ran out of memory and now request more than a waiting attempt may hold.
         return not any(stage.memory for stage in self.stages.values() if stage.was_complete)

@@ -136,7 +136,8 @@ class SlotCounts:
 
     def largest(self, records: Mapping[JobId, JobRecord], queue: str = "") -> list[JobId]:
         """Return the LARGEST_JOBS_MAX jobs with the most slots, in one queue or in all, largest first."""
-        if queue not in self._largest:  # Cached, because the status of every waiting job lists them.
+        # Cached, because the status of every waiting job lists them.
+        if queue not in self._largest:
             jobs = (id for id in self.jobs if not queue or records[id].submit.queue == queue)
             self._largest[queue] = nlargest(LARGEST_JOBS_MAX, jobs, key=lambda id: (self.jobs[id], id))
         return self._largest[queue]
@@ -452,10 +453,12 @@ class MasterState:
         if cause is EndCause.UNSTARTED and stage.last_token[attempt.partition] != running.token:
             cause = EndCause.PREEMPTED
         self.end_running(job, stage, running, cause)
+
         if cause is EndCause.UNSTARTED:
             stage.undo_last_attempt(attempt.partition)
             job.history.erase(attempt, running.at_ms)
             return
+
         job.add_attempt_event(attempt, self.at_ms, cause, worker=self.describe_worker(running.session), cause=reason)
         session = self.sessions.live.get(running.session)
         address = ""
@@ -500,7 +503,8 @@ class MasterState:
             job.cleanup_error = error.message
             self.transition_job(job, JobEvent.CLEANED_UP)
         elif kind == TaskKind.RETRACT:
-            stage.faults.clear()  # Keep retrying: only a retraction can determine whether the output was published.
+            # Keep retrying: only a retraction can determine whether the output was published.
+            stage.faults.clear()
         else:
             self.fail_job(job, error)
 
@@ -508,21 +512,26 @@ class MasterState:
         """Apply an event to a job, along with the side effects of its new phase."""
         if not job.transition(event):
             return
+
         job.version += 1
         self.index_job(job)
         description = "cleaned up" if job.cleaned_up else job.phase
         job.add_event(self.at_ms, description, cause=job.reason())
         if not job.cleaned_up:
             self.outbox.add(job.submit.job, job.phase, self.at_ms)
+
         if job.phase == JobPhase.COMMITTED:
-            job.error = None  # A refused publication may have set an error before turning out to be complete.
+            # A refused publication may have set an error before turning out to be complete.
+            job.error = None
         if job.ended and job.finished_ms is None:
             job.finished_ms = self.at_ms
             self.ended_counts[job.state] = self.ended_counts.get(job.state, 0) + 1
             self.totals.add_end(job, self.at_ms)
             self.drop_attempts_of(job)
+
         if job.cleaned_up:
-            self.drop_attempts_of(job)  # An abandoned cleanup may still have a speculative attempt.
+            # An abandoned cleanup may still have a speculative attempt.
+            self.drop_attempts_of(job)
             self.totals.add_attempts(job)
             self._free_resources(job)
 
@@ -580,7 +589,8 @@ class MasterState:
                     maps.sizes.trim_for_status(stage.partitions)
         self.external_locks.finish(job.submit.job)
         job.losses = {}
-        job.tally = job.tally.without_ledger()  # Keep the totals, and drop the counts of each task.
+        # Keep the totals, and drop the counts of each task.
+        job.tally = job.tally.without_ledger()
         job.exclusions = job.exclusions.trimmed()
         self.assigned.job_cleaned_up(job.submit.job, job.workers_used)
         in_use = self.blobs_in_use()

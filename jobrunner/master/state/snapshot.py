@@ -183,6 +183,7 @@ class SnapshotEncoder:
     def _state_image(self, state: MasterState) -> _StateImage:
         sessions = state.sessions
         locks = state.locks
+
         return _StateImage(
             level=state.level,
             epoch=state.epoch,
@@ -208,7 +209,8 @@ class SnapshotEncoder:
 
     def _encoded_job(self, id: JobId, job: JobRecord) -> msgspec.Raw:
         if not job.cleaned_up:
-            return cast(msgspec.Raw, _job_image(job))  # The struct encodes to the same bytes as its Raw form.
+            # The struct encodes to the same bytes as its Raw form.
+            return cast(msgspec.Raw, _job_image(job))
         if id not in self._encoded_jobs:
             self._encoded_jobs[id] = job, _encoder.encode(_job_image(job))
         return msgspec.Raw(self._encoded_jobs[id][1])
@@ -269,6 +271,7 @@ def _service_image(service: LockService) -> _LockServiceImage:
         )
         for name, lock in names.locks.items()
     ]
+
     return _LockServiceImage(
         limits=service.limits,
         clients=list(clients.live.values()),
@@ -295,23 +298,28 @@ def _restore(image: _StateImage) -> MasterState:
     state = MasterState()
     state.level = image.level
     state.epoch = image.epoch
+
     for raw in image.jobs:
         job = _restore_job(_job_decoder.decode(raw))
         state.jobs[job.submit.job] = job
     state.active = {id: state.jobs[id] for id in image.active}
     for job in state.active.values():
         state.index_job(job)
+
     state.sessions.restore_live(image.sessions)
     state.sessions.by_directory = image.by_directory
     state.sessions.lost = image.lost
     state.sessions.draining = image.draining
+
     state.locks.last_token = image.last_token
     state.locks.winners = {(job, stage): PackedWinners.unpack(winners) for job, stage, winners in image.winners}
     state.locks.paths = image.paths
     _restore_service(state.service, image.service)
+
     state.blobs.complete = dict(image.blobs)
     state.blobs.partial = {hash: bytearray(data) for hash, data in image.partial.items()}
     index_attempts(state, image.attempts)
+
     state.ended_counts = image.ended_counts
     state.event_log = image.event_log
     state.outbox = image.outbox

@@ -381,7 +381,8 @@ class StageRecord(msgspec.Struct):
         offset = _RUN_BYTES * partition + _WORKER.size
         try:  # Hot path: clamp only on failure.
             _STATISTICS.pack_into(self.runs, offset, began_ms, ran_ms, read_kib, written_kib)
-        except struct.error:  # Clocks can jump, and 32 bits of milliseconds hold only 49 days.
+        except struct.error:
+            # Clocks can jump, and 32 bits of milliseconds hold only 49 days.
             clamped = (min(max(0, number), _U32_MAX) for number in (began_ms, ran_ms, read_kib, written_kib))
             _STATISTICS.pack_into(self.runs, offset, *clamped)
 

@@ -144,6 +144,7 @@ def job_status(
         lock=external_lock_status(state, job),
         undelivered=tuple(sorted({pending.sink for pending in state.outbox.pending.get(job.submit.job, ())})),
     )
+
     if job.ended:
         status = _with_outcome(status, job)
     if (reason := wait_reason(state, job, workers)) is not None:
@@ -151,12 +152,14 @@ def job_status(
     if (time_range := time_left(job, state.assigned.slots.jobs.get(job.submit.job, 0))) is not None:
         low_ms, high_ms = time_range
         status = replace(status, left_s=(low_ms / 1000, high_ms / 1000))
+
     if in_list:
         brief_stages = [
             replace(stage, label=None, rows=None, bytes=None, input_rows=None, input_bytes=None, functions=())
             for stage in stages
         ]
         return replace(status, stages=brief_stages)
+
     status = replace(status, skew=_skew(job), excluded=excluded_workers(job))
     return replace(status, advice=advise(status, timeline_of(state, job, now_ms)))
 
@@ -177,7 +180,8 @@ def _with_outcome(status: JobStatus, job: JobRecord) -> JobStatus:
 def _with_report(status: JobStatus, job: JobRecord) -> JobStatus:
     submit = job.submit
     report = job.report
-    if report is None:  # A retract task found that the job had been published, but its output was already replaced.
+    if report is None:
+        # A retract task found that the job had been published, but its output was already replaced.
         report = make_report(
             submit.job, submit.key, submit.output, job.tally.counters, rows_written=job.written.records
         )
@@ -252,7 +256,8 @@ def job_list(state: MasterState, request: client_protocol.ListJobs, *, bytes_max
     if request.after is not None:
         if request.after in state.jobs:
             ids = ids[: ids.index(request.after)]
-        else:  # That job has been evicted since the previous page. Ids sort by the time of submission.
+        else:
+            # That job has been evicted since the previous page. Ids sort by the time of submission.
             ids = [id for id in ids if id < request.after]
     scanned = ids[-_SCANNED_MAX:]
     matches = _job_filter(request)
@@ -407,7 +412,7 @@ def explain_unsatisfiable(state: MasterState, resources: ResourceRequest) -> str
 
     Any request is accepted while no worker is known, and if the workers are elastic.
     """
-    if resources == DEFAULT_REQUEST or not state.assigned.shapes:  # A shape is a worker's (slots, capacity).
+    if resources == DEFAULT_REQUEST or not state.assigned.shapes:
         return ""
     shapes = {**state.assigned.shapes, **{(lost.slots, lost.capacity): 0 for lost in state.sessions.lost.values()}}
     if fits_any(resources, shapes) or any(capacity.reserved for _, capacity in shapes):  # `reserved` means elastic.
@@ -427,7 +432,8 @@ def outputs_needed(state: MasterState, session: SessionId) -> int:
                 continue
             if stage.moving or any(kind == client_protocol.EdgeKind.ONE_TO_ONE for _, kind in job.edges_from(name)):
                 count += len(job.needed_outputs(name, stage.recorded_at(session)))
-            else:  # No output is being copied off a draining worker (`moving`), and the readers need all of them.
+            else:
+                # No output is being copied off a draining worker (`moving`), and the readers need all of them.
                 count += stage.outputs.get(session, 0)
     return count
 
@@ -466,7 +472,8 @@ def worker_page(
 
     `suspect` holds the sessions with overdue heartbeats. `avoided` has the reason for each faulty or slow worker.
     """
-    by_name: dict[int, list[WorkerSession]] = {}  # A lost worker and a live worker may share an id.
+    # A lost worker and a live worker may share an id.
+    by_name: dict[int, list[WorkerSession]] = {}
     for session in (*state.sessions.live.values(), *state.sessions.lost.values()):
         if after is None or session.name > after:
             by_name.setdefault(session.name, []).append(session)

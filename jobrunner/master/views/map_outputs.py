@@ -90,7 +90,8 @@ class MapOutputsCache:
 
     def _is_outdated(self, full_table: _EncodedLocationTable, stage: StageRecord) -> bool:
         changes = stage.version - full_table.version
-        if len(full_table.data) <= self._bytes_max:  # Re-encoding a small table is cheaper than more requests.
+        # Re-encoding a small table is cheaper than more requests.
+        if len(full_table.data) <= self._bytes_max:
             return changes > 0
         return changes > stage.changes_kept // 2
 

@@ -35,9 +35,12 @@ def task_columns(state: MasterState, request: GetColumns) -> TaskColumns:
     if stage is None:
         stages = ", ".join(job.stages)
         raise UnknownTask(f"the job has no stage {request.stage}; its stages are {stages}", job=request.job)
+
     first = request.offset
     last = min(request.offset + COLUMN_ROWS_MAX, len(stage.state))
-    runs = stage.runs[RUN_FIELDS * first : RUN_FIELDS * last]  # A flat array, with RUN_FIELDS statistics per task.
+
+    # A flat array, with RUN_FIELDS statistics per task.
+    runs = stage.runs[RUN_FIELDS * first : RUN_FIELDS * last]
     worker, began_ms, ran_ms, read_kib, written_kib = (runs[field::RUN_FIELDS] for field in range(RUN_FIELDS))
     columns = Columns(
         state=bytes(stage.state[first:last]),

@@ -16,11 +16,14 @@ def timeline_of(state: MasterState, job: JobRecord, now_ms: int) -> Timeline | N
     elapsed_ms = end_ms - job.submitted_ms
     if elapsed_ms < LONG_MS:
         return None
+
     stride = 1 + sum(len(stage.state) for stage in job.stages.values()) // _SAMPLED_TASKS_MAX
     runs = [run for stage in job.stages.values() for run in _sampled_attempts(stage, stride, elapsed_ms)]
+
     busy_ms = {str(name): stage.run_ms for name, stage in job.stages.items()}
     for name, stage in job.stages.items():
         busy_ms[name] += sum(max(0, end_ms - attempt.at_ms) for attempt in stage.running.values())
+
     for info in job.unsuccessful:
         if info.began_ms is not None and info.ended_ms is not None:
             began_ms = info.began_ms - job.submitted_ms
@@ -28,6 +31,7 @@ def timeline_of(state: MasterState, job: JobRecord, now_ms: int) -> Timeline | N
             runs.append(
                 TimelineAttempt(info.attempt.stage, worker=info.worker_id or 0, began_ms=began_ms, ran_ms=ran_ms)
             )
+
     losses = [event for event in job.history.events() if event.what == "worker lost"]
     return Timeline(
         runs=runs,
@@ -37,7 +41,7 @@ def timeline_of(state: MasterState, job: JobRecord, now_ms: int) -> Timeline | N
             TimelineLoss(event.at_ms - job.submitted_ms, worker=event.worker, cause=event.cause) for event in losses
         ],
         slots=sum(session.slots for session in state.sessions.live.values()),
-        is_split_by_size=job.submit.is_split_by_size,  # The input's size determined the number of map tasks.
+        is_split_by_size=job.submit.is_split_by_size,
     )
 
 

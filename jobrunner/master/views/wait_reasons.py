@@ -61,6 +61,7 @@ def wait_reason(
     """
     if job.ended:
         return None
+
     since_ms = job.history.latest_ms
     if not state.sessions.live:
         return WaitReason("a worker: none is live", since_ms)
@@ -70,6 +71,7 @@ def wait_reason(
         return _access_reason(state, job, needed, since_ms)
     if workers and (delay := _reported_delay(job, workers)):
         return WaitReason(delay)
+
     due_kind = commit_task_due(job.phase)
     if job.lacks_lock and (due_kind in NEEDS_LOCK or (due_kind is None and job.all_sealed())):
         return _lock_reason(state, job)
@@ -77,7 +79,8 @@ def wait_reason(
         return _commit_task_reason(state, job, due_kind, since_ms)
     if workers and _is_importing(state, job, workers):
         return WaitReason(IMPORTS, since_ms)
-    shapes = state.assigned.shapes  # The distinct pairs of slot count and capacity among the workers.
+
+    shapes = state.assigned.shapes
     is_elastic = all(capacity.reserved for _, capacity in shapes)  # Only elastic workers set `reserved`.
     resource = ""
     for stage in job.open_stages():
@@ -89,6 +92,7 @@ def wait_reason(
             if resources != DEFAULT_REQUEST and needs_extra_resources(job, shapes):
                 resource = _describe_capacity(job, resources)
     resource = _describe_isolated_task(job) or resource
+
     if job.submit.job not in state.assigned.slots.jobs and _wants_slots(job):
         if job.exclusions.has_any:
             resource = f"{resource or _describe_slot(job)} on a worker that is not excluded"
