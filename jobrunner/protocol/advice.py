@@ -143,13 +143,17 @@ def _skewed_partition(status: JobStatus, timeline: Timeline) -> _Finding | None:
     skew = status.skew
     if skew is None or not skew.partitions:
         return None
+
     largest = skew.partitions[0]
     time_share = timeline.busy_ms.get(skew.stage, 0) / max(1, sum(timeline.busy_ms.values()))
     if largest.bytes < SKEW_FACTOR * max(1, skew.median_bytes) or time_share < _SKEWED_STAGE_SHARE_MIN:
         return None
+
     (stage,) = (stage for stage in status.stages if stage.name == skew.stage)
-    if stage.tasks == 1 or largest.parts:  # The stage is too small to divide, or a join has divided the partition.
+    if stage.tasks == 1 or largest.parts:
+        # The stage is too small to divide, or a join has divided the partition.
         return None
+
     others_bytes = skew.median_bytes * max(0, stage.tasks - len(skew.partitions))
     share = largest.bytes / (others_bytes + sum(partition.bytes for partition in skew.partitions))
     finding = (
@@ -179,7 +183,8 @@ def _slow_fetch(status: JobStatus, timeline: Timeline) -> _Finding | None:
 
 def _idle_slots(status: JobStatus, timeline: Timeline) -> _Finding | None:
     if not timeline.is_split_by_size or any(stage.resources != TaskResources() for stage in status.stages):
-        return None  # More tasks are impossible, or tasks request resources and so may need several slots.
+        # More tasks are impossible, or tasks request resources and so may need several slots.
+        return None
     tasks_by_stage = {
         str(stage.name): stage.tasks for stage in status.stages if stage.kind is TaskKind.MAP and not stage.edges
     }
@@ -219,10 +224,12 @@ def _is_resumed(status: JobStatus) -> bool:
 def _slow_worker(status: JobStatus, timeline: Timeline) -> _Finding | None:
     if _is_resumed(status):
         return None
+
     ms_per_kib: dict[str, dict[int, list[float]]] = {}  # One value for each task, by stage and worker.
     for run in timeline.runs:
         if run.is_done:
             ms_per_kib.setdefault(run.stage, {}).setdefault(run.worker, []).append(run.ran_ms / max(1, run.read_kib))
+
     candidates = []
     for by_worker in ms_per_kib.values():
         medians = sorted(
@@ -237,6 +244,7 @@ def _slow_worker(status: JobStatus, timeline: Timeline) -> _Finding | None:
             candidates.append((slowest_pace / others_pace, worker, share))
     if not candidates:
         return None
+
     factor, worker, share = max(candidates)
     advice = Advice(
         kind="slow_worker",

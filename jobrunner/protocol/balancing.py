@@ -81,7 +81,9 @@ class PartitionSizes(msgspec.Struct):
             sizes[weight.partition] = sizes.get(weight.partition, 0) + weight.bytes
             rows[weight.partition] = rows.get(weight.partition, 0) + weight.rows
             listed_bytes += weight.bytes
-        if len(weights.partitions) < PARTITIONS_MAX:  # The list is complete, so any other bytes are the file's index.
+
+        if len(weights.partitions) < PARTITIONS_MAX:
+            # The list is complete, so any other bytes are the file's index.
             self.total_bytes += listed_bytes
             self.total_rows += sum(weight.rows for weight in weights.partitions)
         else:
@@ -89,6 +91,7 @@ class PartitionSizes(msgspec.Struct):
             self.total_rows += file_rows
         for key in weights.keys:
             self.keys[key.key] = self.keys.get(key.key, 0) + key.rows
+
         if len(sizes) > 2 * _TRACKED_PARTITIONS_MAX:
             self._prune(_TRACKED_PARTITIONS_MAX)
         if len(self.keys) > 2 * _TRACKED_KEYS_MAX:

@@ -111,6 +111,7 @@ def check_graph(stages: Sequence[StageSpec]) -> None:
     partitions: dict[StageName, int] = {}  # The number of partitions that the consumers of each stage expect.
     consumed: set[StageName] = set()
     splits = 0
+
     for stage in stages:
         if stage.name in earlier_stages:
             raise SpecError(f"two stages have the name {stage.name}")
@@ -126,9 +127,11 @@ def check_graph(stages: Sequence[StageSpec]) -> None:
             if partitions.setdefault(edge.source, expected) != expected:
                 counts = f"{partitions[edge.source]} and {expected} partitions"
                 raise SpecError(f"stage {edge.source} has one partitioning, but its consumers expect {counts}")
+
         if stage.reads_splits:
             splits += stage.tasks
         earlier_stages[stage.name] = stage
+
     for stage in stages:
         if stage.balancing is not None:
             _check_balancing(stage, stage.balancing, stages)

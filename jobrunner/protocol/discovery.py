@@ -15,7 +15,8 @@ def connect_masters(
     """Return a client that tracks leader and membership changes. Must be called in an event loop."""
 
     def on_push(connection: Connection, message: object) -> None:
-        if isinstance(message, LeaderChanged):  # The leader repeats this announcement every `beacon_ms`.
+        # The leader repeats this announcement every `beacon_ms`.
+        if isinstance(message, LeaderChanged):
             masters.set_leader(message.epoch, message.address, message.beacon_ms, source=connection)
         elif isinstance(message, MasterList):
             masters.set_masters(message.index, [master.address for master in message.masters])

@@ -98,7 +98,8 @@ class MapOutputsReader:
             self._received.clear()
             self._checksum = part.checksum
         elif part.checksum != self._checksum or part.offset != len(self._received):
-            self._received.clear()  # The table was encoded again, possibly by a new leader.
+            # The table was encoded again, possibly by a new leader.
+            self._received.clear()
             return False
         self._received += part.data
         if len(self._received) < part.total:
@@ -117,11 +118,13 @@ def _with_rows(table: MapOutputs | None, rows: EncodedRows) -> MapOutputs:
         if not rows.count:
             return table
         owners = {owner: number for number, owner in enumerate(table.owners)}
+
     owner = _owner_column(rows, owners)
     attempt = _unpack_column(rows.attempt, rows.count)
     token = _unpack_column(rows.token, rows.count)
     size = [(1 << bits) - 1 for bits in _unpack_column(rows.size_bits, rows.count)]
     digest = from_little_endian("Q", rows.digest).tolist()
+
     if rows.partition is not None:
         assert table is not None, "the leader sends changes only to a worker that has the table"
         partitions = _unpack_column(rows.partition, rows.count)
@@ -130,6 +133,7 @@ def _with_rows(table: MapOutputs | None, rows: EncodedRows) -> MapOutputs:
         token = _patched(table.token, partitions, token)
         size = _patched(table.bytes, partitions, size)
         digest = _patched(table.digest, partitions, digest)
+
     return MapOutputs(
         version=rows.version, owners=list(owners), owner=owner, attempt=attempt, token=token, digest=digest, bytes=size
     )

@@ -33,6 +33,7 @@ def _display_name(stage: StageStatus, job: JobStatus) -> str:
 def _merge_stages(name: str, members: Sequence[StageStatus]) -> StageStatus:
     intermediate = {edge.source for stage in members for edge in stage.edges if edge.kind != EdgeKind.HEADERS}
     last_stages = [stage for stage in members if stage.name not in intermediate]
+
     return StageStatus(
         name=StageName(name),
         kind=members[-1].kind,

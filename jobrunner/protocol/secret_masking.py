@@ -154,7 +154,8 @@ def _secrets_of_param(name: str, value: str) -> Iterator[str]:
     parts = _hidden_parts(value, mask_text(value))
     parts += [part for part in _hidden_parts(value, _mask_word(value)) if not _is_plain_words(part)]
     yield from parts
-    yield from map(unquote, parts)  # Libraries may report a URL's password in decoded form.
+    # Libraries may report a URL's password in decoded form.
+    yield from map(unquote, parts)
 
 
 def _is_ambiguous_name(name: str) -> bool:
@@ -199,7 +200,8 @@ def _escaped_forms(value: str) -> set[str]:
     return {
         value,
         repr(value)[1:-1],
-        repr(value + '"')[1:-2],  # Single quotes are escaped only in a string that also has double quotes.
+        # Single quotes are escaped only in a string that also has double quotes.
+        repr(value + '"')[1:-2],
         repr(data)[2:-1],
         repr(data + b'"')[2:-2],
         json.dumps(value)[1:-1],

@@ -166,6 +166,7 @@ def base_stage_status(submit: SubmitJob, spec: StageSpec, tally: JobTally, *, do
         FunctionSeconds(**msgspec.structs.asdict(time.label), seconds=time.us / 1e6, setup_seconds=time.setup_us / 1e6)
         for time in slowest_first
     )
+
     return StageStatus(
         name=spec.name,
         kind=spec.kind,
@@ -381,7 +382,7 @@ def base_job_status(submit: SubmitJob, tally: JobTally, state: JobState, stages:
         error=None,
         cleaned_up=False,
         version=0,
-        warnings=submit.not_promised,  # The guarantees that the output's store lacks.
+        warnings=submit.not_promised,
         notes=tally.sorted_notes(),
         traffic=add_traffic(submit.traffic, tally.traffic),
         phases=tally.phases({stage.name: stage.kind for stage in stages}),

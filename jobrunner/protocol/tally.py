@@ -143,11 +143,13 @@ class Ledger(msgspec.Struct, array_like=True):
         else:
             rows = report.rows
             size = report.bytes
+
         notes = report.notes
         for name in (*report.counters, *notes.calls):
             if name not in self.numbers:
                 self.numbers[name] = len(self.names)
                 self.names.append(name)
+
         return _TaskCounts(
             rows=rows,
             bytes=size,
@@ -193,9 +195,11 @@ class JobTally(msgspec.Struct, array_like=True):
         if stage is None:
             stage = self.stages[report.attempt.stage] = StageTally()
         name_count = self._count_names() + stage.count_names()
+
         if not is_rerun:
             stage.add_first_run(report.notes)
-            if install_us := report.notes.install_us:  # Workers install in parallel, so record the longest time.
+            # Workers install in parallel, so record the longest time.
+            if install_us := report.notes.install_us:
                 first_stage_phases = next(iter(self.stages.values())).phase_us
                 first_stage_phases[INSTALL_PHASE] = max(install_us, first_stage_phases.get(INSTALL_PHASE, 0))
         elif earlier_counts := self.ledger.read(report.attempt):
@@ -203,6 +207,7 @@ class JobTally(msgspec.Struct, array_like=True):
         else:
             add_counts(self.notes.warnings, {_LEDGER_FULL_WARNING: 1})
             return False
+
         counts = self.ledger.counts_of(report)
         self.ledger.write(report.attempt, counts)
         self._add_counts(stage, counts, sign=1)
@@ -221,24 +226,28 @@ class JobTally(msgspec.Struct, array_like=True):
             for name in counters:
                 if not self.counters[name]:
                     del self.counters[name]
+
         stage.rows += sign * counts.rows
         stage.bytes += sign * counts.bytes
         stage.input_rows += counters.get("input.records", 0)
         stage.input_bytes += counters.get("input.bytes", 0)
         stage.filtered_rows += counters.get(FILTERED, 0)
+
         for number, records in counts.records.items():
             total = self.calls.setdefault(names[number], CallCounts())
             total.records += sign * records
             total.failed += sign * counts.failed[number]
             if not total.failed:
                 total.reason = ""
+
         _count_files(self.notes.bad_records, counts.bad_records, sign=sign)
         _count_files(self.notes.undecodable_lines, counts.undecodable_lines, sign=sign)
 
     def _add_notes(self, stage: str, notes: AttemptNotes, *, is_rerun: bool) -> None:
         for function, counts in notes.calls.items():
             total = self.calls[function]
-            total.reason = max(total.reason, counts.reason)  # The maximum is independent of report order.
+            # The maximum is independent of report order.
+            total.reason = max(total.reason, counts.reason)
             total.are_kept |= counts.are_kept
             if counts.failed:
                 self.failing.setdefault(stage, {})[function] = None

@@ -91,6 +91,7 @@ class MasterClient:
         self.leader_address = ""
         self.leader_epoch = 0
         self.session = ClusterSession(cluster_token, client_certificates(settings.cluster))
+
         self._connect = partial(
             connect,
             cluster_id=cluster_id,
@@ -108,14 +109,17 @@ class MasterClient:
         self._loop = asyncio.get_running_loop()
         self._closed = False
         self._changed: asyncio.Future[None] = self._loop.create_future()
+
         self._attempts: dict[asyncio.Future[msgspec.Struct], _CallAttempt] = {}
         self._tick = 0
         self._frames: dict[str, int] = {}  # Frames received as of the last tick, by address.
         self._silent_ticks: dict[str, int] = {}  # Ticks since the last frame, by address.
         self._silent_ticks_max = _MISSED_BEACONS_MAX
+
         self._dialers: dict[str, Dialer] = {}
         self._dropping: set[asyncio.Task[None]] = set()  # Tasks that are closing connections to removed masters.
         self._masters_index = 0  # The log index of the latest known membership.
+
         for address in self.addresses:
             self._keep_connected(address)
         self._ticker = self._loop.create_task(self._detect_silent_masters())
@@ -137,11 +141,13 @@ class MasterClient:
             deadline_s = limits.connect_timeout_ms / 1000
         if timeout_s is None:
             timeout_s = limits.call_timeout_ms / 1000
+
         search = _LeaderSearch(time.monotonic() + deadline_s)
         while (left_s := search.deadline - time.monotonic()) > 0:
             if self._closed:
                 search.failure = Unavailable("the client was closed")
                 break
+
             # A retry too close to the deadline would turn a definite failure into an unknown outcome.
             is_too_late = search.attempts > 0 and left_s < min(_RETRY_TIME_MIN_S, deadline_s / 4)
             connection = None
@@ -151,6 +157,7 @@ class MasterClient:
                 self._raise_if_denied()
                 await self._wait_for_change(left_s)
                 continue
+
             epoch = self.leader_epoch
             try:
                 return await self._attempt(connection, message, min(timeout_s, left_s), search)
@@ -160,6 +167,7 @@ class MasterClient:
             except (Unavailable, _AttemptAbandoned) as error:
                 search.failure = error
             await self._pause(search, connection)
+
         raise self._make_failure(search, deadline_s)
 
     async def _attempt(
@@ -414,10 +422,14 @@ class MasterClient:
         except Refused as error:
             if error.fields.get("status") != HTTPStatus.NOT_FOUND:
                 raise
-            file.seek(0)  # This master lacks the blob, so upload it before asking again to replicate it.
+
+            # This master lacks the blob, so upload it before asking again to replicate it.
+            file.seek(0)
             await post(self.session, address, BlobRequest("put", blob, size), file)
             status = HTTPStatus.ACCEPTED
-        while status == HTTPStatus.ACCEPTED:  # No deadline is needed, because a stalled transfer raises an error.
+
+        # No deadline is needed, because a stalled transfer raises an error.
+        while status == HTTPStatus.ACCEPTED:
             status = await post(self.session, address, BlobRequest("replicate", blob))
 
     def _by_preference(self, *, leader_first: bool) -> list[str]:
@@ -459,7 +471,8 @@ class MasterClient:
 
     def _connection_lost(self, connection: Connection) -> None:
         if self.leader_address == connection.address:
-            self.leader_address = ""  # If it is still the leader, it will announce that on reconnect.
+            # If it is still the leader, it will announce that on reconnect.
+            self.leader_address = ""
         self._signal_change()
 
     def _signal_change(self) -> None:

@@ -149,6 +149,7 @@ class Connection:
         self.closed = asyncio.Event()
         self._open = True
         self.frames_received = 0
+
         self._wire = wire
         self._transport = wire.transport
         self._has_written_in_iteration = False
@@ -160,8 +161,10 @@ class Connection:
         self._channel = Channel(frame_bytes_max=FRAME_BYTES_MAX, queue_bytes_max=QUEUE_BYTES_MAX, calls_max=CALLS_MAX)
         self._stall_s = settings.session.ttl_ms / 1000
         self._loop = asyncio.get_running_loop()
+
         self._futures: dict[int, asyncio.Future[msgspec.Struct]] = {}
         self._tasks: dict[int, asyncio.Task[None]] = {}  # By request id.
+
         self._runner: asyncio.Task[None] | None = None
         self._reader: asyncio.Task[None] | None = None
         self._writer: asyncio.Task[None] | None = None
@@ -169,6 +172,7 @@ class Connection:
         self._writing_since: float | None = None
         self._timer: asyncio.TimerHandle | None = None
         self._timer_at = inf  # The deadline that `_timer` is set for.
+
         _limit_unacknowledged(wire.transport, settings.session.ttl_ms * _UNACKNOWLEDGED_TTLS)
 
     # --- public interface ---
@@ -288,6 +292,7 @@ class Connection:
     def _receive(self, envelope: Envelope) -> None:
         if not self._open:
             return
+
         if isinstance(envelope, Reply):
             self._resolve(envelope.id, self._decoded(envelope.body))
         elif isinstance(envelope, Failure):
@@ -300,6 +305,7 @@ class Connection:
                     raise
                 self._respond(envelope.id, envelope, Refused(f"{error}: is the client running another version?"))
                 return
+
             if self._fast_path is not None:
                 respond = partial(self._respond, envelope.id, message)
                 if self._fast_path(self, message, respond):

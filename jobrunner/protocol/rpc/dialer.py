@@ -129,6 +129,7 @@ async def connect(
         address=listen_address,
         consensus=consensus,
     )
+
     try:
         async with asyncio.timeout(timeout_s):
             wire, _ = await open_wire(session, address)
@@ -137,6 +138,7 @@ async def connect(
                 welcome = _checked_welcome(await wire.receive(FRAME_BYTES_MAX), hello, address)
     except TimeoutError:
         raise Unavailable(f"{address} did not answer within {timeout_s:g} s", address=address) from None
+
     peer = Peer(welcome.role, welcome.identity, welcome.name, address)
     handler = _Callbacks(decode, on_push)
     connection = Connection(wire, peer, handler=handler, settings=settings)
@@ -152,13 +154,17 @@ async def open_wire(session: ClusterSession, address: str, path: str = "") -> tu
     except (OSError, ValueError, OverflowError) as error:  # The last two mean an invalid name or port.
         text = f"{address} cannot be reached: {_describe_error(error)}"
         raise Unavailable(text, address=address, is_unresolved=isinstance(error, sockets.gaierror)) from None
+
     wire = Wire(reader, writer)
     hint = ""
     if session.context is None and claims_of(session.cluster_token):  # It is a user's personal token.
         hint = f"; if it uses TLS, {_TLS_ADVICE}"
+
     with _closed_on_error(wire, address, hint=hint):
-        if session.context is None and _is_remote(writer):  # The token would cross the network in plain text.
+        # The token would cross the network in plain text.
+        if session.context is None and _is_remote(writer):
             raise Denied(f"{address} is not loopback, which needs TLS: {_TLS_ADVICE}", address=address)
+
         wire.send(msgspec.msgpack.encode(OpeningFrame(session.cluster_token, address, path)))
         answer = msgspec.msgpack.decode(await wire.receive(OPENING_BYTES_MAX), type=OpeningResponse)
         if answer.status == HTTPStatus.UNAUTHORIZED:

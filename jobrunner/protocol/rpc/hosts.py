@@ -26,7 +26,8 @@ class _Lookup:
 
     def __init__(self, host: str) -> None:
         self.addresses: Future[list[str]] = Future()
-        self.addresses.set_running_or_notify_cancel()  # Keeps one caller's timeout from cancelling the shared lookup.
+        # Keeps one caller's timeout from cancelling the shared lookup.
+        self.addresses.set_running_or_notify_cancel()
         self.expires_at = float("inf")
         threading.Thread(target=self._resolve, args=(host,), name="lookup", daemon=True).start()
 
@@ -72,9 +73,11 @@ async def open_stream(host: str, port: int, context: SSLContext | None) -> Strea
     """
     if ip_of(host):
         return await asyncio.open_connection(host, port, ssl=context)
+
     server_name = None
     if context is not None:
         server_name = host.rstrip(".")
+
     untried = list(await asyncio.wrap_future(_lookup_of(host).addresses))
     attempts: set[asyncio.Task[Stream]] = set()
     try:
@@ -82,6 +85,7 @@ async def open_stream(host: str, port: int, context: SSLContext | None) -> Strea
             if untried:
                 connecting = asyncio.open_connection(untried.pop(0), port, ssl=context, server_hostname=server_name)
                 attempts.add(asyncio.create_task(connecting))
+
             done, _ = await asyncio.wait(attempts, timeout=_NEXT_ADDRESS_S, return_when=asyncio.FIRST_COMPLETED)
             for attempt in done:
                 attempts.remove(attempt)

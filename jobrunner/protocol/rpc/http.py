@@ -54,6 +54,7 @@ def make_runner(server: HttpHost, routes: Iterable[web.RouteDef], value_paths: I
         frontend = server.frontend if isinstance(request.match_info.http_exception, web.HTTPNotFound) else None
         if frontend is not None and not server.lacks_certificate(request.transport):
             return await frontend(request)
+
         scheme, _, token = request.headers.get("Authorization", "").partition(" ")
         try:
             grant = await server.identify(token if scheme == "Bearer" else "", request.transport)
@@ -65,8 +66,10 @@ def make_runner(server: HttpHost, routes: Iterable[web.RouteDef], value_paths: I
             refusal = web.Response(status=status)
             refusal.force_close()
             return refusal
+
         if frontend is not None:
             return await frontend(request)
+
         server.mark_authenticated(request)
         if "Origin" in request.headers:
             return web.Response(status=HTTPStatus.FORBIDDEN, text="browser requests are not allowed (Origin header)\n")

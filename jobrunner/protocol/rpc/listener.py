@@ -38,7 +38,8 @@ def raise_descriptor_limit() -> None:
     and some programs close every possible descriptor.
     """
     _, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
-    for limit in (hard, 10_240):  # macOS reports an infinite hard limit but accepts only values such as 10,240.
+    # macOS reports an infinite hard limit but accepts only values such as 10,240.
+    for limit in (hard, 10_240):
         with contextlib.suppress(ValueError, OSError):
             resource.setrlimit(resource.RLIMIT_NOFILE, (limit, hard))
             return
@@ -135,7 +136,8 @@ class Listener:
 
     async def stop(self) -> None:
         """Close the connections that are still being served. Call `stop_accepting` first."""
-        await asyncio.sleep(0)  # Let new tasks start: if cancelled earlier, they would not close their sockets.
+        # Let new tasks start: if cancelled earlier, they would not close their sockets.
+        await asyncio.sleep(0)
         for task in self._tasks:
             task.cancel()
         await asyncio.gather(*self._tasks, return_exceptions=True)
@@ -169,7 +171,9 @@ class Listener:
         self.warn(f"no new connection can be accepted: {error.strerror}")
         if self._pending:
             self._drop(next(iter(self._pending)))
-        self._loop.remove_reader(self._socket)  # Otherwise the unaccepted connection would cause a busy loop.
+
+        # Stop listening, or the unaccepted connection would cause a busy loop.
+        self._loop.remove_reader(self._socket)
         self._resume = self._loop.call_later(_PAUSE_S, self._loop.add_reader, self._socket, self._accept)
 
     def _add_pending(self, sock: sockets.socket, host: str) -> None:
@@ -191,11 +195,13 @@ class Listener:
             limits = {"ssl_handshake_timeout": self._authenticate_s}
         try:
             await self._loop.connect_accepted_socket(lambda: sniffer, sock, ssl=self._context, **limits)
-        except OSError as error:  # This includes TLS errors. A port scan must not fill the log.
+        except OSError as error:
+            # This includes TLS errors. A port scan must not fill the log.
             logger.debug("a connection was not accepted: %s", error)
             self._drop(sniffer)
             sock.close()
             return
+
         try:
             await sniffer.data_or_close.wait()
             if sniffer.data:

@@ -88,6 +88,7 @@ class RpcServer:
         self._worker_frames = TurnQuota(_WORKER_FRAMES_PER_TURN)  # A turn is one iteration of the event loop.
         self._refused: set[tuple[str, str]] = set()  # (identity, reason) pairs, to log each rejection once.
         self.address = ""
+
         # The owner must set the next six attributes before the first request.
         self.values: dict[str, ReadValue] = {}  # By path, for `fetch` and HTTP. A path that ends in "/" is a prefix.
         self.streams: dict[str, Callable[[Wire], Awaitable[None]]] = {}  # By path. Each takes over a connection.
@@ -96,6 +97,7 @@ class RpcServer:
         self.generation: Callable[[str], Awaitable[int]] | None = None
         self.load_routes: RouteLoader = list  # Called in a thread, so it may import slow modules.
         self.frontend: HttpHandler | None = None  # The HTTP front end. Handles all unregistered paths.
+
         self._welcome = Welcome(protocol=PROTOCOL, cluster_id=cluster_id, role=role, identity=identity, name=name)
         self._cluster_token = cluster_token.encode()
         self._signer = Signer(cluster_token)
@@ -188,7 +190,8 @@ class RpcServer:
         return HTTPStatus.OK, value
 
     async def _serve(self, sniffer: ProtocolSniffer) -> None:
-        if sniffer.data[0] == 0:  # The high byte of a frame's length. HTTP starts with a letter.
+        # The high byte of a frame's length. HTTP starts with a letter.
+        if sniffer.data[0] == 0:
             await self._serve_frames(sniffer)
             return
         if self._http is None:
@@ -206,7 +209,8 @@ class RpcServer:
         try:
             # Importing on the event loop could block it and trigger an election.
             runner = await asyncio.to_thread(load)
-        except Exception:  # For example, file descriptors ran out. The next request tries again.
+        except Exception:
+            # For example, file descriptors ran out. The next request tries again.
             self._http = None
             raise
         await runner.setup()
@@ -219,11 +223,13 @@ class RpcServer:
         protocol = asyncio.StreamReaderProtocol(reader)
         sniffer.hand_over(protocol)
         wire = Wire(reader, asyncio.StreamWriter(sniffer.transport, protocol, reader, asyncio.get_running_loop()))
+
         try:
             opening = msgspec.msgpack.decode(await wire.receive(OPENING_BYTES_MAX), type=OpeningFrame)
         except (BadFrame, OSError, msgspec.MsgspecError, ValueError, RecursionError):
             wire.close()
             return
+
         try:
             grant = await self.identify(opening.cluster_token, wire.transport)
             if grant is not None and opening.path:
@@ -234,6 +240,7 @@ class RpcServer:
                 wire.answer(status, str(error).encode())
             wire.close(linger=True)
             return
+
         if self._listener is None:  # The server is stopping.
             wire.close()
             return
@@ -262,7 +269,8 @@ class RpcServer:
         streams = self.streams if grant is None else self.submit_streams
         peer = None
         try:
-            if not self.is_own_address(opening.address):  # Fail early: HTTP requests to this host name would fail too.
+            if not self.is_own_address(opening.address):
+                # Fail early: HTTP requests to this host name would fail too.
                 wire.answer(HTTPStatus.FORBIDDEN)
             elif opening.path in streams:
                 wire.answer(HTTPStatus.OK)
@@ -274,13 +282,17 @@ class RpcServer:
                 wire.answer(HTTPStatus.OK)
                 async with asyncio.timeout(self._settings.limits.call_timeout_ms / 1000):
                     peer = await self._handshake(wire, address, grant)
-        except (BadFrame, OSError) as error:  # The caller disconnected or is too slow, which is harmless.
+        except (BadFrame, OSError) as error:
+            # The caller disconnected or is too slow, which is harmless.
             logger.debug("%s: %s", address, error)
-            wire.close()  # Do not flush first, since the caller may never read the data.
+            # Do not flush first, since the caller may never read the data.
+            wire.close()
             return
+
         if peer is None:
             wire.close(linger=True)
             return
+
         quota = None
         if peer.role == "worker":
             quota = self._worker_frames
@@ -294,6 +306,7 @@ class RpcServer:
             outbox=self.outbox,
             quota=quota,
         )
+
         self.connections.add(connection)
         try:
             await connection.run()
@@ -306,13 +319,16 @@ class RpcServer:
         except (BadFrame, msgspec.MsgspecError, ValueError, RecursionError) as error:
             logger.warning("%s sent no handshake: %s", address, error)
             return None
+
         if reason := self._refusal_reason(hello, grant):
-            if (hello.identity, reason) not in self._refused:  # The caller retries several times per second.
+            # The caller retries several times per second.
+            if (hello.identity, reason) not in self._refused:
                 self._refused = {*list(self._refused)[:_REFUSED_MAX], (hello.identity, reason)}
                 text = "%s (%s) at %s was rejected: %s"
                 logger.warning(text, hello.name or hello.role, hello.identity, address, reason)
             wire.send(msgspec.msgpack.encode(Rejection(reason)))
             return None
+
         reason = ""
         if self._admit is not None:
             reason = self._admit(hello)
@@ -321,6 +337,7 @@ class RpcServer:
         if reason:
             wire.send(msgspec.msgpack.encode(Rejection(reason, for_now=True)))
             return None
+
         wire.send(msgspec.msgpack.encode(self._welcome))
         return Peer(
             role=hello.role,
@@ -345,6 +362,7 @@ class RpcServer:
             return "a personal token is only for clients of the masters; masters and workers need the cluster token"
         if hello.protocol != server.protocol:
             return f"the server uses protocol {server.protocol}, the caller uses {hello.protocol}"
+
         # A client configured with only addresses and the token has no cluster id. The token is proof enough.
         if hello.cluster_id != server.cluster_id and (hello.cluster_id or hello.role != "client"):
             return f"this is cluster {server.cluster_id}, but the caller belongs to {hello.cluster_id or 'none'}"
@@ -354,10 +372,12 @@ class RpcServer:
             return f"a {hello.role} needs its directory's uuid (32 hex digits), not {hello.identity!r}"
         if hello.expects and hello.expects != server.identity:
             return f"this is {server.identity or 'an anonymous server'}, but the caller expects {hello.expects}"
+
         # Raft and Paxos share their replication messages, so without this check a master could follow a leader that was
         # elected under different rules.
         consensus = self._settings.cluster.consensus, self._settings.cluster.commit_quorum
-        if hello.role in ("master", "bulk") and hello.consensus != consensus:  # "bulk": a master's large messages.
+        # "bulk" is a master's second connection, for large messages.
+        if hello.role in ("master", "bulk") and hello.consensus != consensus:
             names = "cluster.consensus and cluster.commit_quorum"
             return f"{names} are {consensus} here, but {hello.consensus} at the caller"
         return ""
@@ -424,7 +444,8 @@ class LazyHandler(Generic[Host]):
         return self._loading
 
     async def __call__(self, request: "web.Request") -> "web.StreamResponse":
-        handler = await asyncio.shield(self.begin())  # One cancelled request must not cancel the shared load.
+        # One cancelled request must not cancel the shared load.
+        handler = await asyncio.shield(self.begin())
         return await handler.handle(request)
 
     async def _make(self) -> WebHandler:

@@ -207,7 +207,8 @@ async def _open_request(session: ClusterSession, address: str, request: BlobRequ
         async with asyncio.timeout(STALL_S):
             wire, answer = await open_wire(session, address, PATH)
     try:
-        if answer.status != HTTPStatus.OK:  # This master is new, and has yet to join its group.
+        if answer.status != HTTPStatus.OK:
+            # This master is new, and has yet to join its group.
             raise Refused(f"master {address} stores no blobs yet", address=address, status=answer.status)
         with _network_errors(address):
             wire.send(msgspec.msgpack.encode(request))
