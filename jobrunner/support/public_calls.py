@@ -75,6 +75,7 @@ def public_call(function: Callable[Parameters, Result]) -> Callable[Parameters, 
             signature = inspect.getfullargspec(inspect.unwrap(function))
             valid = [name for name in (*signature.args, *signature.kwonlyargs) if name != "self"]
             unknown = [name for name in keywords if name not in valid]
+
             if isinstance(error, UnknownOption):
                 name, options, advice = error.args
                 valid += options
@@ -85,6 +86,7 @@ def public_call(function: Callable[Parameters, Result]) -> Callable[Parameters, 
                 raise TypeError(f"{function.__name__}() takes its {signature.varkw} as keywords: name=...") from None
             else:
                 raise
+
             if _EQUIVALENT_KEYWORDS.get(name) in valid:
                 advice = f"; use {_EQUIVALENT_KEYWORDS[name]}="
             raise TypeError(f"{function.__name__}: unknown option {name!r}{advice or nearest(name, valid)}") from None

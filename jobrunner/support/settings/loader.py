@@ -64,7 +64,9 @@ def checked_settings(settings: Settings | Mapping[str, object] | None, file: Pat
     """
     if not isinstance(settings, Settings):
         return load_settings(file, settings or {})
-    if settings == Settings():  # The defaults are valid, and the validator is slow to import.
+
+    # The defaults are valid, and the validator is slow to import.
+    if settings == Settings():
         return Settings()
     from jobrunner.support.settings.validator import validate
 

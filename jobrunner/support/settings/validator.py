@@ -36,7 +36,8 @@ def validate(sources: Sequence[SettingsSource]) -> dict[str, object]:
         return Settings.model_validate(merge(sources)).model_dump()
     except ValidationError as error:
         problems = dict.fromkeys(_describe(detail, sources) for detail in error.errors())
-        raise SpecError("; ".join(problems)) from None  # pydantic's error would show secrets in URLs.
+        # pydantic's error would show secrets in URLs.
+        raise SpecError("; ".join(problems)) from None
 
 
 def allowed_values(name: str, field: FieldInfo) -> str:

@@ -120,12 +120,14 @@ def merge_row_types(left: ColumnType, right: ColumnType) -> ColumnType | None:
         return left
     if left == "null":
         return right
+
     if isinstance(left, dict) and isinstance(right, dict):
         names = _merge_names(left, right)
         fields = {name: merge_row_types(left.get(name, "null"), right.get(name, "null")) for name in names}
         if None in fields.values():
             return None
         return fields
+
     if isinstance(left, str) and isinstance(right, str):
         for family in _BY_SIZE:
             if left in family and right in family:
@@ -135,11 +137,13 @@ def merge_row_types(left: ColumnType, right: ColumnType) -> ColumnType | None:
         if left == right:
             return left
         return _merge_scalars(left, right)
+
     if isinstance(left, list) and isinstance(right, list) and len(left) == len(right) == 2:
         item = merge_row_types(left[1], right[1])
         if item is None:
             return None
         return ["list", item]
+
     return None
 
 
@@ -148,7 +152,8 @@ def widest_type(column_type: str) -> str:
     if match := _ARROW_DECIMAL.match(column_type):
         return f"decimal {max(SCALE, int(match[1]))}"
     if match := _ARROW_TIMESTAMP.match(column_type):
-        zone = match[1]  # The unit does not matter, because the writer rejects nanoseconds.
+        # The unit does not matter, because the writer rejects nanoseconds.
+        zone = match[1]
         if zone:
             return f"datetime {zone}"
         return "datetime"

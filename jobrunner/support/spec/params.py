@@ -72,6 +72,7 @@ class TaskParams:
         """Return a parameter, converted to the type of `default`. Raises SpecError."""
         if name not in names_read:
             names_read.add(name if isinstance(name, str) and len(names_read) < _NAMES_READ_MAX else ALL)
+
         if name not in self._params:
             if default is MISSING:
                 names = ", ".join(sorted(self._params)) or "none"
@@ -79,6 +80,7 @@ class TaskParams:
             if self._params and len(self._unset) < _REPORTED_UNSET_MAX:
                 self._unset.add(name)
             return default
+
         self._read.add(name)
         if default is MISSING or default is None or isinstance(default, str):
             return self._params[name]
@@ -86,7 +88,9 @@ class TaskParams:
         value_type = type(default)
         if value_type is int or value_type is float or not _is_collection(default):
             return _parse_scalar(name, text, value_type)
-        cached_default, value = self._values.get(name, (None, None))  # Parsing once per record would be too slow.
+
+        # Parsing once per record would be too slow.
+        cached_default, value = self._values.get(name, (None, None))
         if type(cached_default) is not value_type or not _has_same_types(cached_default, default):
             value = _parse_collection(name, text, default)
             self._values[name] = default, value
@@ -145,7 +149,8 @@ def _invalid_value_error(name: str, text: str, expected: str) -> SpecError:
 
 
 def _parse_scalar(name: str, text: str, value_type: Any) -> Any:
-    if value_type.__name__ in ("bool", "bool_"):  # Python's and numpy's bool() treat any non-empty string as true.
+    # Python's and numpy's bool() treat any non-empty string as true.
+    if value_type.__name__ in ("bool", "bool_"):
         if text.lower() not in _BOOLS:
             raise _invalid_value_error(name, text, "true or false")
         return _BOOLS[text.lower()]
@@ -163,6 +168,7 @@ def _parse_collection(name: str, text: str, default: Any) -> Any:
         return _parse_literal(name, text, (dict,), 'a dict in JSON, such as {"a": 1}')
     if value_type not in (list, tuple, set, frozenset):
         raise _invalid_value_error(name, text, f"a {value_type.__name__}: make the default a list, tuple, set or dict")
+
     expected = 'a list in JSON, such as ["a", "b"]'
     if _LITERAL.fullmatch(text.strip()):
         items = _parse_literal(name, text, (list, tuple, set), expected)
@@ -175,6 +181,7 @@ def _parse_collection(name: str, text: str, default: Any) -> Any:
         if types is None:
             raise _invalid_value_error(name, text, f"{expected}, which a default with nested or mixed items needs")
         items = [_parse_scalar(name, *item) for item in zip(strings, types, strict=True)]
+
     try:
         return value_type(items)
     except TypeError as error:  # A set cannot hold lists.

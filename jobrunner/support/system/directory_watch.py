@@ -35,4 +35,6 @@ async def run_in_own_directory(daemon: Coroutine[Any, Any, int], file: Path, uui
         done, _ = await asyncio.wait({daemon_task}, timeout=_CHECK_INTERVAL_S)
         if done:
             return daemon_task.result()
-        await asyncio.to_thread(check_own_directory, str(file), uuid)  # In a thread, because the disk may be slow.
+
+        # Check in a thread, because the disk may be slow.
+        await asyncio.to_thread(check_own_directory, str(file), uuid)

@@ -154,7 +154,8 @@ class RealFile:
     def close(self) -> None:
         if self._fd >= 0:
             os.close(self._fd)
-        self._fd = -1  # A second close could hit a reused descriptor.
+        # A second close could hit a reused descriptor.
+        self._fd = -1
 
 
 class RealFileSystem:
@@ -245,7 +246,8 @@ def write_atomically(
                     file.sync()
             files.rename(temporary, path)
         except OSError:
-            with contextlib.suppress(OSError):  # A partial file would keep a full disk full.
+            # A partial file would keep a full disk full.
+            with contextlib.suppress(OSError):
                 files.unlink(temporary)
             raise
         if sync_name:

@@ -28,7 +28,8 @@ class Forker:
         """Fork a child. Return its pid and a connection to it."""
         parent_end, child_end = Pipe()
         with child_end:
-            self._control.send(None)  # None requests a fork. Any other request holds the arguments of `os.waitpid`.
+            # None requests a fork. Any other request holds the arguments of `os.waitpid`.
+            self._control.send(None)
             send_handle(self._control, child_end.fileno(), 0)
             return self._control.recv(), parent_end
 

@@ -14,7 +14,8 @@ def gc_paused(*, freezes: bool = True) -> Iterator[None]:
     copy-on-write. Never freeze in the user's process, where frozen cycles would leak until exit.
     """
     was_enabled = gc.isenabled()
-    if was_enabled:  # If another thread has paused the collector, disabling it now could undo that thread's `enable`.
+    # If another thread has paused the collector, disabling it now could undo that thread's `enable`.
+    if was_enabled:
         gc.disable()
     try:
         yield

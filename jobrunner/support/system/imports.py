@@ -30,7 +30,8 @@ def fast_imports() -> Iterator[None]:
             young_objects = gc.get_count()[0]
             yield
             if gc.get_count()[0] - young_objects > _PROMOTED_OBJECTS_MIN and not gc.get_freeze_count():
-                gc.freeze()  # Together, these calls move all objects to the oldest generation without visiting them.
+                # Together, these calls move all objects to the oldest generation without visiting them.
+                gc.freeze()
                 gc.unfreeze()
     finally:
         if shortens_spin:

@@ -51,7 +51,8 @@ def other_owner(path: StrPath) -> str:
 
 
 def _other_owner(path: StrPath, status: os.stat_result) -> str:
-    if status.st_uid in (os.geteuid(), 0, os.stat("/").st_uid):  # In a user namespace, root's uid may not be 0.
+    # In a user namespace, root's uid may not be 0.
+    if status.st_uid in (os.geteuid(), 0, os.stat("/").st_uid):
         return ""
     return f"{path} belongs to another user (uid {status.st_uid})"
 

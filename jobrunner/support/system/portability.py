@@ -94,7 +94,8 @@ def start_process(main: Callable[[], None], *, close: Iterable[socket.socket] = 
     with gc_paused(freezes=False):
         pid = os.fork()
         if pid == 0:
-            gc.freeze()  # The finalizers of the parent's garbage must not run here too.
+            # The finalizers of the parent's garbage must not run here too.
+            gc.freeze()
     if pid == 0:
         for sock in close:
             sock.close()
@@ -164,7 +165,8 @@ def parent_death_hook() -> Callable[[], None]:
 
     def hook() -> None:
         arm()
-        if os.getppid() != parent:  # The parent died before the call above.
+        # The parent may have died before the call above.
+        if os.getppid() != parent:
             os._exit(1)
 
     return hook
@@ -183,7 +185,8 @@ def _watchdog() -> int:
         except BrokenPipeError:
             os.close(_watchdogs.pop(os.getpid()))
     reader, pipe = os.pipe()
-    detach = ["/bin/sh", "-c", 'exec 3<&0; "$@" <&3 &', "sh"]  # Detach it, because fork servers kill their children.
+    # Detach the process, because fork servers kill their children.
+    detach = ["/bin/sh", "-c", 'exec 3<&0; "$@" <&3 &', "sh"]
     try:
         null = subprocess.DEVNULL
         subprocess.call([*detach, *_python_command(_watch)], stdin=reader, stdout=null, stderr=null, process_group=0)
@@ -225,7 +228,8 @@ def kill_group(pid: int) -> None:
         descendant_pids = descendants(pid)
     with contextlib.suppress(ProcessLookupError, PermissionError):
         os.killpg(pid, signal.SIGKILL)
-    for victim in (pid, *descendant_pids):  # The child may not have created its group yet.
+    # The child may not have created its group yet.
+    for victim in (pid, *descendant_pids):
         with contextlib.suppress(ProcessLookupError, PermissionError):
             os.kill(victim, signal.SIGKILL)
 
@@ -248,7 +252,8 @@ def reap_child(pid: int = -1) -> tuple[int, int] | None:
     Return its pid and its exit status, which is negative for a signal. Raises ChildProcessError if there is no child.
     """
     status = None
-    if LINUX:  # Kill the group first: the pid cannot be reused until the child is reaped.
+    # Kill the group first: the pid cannot be reused until the child is reaped.
+    if LINUX:
         flags = os.WEXITED | os.WNOWAIT | os.WNOHANG
         if pid == -1:
             dead = os.waitid(os.P_ALL, 0, flags)
@@ -261,7 +266,9 @@ def reap_child(pid: int = -1) -> tuple[int, int] | None:
         pid, status = os.waitpid(pid, os.WNOHANG)
     if not pid:
         return None
-    with contextlib.suppress(ProcessLookupError, PermissionError):  # macOS raises EPERM for a group of only zombies.
+
+    # macOS raises EPERM for a group of only zombies.
+    with contextlib.suppress(ProcessLookupError, PermissionError):
         os.killpg(pid, signal.SIGKILL)
     if status is None:
         _, status = os.waitpid(pid, 0)
@@ -280,7 +287,8 @@ def wait_for_child() -> None:
 def enlarge_pipe(fd: int) -> int:
     """Raise a pipe's capacity if that is possible, and return the capacity that can be relied on."""
     if LINUX:
-        with contextlib.suppress(OSError):  # The user's pipes have reached their memory limit.
+        # The user's pipes have reached their memory limit.
+        with contextlib.suppress(OSError):
             return fcntl.fcntl(fd, fcntl.F_SETPIPE_SZ, _PIPE_BYTES)
     return 1 << 12  # One page, the smallest capacity.
 
@@ -309,7 +317,9 @@ def inherited_attributes() -> list[str]:
         with contextlib.suppress(OSError):
             status = Path("/proc/self/status").read_text(errors="replace").splitlines()
             return attributes + [line for line in status if line.startswith(("Umask:", "Cpus_allowed:"))]
-    umask = os.umask(0o077)  # POSIX can read the umask only by setting it, which briefly affects other threads.
+
+    # POSIX can read the umask only by setting it, which briefly affects other threads.
+    umask = os.umask(0o077)
     os.umask(umask)
     return [*attributes, oct(umask)]
 
@@ -387,7 +397,8 @@ def _children_by_parent() -> dict[int, list[int]]:
                 parent = int(_stat(name)[1])
                 table.setdefault(parent, []).append(int(name))
     else:
-        for pid in filter(None, psutil.pids()):  # On macOS, process 0 is its own parent.
+        # On macOS, process 0 is its own parent.
+        for pid in filter(None, psutil.pids()):
             with contextlib.suppress(psutil.Error):
                 table.setdefault(psutil.Process(pid).ppid(), []).append(pid)
     return table
@@ -453,7 +464,8 @@ def open_files() -> set[tuple[int, int]]:
 def has_open_output() -> bool:
     """Return whether a file, device or pipe to another process is open for writing, besides stdout and stderr."""
     written_inodes = set()
-    read_pipe_inodes = set()  # Event loops wake themselves through pipes of which they hold both ends.
+    # Event loops wake themselves through pipes of which they hold both ends.
+    read_pipe_inodes = set()
     for _, status, access_mode in _open_descriptors():
         inode = (status.st_dev, status.st_ino)
         kind = stat.S_IFMT(status.st_mode)
@@ -599,7 +611,8 @@ def sync_data(fd: int) -> None:
     """Flush a file's data to disk."""
     if LINUX:
         os.fdatasync(fd)
-    elif hasattr(fcntl, "F_FULLFSYNC"):  # On macOS, fsync does not flush the drive's cache.
+    elif hasattr(fcntl, "F_FULLFSYNC"):
+        # On macOS, fsync does not flush the drive's cache.
         fcntl.fcntl(fd, fcntl.F_FULLFSYNC)
     else:
         os.fsync(fd)
@@ -610,7 +623,8 @@ def packet_socketpair(packet_bytes: int) -> tuple[socket.socket, socket.socket]:
     if LINUX:
         return socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
     pair = socket.socketpair(socket.AF_UNIX, socket.SOCK_DGRAM)
-    for sock in pair:  # The buffer size limits the packet size, by default to 2 KiB on macOS.
+    # The buffer size limits the packet size, by default to 2 KiB on macOS.
+    for sock in pair:
         sock.setsockopt(socket.SOL_SOCKET, socket.SO_SNDBUF, 2 * packet_bytes)
         sock.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, 2 * packet_bytes)
     return pair

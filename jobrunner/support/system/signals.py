@@ -19,7 +19,8 @@ def signal_handler(handler: Callable[..., object] | signal.Handlers, *numbers: i
         yield
     finally:
         for number, previous in old_handlers.items():
-            signal.signal(number, previous or signal.SIG_DFL)  # `previous` is None if native code had set the handler.
+            # `previous` is None if native code had set the handler.
+            signal.signal(number, previous or signal.SIG_DFL)
 
 
 def signal_name(number: int) -> str:
