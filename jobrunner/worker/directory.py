@@ -73,17 +73,21 @@ def open_directory(path: str, cluster_id: str) -> Directory:
             os.mkdir(os.path.join(path, name), mode=0o700)
         except FileExistsError:
             pass
-        except FileNotFoundError:  # Recreating the parent would produce an invalid cluster directory.
+        except FileNotFoundError:
+            # Recreating the parent would produce an invalid cluster directory.
             raise SpecError(f"{os.path.dirname(path)} is gone", path=path) from None
+
     file = os.path.join(path, IDENTITY_FILE)
     if not os.path.exists(file):
         write_new_identity(path, cluster_id)
+
     lock = os.open(file, os.O_RDONLY | os.O_CLOEXEC)
     try:
         fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
     except OSError:
         os.close(lock)
         raise SpecError(f"{path} is in use by another worker process", path=path) from None
+
     try:
         identity = json.loads(Path(file).read_bytes())
         directory_id = DirectoryId(identity["uuid"])
@@ -194,14 +198,18 @@ def drop_job(directory: Directory, job: JobId, blobs: list[Hash]) -> list[str]:
     original path is returned.
     """
     paths = [directory.below(folder, job) for folder in _JOB_FOLDERS]
-    for blob in blobs:  # Delete now: a later deletion could hit the next job's blob with the same hash.
+
+    # Delete now: a later deletion could hit the next job's blob with the same hash.
+    for blob in blobs:
         with contextlib.suppress(OSError):
             if os.path.getsize(blob_file(directory, blob)) <= _UNLINK_BYTES_MAX:
                 os.unlink(blob_file(directory, blob))
+
     with contextlib.suppress(OSError):
         # The names of temporary files, and of the files extracted from a job's code, start with the blob's hash.
         names = os.listdir(directory.below("blobs"))
         paths += [directory.below("blobs", name) for name in names if name.partition(".")[0] in blobs]
+
     to_delete = []
     for path in paths:
         trash = directory.below("trash", uuid.uuid4().hex)
@@ -221,7 +229,8 @@ def delete_leftovers(directory: Directory) -> None:
     Blobs are deleted too, because this agent does not know their jobs and could never evict them.
     """
     for folder in ("responses", "blobs", "scratch", "tmp", "trash"):
-        empty_directory(directory.below(folder))  # Keep the folder: recreating it could fail on a full disk.
+        # Keep the folder: recreating it could fail on a full disk.
+        empty_directory(directory.below(folder))
         make_directories(directory.below(folder), levels=1)
 
 

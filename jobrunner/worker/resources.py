@@ -34,7 +34,8 @@ def find_gpus(setting: str, environ: Mapping[str, str] = os.environ, devices: st
         if setting and (len(set(names)) < len(names) or not all(map(_NAME.fullmatch, names))):
             raise SpecError(f"worker.gpus must be none or distinct names such as 0,1 or GPU-3f..., not {setting!r}")
         valid: list[str] = []
-        for name in names:  # CUDA ignores everything after the first invalid name.
+        # CUDA ignores everything after the first invalid name.
+        for name in names:
             if not _NAME.fullmatch(name) or name == "-1" or name in valid:
                 break
             valid.append(name)

@@ -105,13 +105,16 @@ class AttemptTable:
             return [LogRejection(f"instruction for session {message.session}, current session is {self.session}")]
         if message.epoch < self.epoch:
             return [LogRejection(f"instruction from stale epoch {message.epoch}, current epoch is {self.epoch}")]
+
         self.leader(message.epoch)
         if message.sequence <= self._last_sequence:
             return [LogRejection(f"duplicate instruction {message.sequence}, last was {self._last_sequence}")]
+
         self._last_sequence = message.sequence
         self.sequence = max(self.sequence, message.abandoned_up_to)
         if message.sequence == self.sequence + 1:
             self.sequence = message.sequence
+
         actions: list[Action] = []
         for item in message.items:
             if isinstance(item, worker_protocol.Start):
@@ -252,8 +255,10 @@ class AttemptTable:
         slot = self._slots.pop(number, None)
         if slot is None:
             return []
-        if slot.end is not None:  # The agent killed the slot for a timeout or for its memory use.
+        if slot.end is not None:
+            # The agent killed the slot for a timeout or for its memory use.
             cause, message = slot.end
+
         actions: list[Action] = []
         if (token := slot.token) is not None:
             attempt = self._attempts[token]
@@ -265,6 +270,7 @@ class AttemptTable:
                 self._end(attempt, failure, slot)
             else:
                 self._make_ready(attempt)
+
         if slot.job_to_forget is not None and slot.job_to_forget not in self.jobs():
             actions.append(ForgetJob(slot.job_to_forget))
         return actions + self._fill_slots()
@@ -441,7 +447,8 @@ class AttemptTable:
         actions: list[Action] = []
         for number, slot in self._slots.items():
             if slot.job == item.job and (slot.token or slot.is_dying):
-                slot.job_to_forget = item.job  # Delete the job's files again once this slot has exited.
+                # Delete the job's files again once this slot has exited.
+                slot.job_to_forget = item.job
             if slot.owner == item.job and not slot.is_dying:
                 actions.append(self._kill(number, "the job has ended"))
         for token, attempt in list(self._attempts.items()):
@@ -458,7 +465,8 @@ class AttemptTable:
     def _resize(self, slots: int) -> list[Action]:
         """Set the slot count and kill surplus idle slots, whose memory and GPUs may now go to another application."""
         self.slots_max = slots
-        choice = room_to_resume(self._slots, 0, slots_max=slots)  # Making room for 0 slots evicts only the surplus.
+        # Making room for 0 slots evicts only the surplus.
+        choice = room_to_resume(self._slots, 0, slots_max=slots)
         return [self._kill(number, "its reservation has ended") for number in choice.to_evict]
 
     def _open_slot(self, owner: JobId | None, size: AttemptSize, gpus: tuple[str, ...] = ()) -> StartSlot:
@@ -483,6 +491,7 @@ class AttemptTable:
         for runs_user_code, ready in self._ready.items():
             if not ready:
                 continue
+
             waiting_stages = self._waiting_stages()
             skipped = []
             while ready:
@@ -503,6 +512,7 @@ class AttemptTable:
                     elif attempt.phase is AttemptPhase.READY:
                         break
                 heappop(ready)
+
             for entry in skipped:
                 heappush(ready, entry)
         return actions

@@ -112,6 +112,7 @@ def choose_slot(
                 return SlotChoice(number)
             idle.append(number)
         used_slots += slot.width
+
     to_evict = []
     while used_slots + size.slots > slots_max and idle:
         to_evict.append(idle.pop(0))
@@ -120,13 +121,15 @@ def choose_slot(
         return SlotChoice(has_capacity=False)
     if not size.milli_gpus:
         return SlotChoice(to_evict=tuple(to_evict))
+
     milli_gpus_used = Counter[str]()
     for slot in slots.values():
         for gpu in slot.gpus:
             milli_gpus_used[gpu] += slot.milli_gpus // len(slot.gpus)
     gpu_count = max(1, size.milli_gpus // 1000)
     free_gpus = tuple(gpu for gpu in gpus if milli_gpus_used[gpu] + size.milli_gpus // gpu_count <= 1000)[:gpu_count]
-    if len(free_gpus) < gpu_count:  # Evict idle slots that hold GPUs. The attempt waits until they have exited.
+    if len(free_gpus) < gpu_count:
+        # Evict idle slots that hold GPUs. The attempt waits until they have exited.
         holders = tuple(number for number in idle + to_evict if set(slots[number].gpus).intersection(gpus))
         return SlotChoice(to_evict=holders, has_capacity=False)
     return SlotChoice(to_evict=tuple(to_evict), gpus=free_gpus)

@@ -111,31 +111,36 @@ class Agent:
         self.address = ""
         self._load_web = load_web
         self._settings = config.settings
-        self._core = AttemptTable(  # The state machine of attempts and slots. It does no I/O, and returns actions.
+        self._core = AttemptTable(
             config.slots,
             slot_attempts_max=config.settings.attempt.slot_attempts_max,
             gpus=config.gpus,
             retry_wait_s=config.settings.worker.retry_wait_ms / 1000,
         )
+
         self._directory = open_directory(config.directory, config.cluster_id)
         self._blocks = Path(self._directory.below("blocks"))
         self._finished_work_roots = config.finished or (self._directory.below(FINISHED),)
         self._pool = Pool(fork_server, self)
         self._decoder = message_decoder()
+
         self._early_instructions: deque[Instruct] = deque(maxlen=_EARLY_INSTRUCTIONS_MAX)
         self._stopping: asyncio.Future[int] = asyncio.get_running_loop().create_future()
         self._was_terminated = False
         self._tasks: set[asyncio.Task[None]] = set()
+
         # By job, what finished attempts pass on to the next ones, which may run in new processes.
         self._consecutive_failures: dict[JobId, list[dict[str, int]]] = {}
         self._scratch: dict[int, str] = {}  # Scratch directory of each slot that has run an attempt.
         self._importing: dict[Token, JobId] = {}  # Attempts that wait for the import of their job's modules.
         self._preparing: dict[Token, asyncio.Task[None]] = {}
         self._jobs_with_replay_blobs: set[JobId] = set()  # Unfinished jobs with blobs kept for `jobrunner replay`.
+
         self._memory = MemoryWatch()
         self._thread_variables = missing_thread_variables()  # Names such as OMP_NUM_THREADS that the user has not set.
         self._actions: deque[actions.Action] = deque()  # The action at the front is the one in progress.
         self._slot_memory = memory_share(config.settings.worker.memory_bytes, slots=config.slots or 1)
+
         self._totals = WorkerTotals()
         self._log_store = LogArchive(config.settings, config.cluster_dir)
         self._server = make_server(
@@ -157,6 +162,7 @@ class Agent:
         bound = await self._server.start(config.host, config.port)
         host, port = split_address(bound)
         self.address = join_address(config.advertised_host or host, config.advertised_port or port)
+
         self._masters = MasterClient(
             config.masters,
             cluster_id=config.cluster_id,
@@ -168,11 +174,13 @@ class Agent:
             on_push=self._on_push,
             settings=self._settings,
         )
+
         parts = WorkerParts(
             config=config, core=self._core, masters=self._masters, server=self._server, totals=self._totals
         )
         self._server.generation = parts.token_generation
         self._web_handler = self._server.frontend = LazyHandler(self._load_web, parts)
+
         self._artifacts = ArtifactCache(
             self._directory, self._masters, self._settings, config.cluster_dir, in_use=self._core.requests
         )
@@ -184,6 +192,7 @@ class Agent:
             finished=self._finished_work_roots,
             limits=self._settings.resume,
         )
+
         number = config.name if self._directory.number is None else self._directory.number
         hello = RegisterWorker(
             directory=self._directory.uuid,
@@ -206,6 +215,7 @@ class Agent:
         self._input_waits = InputWaits(
             self._core, self._artifacts, perform=self.perform, may_retry=self._session.may_retry
         )
+
         logger.info("worker-%d serves at %s (bound to %s), %d slots", config.name, self.address, bound, config.slots)
         self._spawn(self._keep_session())
         self._spawn(self._janitor.run())
@@ -213,6 +223,7 @@ class Agent:
         self._spawn(self._tick())
         self._spawn(self._input_waits.run())
         self._spawn(watch_load(self._session, self._directory.path, config.capacity.memory_bytes))
+
         try:
             return await self._stopping
         finally:
@@ -241,7 +252,8 @@ class Agent:
             return False
         try:
             return bool(self._core.jobs() or jobs_with_files(self._directory))
-        except OSError:  # The directory is gone, so there is no output to hand over.
+        except OSError:
+            # The directory is gone, so there is no output to hand over.
             return False
 
     async def _drain_and_stop(self) -> None:
@@ -305,7 +317,8 @@ class Agent:
             for slot, start in self._core.running()
         ]
         for watched, size in self._memory.check(running, time.monotonic()):
-            if size is None:  # The attempt is over its limit, and gets a warning before it is killed.
+            if size is None:
+                # The attempt is over its limit, and gets a warning before it is killed.
                 self._pool.warn_slot(watched.slot)
             else:
                 text = memory_message(size, watched.limit)
@@ -327,7 +340,8 @@ class Agent:
             self._masters.set_masters(message.index, [master.address for master in message.masters])
         elif isinstance(message, Instruct):
             if message.session > self._core.session:
-                self._early_instructions.append(message)  # The instruction arrived before the registration response.
+                # The instruction arrived before the registration response.
+                self._early_instructions.append(message)
             else:
                 self._instruct(message)
         else:
@@ -415,7 +429,8 @@ class Agent:
         task.add_done_callback(lambda done: self._preparing.pop(start.token, None))
 
     def _is_prepared(self, start: Start, plan: JobPlan) -> bool:
-        if plan.listing is not None:  # The splits are stored outside the plan, so the attempt may have to fetch one.
+        if plan.listing is not None:
+            # The splits are stored outside the plan, so the attempt may have to fetch one.
             return False
         if start.kind in USER_KINDS and not self._pool.has_imported(plan.job):
             return False
@@ -453,7 +468,8 @@ class Agent:
                 return self._fail(start, failure.cause, failure.message, failure.traceback)
             except (UnknownJob, JobEnded) as error:
                 return self._fail(start, EndCause.OPERATOR, str(error))
-            except (Unavailable, CorruptData, Refused) as error:  # Another master may have an intact copy.
+            except (Unavailable, CorruptData, Refused) as error:
+                # Another master may have an intact copy.
                 if not isinstance(error, Unavailable):
                     refusals += 1
                 failing_since = failing_since or time.monotonic()
@@ -463,7 +479,8 @@ class Agent:
                 await asyncio.sleep(_RETRY_S)
             except (OSError, JobrunnerError) as error:
                 return self._fail(start, EndCause.STORAGE, str(error))
-            except Exception as error:  # A bug. Fail the attempt, or it would never be reported.
+            except Exception as error:
+                # A bug. Fail the attempt, or it would never be reported.
                 logger.exception("%s: preparation failed", start.attempt)
                 return self._fail(start, EndCause.STORAGE, f"{type(error).__name__}: {error}")
 
@@ -486,10 +503,12 @@ class Agent:
         code = await self._artifacts.blob(plan.code)
         for blob in plan.large_blobs.values():
             await self._artifacts.large_blob(job, blob)
+
         if not self._pool.has_imported(job):
             for idle_job in self._idle_jobs()[:-_IDLE_JOBS_MAX]:
                 self.perform(self._core.kill_idle_slots(idle_job))
                 self._pool.forget(idle_job)
+
         log = AttemptLog(
             self.config.cluster_dir,
             os.path.join(self.config.cluster_dir, "jobs", job, "logs", "import", f"worker-{self.config.name}"),
@@ -497,6 +516,7 @@ class Agent:
         )
         plan_file = blob_file(self._directory, start.plan)
         request = ipc.ImportModules(code, plan_file, plan.attempt.import_timeout_ms, plan.has_requirements)
+
         self._importing[start.token] = job
         try:
             await self._pool.import_modules(job, request, log)
@@ -519,12 +539,14 @@ class Agent:
         plan = self._artifacts.cached_plan(start.plan)
         outputs = self._artifacts.cached_outputs(start)
         assert plan is not None and outputs is not None, start
+
         limits = plan.attempt
         scratch = self._scratch[slot] = self._directory.below("scratch", start.attempt.job, f"slot-{slot}")
         split = ""
         if plan.listing is not None and plan.reads_split(start.attempt):
             split = split_file(self._directory, start.attempt)
         passed_on = self._consecutive_failures.get(start.attempt.job)
+
         run = ipc.ExecuteAttempt(
             start,
             plan=self._directory.below("blobs", start.plan),
@@ -563,10 +585,12 @@ class Agent:
         if isinstance(message, ipc.CallsWanted):
             self._spawn(self._reserve_calls(slot, message.request))
             return
+
         report = message.report
         has_counts = isinstance(report, MapResult | OutputResult) or message.consecutive_failures
         if has_counts and self._core.running_on(slot) is not None:
             self._consecutive_failures.setdefault(report.attempt.job, []).append(message.consecutive_failures)
+
         if isinstance(report, AttemptFailure):
             start = self._core.running_on(slot)
             report = msgspec.structs.replace(report, tail=self._pool.tail(slot))
@@ -575,6 +599,7 @@ class Agent:
         elif isinstance(report, MapResult | OutputResult) and (install_us := self._pool.install_us(report.attempt.job)):
             notes = msgspec.structs.replace(report.notes, install_us=install_us)
             report = msgspec.structs.replace(report, notes=notes)
+
         self.perform(self._core.ended(report, message.run_us, needs_new_process=message.needs_new_process))
 
     def _on_input_missing(self, slot: int, request: ipc.InputStalled | ipc.InputWanted) -> None:
@@ -588,7 +613,8 @@ class Agent:
             self._session.report_lost(start.attempt, request.lost, request.kind)
         self._input_waits.add(start.attempt, request)
         if not request.lost or request.kind is not LossKind.UNREACHABLE:
-            self._session.send_heartbeat()  # Maps are being rerun, and the leader may need this slot for them.
+            # Maps are being rerun, and the leader may need this slot for them.
+            self._session.send_heartbeat()
 
     async def _reserve_calls(self, slot: int, request: ReserveCalls) -> None:
         """Pass a slot's request for rate limit permits to the leader. Without a leader, tell the slot to ask again."""

@@ -90,7 +90,8 @@ class ArtifactCache:
     async def plan(self, job: JobId, plan: Hash) -> JobPlan:
         if plan not in self._plans:
             path = await self._plan_file(job, plan)
-            if plan not in self._plans:  # Another attempt may have waited for the same fetch.
+            # Another attempt may have waited for the same fetch.
+            if plan not in self._plans:
                 with open(path, "rb") as file:
                     self._plans[plan] = decode_plan(file.read())
         return self._plans[plan]
@@ -179,7 +180,9 @@ class ArtifactCache:
         candidates = self._large_blobs.pop(job, set())
         for plan in [plan for plan, cached in self._plans.items() if cached.job == job]:
             candidates |= {plan, self._plans.pop(plan).code}
-        if running <= self.jobs():  # Every running job's plan is cached, so any blob that no plan uses can be dropped.
+
+        # If every running job's plan is cached, any blob that no plan uses can be dropped.
+        if running <= self.jobs():
             candidates |= {name for _, name in self._files}
         used_blobs = set(self._plans) | {cached.code for cached in self._plans.values()}
         used_blobs.update(*self._large_blobs.values())
@@ -248,7 +251,8 @@ class ArtifactCache:
         for other in older.difference(self._in_use()):
             evicted = self._outputs.pop(other)
             if evicted.file:
-                with contextlib.suppress(OSError):  # If this fails, the file is deleted with the job.
+                # If this fails, the file is deleted with the job.
+                with contextlib.suppress(OSError):
                     os.unlink(evicted.file)
 
     async def _get_or_fetch(self, cache: dict[Key, T], key: Key, fetch: Callable[[], Coroutine[Any, Any, T]]) -> T:

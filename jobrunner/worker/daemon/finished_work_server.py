@@ -51,7 +51,9 @@ def finished_work_routes(root: str, limits: ResumeSection) -> list[web.RouteDef]
             start = int(_checked(request.query.get("start"), _NUMBER))
             length = int(_checked(request.query["length"], _NUMBER))
             return web.Response(body=store.read(name, start, min(length, os.path.getsize(path))))
-        os.stat(path)  # Raise any error here, where `_in_thread` converts it to an HTTP status.
+
+        # Raise any error here, where `_in_thread` converts it to an HTTP status.
+        os.stat(path)
         return web.FileResponse(path)
 
     def delete(request: web.Request) -> web.StreamResponse:

@@ -76,7 +76,8 @@ async def _serve_log(request: web.Request, cluster_dir: str, store: LogArchive) 
 
 def _read_log(cluster_dir: str, store: LogArchive, attempt: AttemptId, stream: str, offset: int) -> LogChunk | None:
     chunk = read_log(cluster_dir, attempt, stream=stream, offset=offset, bytes_max=_BYTES_MAX)
-    if chunk is None or not chunk.total:  # The attempt may have run on another host.
+    # The attempt may have run on another host.
+    if chunk is None or not chunk.total:
         try:
             return store.read(attempt, stream=stream, offset=offset, bytes_max=_BYTES_MAX) or chunk
         except Exception as error:  # Each storage library raises its own exception types.

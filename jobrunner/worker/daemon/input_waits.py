@@ -90,6 +90,7 @@ class InputWaits:
                 self._poll_count = 0
             await asyncio.sleep(_BACKOFF.pause_s(self._poll_count))
             self._poll_count += 1
+
             stages = {(wait.attempt.job, wait.request.stage) for wait in self._pending_waits()}
             stages |= {(job, stage) for job, stage in self._stalled if job in self._core.jobs()}
             # Clear before the first await, so that an attempt that stalls during a poll is served in the next round.
@@ -99,6 +100,7 @@ class InputWaits:
                     await self._poll(job, stage)
                 except (JobrunnerError, OSError) as error:
                     self._poll_failed(job, stage, error)
+
             self._waits = {token: wait for token, wait in self._waits.items() if self._core.is_waiting(token)}
             if not self._waits and not self._stalled:
                 self._has_waits.clear()

@@ -190,6 +190,7 @@ class MasterSession:
                 session=core.session, epoch=core.epoch, sequence=core.sequence, held=core.held(), load=self.load
             )
             self.load = None
+
             try:
                 response = await self._masters.call(
                     heartbeat, deadline_s=self._heartbeat_s, timeout_s=self._heartbeat_s
@@ -201,8 +202,10 @@ class MasterSession:
                 self._leaderless_at = time.monotonic()
             else:
                 assert isinstance(response, worker_protocol.WorkerHeartbeatAck), response
-                core.leader(response.epoch)  # Records the epoch, so that instructions of older leaders are rejected.
+                # Records the epoch, so that instructions of older leaders are rejected.
+                core.leader(response.epoch)
                 self._heartbeat_s = response.heartbeat_ms / 1000 or self._heartbeat_s
+
             # Avoid asyncio.wait_for: in Python 3.11 it can swallow a cancellation that races with the event.
             with contextlib.suppress(TimeoutError):
                 async with asyncio.timeout(self._heartbeat_s):

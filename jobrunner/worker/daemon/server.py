@@ -66,7 +66,8 @@ class WorkerParts(msgspec.Struct, frozen=True):
         request = ReadKeys(generation_key(user), exact=True)
         keys = await self.masters.call(request, deadline_s=self.config.settings.probe_timeout_s)
         assert isinstance(keys, KeyPage)
-        return keys.items[0].modified if keys.items else 0  # The generation is the revision of the key's last change.
+        # The generation is the revision of the key's last change.
+        return keys.items[0].modified if keys.items else 0
 
 
 def make_server(

@@ -79,7 +79,8 @@ class ChildLink(Generic[_T]):
         except OSError:
             data = b""
         self._received += self._frames.feed(data)
-        while self._received:  # Callbacks may call `drain`. The queue preserves message order.
+        # Callbacks may call `drain`. The queue preserves message order.
+        while self._received:
             self._on_message(self._received.popleft())
         if not data and self.open:
             self.close()
@@ -220,7 +221,8 @@ class ChildOutput:
     def _write(self, data: bytes, stream: Callable[[AttemptLog], StreamLog]) -> None:
         log = self.log()
         if log is not None:
-            with contextlib.suppress(OSError):  # A full disk loses log output but does not fail the attempt.
+            # A full disk loses log output but does not fail the attempt.
+            with contextlib.suppress(OSError):
                 stream(log).write(data)
 
 

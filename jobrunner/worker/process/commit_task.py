@@ -41,6 +41,7 @@ def run_commit_task(run: ipc.ExecuteAttempt, plan: JobPlan) -> CommitTaskResult:
     outcome = CommitOutcome.DONE
     detail = ""
     report = None
+
     try:
         if start.kind is TaskKind.SETUP:
             committer.set_up()
@@ -54,12 +55,14 @@ def run_commit_task(run: ipc.ExecuteAttempt, plan: JobPlan) -> CommitTaskResult:
             outcome, report = retract_job(committer, plan)
         else:
             assert start.kind is TaskKind.CLEANUP, start.kind
-            if not committer.clean_up():  # The job's marker file is missing, so this host may not see its storage.
+            if not committer.clean_up():
+                # The job's marker file is missing, so this host may not see its storage.
                 committer.prove_access()
     except CommitRefused as error:
         if start.kind is TaskKind.PUBLISH and getattr(error.__cause__, "errno", None) in _HOST_SPECIFIC_ERRORS:
             raise StorageFailed(error.message, url=plan.output.url) from error
         outcome, detail = CommitOutcome.REFUSED, str(error)
+
     return CommitTaskResult(start.attempt, start.token, outcome, detail, report=report)
 
 

@@ -81,7 +81,8 @@ def _check_numpy() -> None:
     """Reject pyarrow 26 or later with numpy 1. pyarrow would fail to import, but does not declare the conflict."""
     numpy = find_spec("numpy")
     if numpy is None or os.path.isdir(os.path.join(os.path.dirname(numpy.origin or ""), "strings")):
-        return  # Only numpy 2 has `numpy.strings`. Returning early avoids the slow import below.
+        # Only numpy 2 has `numpy.strings`. Returning early avoids the slow import below.
+        return
     from importlib.metadata import PackageNotFoundError, version
 
     with contextlib.suppress(PackageNotFoundError):
@@ -163,7 +164,9 @@ class ForkServer:
                 self.agent.send(failure)
             for fd in fds:
                 os.close(fd)
-            time.sleep(_FORK_BACKOFF_S)  # Back off, because the agent retries immediately.
+
+            # Back off, because the agent retries immediately.
+            time.sleep(_FORK_BACKOFF_S)
             return
         if pid == 0:
 
@@ -230,7 +233,9 @@ class ForkServer:
     def _kill_all(self) -> None:
         for pid in self._pids.values():
             portability.kill_group(pid)
-        for _ in range(100):  # Orphans of killed processes are reparented here and may have children too.
+
+        # Orphans of killed processes are reparented here and may have children too.
+        for _ in range(100):
             processes.reap()
             survivors = portability.children()
             if not survivors:
@@ -243,11 +248,13 @@ class ForkServer:
 
 
 def _base_main(sock: socket.socket, preload: Sequence[str]) -> None:
-    processes.begin_child([sock.fileno()])  # Starts a process group, resets signals and closes other descriptors.
+    processes.begin_child([sock.fileno()])
     portability.adopt_orphans()
-    processes.keep_freed_memory()  # Makes malloc reuse freed memory instead of returning it to the kernel.
+    processes.keep_freed_memory()
     _limit_threads()
-    os.environ.pop(IN_TASK, None)  # Whatever started this worker may have been running a task.
+
+    # Whatever started this worker may have been running a task.
+    os.environ.pop(IN_TASK, None)
     agent: ipc.MessageSocket[ipc.ToForkServer] = ipc.MessageSocket(sock, ipc.ToForkServer)
     with gc_paused():
         _import_numpy()
@@ -277,10 +284,12 @@ def _import_numpy() -> None:
         return
     os.environ[_NUMPY_DISABLED] = _AVX_512
     try:
-        with warnings.catch_warnings(action="ignore"):  # numpy warns about feature names that it does not know.
+        # numpy warns about feature names that it does not know.
+        with warnings.catch_warnings(action="ignore"):
             import numpy  # noqa: F401
     finally:
-        del os.environ[_NUMPY_DISABLED]  # A task's subprocesses may use a different numpy build.
+        # A task's subprocesses may use a different numpy build.
+        del os.environ[_NUMPY_DISABLED]
 
 
 def _import_modules(preload: Sequence[str] = ()) -> None:
@@ -302,7 +311,8 @@ def _import_modules(preload: Sequence[str] = ()) -> None:
     from jobrunner.engine.shipping.loading.restore import SavedJob
     from jobrunner.protocol.worker import MapOutputs, Winners
 
-    pyarrow.set_cpu_count(1)  # The default follows OMP_NUM_THREADS, and each thread needs its own buffers.
+    # The default follows OMP_NUM_THREADS, and each thread needs its own buffers.
+    pyarrow.set_cpu_count(1)
     for name in preload or JOB_MODULES:
         with contextlib.suppress(ImportError):  # The submitter reports missing optional dependencies.
             import_module(name)

@@ -279,7 +279,8 @@ class Pool:
         elif code.fork_server is not None and code.fork_server.state is ForkServerState.READY:
             slot = self._fork_slot(number, code.fork_server.link)
         else:
-            self._import_in_fork_server(code, code.log.tail_only)  # Later slots may be able to fork from it.
+            # Later slots may be able to fork from it.
+            self._import_in_fork_server(code, code.log.tail_only)
             slot = self._fork_slot(number, self._base, imports=code.request)
         slot.owner = owner
         self._slots[number] = slot
@@ -357,7 +358,9 @@ class Pool:
     def _on_fork_server_exited(self, server: _ForkServerChild, exit_: ipc.ChildExited) -> None:
         if self._spare_server is server:
             self._spare_server = None
-        server.link.drain()  # It may have reported a failed import or slot exits.
+
+        # The server may have reported a failed import or slot exits.
+        server.link.drain()
         tail = server.output.tail()
         server.close()
         if server.job is not None:
@@ -391,9 +394,12 @@ class Pool:
         if slot.exited:
             return
         slot.exited = True
-        slot.link.drain()  # Drain messages first, because the agent may respond to one by sending another attempt.
+
+        # Drain messages first, because the agent may respond to one by sending another attempt.
+        slot.link.drain()
         slot.output.drain()
-        has_begun = not slot.attempts.discard_unread()  # An attempt that the slot has not read never started.
+        # An attempt that the slot has not read never started.
+        has_begun = not slot.attempts.discard_unread()
         self._events.on_slot_exited(slot.number, cause, message, has_begun=has_begun, is_crash=is_crash)
         del self._slots[slot.number]
         slot.close()

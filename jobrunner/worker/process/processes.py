@@ -49,7 +49,8 @@ def run_child(main: Callable[[], int | None]) -> None:
 
 def flush_stdio() -> None:
     for stream in (sys.stdout, sys.stderr):
-        with contextlib.suppress(Exception):  # User code may have closed or replaced it.
+        # User code may have closed or replaced it.
+        with contextlib.suppress(Exception):
             stream.flush()
 
 
@@ -76,7 +77,8 @@ def begin_child(keep: Iterable[int]) -> None:
     Some inherited objects own descriptors that are closed here. `gc.freeze` keeps them alive, because their finalizers
     would close unrelated descriptors that reuse the numbers.
     """
-    with contextlib.suppress(OSError):  # The parent already did this, or this process is a session leader.
+    # The parent already did this, or this process is a session leader.
+    with contextlib.suppress(OSError):
         os.setpgid(0, 0)
     signal.set_wakeup_fd(-1)
     _survive_sigterm()
@@ -86,7 +88,8 @@ def begin_child(keep: Iterable[int]) -> None:
     gc.freeze()
     close_all_but(keep)
     with contextlib.suppress(OSError, ValueError, RuntimeError):
-        faulthandler.disable()  # If already enabled, enable() would not reinstall its handlers.
+        # If already enabled, enable() would not reinstall its handlers.
+        faulthandler.disable()
         faulthandler.enable(file=2, all_threads=False)
 
 

@@ -110,7 +110,8 @@ class SlotProcess:
             self._agent.send(msgspec.structs.replace(ended, needs_closing=self._needs_closing))
             is_last = isinstance(ended.report, AttemptFailure) or ended.needs_new_process
             if is_last and not self._needs_closing:
-                while self._agent.receive() is not None:  # Discard late rate limit grants for cancelled calls.
+                # Discard late rate limit grants for cancelled calls.
+                while self._agent.receive() is not None:
                     pass
                 return
 
@@ -155,7 +156,8 @@ class SlotProcess:
         with self._request_lock:
             self._agent.send(request)
             response = self._agent.receive_one()
-            while isinstance(response, ipc.CallsGranted):  # Skip late grants for an earlier attempt's calls.
+            # Skip late grants for an earlier attempt's calls.
+            while isinstance(response, ipc.CallsGranted):
                 response = self._agent.receive_one()
         if response is None:
             raise Unavailable("the worker has stopped")
@@ -166,6 +168,7 @@ class SlotProcess:
         consecutive_failures.clear()
         consecutive_failures.update(run.consecutive_failures)
         started = time.perf_counter()
+
         try:
             if run.gpus:  # CUDA reads this on first use of a GPU.
                 os.environ[VISIBLE_GPUS] = ",".join(run.gpus)
@@ -173,12 +176,15 @@ class SlotProcess:
             if run.memory_bytes != self._heap_limit:
                 self._heap_limit = run.memory_bytes
                 keep_freed_memory(run.memory_bytes)
+
             try:
                 report = self._run(run)
             finally:
                 self._memory_bytes = 0
+
             run_us = int((time.perf_counter() - started) * 1_000_000)
-            work_us = run_us - int(self._waited_s * 1_000_000)  # The leader uses this time to find stragglers.
+            # The leader uses this time to find stragglers.
+            work_us = run_us - int(self._waited_s * 1_000_000)
             return ipc.AttemptFinished(
                 _with_measurements(report, run_us),
                 run.start.kind,
@@ -195,6 +201,7 @@ class SlotProcess:
                 failure = msgspec.structs.replace(failure, record="")
             if failure.cause in (EndCause.STORAGE, EndCause.INPUT_CHANGED):
                 failure = msgspec.structs.replace(failure, denials=self._explain(run.start, original_error(error)))
+
             # The attempt's own records are tried again, but it must not hide an outage by resetting the count.
             return ipc.AttemptFinished(failure, run.start.kind, consecutive_failures=run.consecutive_failures)
 
@@ -239,7 +246,8 @@ class SlotProcess:
             self._resize_pools()
         if self._function_processes is not None:
             self._function_processes.begin_attempt(stage, start.isolation, resize_pools=self._resize_pools)
-        if run.split:  # The plan omits its splits, so the agent has fetched this task's split to a file.
+        if run.split:
+            # The plan omits its splits, so the agent has fetched this task's split to a file.
             with open(run.split, "rb") as file:
                 self._plan = with_own_split(stage.plan, file.read())
             stage = msgspec.structs.replace(stage, plan=self._plan)
@@ -257,7 +265,9 @@ class SlotProcess:
     def _prepare_isolation(self, run: ipc.ExecuteAttempt) -> None:
         """Set up child processes for user code, if needed. Call this before the job's imports make forking unsafe."""
         plan = load_plan(run.plan) if self._code is None else self._code.plan
-        if run.start.isolation or plan.has_timeouts:  # `isolation`: an earlier attempt of the task has crashed.
+
+        # `isolation` is set if an earlier attempt of the task has crashed.
+        if run.start.isolation or plan.has_timeouts:
             from jobrunner.engine.runtime.isolated_calls import FunctionProcesses  # Lazy: most jobs need none.
 
             slot_sockets = [self._agent.socket, self._attempts]
@@ -299,9 +309,11 @@ class SlotProcess:
             self._returned_memory_at = time.monotonic()
         size = process_tree_bytes(os.getpid())
         if size <= self._memory_bytes:
-            return  # The memory belonged to the previous attempt, or was only retained by the allocator.
+            # The memory belonged to the previous attempt, or was only retained by the allocator.
+            return
         limit = self._memory_bytes
-        self._memory_bytes = 0  # Raise only once, so that reporting the failure is not interrupted.
+        # Raise only once, so that reporting the failure is not interrupted.
+        self._memory_bytes = 0
         if limit:
             raise MemoryError(memory_message(size, limit))
 

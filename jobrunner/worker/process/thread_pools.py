@@ -10,7 +10,8 @@ _LIBRARIES = {_OPENMP: "openmp", "OPENBLAS_NUM_THREADS": "openblas", "MKL_NUM_TH
 
 def missing_thread_variables() -> tuple[str, ...]:
     """Return the names of the thread count variables that are not set in this process's environment."""
-    if os.environ.get(_OPENMP):  # The BLAS libraries use OMP_NUM_THREADS if their own variables are unset.
+    # The BLAS libraries use OMP_NUM_THREADS if their own variables are unset.
+    if os.environ.get(_OPENMP):
         return ()
     return tuple(name for name in _LIBRARIES if not os.environ.get(name))
 
@@ -22,5 +23,7 @@ def resize_thread_pools(variables: Collection[str], threads: int) -> None:
     os.environ.update(dict.fromkeys(variables, str(threads)))
     libraries = [_LIBRARIES[name] for name in variables]
     ThreadpoolController().select(internal_api=libraries).limit(limits=threads)
-    if _OPENMP in variables and "torch" in sys.modules:  # PyTorch keeps its own count, and has MKL built in.
+
+    # PyTorch keeps its own count, and has MKL built in.
+    if _OPENMP in variables and "torch" in sys.modules:
         sys.modules["torch"].set_num_threads(threads)
