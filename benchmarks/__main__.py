@@ -103,6 +103,7 @@ def run_benchmarks(options: argparse.Namespace) -> int:
     if options.command == "record" and has_uncommitted_code():
         raise BenchmarkError("a record names the commit that it measures: commit your changes first")
     base = source_tree(options.base) if options.base else None
+
     status = 0
     for name, benchmark in benchmarks.items():
         try:
@@ -115,6 +116,7 @@ def run_benchmarks(options: argparse.Namespace) -> int:
             print(f"error: {name}: {error}", file=sys.stderr)
             status = 1
             continue
+
         print(f"\n{report(name, record)}\n", flush=True)
         if options.command == "record":
             save_record(name, record)

@@ -100,6 +100,7 @@ class SimulatedWorker:
         self._tasks: set[asyncio.Task[None]] = set()
         self._slots: dict[int, asyncio.Task[None]] = {}
         self._locations: dict[int, asyncio.Task[None]] = {}  # By version.
+
         identity = f"{random.Random(number).getrandbits(128):032x}"
         self._masters = MasterClient(
             run.cluster.addresses,
@@ -121,6 +122,7 @@ class SimulatedWorker:
             host=HostInfo(f"node-{number}", identity, identity),
             slots=run.load.slots,
         )
+
         self._session = MasterSession(self, self.core, self._masters, hello, run.settings)
         self._spawn(self._session.run())
 

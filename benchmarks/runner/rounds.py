@@ -71,6 +71,7 @@ def _run_rounds(benchmark: Benchmark, sides: Sequence[InstalledSide], trial: Tri
     samples: Samples = {}
     first_name = sides[0].side.name
     expected = None
+
     for number in range(benchmark.rounds):
         for installed in sides:
             name = installed.side.name
@@ -78,14 +79,17 @@ def _run_rounds(benchmark: Benchmark, sides: Sequence[InstalledSide], trial: Tri
                 figures, answer = _run_trial(benchmark, installed, trial, workspace)
             except BenchmarkError as error:
                 raise BenchmarkError(f"{name} failed on {trial.workload}: {error}") from None
+
             if expected is None:
                 expected = answer
             if not benchmark.is_same(answer, expected):
                 answers = f"{name} gave {answer!r:.300}, but {first_name} gave {expected!r:.300}"
                 raise BenchmarkError(f"the answers to {trial.workload} differ: {answers}")
+
             for label, value in figures.items():
                 print(f"round {number + 1}  {name:16}{value:10.3f}  {label}", file=sys.stderr)
                 samples.setdefault(label, {}).setdefault(name, []).append(round(value, 4))
+
         if number == 0 and trial.workload in samples:
             seconds = samples[trial.workload]
             limit_s = max(_SLOW_S, _SLOW_RATIO * seconds[first_name][0])
@@ -100,6 +104,7 @@ def _run_trial(benchmark: Benchmark, installed: InstalledSide, trial: Trial, wor
     directory = trial.output.parent
     shutil.rmtree(directory, ignore_errors=True)
     directory.mkdir()
+
     command = [installation.python, "-m", timed.__name__, side.run.__module__, side.run.__name__, *map(str, trial)]
     # Variables such as PYTHONUNBUFFERED and JOBRUNNER_CLUSTER would change what is measured.
     variables = {name: value for name, value in os.environ.items() if not name.startswith(("PYTHON", "JOBRUNNER_"))}
@@ -107,10 +112,12 @@ def _run_trial(benchmark: Benchmark, installed: InstalledSide, trial: Trial, wor
     variables["CLASSPATH"] = installation.class_path
     variables["DO_NOT_TRACK"] = "true"  # Daft would report its use from a background thread.
     variables["XDG_CACHE_HOME"] = str(workspace / "cache" / side.name)
+
     sampling = nullcontext({})
     if benchmark.samples_peaks:
         variables["TMPDIR"] = variables["XDG_CACHE_HOME"] = str(directory)
         sampling = sampled_peaks(trial.workload, directory)
+
     answer = None
     with benchmark.fixture(trial):
         if benchmark.generate is not None:
@@ -121,6 +128,7 @@ def _run_trial(benchmark: Benchmark, installed: InstalledSide, trial: Trial, wor
         figures = {trial.workload: seconds, **peaks}
         if benchmark.answer is not None:
             answer = benchmark.answer(trial)
+
     if (directory / timed.FIGURES_FILE).exists():
         figures = json.loads((directory / timed.FIGURES_FILE).read_text())
     return figures, answer

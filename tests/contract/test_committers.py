@@ -264,6 +264,7 @@ def test_zombies_cannot_change_published_output(output: Output) -> None:
         writer = paused.create("part-00000.txt")
         job.publish(winners)
         job.clean_up()
+
         for step in (
             lambda: (writer.write(b"zombie\n", records=1), paused.seal()),
             job.set_up,
@@ -274,6 +275,7 @@ def test_zombies_cannot_change_published_output(output: Output) -> None:
             with contextlib.suppress(JobrunnerError, OSError):
                 step()
             assert output.lines() == whole(1)
+
     if committer_named(output.commit).discards_eagerly:
         job.discard_attempt(0, 0, winners.winners[0].token)
     collect_garbage(output)

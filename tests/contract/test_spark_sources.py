@@ -104,6 +104,7 @@ def test_spark_finds_and_keeps_rows_with_nan(tmp_path: Path) -> None:
     for name in ("written", "compacted"):
         tables[f"delta.`{tmp_path / name}`"] = (str(tmp_path / name), jr.Delta)
         tables[f"lake.shop.{name}"] = (f"shop.{name}", partial(jr.Iceberg, catalog=catalog))
+
     program = []
     for table, (name, format) in tables.items():
         late_nan.write(name, format(), inline=True, mappers=1, settings=settings)
@@ -114,8 +115,10 @@ def test_spark_finds_and_keeps_rows_with_nan(tmp_path: Path) -> None:
             f"assert spark.sql('select * from {table} where score > 10').count() == 1",
             f"spark.sql('delete from {table} where score < 10')",
         ]
+
     jdbc = {"type": "jdbc", "uri": f"jdbc:sqlite:{tmp_path}/catalog.db", "warehouse": str(tmp_path)}
     run_spark(TABLES_PYTHON, "\n".join(program), tmp_path, table_settings(jdbc))
+
     for name, format in tables.values():
         (row,) = jr.read(name, format=format()).collect()
         assert math.isnan(row["score"])
@@ -127,12 +130,15 @@ def test_advice_to_rewrite_with_another_engine_leads_to_the_right_table(tmp_path
     delta.write([{"n": 1}])
     (entry,) = Path(delta.name, "_delta_log").glob("*.json")
     entry.write_text(entry.read_text().replace("part-", "part%2D"))
+
     iceberg.write([{"day": "a", "n": 1}], partition_by=["day"])
     iceberg.table().update_spec().remove_field("day").commit()
     iceberg.table().update_schema().delete_column("day").commit()
+
     for lake in (delta, iceberg):
         with pytest.raises(jr.SpecError, match="engine"):
             lake.submit("overwrite")
+
     statements = [
         f"insert overwrite delta.`{delta.name}` values (1)",
         f"call default.system.rewrite_data_files(table => '{iceberg.name}', options => map('rewrite-all', 'true'))",
@@ -140,6 +146,7 @@ def test_advice_to_rewrite_with_another_engine_leads_to_the_right_table(tmp_path
     jdbc = {"type": "jdbc", "uri": f"jdbc:sqlite:{tmp_path}/catalog.db", "warehouse": iceberg.root}
     settings = {name.replace("catalog.lake", "catalog.default"): value for name, value in table_settings(jdbc).items()}
     run_spark(TABLES_PYTHON, f"for statement in {statements}: spark.sql(statement)", tmp_path, settings)
+
     for lake in (delta, iceberg):
         assert lake.read() == [{"n": 1}]
         lake.write([{"n": 2}], "overwrite")

@@ -534,11 +534,13 @@ def test_spark_reads_merged_tables(delta: Lake, iceberg: Lake, tmp_path: Path) -
         append(lake, pa.table({"id": range(6), "day": days * 2, "value": ["old"] * 6}), ("day",))
         new = [{"id": 0, "day": days[1], "note": "moved"}, {"id": 2, "gone": True}, {"id": 9, "value": "new"}]
         merge(lake, new, delete_if="gone", schema_mode="merge")
+
     program = (
         f"spark.read.format('delta').load({delta.name!r}).write.json('delta')\n"
         f"spark.read.format('iceberg').load({iceberg.table().metadata_location!r}).write.json('iceberg')"
     )
     run_spark(TABLES_PYTHON, program, tmp_path, table_settings({"type": "hadoop", "warehouse": str(tmp_path)}))
+
     expected = [
         {"id": 0, "day": "2026-01-02", "note": "moved"},
         {"id": 1, "day": "2026-01-02", "value": "old"},

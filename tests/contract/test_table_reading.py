@@ -413,10 +413,12 @@ def test_newer_features_agree_with_spark(tmp_path: Path) -> None:
         "DELETE FROM lake.shop.v3 WHERE id = 3",
     ]
     run_spark(TABLES_PYTHON, f"for statement in {statements}: spark.sql(statement)", tmp_path, settings)
+
     iceberg = Lake("iceberg", tmp_path)
     iceberg.open_catalog().create_namespace("shop")
     iceberg.open_catalog().register_table(iceberg.name, str(max(tmp_path.glob("shop/v3/metadata/v*.json"))))
     assert [row["id"] for row in iceberg.read()] == [0, 2, 4, 5, 6, 8, 9]
+
     for value in (1.5, math.nan):
         delta.write([{"f": value}])
     compact(delta.name)

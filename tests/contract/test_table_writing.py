@@ -352,12 +352,14 @@ def test_iceberg_transforms_agree_with_filters(iceberg: Lake) -> None:
     partition_by = ["day(at)", "month(on)", "bucket(4, id)", "truncate(2, name)"]
     iceberg.write(rows, partition_by=partition_by)
     iceberg.write(rows[:2], "overwrite_partitions", partition_by=partition_by)
+
     assert [str(field.transform) for field in iceberg.table().spec().fields] == [
         "day",
         "month",
         "bucket[4]",
         "truncate[2]",
     ]
+
     bucket = BucketTransform(4).transform(LongType())
     kept = [
         row
@@ -365,6 +367,7 @@ def test_iceberg_transforms_agree_with_filters(iceberg: Lake) -> None:
         if all((row["at"], bucket(row["id"])) != (one["at"], bucket(one["id"])) for one in rows[:2])
     ]
     assert_all_read(iceberg, rows[:2] + kept)
+
     for row in rows[:2] + kept:
         when = f"at = '{row['at'].isoformat()}' and \"on\" = '{row['on']}'" if row["at"] else "at is null"
         found = iceberg.table().scan(f"id = {row['id']} and name = '{row['name']}' and {when}")

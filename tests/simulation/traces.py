@@ -88,6 +88,7 @@ def play_restores(seed: int) -> ControlWorld:
     ).some(rng, always=("worker_crashes",))
     if has_hosts:
         faults = faults.with_hosts(rng)
+
     load = replace(
         Load.draw(rng),
         jobs=(1, 2),
@@ -98,6 +99,7 @@ def play_restores(seed: int) -> ControlWorld:
         load = replace(load, maps=(4,), reduces=(5,))
     elif rng.random() < 0.1:  # Enough tasks to be queued at the workers.
         load = replace(load, jobs=(1, 1), maps=(20,))
+
     world = ControlWorld(seed, faults=faults, load=load, members=1, snapshots=False, hosts=has_hosts)
     world.control.comparing = False  # There is no other master.
     world.play_all(500 * MS)

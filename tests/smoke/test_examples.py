@@ -102,10 +102,12 @@ def test_commands_in_example_header_work(
         pytest.importorskip("pyarrow", minversion="27")
     if example.name == "embeddings.py":
         pytest.skip("it downloads a model: see tests/integration/e2e/test_expensive_functions.py")
+
     monkeypatch.setenv("JOBRUNNER_CLUSTER", ",".join(cluster.client.addresses))
     monkeypatch.setenv("JOBRUNNER_TOKEN_FILE", str(cluster.directory / "token"))
     docstring = ast.get_docstring(ast.parse(example.read_text())) or ""
     comment = "# fails" if example.name.startswith("fails_") else ""
+
     printed = ""
     with clone(tmp_path):
         shell = Shell()
@@ -117,6 +119,7 @@ def test_commands_in_example_header_work(
                 printed += shell.run(command)
         shell.close()
         printed += "".join(part.read_text() for part in Path("out").glob("part-*"))
+
     lines = [line for line in printed.splitlines() if line]
     count, some = PRINTED[example.name]
     assert len(lines) == count and set(some) <= set(lines), lines

@@ -159,9 +159,11 @@ def run_nights(flights: list[list[Row]], directory: Path, *, seed: int, program:
     table = directory / "flights"
     killed_nights = chance.sample(range(len(flights)), k=len(flights) // 2)
     usual_s = 2.0
+
     for night in range(len(flights)):
         files = landing.deliver(night)
         command = [sys.executable, str(program), str(landing.path), str(table), f"night-{night}"]
+
         orphans = None
         story = "not killed"
         if night in killed_nights:
@@ -171,12 +173,14 @@ def run_nights(flights: list[list[Row]], directory: Path, *, seed: int, program:
             story = f"{victim} killed after {share:.0%} of a run"
             if orphans is None:
                 story = "ended before its kill"
+
         started = time.monotonic()
         try:
             run = subprocess.run(command, capture_output=True, text=True, timeout=_RUN_TIMEOUT_S, check=False)
         finally:
             _kill(orphans or [])
         assert run.returncode == 0, f"night {night}, {story}:\n{run.stderr}"
+
         if files and night not in killed_nights:
             usual_s = time.monotonic() - started
         print(

@@ -43,6 +43,7 @@ def test_wall_clock_jumps_do_not_expire_leases_or_stall_jobs(tmp_path: Path) -> 
     clocks = tmp_path / "clocks"
     clocks.mkdir()
     text = make_text(tmp_path / "in", files=3, lines=60, slow=1)
+
     with world(tmp_path, seed="clocks", program=CLOCK.format(path=str(clocks))) as running:
         leader = running.leader()
         heir, other = (slot for slot in range(3) if slot != leader)
@@ -55,21 +56,25 @@ def test_wall_clock_jumps_do_not_expire_leases_or_stall_jobs(tmp_path: Path) -> 
                 slow_reduce, input=[text.directory], output=tmp_path / "out", reducers=2,
                 params={"map_s": 0.4, "reduce_s": 0.4},
             )  # fmt: skip
+
             jump(clocks, {f"master-{leader}": HOUR_S, f"master-{heir}": -HOUR_S, "worker-0": -HOUR_S})
             time.sleep(0.3)
             assert (running.leader(), max(info.epoch for info in running.infos())) == (leader, epoch)
             assert client.transfer(heir) == heir  # To a master whose clock is two hours behind.
             jump(clocks, {f"master-{heir}": HOUR_S, f"master-{other}": -HOUR_S, "worker-0": HOUR_S})
+
             status = job.ended(120, cleanup=True)
             lock.check()
             assert lock.token == token
             (held,) = client.locks("clock").locks
             assert [holder.token for holder in held.holders] == [token]
             assert not lost_workers(running)
+
             jump(clocks, {f"master-{slot}": HOUR_S for slot in range(3)})
             (clocks / "planted").touch()
             wait_until(lambda: lock.state is LeaseState.LOST, what="the clock jump to expire the lock")
             wait_until(lambda: lost_workers(running), what="the clock jump to expire the worker")
+
         assert status.state == JobState.COMMITTED, status
         assert read_counts(tmp_path / "out") == text.counts
         assert not [stage for stage in status.stages if stage.attempts.get("lost") or stage.attempts.get("failed")]

@@ -298,17 +298,20 @@ def test_malformed_frames_close_only_their_connection(running: World, tmp_path: 
     daemon, token = running.cluster.masters[leader], running.cluster._cluster.token
     log = running.cluster.directory / f"master-{leader}" / "master.log"
     bomb, before, resident = tmp_path / "bomb", len(log.read_text()), resident_bytes(daemon.pid)
+
     with new_client(running) as client:
         put(client, "hostile", "before")
         for data in hostile.unauthenticated_payloads():
             assert hostile.send_raw(daemon.listen, data)[:12] in (b"", b"HTTP/1.0 400", b"HTTP/1.1 401")
         assert not logged_since(log, before), "an unauthenticated client could fill the disk with log messages"
+
         other = running.cluster.masters[(leader + 1) % 3].member
         limit = FRAME_BYTES_MAX
         frames = hostile.authenticated_frames(running.cluster._cluster.file, other, bomb, limit)
         for each in frames:
             asyncio.run(hostile.send_frames(daemon.listen, token, each))
         assert put(client, "hostile", "after")
+
     lines = logged_since(log, before)
     assert len([line for line in lines if "WARNING jobrunner.protocol.rpc" in line]) == len(frames), lines
     assert not [line for line in lines if "Traceback" in line or "ERROR" in line], lines

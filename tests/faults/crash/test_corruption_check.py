@@ -23,6 +23,7 @@ def test_diverged_master_stops_and_stays_stopped(leads: bool, tmp_path: Path) ->
     """
     text, faults = make_text(tmp_path / "in", files=2, lines=20, slow=0), Faults(tmp_path / "faults")
     settings, gate = {**SETTINGS, "raft.check_ms": 50}, tmp_path / "gate"
+
     with LocalCluster(settings=settings, directory=tmp_path / "cluster", env=faults.env) as cluster:
         try:
             leader = cluster.leader().id
@@ -32,11 +33,14 @@ def test_diverged_master_stops_and_stays_stopped(leads: bool, tmp_path: Path) ->
                 slow_reduce, input=[text.directory], output=tmp_path / "out", reducers=2,
                 params={"reduce_gate": str(gate)},
             )  # fmt: skip
+
             faults.wait_fired("master.state.altered")
             wait_until(lambda: not cluster.masters[master_id].alive, what="the diverged master to exit")
             assert "state differs" in log_of(cluster, master_id)
+
             gate.touch()
             check_output(cluster, handle.ended(120, cleanup=True), text)
+
             before = log_of(cluster, master_id).count("must not run on this directory again")
             cluster.start_missing(wait=False)
             wait_until(lambda: log_of(cluster, master_id).count("must not run on this directory again") > before,

@@ -140,6 +140,7 @@ def test_run_fails_promptly_after_its_directory_is_deleted(tmp_path: Path) -> No
         "import time\nfrom jobrunner import Job\n\ndef forever(line):\n    print('in map', flush=True)\n"
         "    time.sleep(600)\n    yield line\n\njob = Job(map=forever)\n"
     )
+
     words = [sys.executable, "-m", "jobrunner", "run", "waits.py", text.directory, "--output", "out"]
     run = subprocess.Popen(
         words, cwd=tmp_path, env={**os.environ, "TMPDIR": str(temporary)}, stderr=subprocess.PIPE, text=True
@@ -151,6 +152,7 @@ def test_run_fails_promptly_after_its_directory_is_deleted(tmp_path: Path) -> No
         _, told = run.communicate(timeout=30)  # Half the timeout for reaching the masters.
     finally:
         run.kill()
+
     assert run.returncode == 3
     assert f"\njobrunner: {directory} was deleted" in f"\n{told}"
     assert not directory.exists()

@@ -130,16 +130,19 @@ def test_gc_deletes_leftovers_of_killed_run_but_keeps_failed_run(tmp_path: Path)
         run.end()
         assert run.process.returncode == 1
     [kept] = tmp.iterdir()
+
     assert kill_a_run(tmp_path, tmp) == {kept}
     [left] = set(tmp.iterdir()) - {kept}
     assert gc(tmp) == f"{left}: left by a killed run\n"
     assert gc(tmp, "--delete") == f"deleted: {left}\n"
     assert not run.left()
+
     kill_a_run(tmp_path, tmp)
     assert run.left(), "the killed run should leave a staging directory"
     unknown = tmp_path / f".out.jr-{job_id_from_number(1)}"
     unknown.mkdir()
     (unknown / "staged").touch()  # An empty directory would prove that its job has ended.
+
     with embedded(tmp_path, map_s=0.5) as run:
         _, said = run.end()
         assert run.process.returncode == 0

@@ -21,16 +21,20 @@ def test_diamond_broadcast_and_two_outputs_survive_killed_worker(tmp_path: Path)
         job = sales_job(tmp_path / "in", files=6)
         handle = cluster.client.submit(job, output=output, reducers=5, params={"gate": gate})
         wait_until(lambda: any(one.name == "join" and one.running == 4 for one in handle.status().stages), what="joins")
+
         owners = {(one.attempt.stage, one.attempt.partition): one.worker_id for one in handle.attempts()}
         shared = (n for n in range(6) if owners["sales", n] in (owners["amounts", n], owners["counts", n]))
         cluster.kill_worker(owners["sales", next(shared)])
         wait_until(lambda: any(one.attempts["lost"] for one in handle.status().stages), what="the loss of the worker")
+
         gate.touch()
         status = handle.ended(120, cleanup=True)
+
     assert status.state == JobState.COMMITTED, status
     assert status.stages[0].attempts["started"] > 6, "the shared parent was not rerun"
     assert all(stage.attempts["failed"] == 0 for stage in status.stages)
     assert "reads sales (one-to-one), reads rates (broadcast)" in status_text(status)
+
     check_sales_output(output)
     assert sorted(str(path.relative_to(output)) for path in output.rglob("*") if path.is_file()) == [
         "_SUCCESS",
@@ -49,16 +53,19 @@ def test_batches_survive_worker_killed_between_shuffles(tmp_path: Path) -> None:
         params = {"gate": gate, "notes": True}
         handle = cluster.client.submit(job, output=output, params=params, mappers=6)
         wait_until(lambda: any(one.name == "second" and one.running == 4 for one in handle.status().stages), what="4")
+
         cluster.kill_worker(next(one.worker_id for one in handle.attempts() if one.attempt.stage == "first"))
         wait_until(lambda: any(one.attempts["lost"] for one in handle.status().stages), what="the loss of the worker")
         gate.touch()
         status = handle.ended(120, cleanup=True)
+
     assert status.state == JobState.COMMITTED, status
     stages = {stage.name: stage for stage in status.stages}
     assert stages["first"].attempts["started"] > 3, "the reduce stage was not rerun"
     assert all(stage.attempts["failed"] == 0 for stage in status.stages)
     assert [stages[name].rows for name in ("numbers", "second", "scaled")] == [len(NUMBERS)] * 3
     assert stages["second"].bytes > 8 * len(NUMBERS)
+
     assert list(open_output(output)) == expected_rows()
     assert list(open_output(output, name="notes")) == [{"rows": 200, "tasks": 3}] * 3
     assert verify_output(str(output)).problems == []

@@ -62,6 +62,7 @@ def test_hub_that_missed_membership_change_becomes_leader(tmp_path: Path, protoc
         leader = running.leader()
         hub, *old = sorted(range(3), key=lambda master_id: master_id == leader)
         running.wait_healthy()
+
         new = (3, 4)
         running.network.cut(*(flow for other in (*old, *new) for flow in ((hub, other), (other, hub))))
         for master_id in new:
@@ -69,6 +70,7 @@ def test_hub_that_missed_membership_change_becomes_leader(tmp_path: Path, protoc
         with Client([daemon.address for daemon in cluster.masters], token=cluster._cluster.token) as client:
             for number in range(50):  # The hub will need a snapshot.
                 client.kv.put("x", str(number))
+
             for master_id in (hub, *old):  # With the hub down, traffic buffered in the proxy cannot reach it.
                 cluster.kill_master(master_id)
             running.network.heal(drop=True)
@@ -78,6 +80,7 @@ def test_hub_that_missed_membership_change_becomes_leader(tmp_path: Path, protoc
             wait_until(
                 lambda: any(info.id == hub and info.role == "leader" for info in running.infos()), what="the hub"
             )
+
             client.kv.put("y", "after")
             item = client.kv.get("x")
             assert item is not None and item.value == b"49"

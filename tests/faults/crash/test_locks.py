@@ -142,15 +142,18 @@ def test_command_under_lock_is_killed_when_masters_are_unresponsive(cluster: Loc
     command = lock_command(cluster, "silent", "--ttl", "2", "--connect-timeout", "20", script)
     process = subprocess.Popen(command, stdout=subprocess.PIPE, stderr=subprocess.PIPE, text=True)
     stopped: list[int] = []
+
     try:
         wait_until(pids.exists, what="the command")
         members = [int(line) for line in pids.read_text().split()]
         assert all(alive(pid) for pid in members)
+
         for master in cluster.masters:
             stopped += cluster.pause(master)
         stopped_at = time.monotonic()
         wait_until(lambda: not any(alive(pid) for pid in members), what="the command to exit")
         assert time.monotonic() - stopped_at < 15  # Well before the timeout for reaching the masters.
+
         out, error = process.communicate(timeout=90)
         assert process.returncode == 3
         assert int(out) > 0

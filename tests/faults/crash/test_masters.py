@@ -312,6 +312,7 @@ def embedded_run(field: Testbed, **params: float) -> Iterator[Embedded]:
              "--param", f"reduce_gate={gate}"]  # fmt: skip
     for name, value in params.items():
         words += ["--param", f"{name}={value}"]
+
     process = subprocess.Popen(
         [sys.executable, "-m", "jobrunner", *words],
         env={**os.environ, "TMPDIR": str(temporary)},

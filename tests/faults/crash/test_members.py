@@ -215,17 +215,21 @@ def test_restored_backup_keeps_jobs_locks_and_keys_with_higher_tokens(
             params={"reduce_gate": str(gate)},
         )  # fmt: skip
         wait_until(lambda: any(s.done for s in handle.status().stages), what="a map")
+
         jobrunner(cluster.directory, "masters", "backup", str(file))
         assert (file.stat().st_mode & 0o777) == 0o600
         kill_all(cluster)
+
     new = tmp_path / "new"
     jobrunner(new, "masters", "restore", str(file))
     jobrunner(new, "masters", "restore", str(file), status=2)
+
     with cluster_of(tmp_path, SETTINGS | protocol, directory=new) as restored:
         found = restored.client.kv.get("rate")
         assert found is not None and found.value == b"7"
         with restored.client.lock("orders", timeout=30) as lock:
             assert lock.token > token + (1 << 40)
+
         gate.touch()
         status = restored.client.job(handle.id).ended(120, cleanup=True)
         check_counts(status.state, Path(status.output), text)
@@ -243,19 +247,23 @@ def test_group_recovers_from_one_of_three_masters(tmp_path: Path, protocol: dict
         wait_until(lambda: any(s.running for s in handle.status().stages if s.name == "reduce"), what="a reduce")
         with cluster.client.lock("orders") as lock:
             token = lock.token
+
         jobrunner(cluster.directory, "masters", "recover", "--yes", status=2)
         kill_all(cluster)
         last = cluster.masters[2]
         for master_id in (0, 1):
             shutil.rmtree(cluster.directory / f"master-{master_id}")
+
         said = jobrunner(cluster.directory, "masters", "recover", status=2)
         assert "1 of 3 masters" in said and "lost" in said and "nothing was changed" in said
         assert cluster.masters[2] == last
+
         jobrunner(cluster.directory, "masters", "recover", "--yes")
         cluster.reopen()
         assert sorted(master.role for master in cluster.status().masters) == ["follower", "follower", "leader"]
         with cluster.client.lock("orders", timeout=30) as lock:
             assert lock.token > token + (1 << 40)
+
         gate.touch()
         status = cluster.client.job(handle.id).ended(120, cleanup=True)
         check_counts(status.state, Path(status.output), text)

@@ -116,16 +116,19 @@ def test_protocol_changes_only_by_restoring_a_backup(
         cluster.client.kv.put("x", "kept")
         epoch = cluster.status().epoch
         jobrunner(cluster.directory, "masters", "backup", str(file))
+
         cluster.kill_master(0)
         directory = cluster._cluster
         directory.file.consensus = str(name)  # Only member.json still has the old protocol.
         settings = directory.path / "cluster.toml"
         before = settings.read_text()
         settings.write_text(before.replace(f'consensus = "{consensus_of(cluster).protocol}"', f'consensus = "{name}"'))
+
         start_daemons(directory, [("master", directory.master(0))])
         wait_until(lambda: start_error(directory, "master", directory.master(0)), what="the master to exit")
         error = start_error(directory, "master", directory.master(0))
         assert isinstance(error, SpecError) and "member.json" in str(error), error
+
     jobrunner(tmp_path / "new", "masters", "restore", str(file), "--set", f"cluster.consensus={name}")
     with cluster_of(tmp_path, {**SETTINGS, **new}, workers=0, directory=tmp_path / "new") as restored:
         assert consensus_of(restored).protocol == name

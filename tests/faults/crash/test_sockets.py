@@ -57,11 +57,13 @@ def test_idle_connections_do_not_block_clients_or_crash_masters(tmp_path: Path) 
     with few_descriptors() as soft:
         cluster = cluster_for(tmp_path, settings=settings, masters=3, workers=1, slots=1)
         running = cluster.__enter__()
+
     with contextlib.ExitStack() as stack:
         stack.push(cluster)
         daemons = [*running.masters, *running.workers]
         most = resource.getrlimit(resource.RLIMIT_NOFILE)[1]
         assert [resource.prlimit(each.pid, resource.RLIMIT_NOFILE)[0] for each in daemons] == [most] * 4
+
         for each in daemons:
             resource.prlimit(each.pid, resource.RLIMIT_NOFILE, (FEW, most))
         stack.enter_context(idle_connections(running))
@@ -69,6 +71,7 @@ def test_idle_connections_do_not_block_clients_or_crash_masters(tmp_path: Path) 
             for number in range(100):  # Each needs a new segment, and some a snapshot.
                 newcomer.kv.put(f"key-{number % 7}", bytes(4096))
             newcomer.submit(limits, input=[tmp_path / "in.txt"], output=tmp_path / "out").wait()
+
         assert (tmp_path / "out" / "part-00000.txt").read_text() == f"soft\t{soft}\n", (
             "user code must see the original limit"
         )

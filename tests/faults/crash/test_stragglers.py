@@ -40,21 +40,25 @@ def test_only_one_of_two_finished_attempts_wins(
     with Client.from_dir(cluster.directory, settings={**EACH_FILE_A_MAP, "attempt.speculation_percent": 10}) as client:
         id = client.submit(held, input=text.directory, output=tmp_path / "out", reducers=4, params=gate.params).id
     handle = cluster.client.job(id)
+
     for number in range(1, 4):
         gate.open(stage, words.format(number))
     seen = f"seen.{stage}.{words.format(0)}.*"
     wait_until(lambda: len(list(gate.directory.glob(seen))) == 2, what="a second attempt at the gate")
+
     task = f"{id}/{stage}/0/"
     running = {str(one.attempt): one.worker_id for one in handle.attempts() if one.state == "running"}
     attempts = {attempt: worker for attempt, worker in running.items() if task in attempt}
     first, second = sorted(attempts)
     agent = cluster.workers[attempts[first if late == "first" else second]]
+
     os.kill(agent.pid, signal.SIGSTOP)
     try:
         gate.open(stage)
         wait_until(lambda: stage_of(handle, stage).attempts["superseded"], what="a result")
     finally:
         os.kill(agent.pid, signal.SIGCONT)
+
     check_output(cluster, handle.ended(120, cleanup=True), text)
     ended = stage_of(handle, stage).attempts
     assert (ended["failed"], ended["lost"]) == (0, 0)

@@ -233,6 +233,7 @@ def test_zombie_worker_does_not_modify_replaced_output(
     pids = impatient.pause(zombie)
     first.gate.open("reduce")
     first.check()
+
     with Client.from_dir(impatient.directory, settings=EACH_FILE_A_MAP) as client:
         text = make_text(tmp_path / "in2", files=3, lines=20)
         params = first.gate.params
@@ -241,10 +242,12 @@ def test_zombie_worker_does_not_modify_replaced_output(
         )
         check_output(impatient, second.ended(120, cleanup=True), text)
     before = hashes(first.output)
+
     if slots_first:  # They finish writing and request a seal before the agent learns that its session has ended.
         impatient.resume(pids[1:])
         time.sleep(1.0)
         assert hashes(first.output) == before
+
     impatient.resume(pids)
     wait_until(lambda: state_of(impatient, 0) == "live", what="the resumed worker's new session")
     home = impatient.directory / "worker-0"
@@ -252,11 +255,13 @@ def test_zombie_worker_does_not_modify_replaced_output(
         lambda: not [path for path in home.glob(f"*/{first.handle.id}*") if path.parent.name != "responses"],
         what="the end of the zombie's files",
     )
+
     assert hashes(first.output) == before
     time.sleep(2.0)
     assert hashes(first.output) == before
     check_no_temporary_files(first.output)
     assert not [pid for pid in pids if pid != zombie.pid and first.handle.id in command_of(pid)]
+
     impatient.kill_worker(1)
     third = Run(impatient, tmp_path / "third")
     third.check()
@@ -268,13 +273,16 @@ def test_setup_resumed_after_job_end_leaves_no_files(impatient: LocalCluster, tm
     impatient.start_missing(env={"JOBRUNNER_FAILPOINTS": "commit.setup.before=pause"})
     impatient.kill_worker(1)  # Give it the newer session, so that the setup goes to the other worker.
     impatient.start_missing(env={})
+
     run = Run(impatient, tmp_path)
     wait_until(lambda: stopped_slots(impatient, 0), what="a paused setup")
     slots = stopped_slots(impatient, 0)
     pids = impatient.pause(impatient.workers[0])
+
     run.handle.kill()
     assert run.handle.ended(120, cleanup=True).state == JobState.KILLED
     check_no_temporary_files(run.output)
+
     impatient.resume(slots)
     wait_until(
         lambda: [path for path in tmp_path.iterdir() if ".jr-" in path.name], what="the recreated staging directory"
@@ -282,6 +290,7 @@ def test_setup_resumed_after_job_end_leaves_no_files(impatient: LocalCluster, tm
     impatient.resume(pids)
     wait_until(lambda: not [path for path in tmp_path.iterdir() if ".jr-" in path.name], what="its cleanup")
     wait_until(lambda: state_of(impatient, 0) == "live", what="the resumed worker's new session")
+
     impatient.kill_worker(0)  # This also clears its failpoint.
     time.sleep(0.5)
     check_no_temporary_files(run.output)
@@ -405,6 +414,7 @@ def test_full_worker_disk_is_retried_elsewhere_or_fails_cleanly(tmp_path: Path) 
             handle = client.submit(large, input=text.directory, output=tmp_path / "out", reducers=2)
             status = handle.ended(120, cleanup=True)
             failed = [info for info in handle.attempts(failed_only=True) if info.state == "storage"]
+
         assert failed, "the disk was never full"
         for info in failed:
             assert f"No space left on device: '{disk}/" in info.message and "\n" not in info.message
@@ -415,6 +425,7 @@ def test_full_worker_disk_is_retried_elsewhere_or_fails_cleanly(tmp_path: Path) 
         else:
             lines = [line for part in (tmp_path / "out").glob("part-*") for line in part.read_text().splitlines()]
             assert sum(int(line.rpartition("\t")[2]) for line in lines) == 4 * 60
+
         check_no_temporary_files(tmp_path / "out")
         wait_until(lambda: not deep_entries(disk), what="an empty disk")
         cluster.kill_worker(1)

@@ -165,10 +165,12 @@ class HonestPeers:
         job = self._master.state.jobs[attempt.job]
         stage = job.stage(attempt.stage)
         assert stage is not None
+
         inputs, digest = job.inputs_of(stage, attempt.partition), 0  # Every output has the digest 0.
         counters = {"n": rng.choice((1, 2**64 - 1, -(2**63)))}
         notes = AttemptNotes(phase_us={"read": 5}, warnings=("odd",), params_read={"p": True}, bad_records={"/in": 1})
         weights = Weights((PartitionWeight(0, 900, 9), PartitionWeight(1, 10, 1)), (KeyWeight("'a'", 9),))
+
         item: worker.Ended
         if rng.random() < 0.1:
             item = worker.AttemptFailure(attempt, token, rng.choice((EndCause.EXCEPTION, EndCause.MEMORY)), "failed")
@@ -191,6 +193,7 @@ class HonestPeers:
             return worker.OfferBlocks(running.session, [block])
         else:
             item = worker.MapResult(attempt, token, digest, 10, 910, counters, weights=weights, ran_ms=20, notes=notes)
+
         return worker.Report(running.session, [item], 20_000)
 
     def _lock(self) -> msgspec.Struct:

@@ -83,6 +83,7 @@ class ExtremeValues:
         live = self._live.get(kind) or self._live.get((name, kind))
         if live and rng.random() < 0.8:
             return rng.choice(live)
+
         if isinstance(kind, NewType):
             return self._draw(kind.__supertype__, name)
         if origin is Annotated:
@@ -101,6 +102,7 @@ class ExtremeValues:
             return kind(**{field: self._draw(of, field) for field, of in fields.items()})
         if isinstance(kind, type) and issubclass(kind, enum.Enum):
             return rng.choice(list(kind))
+
         texts = SCHEMAS if name == "schema" else TEXTS
         scalars = {int: INTEGERS, float: FLOATS, str: texts, bytes: BYTES, bool: (False, True), NoneType: (None,)}
         if kind is msgspec.UnsetType:

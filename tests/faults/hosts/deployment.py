@@ -63,6 +63,7 @@ class Machine(Host):
         unit = dict(re.findall(r"^(\w+)=(.*)$", text.replace("%i", instance), re.MULTILINE))
         final = unit["RestartPreventExitStatus"].replace(" ", "|") if restart else "*"
         defaults = " ".join(re.findall(r"^Environment=(.*)$", text, re.MULTILINE))
+
         script = f"""
             id {unit["User"]} > /dev/null || exit
             set -a; {defaults}
@@ -78,6 +79,7 @@ class Machine(Host):
                 case $status in {final}) break;; esac
                 sleep {unit["RestartSec"]}
             done"""
+
         exits = self.exits(role)
         self.run(f"setsid --fork bash -c {shlex.quote(script)} >> /tmp/{role}.log 2>&1", env=env)
         wait_until(lambda: self.is_running(role) or self.exits(role) != exits, what=f"a {role} on {self.name}")
@@ -155,18 +157,21 @@ class Deployment:
         names = sorted({*masters, *workers})
         self._switch = Switch(self._directory, [*names, "client"])
         self.shared = self._switch.shared
+
         for name in (*names, "client"):
             self.hosts[name] = Machine(self._switch, name, mounted=name not in set(unmounted))
             self._install(self.hosts[name])
         self.client = self.hosts["client"]
         argv, pipe = ["/opt/jobrunner/bin/python", "-m", "tests.faults.hosts.commands"], subprocess.PIPE
         self._commands = self._processes.enter_context(self.client.popen(argv, stdin=pipe, stdout=pipe))
+
         script = page_block("On your own machine")
         if masters == "a":
             script = re.sub(r" --address [bc]:\d+", "", script)
         variables = {f"JOBRUNNER_{key.upper().replace('.', '__')}": str(value)
                      for key, value in {**SETTINGS, **settings}.items()}  # fmt: skip
         self.client.run(script, env=variables)
+
         for name in names:
             host = self.hosts[name]
             shutil.copy(self.client.disk / "tmp/home/cluster.tar", host.disk / "tmp/home")

@@ -187,12 +187,14 @@ class Host:
             f"mount --rbind /etc .{_MACHINE}/etc",
             f"mount --bind ../storage .{_MACHINE}/shared",
         ]
+
         for path in map(shlex.quote, _hidden_code()):
             lines.append(f"mkdir -p .{path}; mount --rbind {path} .{path}")
         # Relative paths, because the disk itself may be below /tmp.
         lines += [f"mount --no-canonicalize --rbind {name} /{name}" for name in _PRIVATE]
         if self.mounted:
             lines.append(f"mount --bind {_MACHINE}/shared {SHARED}")
+
         lines += [
             "ip link set dev lo up",
             # The first rule turns connection tracking on, so that later rules know who opened a connection.

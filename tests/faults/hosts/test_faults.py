@@ -144,6 +144,7 @@ def test_replacements_never_lose_the_output_or_report_a_false_status(cluster: De
     argv = ["/opt/jobrunner/bin/python", "-m", "tests.faults.hosts.driver", f"{SHARED}/rows.txt", f"{SHARED}/lake/out"]
     rng, faults = Random(SEED), Counter[str]()
     print(f"to repeat: JOBRUNNER_SEED={SEED}")
+
     with cluster.client.popen(argv, stdin=subprocess.PIPE, stdout=subprocess.PIPE) as submit:
         assert submit.stdout is not None
         for number in range(REPLACEMENTS + 1):
@@ -160,12 +161,15 @@ def test_replacements_never_lose_the_output_or_report_a_false_status(cluster: De
                 faults.update(worker=1, leader=int(leader is not None), mount=int(loses_mount))
             else:
                 print(number, file=submit.stdin, flush=True)
+
             assert json.loads(submit.stdout.readline()) == ["committed", None], number
             assert read_counts(cluster.shared / "lake/out") == {str(row): number for row in range(6)}
             assert os.listdir(cluster.shared / "lake") == ["out"], number
+
             for host in map(cluster.__getitem__, "bcde"):
                 if not host.mounted:
                     host.mount()
+
     print(f"{REPLACEMENTS} replacements; faults: {dict(faults)}")
 
 

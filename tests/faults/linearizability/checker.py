@@ -137,6 +137,7 @@ def is_linearizable(model: Model, operations: Sequence[Operation], *, steps_max:
     visited: set[tuple[int, frozenset[Hashable]]] = set()
     order: list[tuple[int, frozenset[Hashable]]] = []  # Each with its preceding states.
     event = events.first
+
     for _ in range(steps_max):
         if not missing:
             return True
@@ -154,6 +155,7 @@ def is_linearizable(model: Model, operations: Sequence[Operation], *, steps_max:
             else:
                 event = events.after[event]
             continue
+
         if not order:  # No order allows this completed operation to take effect.
             return False
         number, states = order.pop()
@@ -161,6 +163,7 @@ def is_linearizable(model: Model, operations: Sequence[Operation], *, steps_max:
         missing += events.has_return[number]
         events.put_back(number)
         event = events.after[2 * number]
+
     raise Undecided(f"{len(operations)} operations on {operations[0].key}: given up after {steps_max} steps")
 
 

@@ -45,23 +45,27 @@ def test_guarantees_hold_under_chaos(tmp_path: Path, masters: int, settings: dic
     again = f"JOBRUNNER_SEED={SEED} JOBRUNNER_CHAOS_SECONDS={SECONDS:g} pytest -m extended {Path(__file__).name}"
     print(f"to repeat: {again}")
     text = make_text(tmp_path / "in", files=8, lines=60, slow=2)
+
     with world(tmp_path, seed=SEED, masters=masters, settings=settings) as running:
         for _ in range(3):
             running.start_client()
         watch, jobs = Watch(running.cluster.directory), Jobs(running.cluster.directory, text, tmp_path)
         watch.start()
         jobs.start()
+
         rng = random.Random(SEED)
         fired = chaos(running, rng, until=time.monotonic() + SECONDS)
         for _ in range(EXTRA_ROUNDS_MAX):
             if not too_rare(count_operations(History(running.history))):
                 break
             fired += chaos(running, rng, until=time.monotonic() + 1)
+
         running.wait_healthy()
         done = jobs.end()
         running.stop_clients()
         kinds = running.check()
         watch.end(running.history)
+
     print(f"faults {dict(fired)}, {done} jobs, operations {dict(sorted(kinds.items()))}")
     assert set(fired) == {fault.__name__ for fault in FAULTS}
     assert not too_rare(kinds), f"too few operations got a response: {kinds}"

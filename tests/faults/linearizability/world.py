@@ -201,6 +201,7 @@ def world(
     history.mkdir(parents=True)
     resolved = checked_settings({**SETTINGS, **(settings or {}), "cluster.masters": masters})
     made = create_cluster_dir(directory, resolved, workers=workers, slots=2)
+
     network = Network({daemon.member: daemon.id for daemon in made.file.masters})
     for daemon in made.file.masters:
         daemon.listen = daemon.address
@@ -208,6 +209,7 @@ def world(
     if program:
         run_program(made, program)
     made.write()
+
     cluster = LocalCluster(masters, workers, settings=resolved, directory=directory)
     running = World(cluster, network, history, seed)
     try:

@@ -83,11 +83,13 @@ def main() -> None:
         os.environ["FONTCONFIG_FILE"] = str(home / "fonts.conf")
         with LocalCluster(masters=3, workers=3, directory=home / ".jobrunner", settings=SETTINGS) as cluster:
             shop = Shop(home)
+
             for day in range(17, 20):
                 slow = shop.run("submit", "shop.py:sessions", "clicks/", "--output", f"2026-12-{day}/sessions")
                 shop.run("wait", slow)
             failed = shop.run("submit", "shop.py:revenue", "orders/", "--output", "2026-12-20/revenue")
             shop.run("wait", failed)
+
             url = f"http://{cluster.masters[0].address}/"
             with sync_playwright() as playwright:
                 browser = playwright.chromium.launch(executable_path=CHROMIUM)

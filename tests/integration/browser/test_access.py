@@ -75,11 +75,13 @@ def test_viewer_sees_no_buttons_and_cannot_kill(cluster: LocalCluster, tmp_path:
         capture_output=True, text=True, check=True,
     )  # fmt: skip
     viewer, operator = visit(token=made.stdout.strip()), visit()
+
     page = viewer.open(f"?job={handle.id}")
     expect(page.locator(".now")).to_contain_text("running")
     expect(page.get_by_role("button", name="Kill")).to_have_count(0)
     answer = viewer.context.request.post(f"{viewer.url}api/v1/jobs/{handle.id}/kill", data={"reason": ""})
     assert answer.status == 403
+
     page = operator.open(f"?job={handle.id}")
     page.get_by_role("button", name="Kill…").click()
     page.get_by_label("Reason").fill("wrong input")

@@ -113,6 +113,7 @@ def test_cross_origin_pages_cannot_read_or_write(browser: Browser, cluster: Loca
     drain = f"http://{cluster.masters[0].address}/api/v1/workers/0/drain"
     jobs = f"http://{cluster.masters[0].address}/api/v1/jobs"
     form = f'<form method="post" enctype="text/plain" action="{drain}"><input name="{{}}"><button>go</button></form>'
+
     with other_site(form) as (port, cookies):
         page.goto(f"http://{host}:{port}/")
         assert page.evaluate(STATUS, jobs) == "hidden"
@@ -122,6 +123,7 @@ def test_cross_origin_pages_cannot_read_or_write(browser: Browser, cluster: Loca
                              ".catch(() => 'refused')", drain) == "refused"  # fmt: skip
         page.get_by_role("button").click()
         page.wait_for_url(drain)
+
     assert {status for url, status in answers if url == drain} == {403}
     with ThreadPoolExecutor(1) as thread:
         assert not any(one.state == "draining" for one in thread.submit(cluster.status).result().workers)
@@ -186,18 +188,22 @@ def test_shared_address_responds_while_any_master_is_alive(browser: Browser, clo
     context: BrowserContext = browser.new_context(ignore_https_errors=True)
     page = context.new_page()
     page.set_default_timeout(WAIT_MS)
+
     page.goto(f"https://{address}/")
     page.get_by_label("Token").fill(Path(closed_cluster.directory, "token").read_text().strip())
     with page.expect_response(is_login) as answer:
         page.get_by_role("button", name="Sign in").click()
     assert answer.value.ok
+
     (cookie,) = context.cookies()
     assert cookie["name"].startswith("__Host-jobrunner-")
     assert (cookie["secure"], cookie["httpOnly"], cookie["sameSite"]) == (True, True, "Strict")
+
     for master in closed_cluster.masters[:2]:
         closed_cluster.kill_master(master.id)
         page.goto(f"https://{address}/")
         assert page.evaluate(STATUS, "api/v1/jobs") == 200
+
     # There is no leader now, and restarting the last master would not help.
     while context.request.get(f"https://{address}/readyz").status != 503:
         pass

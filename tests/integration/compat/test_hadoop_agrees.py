@@ -241,9 +241,11 @@ def test_parts_equal_hadoops(suite: str, cluster: LocalCluster, tmp_path: Path) 
         (home / "in").mkdir(parents=True)
         for name, data in case.files.items():
             (home / "in" / name).write_bytes(data)
+
     lines = [arguments(case, home / "in", home / "hadoop") for home, (_, case) in cases.items()]
     statuses = hadoop.run_streaming(lines, tmp_path)
     shutil.rmtree(tmp_path / "hadoop-tmp", ignore_errors=True)
+
     ours, theirs = {}, {}
     for (home, (name, case)), status in zip(cases.items(), statuses, strict=True):
         theirs[name] = read_parts(home / "hadoop", case) if status == 0 else "failed"
@@ -255,6 +257,7 @@ def test_parts_equal_hadoops(suite: str, cluster: LocalCluster, tmp_path: Path) 
             ours[name] = read_parts(home / "ours", case)
         except TaskError as error:
             ours[name] = "failed" if case.fails else str(error)
+
     for name in ours:
         if ours[name] != theirs[name]:
             print(f"{name}: {SUITES[suite][name].options}\n  ours:   {ours[name]}\n  Hadoop: {theirs[name]}")

@@ -231,6 +231,7 @@ def mapper_raw(self, path, uri):
     texts += (gzip.open(path).read(),)
     yield os.path.basename(uri), [*map(str, texts), self.options.factor, COLOR, jobconf_from_env("my.name")]
 """
+
     home = tmp_path / "home"
     (home / "library").mkdir(parents=True)
     script = write_script(home, body, "import gzip, sibling\nCOLOR = os.environ.get('COLOR')")
@@ -239,10 +240,12 @@ def mapper_raw(self, path, uri):
     (tmp_path / "table.txt").write_text("t")
     (tmp_path / "stored").write_bytes(gzip.compress(b"g"))
     (tmp_path / "link.gz").symlink_to("stored")
+
     command = [sys.executable, "-m", "jobrunner", "mrjob", str(script), "link.gz", "--dir", str(cluster.directory)]
     command += ["--json", "--", "--factor", "3", "--table", "table.txt", "--cmdenv", "COLOR=red", "-D", "my.name=x"]
     environment = os.environ | {"MRJOB_CONF": os.devnull}
     result = subprocess.run([*command, "-o", "out"], cwd=tmp_path, env=environment, capture_output=True, check=False)
+
     assert result.returncode == 0, result.stderr.decode()
     assert (tmp_path / "out/part-00000").read_text() == '"link.gz"\t["s", "t", "l", "n", "b\'g\'", 3, "red", "x"]\n'
     assert json.loads(result.stdout)["counters"].items() >= {"files/read; all": 1, "files/printed": 2}.items()

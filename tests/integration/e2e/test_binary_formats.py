@@ -83,6 +83,7 @@ def test_missing_extra_names_its_command(tmp_path: Path, on_worker: bool) -> Non
     undo = "import sys\nif 'jobrunner.cli.target' in sys.modules: del sys.modules['fastavro']\n"
     job = "import jobrunner as jr\njob = jr.Job(map=lambda row: [(1, 1)], input_format='avro')\n"
     (tmp_path / "job.py").write_text(undo * on_worker + job)
+
     command = [
         sys.executable,
         "-m",
@@ -95,6 +96,7 @@ def test_missing_extra_names_its_command(tmp_path: Path, on_worker: bool) -> Non
     ]
     env = {**os.environ, "PYTHONPATH": str(tmp_path)}
     result = subprocess.run(command, cwd=tmp_path, env=env, capture_output=True, text=True, check=False)
+
     where = " on this worker" * on_worker
     assert f"Avro needs fastavro, which is not installed{where}: pip install 'fastavro>=" in result.stderr
     assert result.returncode == (1 if on_worker else 2) and not (tmp_path / "out").exists()

@@ -262,7 +262,9 @@ def test_settings_changed_after_import_reach_tasks(project: Project, style: str)
         sys.setrecursionlimit(5000)
         submit(job)
     """
+
     done = project.start(top, main, style=style)
+
     timezone = time.timezone if "TZ" in os.environ else 3 * 3600
     expected = ["strict", None, None, os.environ["PATH"][:5], "0." + "6" * 28, "raise", 5000, timezone]
     assert project.output()["seen"] == [expected] * TASKS, done.stderr
@@ -312,6 +314,7 @@ def test_files_and_connections_opened_on_import_work_in_every_task(project: Proj
                 yield "words", json.dumps([FILE.read(), rows])
         job = Job(map=words)
     """
+
     done = project.start(top)
     assert "global 'database' of helper: a sqlite3.Connection cannot be sent" in done.stderr
     assert project.output()["words"] == [["a b", [["c"]]]] * TASKS
@@ -430,6 +433,7 @@ def test_state_is_isolated_per_task_unless_job_reuses_processes(project: Project
         submit(Job(map=count, reuse_processes=True), "reused")
         submit(Job(map=lambda line: [("pid", os.getpid())]), "stateless")
     """
+
     assert project.run(top, main)["lines"] == [1] * TASKS
     assert project.output("value")["lines"] == [1] * TASKS
     assert max(project.output("reused")["lines"]) > 1
@@ -486,9 +490,11 @@ def test_random_numbers_differ_between_tasks_repeat_on_retry_and_follow_the_seed
         seed_all(1)
         json.dump([json.loads(text) for _, text in run_inline(job, "abcd", mappers=4)], open("inline.json", "w"))
     """
+
     tasks = project.run(top, main, style=style)["numbers"]
     assert [len(set(column)) for column in zip(*tasks, strict=True)] == [TASKS] * 10
     assert project.output("same")["numbers"] == tasks
+
     inline = json.loads((project.directory / "inline.json").read_text())
     assert [numbers[:-1] for numbers in inline] == [numbers[:-1] for numbers in tasks]  # Except for those from `lazy`.
     assert not set(project.output("other")["numbers"][0][:5]) & set(tasks[0])

@@ -67,6 +67,7 @@ def write_output(directory: Path, shape: Any, parts: list[list[Any]]) -> Path:
     set_up(commit)
     winners: list[Winner] = []
     tokens = itertools.count(1)
+
     while schema != before:
         before = schema
         winners.clear()
@@ -81,6 +82,7 @@ def write_output(directory: Path, shape: Any, parts: list[list[Any]]) -> Path:
                 file.schema = writer.stats.schema
                 schema = merge_schemas(schema, file.schema) or ""
                 winners.append(Winner(partition, token, Token(token), attempt.seal()))
+
     commit.publish(Winners(winners, {}))
     return directory
 

@@ -147,6 +147,7 @@ def test_master_with_lost_disk_causes_no_data_loss(three: Machines, order: str) 
         written = {f"key{number}": b"%d" % number for number in range(WRITES)}
         for key, value in written.items():
             client.kv.put(key, value)
+
         three.kill(blank.id)
         three.install(blank.id)
         three.signal(leader.id, signal.SIGSTOP)
@@ -154,13 +155,16 @@ def test_master_with_lost_disk_causes_no_data_loss(three: Machines, order: str) 
             three.start(master_id)
             if order != "both at once":
                 wait_until(lambda master_id=master_id: says_it_runs(three, master_id), what=f"master {master_id}")  # type: ignore[misc]
+
         with Client.from_dir(three.files, settings=IMPATIENT) as other, pytest.raises(Unavailable):
             other.kv.put("lost", b"")
+
         three.signal(leader.id, signal.SIGCONT)
         masters = wait_healthy(client)
         assert {one.key: one.value for one in client.kv.list("key")} == written
         assert blank.member not in {one.member for one in masters}, "the master votes under its old UUID"
         assert {leader.member, behind.member} < {one.member for one in masters}
+
         if order == "both at once":
             three.kill(blank.id)
             shutil.copy(three.files / "cluster.json", three.machine(blank.id))  # As configuration management would.

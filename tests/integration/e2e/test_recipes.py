@@ -310,16 +310,19 @@ def test_airflow_retries_without_duplicates(scheduler_home: Path, monkeypatch: p
     }
     for name, value in variables.items():
         monkeypatch.setenv(name, value)
+
     Path("dags").mkdir()
     Path("dags/daily_sales.py").write_text(with_kill(block("airflow.md", "python"), scheduler_home))
     subprocess.run(["airflow", "db", "migrate"], check=True)
     subprocess.run(["airflow", "dags", "reserialize"], check=True)
+
     with daemon("airflow", "api-server", "--apps", "execution", "--host", "127.0.0.1", "--port", str(port)):
         subprocess.run(["airflow", "dags", "trigger", "daily_sales", "--logical-date", "2026-12-14"], check=True)
         wait_until(lambda: is_listening(port), what="the API server to start", timeout_s=SCHEDULER_WAIT_S)
         with daemon("airflow", "scheduler", "--skip-serve-logs"):
             query = "SELECT state FROM dag_run WHERE state IN ('success', 'failed')"
             assert wait_for_run(scheduler_home / "airflow.db", query) == "success"
+
     check_retry_added_nothing(scheduler_home)
 
 

@@ -69,6 +69,7 @@ def test_run_prints_link_that_signs_in_once_and_read_only(tmp_path: Path) -> Non
     )
     command = [sys.executable, "-m", "jobrunner", "run", "waits.py", "in.txt"]
     opener = urllib.request.build_opener(urllib.request.ProxyHandler({}), urllib.request.HTTPCookieProcessor())
+
     with subprocess.Popen(command, cwd=tmp_path, stderr=subprocess.PIPE, text=True) as run:
         assert run.stderr is not None
         try:
@@ -77,6 +78,7 @@ def test_run_prints_link_that_signs_in_once_and_read_only(tmp_path: Path) -> Non
             login = urllib.request.Request(
                 f"{address}/login", json.dumps({"ticket": ticket}).encode(), {"Content-Type": "application/json"}
             )
+
             with pytest.raises(urllib.error.HTTPError, match="401"):
                 opener.open(f"{address}/api/v1/jobs")
             assert json.load(opener.open(login))["role"] == "view"

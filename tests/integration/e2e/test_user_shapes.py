@@ -200,10 +200,12 @@ def test_cluster_accepts_and_rejects_same_results_as_inline(cluster: LocalCluste
     jobs += [job_of(place, REFUSED["text"]) for place in ("map.__call__", "combine.setup", "reduce.__call__")]
     jobs += [STOPPING[place] for place in ("generator", "reduce.close")]
     jobs += [job_of("batch.__call__", TABLES["tuple"]), Job(map=lambda line: PAIRS, reduce=mean)]
+
     handles = [
         cluster.client.submit(job, input=[tmp_path / "in"], output=tmp_path / f"out-{number}", reducers=1)
         for number, job in enumerate(jobs)
     ]
+
     for number, (job, handle) in enumerate(zip(jobs, handles, strict=True)):
         try:
             expected = [f"{key}\t{value}" for key, value in inline(job)]

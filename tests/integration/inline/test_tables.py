@@ -85,6 +85,7 @@ def test_schema_follows_every_operation(source: Source) -> None:
     assert sales.explode("tags").rename({"tags": "tag"}).drop("price").sample(0.5).limit(1).schema == pa.schema(
         {"shop": pa.int8(), "tag": pa.string()}
     )
+
     totals = sales.groupby(["shop", c("shop") + 1]).aggregate(
         sum=jr.Sum("price"), mean=jr.Mean("price"), top=jr.TopK(2, "price"), first=jr.First("tags"), n=jr.Count()
     )
@@ -100,6 +101,7 @@ def test_schema_follows_every_operation(source: Source) -> None:
         }
     )
     assert totals.to_arrow(inline=True).schema == totals.schema
+
     assert sales.union(source(shop=[300], note=["x"])).schema.types[::3] == [pa.int64(), pa.string()]
     assert sales.sort(len).distinct(len).schema == sales.schema
     assert sales.map(dict).schema is sales.groupby(len).aggregate().schema is jr.from_items([{"a": 1}]).schema is None

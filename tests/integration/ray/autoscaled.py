@@ -26,12 +26,14 @@ class AutoscaledRay:
         create_token()
         # Short, because Ray's sockets are created under it.
         self._home = Path(tempfile.mkdtemp(dir="/tmp", prefix="jr-"))
+
         # The node's own address, which Ray gives to nodes that its provider starts.
         with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as probe:
             probe.connect(("192.0.2.1", 9))
             host = probe.getsockname()[0]
         port = free_ports(host, 1)[0]
         self.address = f"{host}:{port}"
+
         config = self._home / "autoscaler.json"
         config.write_text(json.dumps(_config(self.address, nodes)))
         argv = [sys.executable, "-m", "ray.scripts.scripts", "start", "--head", "--block", f"--port={port}",
@@ -44,6 +46,7 @@ class AutoscaledRay:
             "AUTOSCALER_UPDATE_INTERVAL_S": "1",
             "RAY_enable_autoscaler_v2": "0",
         }
+
         with (self._home / "log").open("wb") as log:
             self._process = subprocess.Popen(argv, env=env, stdout=log, stderr=log, start_new_session=True)
         wait_until(self._listens, timeout_s=120, what="a Ray with an autoscaler")

@@ -182,11 +182,13 @@ def run_nights(nights: int, pipeline: Pipeline, saboteur: Saboteur, chance: rand
     database = Db(pipeline.database)
     published: list[Row] = []
     refined = 0
+
     events = plan_events(nights, chance)
     steps = 3 * sum("skipped" not in own for own in events)
     victims: list[str | None] = [*VICTIMS] * max(1, steps // 20)
     victims += [None] * (steps - len(victims))
     chance.shuffle(victims)
+
     for night, own in enumerate(events):
         print(f"night {night}: {sorted(own)}, next victims: {victims[:3]}", flush=True)
         lines = [json.dumps(row) + "\n" for row in model.arrivals(night, own)]
@@ -194,6 +196,7 @@ def run_nights(nights: int, pipeline: Pipeline, saboteur: Saboteur, chance: rand
             open_directory(pipeline.landing).put(f"{chance.getrandbits(64):x}.json", "".join(part).encode())
         if "new column" in own:
             database.run(f"ALTER TABLE orders ADD {model.columns[-1]} bigint")
+
         if "skipped" not in own:
             saboteur.run(partial(pipeline.load, night), victims.pop(0))
             for lake in (pipeline.raw, pipeline.clean) if "compaction" in own else ():
@@ -207,10 +210,13 @@ def run_nights(nights: int, pipeline: Pipeline, saboteur: Saboteur, chance: rand
                 published = model.orders()
                 refined = len(model.raw)
             model.shops |= unknown
+
             # The merges would hide a row that was loaded twice.
             assert sorted(row["updated"] for row in pipeline.raw.rows()) == sorted(row["updated"] for row in model.raw)
+
         found = database.run(f"SELECT {', '.join(model.columns)} FROM orders ORDER BY id")
         assert found == [tuple(map(row.get, model.columns)) for row in published]
+
     assert len(list(jr.open_output(pipeline.raw.location, name="bad_records"))) == model.bad
     assert set(saboteur.kills) == set(VICTIMS)
 

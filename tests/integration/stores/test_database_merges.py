@@ -50,11 +50,13 @@ def test_nights_agree_with_model(db: Db) -> None:
     rng = random.Random(1)
     names = ["id", 'a "{shop}" $1 %s', "place", "own", "gone"]
     model: dict[tuple[Any, ...], tuple[Any, ...]] = {}
+
     for night in range(6):
         changes = {}
         for _ in range(40):
             version = (rng.randrange(12), rng.choice("aA"), rng.choice([None, 1, 2, night + 8]))
             changes[version] = (*version, rng.choice([None, "", "x"]), rng.choice([None, False, True]))
+
         before = dict(model)
         best = {row[:2]: row for row in sorted(changes.values(), key=lambda row: row[2] or 0)}
         for key, row in best.items():
@@ -62,12 +64,14 @@ def test_nights_agree_with_model(db: Db) -> None:
                 model[key] = row[:4]
                 if row[4]:
                     del model[key]
+
         rows = [dict(zip(names, row, strict=True)) for row in [*changes.values()] * 2]
         new = jr.from_items(rows).select(*names) if night % 2 else jr.from_arrow(pa.Table.from_pylist(rows))
         counts = merge(db, new, names[:2], sequence_by="place", delete_if="gone", mappers=3)
         assert {row[:2]: row for row in db.run("SELECT * FROM t")} == model
         updated = sum(model.get(key, row) != row for key, row in before.items())
         assert counts == (len(model.keys() - before), updated, len(before.keys() - model))
+
     assert merge(db, new.filter(jr.col("id") < 0), names[:2], delete_if="gone") == (0, 0, 0)
     assert db.leftovers() == []
 
@@ -288,21 +292,27 @@ def test_keys_are_compared_in_the_collation_of_the_index(db: Db) -> None:
 def test_advice_of_each_error_leads_to_the_right_table(db: Db) -> None:
     db.run("CREATE TABLE t (id int, seq int)")
     new = jr.from_items([{"id": 1, "seq": 5, "n": 1}, {"id": 1, "seq": 5, "n": 2}, {"id": None, "seq": 5, "n": 3}])
+
     with pytest.raises(SpecError, match="CREATE UNIQUE INDEX") as refusal:
         merge(db, {"id": [1]})
     db.run(re.findall("CREATE UNIQUE INDEX[^;]*", str(refusal.value))[0])
+
     with pytest.raises(SpecError, match=r"select\(\)"):
         merge(db, new)
     new = new.select("id", "seq", "n")
+
     with pytest.raises(JobrunnerError, match="add the column"):
         merge(db, new.limit(1))
     db.run("ALTER TABLE t ADD n int")
+
     with pytest.raises(JobrunnerError, match="None for the key"):
         merge(db, new)
     new = new.filter(jr.col("id").is_not_null())
+
     with pytest.raises(JobrunnerError, match=r"sequence_by=.*distinct"):
         merge(db, new)
     assert merge(db, new.distinct("id")) == (1, 0, 0)
+
     with pytest.raises(JobrunnerError, match="tells them apart"):
         merge(db, new, sequence_by="seq")
     merge(db, new, sequence_by="n")

@@ -245,11 +245,13 @@ def test_filters_in_sql_lose_no_row(url, columns):
             (4, 0, 0, '-0', 0.1, 'it''s \', '', NULL, NULL, NULL, NULL, NULL, NULL, '1')
         """,
     )
+
     numbers = [0, 0.1, Decimal("0.1"), (1 << 53) + 1, math.nan]
     moments = [date(2026, 1, 1), datetime(2026, 1, 1, 6)]
     instants = [datetime(2026, 1, 1, tzinfo=UTC), datetime(2026, 1, 1, 20, tzinfo=timezone(timedelta(hours=20)))]
     constants = {"i": numbers, "n": numbers, "f": numbers, "g": numbers, "d": moments, "m": moments, "z": instants}
     constants |= {"s": ["a", "it's \\", "\0"], "p": ["a  ", "a"], "e": ["sad", "none"], "u": [ID, "x"], "b": [True]}
+
     chosen = {column: constants[column] for column in columns}
     assert check_filters(url, {**chosen, "j": ["1"]}) == set(chosen)
 

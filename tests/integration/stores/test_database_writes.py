@@ -152,9 +152,11 @@ def test_python_values_fit_the_existing_columns(db: Db) -> None:
     }
     definitions = ", ".join(f"c{at} {kind}" for at, kind in enumerate(values))
     db.run(f"CREATE TABLE t ({definitions}, price numeric(5,2), at timestamptz)")
+
     others = {"price": 19.99, "at": "2026-12-02T14:00:00.0005+02:00"}
     rows = list(zip(*values.values(), strict=True))
     write(db, [{f"c{at}": value for at, value in enumerate(row)} | others for row in rows])
+
     columns = ", ".join(f"c{at}" + "::numeric[]" * (kind == "cents[]") for at, kind in enumerate(values))
     assert db.run(f"SELECT {columns}, price, at FROM t") == [
         (*row, Decimal("19.99"), NOON.replace(tzinfo=UTC)) for row in rows
@@ -218,12 +220,15 @@ def test_rows_that_are_read_are_written_unchanged(db: Db) -> None:
         items = ", ".join(f"'{text}'" for text in texts)
         array = f"ARRAY[{items}, NULL]::{kind}[]"
         columns.append(f"({array})[n] AS c{at}, {array} AS a{at}")
+
     db.run(f"CREATE TABLE source AS SELECT {', '.join(columns)} FROM generate_series(1, 5) AS n")
     db.run("CREATE TABLE existing (LIKE source)")
+
     expected = db.run("SELECT source::text FROM source")
     for table in ("existing", "created"):
         jr.read_database(db.url, "source").write_database(db.url, table, mode="append", inline=True)
         assert db.run(f"SELECT {table}::text FROM {table}") == expected
+
     rows = jr.read_database(db.url, "source")
     rows.map(dict, schema=rows.schema).write_database(db.url, "mapped", inline=True)
     assert db.run("SELECT mapped::text FROM mapped") == expected

@@ -204,6 +204,7 @@ def test_failed_call_gives_the_right_result_or_changes_nothing(
     run()
     right = read()
     assert right != before
+
     wrong = []
     for number in itertools.count():
         run, read = scenario(f"{root}/{number}")
@@ -215,10 +216,12 @@ def test_failed_call_gives_the_right_result_or_changes_nothing(
             expected = before
         place = outage.place
         outage.fail_call(None)
+
         if (found := read()) != expected:
             wrong.append(f"found {found} instead of {expected} after {place}")
         if not place:
             break
+
     assert number > 0 and expected == right
     assert not wrong, "\n".join(wrong)
 

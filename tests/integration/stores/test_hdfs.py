@@ -147,6 +147,7 @@ def test_webhdfs_output_is_checked_committed_read_verified_and_recovered() -> No
         url = target.url
         assert target == OutputTarget(f"{host}/new/out", "rename")
         assert list(tree.entries) == [""]
+
         plan = make_plan(1, url, commit="rename")
         commit = committer_for(plan)
         assert isinstance(commit, DirectoryCommitter)
@@ -155,12 +156,14 @@ def test_webhdfs_output_is_checked_committed_read_verified_and_recovered() -> No
         assert len(list_inputs([url]).files) == 2
         with pytest.raises(SpecError, match=r"exists .the output of"):
             validate(url, "error")
+
         second = committer_for(make_plan(2, url, "overwrite", "rename"))
         winners = prepare(second, 3)  # type: ignore[arg-type]
         assert [(one.job, one.is_decided) for one in open_location(url).leftovers()] == [(job_id_from_number(2), False)]
         tree.gate = lambda request, path: stop_at(request, path, f"{url.partition('//')[2].partition('/')[2]}")
         with pytest.raises(CommitRefused):
             second.publish(winners)
+
         tree.gate = lambda request, path: None
         (found,) = open_location(url).recover()
         assert (found.job, found.outcome) == (job_id_from_number(2), RecoveryOutcome.PUBLISHED)

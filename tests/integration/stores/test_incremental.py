@@ -310,6 +310,7 @@ def test_damaged_record_is_refused_until_overwrite(site: Site, damage: str) -> N
     site.load()
     site.deliver(4)
     site.load()
+
     directory = open_directory(site.lake.location)
     older, newer = sorted(site.segments(), key=lambda path: int(Path(path).name))
     if damage == "deleted":
@@ -321,10 +322,12 @@ def test_damaged_record_is_refused_until_overwrite(site: Site, damage: str) -> N
     else:
         names = ("jobrunner.loaded.record", "jobrunner.loaded.segment")
         site.lake.table().transaction().remove_properties(*names).commit_transaction()
+
     with pytest.raises(SpecError, match=r'has lost its record of loaded files.*mode="overwrite"'):
         site.load()
     (problem,) = committer_at(site.lake.location).verify(site.lake.location).problems
     assert "has lost its record" in problem
+
     site.load("overwrite")
     assert site.load() == "nothing new" and site.numbers() == [1, 2, 3, 4]
 

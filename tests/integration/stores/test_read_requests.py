@@ -101,6 +101,7 @@ def test_inputs_match_as_on_disk_and_list_only_what_they_need(lake: Lake, tmp_pa
     for name in names:
         (tmp_path / name).parent.mkdir(parents=True, exist_ok=True)
         (tmp_path / name).write_text("tea")
+
     expected_listings = {
         "in": [("in/", "flat")],
         "in/**/*.txt": [("in/", "flat")],
@@ -112,6 +113,7 @@ def test_inputs_match_as_on_disk_and_list_only_what_they_need(lake: Lake, tmp_pa
         "in2/[1].txt": None,
         "in/day=?0/**": None,
     }
+
     for pattern, expected in expected_listings.items():
         lake.listings.clear()
         remote = list_inputs([f"{lake.url}/{pattern}"]).files

@@ -115,17 +115,20 @@ def test_withdrawn_file_cannot_be_released(store: ObjectStore, path: str, consum
     reserved = store.reserve(target, f"{path}/_stage/SUCCESS", {"jr-job": "j"})
     if not store.can_withdraw:
         return
+
     staged = store.fill(target, reserved, b"content")
     assert store.fill(target, reserved, b"content").source == staged.source
     store.put(target, b"foreign")
     assert not store.release(staged, if_absent=True) and store.read(target)[0] == b"foreign"
     store.delete(target)
     assert store.release(staged, if_absent=True) and store.read(target)[0] == b"content"
+
     again = store.reserve(target, f"{path}/_stage/SUCCESS", {"jr-job": "j"})
     store.delete(target)
     filled = store.fill(target, again, b"content")
     store.withdraw(filled)
     store.withdraw(filled)
+
     with pytest.raises(consumed):
         store.release(filled, if_absent=True)
     with pytest.raises(consumed):

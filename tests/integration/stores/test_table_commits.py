@@ -528,6 +528,7 @@ def test_table_remembers_keys_after_its_history_is_gone(lake: Lake) -> None:
     report = end_of(lake.submit(key="monday").run(OLD))
     assert lake.submit(key="failed").run(LATER).abort() == "withdrawn"
     end_of(lake.submit(key="tuesday").run(NEW))
+
     table = lake.table()
     if lake.kind == "delta":
         table.alter.set_table_properties({"delta.logRetentionDuration": "interval 0 seconds"})
@@ -540,8 +541,10 @@ def test_table_remembers_keys_after_its_history_is_gone(lake: Lake) -> None:
         table.overwrite(table.scan().to_arrow())
         table.maintenance.expire_snapshots().older_than(datetime.now(UTC) + timedelta(days=1)).commit()
         assert len(lake.table().snapshots()) == 1
+
     assert lake.find_commit("monday").report == report
     assert lake.find_commit("failed") is None
+
     shutil.rmtree(Path(lake.location, "_jobrunner"))
     lost = lake.find_commit("monday")
     assert (lost.key, lost.report.rows_inserted) == (None, None)

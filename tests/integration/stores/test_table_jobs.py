@@ -69,12 +69,14 @@ def test_two_clusters_append_once_each_on_s3_although_publishers_die(
     (tmp_path / "conf").mkdir()
     options = {"key": KEY, "secret": SECRET, "endpoint_url": seaweed_server.endpoint}
     (tmp_path / "conf/s3.json").write_text(json.dumps({"s3": options}))
+
     for step in ("table.publish.before", "table.publish.after"):
         (tmp_path / step).mkdir()
         (tmp_path / step / step).write_text("kill")
         runs.append(start(tmp_path, *arguments, JOBRUNNER_FAILPOINTS_DIR=str(tmp_path / step)))
     assert all("committed" in finish(run) for run in runs)
     assert len(list(tmp_path.glob("table.publish.*/table.publish.*.[0-9]*"))) == 2
+
     for name, value in seaweed_server.env.items():
         monkeypatch.setenv(name, value)
     s3fs.S3FileSystem.clear_instance_cache()

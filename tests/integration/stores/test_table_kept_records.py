@@ -40,19 +40,23 @@ class Load:
 def test_table_has_kept_records_of_all_committed_jobs(lake: Lake, tmp_path: Path) -> None:
     load(lake, ["1"])
     assert kept(lake) == []
+
     for _ in range(2):
         assert load(lake, ["2", "a"], job_id="night 1").report.rows_rejected == 1
     with pytest.raises(jr.TaskError, match="max_error_rate"):
         load(lake, ["3", "b"], max_error_rate=0.1)
+
     (tmp_path / "in.jsonl").write_text('{"n": 4}\n{c\n')
     options: dict[str, Any] = {"settings": {"input.bad_records": "keep"}, "inline": True}
     second = jr.read_json(tmp_path / "in.jsonl").write(lake.name, lake.format(mode="overwrite"), **options)
     if lake.kind == "delta":
         assert lake.table().vacuum(retention_hours=0, enforce_retention_duration=False, dry_run=False, full=True)
+
     assert TableLocation(lake.location).leftovers() == []
     assert kept(lake) == [("night 1", "a"), (second.id, "{c")]
     assert lake.rows() == [{"n": 4}]
     assert [one["record"] for one in jr.open_output(lake.location, name="bad_records")] == ["a", "{c"]
+
     records = jr.open_output(lake.location, name="bad_records")
     table = records.arrow().to_table()
     assert table["record"].to_pylist() == ['"a"', '"{c"'] and table.column_names == records.columns

@@ -67,6 +67,7 @@ def test_stale_worker_changes_nothing(torn: StoreTestbed, point: str) -> None:
     replace = point == "commit.replace.moved"
     if replace:
         torn.submit(path).ended(120, cleanup=True)
+
     torn.faults.arm(point, "pause")
     with Poller(torn.store, path, torn.text.counts, replaces=replace):
         handle = torn.submit(path, replace=replace)
@@ -74,6 +75,7 @@ def test_stale_worker_changes_nothing(torn: StoreTestbed, point: str) -> None:
         stopped = torn.cluster.pause(torn.cluster.workers[worker_of(torn.cluster, slot)])
         status = handle.ended(120, cleanup=True)
         torn.check_output(status)
+
         if point == "commit.setup.before":  # A kill between reservation and marker leaks an upload until gc.
             torn.faults.arm("commit.setup.after", "pause")
             torn.cluster.resume([slot])
@@ -81,6 +83,7 @@ def test_stale_worker_changes_nothing(torn: StoreTestbed, point: str) -> None:
         else:
             torn.cluster.resume([slot])
             wait_until(lambda: process_state(slot) in ("", "S", "Z"), what="the zombie's step to finish")
+
         expired = count_expiries(torn)
         torn.cluster.resume(stopped)
         # The worker then kills the slot, unless that has already reported the end of its step and is idle.
@@ -89,6 +92,7 @@ def test_stale_worker_changes_nothing(torn: StoreTestbed, point: str) -> None:
             wait_until(lambda: not process_state(slot), what="the zombie to exit")
         # The stale setup has recreated the staging files; its agent then learns that the job has finished.
         wait_until(lambda: is_alone(torn.store, path), what="deletion of its stale files")
+
     torn.check_output(status)
 
 

@@ -98,6 +98,7 @@ def test_prometheus_discovers_all_processes_and_has_data_for_alerts_and_panels(t
     settings = {"notify.oncall.url": "http://127.0.0.1:9/"}
     with LocalCluster(masters=3, workers=2, settings=settings) as cluster, Server(cluster, tmp_path) as prometheus:
         wait_until(lambda: prometheus.targets() == [*[("up", "master")] * 3, *[("up", "worker")] * 2], what="5 targets")
+
         run_jobs(cluster, tmp_path)
         urllib.request.urlopen(
             urllib.request.Request(
@@ -106,14 +107,17 @@ def test_prometheus_discovers_all_processes_and_has_data_for_alerts_and_panels(t
             )
         ).close()
         wait_until(lambda: prometheus.query('jobrunner_job_runs_total{name="daily"} == 2'), what="the second job")
+
         used = set(re.findall(r"jobrunner_\w+", " ".join([*curves(), RULES.read_text()])))
         unknown = used - set(prometheus.ask("label/__name__/values"))  # A worker may not have been scraped again yet.
         wait_until(lambda: unknown <= set(prometheus.ask("label/__name__/values")), what=f"the metrics {unknown}")
         missing = {one for one in curves() if not prometheus.query(one)}
         wait_until(lambda: not {one for one in missing if not prometheus.query(one)}, what=f"data for {missing}")
+
         assert prometheus.query("sum(jobrunner_master_is_leader)")[0]["value"][1] == "1"
         assert prometheus.ask("alerts")["alerts"] == []
         assert {one["health"] for group in prometheus.ask("rules")["groups"] for one in group["rules"]} == {"ok"}
+
         cluster.kill_master(0)
         cluster.kill_master(1)
         wait_until(lambda: not prometheus.query("jobrunner_master_is_leader"), what="the refusal of the token")

@@ -52,15 +52,18 @@ def test_word_count_from_setup_to_output(tmp_path: Path, fork_server: ForkServer
             job = cluster.job(StageFunctions(words, Sum()), ["b a\na\n", "c a b\n"], reducers=2)
             set_up = await master.do(job, TaskKind.SETUP)
             assert isinstance(set_up, CommitTaskResult) and set_up.outcome == "done"
+
             maps = await asyncio.gather(master.do(job, TaskKind.MAP, 0), master.do(job, TaskKind.MAP, 1))
             assert all(isinstance(done, MapResult) for done in maps)
             counted = maps[0].counters if isinstance(maps[0], MapResult) else {}
             assert counted == {"input.records": 2, "input.bytes": 6, "map.output_records": 3}
+
             reduces = [await master.do(job, TaskKind.REDUCE, number, version=1) for number in (0, 1)]
             text = "".join(sealed_text(job, done) for done in reduces)
             assert sorted(text.splitlines()) == ["a\t3", "b\t2", "c\t1"]
             digests = sum(done.digest for done in maps if isinstance(done, MapResult)) % (1 << 64)
             assert {done.input_digest for done in reduces if isinstance(done, OutputResult)} == {digests}
+
             assert isinstance(await master.do(job, TaskKind.PUBLISH), CommitTaskResult)
             assert sorted(path.name for path in job.output.iterdir()) == [
                 "_SUCCESS",

@@ -108,20 +108,24 @@ class ControlHistory:
         self._encoded: dict[int, bytes] = {}  # Snapshots, by index.
         self._states: dict[int, bytes] = {}  # By entry index.
         self._results: dict[int, str] = {}
+
         self.newest_index = 0
         self.newest: dict[JobId, JobPhase] = {}  # As of the latest entry applied by any master.
         self.forgotten: set[JobId] = set()
+
         self._winners: dict[TaskId, int] = {}  # Winning tokens, permanent unless a table is rewritten.
         self._schemas: dict[TaskId, str] = {}  # Schemas of the winners' tables.
         self._rewritten: set[int] = set()  # Tokens of winners whose tables were rewritten.
         self._issued: dict[int, tuple[AttemptId, SessionId]] = {}
         self._token_peak = 0
         self._sessions: set[SessionId] = set()  # All sessions that were ever live.
+
         self._starts: dict[int, Start] = {}  # Of the attempts that have begun, by token.
         self._began: dict[AttemptId, int] = {}
         self._charges: dict[TaskId, set[int]] = {}  # Tokens of attempts whose failure counts against the task.
         self._hopeless: set[JobId] = set()
         self._damaged: set[JobId] = set()
+
         self._acknowledged: set[JobId] = set()
         self._ends: dict[JobId, JobState] = {}  # Final states as reported to clients.
         self._outputs: dict[TaskId, int] = {}  # Token of each accepted map output.
@@ -226,6 +230,7 @@ class ControlHistory:
             raise Broken(f"{error} after {after}") from None
         self._check_tokens(state)
         self._sessions.update(state.sessions.live)
+
         for id, job in state.jobs.items():
             self._check_winners(state, job)
             self._check_charges(job)
@@ -234,6 +239,7 @@ class ControlHistory:
             if before != job.phase:
                 self._check_step(state, job)
                 self.newest[id] = job.phase
+
         for id in [id for id in self.newest if id not in state.jobs and id not in self.forgotten]:
             if self.newest[id] not in CLEAN_PHASES:
                 raise Broken(f"{id} ({self.newest[id]}) disappeared after {after}")
@@ -277,6 +283,7 @@ class ControlHistory:
     def _check_winners(self, state: MasterState, job: JobRecord) -> None:
         if job.schemas and not job.ended:
             self._check_rewritten(state, job)
+
         for table in job.final_stages():
             winners = state.locks.winners.get((job.submit.job, table.spec.name), {})
             schema = job.schema_of(table)
@@ -292,6 +299,7 @@ class ControlHistory:
                 if claim.input_digest != _recorded_input(job, table, partition, self._starts[claim.token]):
                     raise Broken(f"{task} was computed from stale output")
         self._check_chain(job)
+
         sealed = sum(1 for task in self._winners if task.job == job.submit.job)
         counted = sum(len(state.locks.winners.get((job.submit.job, t.spec.name), {})) for t in job.final_stages())
         if sealed != counted:
@@ -334,6 +342,7 @@ class ControlHistory:
         if job.phase is JobPhase.COMMITTING and self._world.job(id).is_balanced:
             for what in check_blocks(state, job, self._starts):
                 self._world.mark(what)
+
         if job.phase in _COMMITTED:
             if id not in published:
                 raise Broken(f"{id} is {job.phase}, but nothing is published")
@@ -350,6 +359,7 @@ class ControlHistory:
                 self._world.mark("job committed without a worker that lacks a path")
             if job.exclusions.unreachable:
                 self._world.mark("job committed without an unreachable worker")
+
         if job.phase in _NOT_COMMITTED:
             if id in published:
                 raise Broken(f"{id} is {job.phase}, but its output is published")
@@ -359,6 +369,7 @@ class ControlHistory:
                 self._check_failure(state, job)
             if job.phase is JobPhase.KILLED and (job.error is None or job.error.kind != "killed"):
                 raise Broken(f"{id} is killed, but its error is {job.error}")
+
         if job.ended and job.state != self._ends.setdefault(id, job.state):
             raise Broken(f"{id} ended as {self._ends[id]}, but is now {job.state}")
 

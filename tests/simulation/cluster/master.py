@@ -147,6 +147,7 @@ class Master(Node):
         self.agreement = CorruptionCheck(self.member, version="sim", check_s=self.world.check_s)
         self.requests = RequestDispatcher(MasterStub(self))
         self.requests._locks._wait = self._wait  # type: ignore[method-assign, assignment]  # No asyncio here.
+
         self.leader: Controller | None = None
         self.mail: list[Deliver] = []
         self._waiting: dict[int, Resume] = {}  # By entry index.
@@ -156,6 +157,7 @@ class Master(Node):
         self._heard: dict[int, int] = {}  # Last request of each worker or client session, in `listened_us`.
         self._looking = False
         self._led_us = 0
+
         try:
             super().start()
         except CorruptData as error:

@@ -90,6 +90,7 @@ def _index_contents(state: MasterState) -> dict[str, object]:
             for owner in stage.index.stored:
                 if recorded := stage.recorded_at(owner):
                     outputs[id, name, owner] = recorded
+
     return {
         **vars(assigned),
         "changed": None,  # These two only tell the leader what to look at.

@@ -35,6 +35,7 @@ class SimSinks:
         state, rng = master.state, self._rng
         if not self.wanted or state.outbox.wanted != self.wanted:
             return
+
         self._expected |= state.active.keys()
         for notices in list(state.outbox.pending.values()):
             if rng.random() < 0.7:
@@ -48,6 +49,7 @@ class SimSinks:
                 problem = ""
             else:
                 problem = "HTTP status 503"
+
             if self.is_fault_free or rng.random() < 0.8:
                 try:
                     master.enter(RecordNotification(one.job, one.sink, one.event, problem))

@@ -67,6 +67,7 @@ class Run:
         world.control.began(self._start)
         if self._is_denied(EndCause.NO_ACCESS, self._start.check or 0) or (not self.is_step and self._fails()):
             return
+
         is_affected = self._meets_sickness()
         self._worker.sick_attempts += is_affected
         if is_affected and self._worker.sickness is not Sickness.SLOW:
@@ -183,9 +184,11 @@ class Run:
             if not self._is_denied(EndCause.INPUT_CHANGED, 2 << split):
                 self._raise(EndCause.INPUT_CHANGED)
             return
+
         if stage.final or stage.edges:
             (self._seal if stage.final else self._leave)(input_digest)
             return
+
         digest = job.digest(split, start.token, world.rng)
         rows, size = (1, 10) if digest else (0, 0)
         if not digest:
@@ -245,12 +248,14 @@ class Run:
         if not maps:
             self._end_round()
             return
+
         number = maps[0]
         outputs = self._outputs_seen
         stage = self._start.inputs[len(self._digests)].stage
         attempt = AttemptId(self._start.attempt.job, stage, number, outputs.attempt[number])
         owner = outputs.owners[outputs.owner[number]]
         token = Token(outputs.token[number])
+
         found: int | LossKind | None = None
         if owner.place is OutputPlace.WORKER:
             found = self._read_block(self._world.worker_of(owner.directory), attempt, token)
@@ -258,6 +263,7 @@ class Run:
         has_failed = isinstance(found, LossKind)
         if owner.place is OutputPlace.CHECKPOINT or (has_failed and self._world.job(attempt.job).has_checkpoint):
             found = self._read_checkpoint(attempt, token, otherwise=found or LossKind.CORRUPT)
+
         if isinstance(found, LossKind):
             self._lost[attempt] = found
         elif found is not None:

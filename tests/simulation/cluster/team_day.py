@@ -85,10 +85,12 @@ class TeamDay:
         self._submitted = 0
         self._jobs, self._users, self._slots = jobs, users, slots
         self._awake = False
+
         self._lead()
         self._apply(PutChunk(blob_hash(b"x"), 0, 1, b"x"))
         for number in range(workers):
             self._join(number)
+
         for _ in range(jobs):  # Submissions peak in the morning and afternoon.
             hour = self.rng.choice((self.rng.gauss(10, 1.5), self.rng.gauss(15, 2), self.rng.uniform(0, 23)))
             self._at(min(23.0, max(0.0, hour)) * HOUR_S, self._submit)
@@ -211,6 +213,7 @@ class TeamDay:
         worker = self._workers.get(session)
         if worker is None or start.token not in worker.running:
             return
+
         item: MapResult | OutputResult | CommitTaskResult
         if start.kind is TaskKind.MAP:
             item = MapResult(start.attempt, start.token, crc32(str(start.attempt.task).encode()), 1, 1, {"maps": 1})
@@ -219,12 +222,14 @@ class TeamDay:
             item = OutputResult(start.attempt, start.token, files, read, {"reduces": 1})
         else:
             item = CommitTaskResult(start.attempt, start.token, CommitOutcome.DONE)
+
         del worker.held[start.token]
         worker.running.discard(start.token)
         try:
             self._apply(EndAttempts(session, [item]))
         except SessionEnded:
             return
+
         run_us = 0 if isinstance(item, CommitTaskResult) else int(seconds * 1e6)
         self.leader.on_report(session, [item], run_us, self.now)
         self._fill(session, worker)
@@ -268,6 +273,7 @@ class TeamDay:
         state, counts = self.state, self.state.assigned.slots
         slots = sum(session.slots for session in state.sessions.live.values())
         free = slots - sum(counts.queues.values())
+
         wants: set[object] = set()
         for job in state.active.values():
             submit = job.submit
@@ -278,10 +284,12 @@ class TeamDay:
                 wants.add(submit.queue)
                 if counts.queues.get(submit.queue, 0) < most:
                     wants.add((submit.queue, submit.user))
+
         self._wants_since = {key: self._wants_since.get(key, self.now) for key in wants}
         patient = [key for key, since in self._wants_since.items() if self.now - since > TASK_S_MAX + 60]
         if any(isinstance(key, tuple) for key in patient):
             assert free <= SLACK, f"{free} slots are free while {patient} are waiting"
+
         short: dict[object, str] = {}
         for key in patient:
             self.marks["share checked"] += 1
@@ -294,6 +302,7 @@ class TeamDay:
                 due = counts.queues.get(key[0], 0) / len(users)
                 if counts.users.get(key, 0) < due - SLACK:
                     short[key] = f"{key}: {counts.users}, due {due}"
+
         lasting = [text for key, text in short.items() if key in self._short]  # Ignore transient deficits.
         assert not lasting, f"below their share for 30 s: {lasting}"
         self._short = short

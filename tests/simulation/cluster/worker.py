@@ -116,6 +116,7 @@ class SimWorker(Actor):
             self.slots_max = 3  # Some jobs fit nowhere else.
         self.gpus = ("0", "1") if self.number < self.world.large_workers else ("0",)[: self.number % 2]
         self.core = core.AttemptTable(self.slots_max, slot_attempts_max=rng.choice((2, 1000)), gpus=self.gpus)
+
         self.caller = Caller(self)
         self.slots: dict[int, Slot] = {}
         self._answers: dict[GetMapOutputs | GetWinners, msgspec.Struct] = {}
@@ -129,6 +130,7 @@ class SimWorker(Actor):
         self._lines = 0
         self.woke_us = -1
         self.is_stopping = False
+
         self.world.note(f"{self.name} starts")
         self._tick()
         self._register()

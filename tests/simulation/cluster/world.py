@@ -66,6 +66,7 @@ class ControlWorld(ConsensusWorld):
         self.users: list[LockUser] = []
         self.users_end_us = 0
         self.stopped: dict[str, str] = {}  # Masters stopped by the corruption check.
+
         self._draw = draw
         self._rates: dict[str, float] = {}
         self._wall_us: dict[str, int] = {}  # Offset of each wall clock.
@@ -75,12 +76,14 @@ class ControlWorld(ConsensusWorld):
         self.checkpoint: dict[int, int] = {}  # The digest of each map output in a checkpoint, by token.
         self._arrived: dict[tuple[str, str], int] = {}
         self._sent = 0
+
         settings = draw_consensus(draw)
         if not snapshots:
             settings = replace(settings, snapshot_bytes=1 << 40)
         faults = faults or (ControlFaults.draw(draw).with_hosts(draw) if hosts else ControlFaults.draw(draw))
         self.hosts = Hosts(self, seed, faults)
         super().__init__(seed, variant, members=members, faults=faults, settings=settings)
+
         for number in range(self.rng.randint(2, 4)):
             self.workers[f"w{number}"] = SimWorker(self, f"w{number}", number)
         self.clients = [SimClient(self, f"c{number}") for number in range(2)]
@@ -467,11 +470,13 @@ class ControlWorld(ConsensusWorld):
             elif worker.blocks and not waits:
                 waits.append(f"{worker.name} keeps blocks {sorted(worker.blocks)}")
         waits += [f"{user.name} has not released {user.held}" for user in self.users if not user.closed]
+
         healthy = self.healthy()
         if not waits and len({node.engine.applied_index for node in healthy}) > 1:
             waits.append("the masters are at different indexes")
         if not waits and len({state_bytes(node.state) for node in healthy}) > 1:
             raise Broken("the masters are at the same index, but their states differ")
+
         service = healthy[0].state.service
         if not waits and (service.names.locks or service.clients.live):
             waits.append(f"locks {service.names.locks}, sessions {service.clients.live}")
@@ -479,6 +484,7 @@ class ControlWorld(ConsensusWorld):
             waits.append(f"external locks {healthy[0].state.external_locks.locks}")
         if not waits and healthy[0].state.outbox.pending:
             waits.append(f"notifications {healthy[0].state.outbox.pending}")
+
         if not waits:
             self.outputs.check_end()
             self.sinks.check_end(healthy[0])

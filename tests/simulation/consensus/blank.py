@@ -39,16 +39,19 @@ class BlankStart:
         if world.history.is_removed(node.member):  # The operator has replaced it and stops this process.
             node.blank = None
             return
+
         for other in self._others:
             if world.is_heard(other, node.member):
                 said = peer_status(world.nodes[other], node.member)
                 if said is not None:
                     self._said[other] = said
+
         patient = world.now_us - self._began_us < PATIENCE_US
         admission = admit_new(self.directory, self._said.values(), others=len(self._others), wait_for_all=patient)
         if admission is Admission.WAIT:
             world.at(world.rng.randint(1, 30 * MS), self._poll)
             return
+
         node.blank = None
         world.note(f"{node.member} has a new disk: {admission.name}")
         if admission is Admission.BOOTSTRAP:

@@ -86,6 +86,7 @@ class History:
         found = (entries_of(engine, engine.log.first_index), engine.term, engine.vote)
         seen_term = seen.synced_term
         synced = (list(seen.synced), seen_term, seen.synced_vote)
+
         possible = [synced]
         if seen.saving is not None:
             self.saved(engine.member, seen.saving)
@@ -98,6 +99,7 @@ class History:
             # The snapshot was durable but the new segment was not, so no vote of the snapshot's term was sent.
             state = synced[1:] if seen_term >= install.snapshot.term else (install.snapshot.term, None)
             possible.append((seen.synced, *state))
+
         first = engine.log.first_index
         real = [
             one for one in possible if (one[0][first - 1 :], *one[1:]) == found and engine.log.last_index == len(one[0])
@@ -106,6 +108,7 @@ class History:
             raise Broken(
                 f"{engine.member} synced term, vote {synced[1:]}, {len(synced[0])} entries; recovered {found[1:]}"
             )
+
         seen.synced, seen.synced_term, seen.synced_vote = list(real[0][0]), real[0][1], real[0][2]
         self.orders[engine.member].started(engine)
         self.check(engine)

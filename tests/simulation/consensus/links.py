@@ -238,6 +238,7 @@ def play_changing_links(seed: int, variant: Variant = RAFT) -> ConsensusWorld:
     )
     writer = Writer(world)
     election_ms = QUICK.election_ms
+
     for _ in range(4):
         world.heal()
         writer.gap_ms(10 * election_ms)
@@ -245,9 +246,11 @@ def play_changing_links(seed: int, variant: Variant = RAFT) -> ConsensusWorld:
         for _ in range(rng.randint(0, 1)):
             change_members(world, growth=growth)
         world.run(election_ms * MS)
+
         group = leader_of(world).engine.membership
         stale = world.nodes[rng.choice(list(group.learners or group.voters))]
         rng.choice((miss_changes, miss_changes, interrupt_change))(world, stale, growth=growth)
+
         world.heal()
         star(world, stale) if rng.random() < 0.8 else cut_at_random(world, rng)
         leaders = [node.member for node in world.awake() if node.leading_epoch]
@@ -255,11 +258,13 @@ def play_changing_links(seed: int, variant: Variant = RAFT) -> ConsensusWorld:
         for name in (*leaders, *known):
             cut_unless_needed(world, stale.member, name)
         world.run(5 * MS)  # An in-flight change may arrive and leave no hub.
+
         if must_write(world):
             for _ in range(3):
                 writer.gap_ms(GAP_MAX * election_ms)
         else:
             world.run(rng.randint(2, 4) * election_ms * MS)
+
     world.settle()
     return world
 
@@ -271,12 +276,14 @@ def play_copies(seed: int, variant: Variant = RAFT) -> ConsensusWorld:
         seed, variant, members=5, faults=faults, settings=replace(QUICK, append_bytes_max=40, bulk_bytes_max=150)
     )
     rng = world.rng
+
     for _ in range(30):
         world.heal()
         hub, leaf = rng.sample(list(world.nodes.values()), 2)
         star(world, hub)
         if rng.random() < 0.5:
             world.cut_between({hub.member}, {leaf.member})
+
         for _ in range(rng.randint(3, 15)):
             world.propose_somewhere()
             world.run(rng.randint(1, 20) * MS)
@@ -284,6 +291,7 @@ def play_copies(seed: int, variant: Variant = RAFT) -> ConsensusWorld:
             hub.crash(power=True)
             world.run(rng.randint(1, 30) * MS)
             hub.start()
+
     world.settle()
     return world
 
@@ -309,25 +317,30 @@ def play_last_holder(seed: int, variant: Variant = RAFT) -> ConsensusWorld:
     """Connect the last remaining holder of the latest entry to an old leader with a longer, conflicting log."""
     world = ConsensusWorld(seed, variant, members=5, faults=Faults(), settings=QUICK)
     names = set(world.nodes)
+
     for _ in range(3):
         old = leader_of(world)
         world.run(100 * MS)
         world.cut_between({old.member}, names - {old.member})
         for _ in range(10):
             old.propose(b"1:old")
+
         leader = leader_of(world, names - {old.member})
         left, behind, other = world.rng.sample(sorted(names - {old.member, leader.member}), 3)
         world.cut_between({behind}, names)
         assert leader.propose(b"2:new")
         last = leader.engine.log.last_index
         assert world.run(1_000 * MS, lambda leader=leader, last=last: leader.engine.commit_index == last)  # type: ignore[misc]
+
         for gone in (leader, world.nodes[other]):
             gone.crash(power=False)
         world.heal()
         world.run(5 * QUICK.election_ms * MS)
         assert world.nodes[left].running
+
         for gone in (leader, world.nodes[other]):
             gone.start()
         world.run(100 * MS)
+
     world.settle()
     return world

@@ -89,6 +89,7 @@ def play_changes_while_cut_off(seed: int, variant: Variant = RAFT) -> ConsensusW
     """Let a leader remove the followers that it cannot reach, in back-to-back changes."""
     world = ConsensusWorld(seed, variant, members=5, settings=ONE_BY_ONE, faults=Faults())
     rng = world.rng
+
     for _ in range(4):
         world.run(rng.randint(50, 200) * MS)
         leader = leader_of(world)
@@ -96,15 +97,18 @@ def play_changes_while_cut_off(seed: int, variant: Variant = RAFT) -> ConsensusW
         others = sorted(set(leader.engine.voters) - {leader.member})
         if len(others) < 2 or not isinstance(leader.engine.role, Leader):
             continue
+
         gone = rng.sample(others, rng.randint(2, len(others)))
         world.cut_between({leader.member, *others} - set(gone), set(gone))
         for name in gone[: rng.randint(1, 3)]:
             world.run(rng.randint(0, 2) * MS)
             world.operator.ask(leader, Remove(name))
+
         world.run(rng.randint(50, 200) * MS)
         world.propose_somewhere()
         world.run(rng.randint(1, 50) * MS)
         world.heal()
+
     world.settle()
     return world
 
@@ -117,11 +121,13 @@ def play_lost_disks(seed: int, variant: Variant = RAFT) -> ConsensusWorld:
     for _ in range(20):
         world.propose_somewhere()
         world.run(rng.randint(1, 5) * MS)
+
     complete, behind, blank = rng.sample(list(world.nodes.values()), 3)
     behind.crash(power=True)
     for _ in range(20):
         world.propose_somewhere()
         world.run(rng.randint(5, 20) * MS)
+
     events = [behind.start, lambda: world.start_blank(blank)]
     rng.shuffle(events)
     if complete.running and blank.running:
@@ -132,6 +138,7 @@ def play_lost_disks(seed: int, variant: Variant = RAFT) -> ConsensusWorld:
             world.run(rng.randint(0, 400) * MS)
         world.run(500 * MS)
         complete.wake()
+
     world.settle()
     return world
 

@@ -42,6 +42,7 @@ class Node:
         self.takes_snapshots = type(self).apply is Node.apply or type(self).snapshot is not Node.snapshot
         self.member, self.master_id = member, master_id
         self.disk = FaultyDisk(world.rng, lose_all=world.faults.lose_all)
+
         self.life = 0  # Process incarnation. Events from earlier ones are discarded.
         self.running = False
         self.paused_since: int | None = None
@@ -51,15 +52,18 @@ class Node:
         self.reads: dict[int, Callable[[bool], None]] = {}  # Callbacks by the engine's read number.
         self.reads_due: list[ReadState] = []
         self.reads_term = 0
+
         self.wiped = True  # It has no directory.
         self.blank: BlankStart | None = None  # Admission in progress.
         self.seen_at_bootstrap: dict[MemberId, str] = {}  # See `PeerStatus.seen_at_bootstrap`.
         self.successor: Node | None = None  # The node that took over its address after a disk loss.
+
         self.clock_rate = 1.0
         self.clock_ahead_us = 0
         self._config_index = 0
         if world.faults.drift:
             self.clock_rate += world.rng.uniform(-world.faults.drift, world.faults.drift)
+
         if not blank:
             self._make_directory(() if joins else world.members)
 
@@ -127,6 +131,7 @@ class Node:
         self.keys: dict[bytes, int] = {}
         self._drop_reads()
         self.chain, self.applied_bytes, self.snapshotting, self._config_index = 0, 0, False, 0
+
         self.store = LogStore.open(DIRECTORY, world.settings, FaultyFiles(self.disk))
         log, newest = self.store.log, self.store.snapshot
         self.engine = world.variant.protocol(
@@ -137,6 +142,7 @@ class Node:
             self._restore(newest.index, newest.data())
         world.history.started(self.engine)
         self.ticked_us = self.clock_us
+
         world.note(f"{self.member} starts, term {self.engine.term}, last {log.last_index}")
         for other in world.nodes.values():
             if other is not self and other.running:

@@ -29,6 +29,7 @@ def play_adoptions(seed: int, variant: Variant) -> ConsensusWorld:
     """Let a member fall behind the others' snapshots, make it the only hub, and sometimes crash it as it adopts."""
     world = ConsensusWorld(seed, variant, members=5, faults=Faults(duplicates=0.1), settings=COMPACTING)
     writer, rng, names, election_ms = Writer(world), world.rng, set(world.nodes), COMPACTING.election_ms
+
     for _ in range(3):
         world.heal()
         writer.gap_ms(10 * election_ms)
@@ -36,6 +37,7 @@ def play_adoptions(seed: int, variant: Variant) -> ConsensusWorld:
         hub = world.nodes[rng.choice(sorted(names - {leader.member}))]
         world.cut_between({hub.member}, names)
         world.run(rng.randint(1, 5) * election_ms * MS)
+
         world.heal()
         star(world, hub)
         world.cut_between({hub.member}, {leader.member})
@@ -43,11 +45,13 @@ def play_adoptions(seed: int, variant: Variant) -> ConsensusWorld:
         world.run(
             4 * election_ms * MS, lambda hub=hub, end=end: hub.engine.installing or hub.engine.log.last_index > end
         )  # type: ignore[misc]
+
         if rng.random() < 0.5:
             world.run(rng.randint(0, 2 * MS))
             hub.crash(power=True)
             hub.start()
         writer.gap_ms(5 * election_ms)
+
     world.settle()
     return world
 

@@ -108,6 +108,7 @@ def play_reads(seed: int, variant: Variant = RAFT) -> ConsensusWorld:
     """Pause a leader with heartbeat replies in flight, depose it, and read from it as soon as it resumes."""
     world = ConsensusWorld(seed, variant, members=3, faults=Faults(), settings=ONE_BY_ONE)
     rng = world.rng
+
     for _ in range(10):
         world.run(rng.randint(200 * MS, 400 * MS))
         for node in world.awake():
@@ -118,6 +119,7 @@ def play_reads(seed: int, variant: Variant = RAFT) -> ConsensusWorld:
                 for _ in range(20):
                     world.run(20 * MS)
                     world.propose_somewhere()
+
                 inbox, node.inbox = node.inbox, []
                 node.wake()
                 if isinstance(node.engine.role, Leader):
@@ -125,6 +127,7 @@ def play_reads(seed: int, variant: Variant = RAFT) -> ConsensusWorld:
                 for sender, message in inbox:
                     node.receive(sender, message)
                 break
+
     world.settle()
     return world
 

@@ -57,6 +57,7 @@ class ConsensusWorld:
             settings or draw_settings(self.rng),
             commit_quorum=variant.commit_quorum, preferred_leaders=variant.preferred_leaders,
         )  # fmt: skip
+
         self.now_us = 0
         self.trace: list[str] = []
         self._events: list[tuple[int, int, Callable[[], None]]] = []
@@ -64,6 +65,7 @@ class ConsensusWorld:
         self._serial = 0
         self.marks: Counter[str] = Counter()  # Coverage counters for notable events.
         self._cut: set[tuple[MemberId, MemberId]] = set()  # (from, to)
+
         count = variant.voters or members or self.rng.choice((1, 3, 3, 3, 5))
         names = [MemberId(f"m{master_id}") for master_id in range(1, count + 1)]
         self.members = tuple(Member(name, master_id, f"host{master_id}:1") for master_id, name in enumerate(names, 1))
@@ -72,6 +74,7 @@ class ConsensusWorld:
             name: self.node_class(self, name, master_id, blank=blank) for master_id, name in enumerate(names, 1)
         }
         self.operator = Operator(self)
+
         for node in self.nodes.values():
             if blank:
                 self.at(self.rng.randint(0, 200 * MS), lambda node=node: self.start_blank(node))  # type: ignore[misc]

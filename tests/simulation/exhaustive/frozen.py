@@ -37,6 +37,7 @@ def freeze(value: Any) -> Frozen:
         return _Parts((_build_dict, tuple(value), *map(freeze, value.values())))
     if kind is Memberships:
         return _Parts((_build_memberships, *[(one.index, one.configuration) for one in value._known]))
+
     if isinstance(value, MemberState | Log):
         build, timed = _layout(kind, tuple(vars(value)))
         fields = list(vars(value).values())
@@ -46,6 +47,7 @@ def freeze(value: Any) -> Frozen:
     else:
         _PLAIN.add(kind)
         return value
+
     for position in timed:
         fields[position] = 0
     return _Parts((build, *[field if type(field) in _PLAIN else freeze(field) for field in fields]))

@@ -71,11 +71,13 @@ class Graph:
         self._phases: dict[Hashable, Phase] = {}
         self._conflicts: list[int] = []  # Sets of facts that break an invariant.
         self._candidates = model.candidates.split()
+
         group = model.start(model.setup)
         self.inputs = dict.fromkeys(group.engines, 0)  # The actions of each member, and the messages to it.
         self._commit_index = group.commit_index
         term = max(engine.term for engine in group.engines.values())
         self._term_max = term + model.terms
+
         self.history = 0  # Of the start state. It includes the actions, which are always possible.
         for name, engine in group.engines.items():
             self.history |= self._mask((*member.actions(model, name, term), *member.facts_of(engine)))

@@ -194,6 +194,7 @@ def _outcomes(model: Model, local: Local, given: Input) -> Iterator[Outcome]:
         return
     if saving is None if text == FINISH_SAVE else saving is not None and overlapped == model.overlap:
         return
+
     me: Engine = thaw(local.engine)
     me.advance(me.settings.heartbeat_ms)
     end, known = (me.log.last_term, me.log.last_index), (me.commit_index, me.term)
@@ -207,6 +208,7 @@ def _outcomes(model: Model, local: Local, given: Input) -> Iterator[Outcome]:
         me.saved()
     if me.elections:
         cost = Budget.ELECTIONS
+
     appended = None
     while True:
         if isinstance(me.role, Leader) and end != (end := (me.log.last_term, me.log.last_index)):
@@ -220,12 +222,14 @@ def _outcomes(model: Model, local: Local, given: Input) -> Iterator[Outcome]:
             outputs += tuple(facts_of(me))
         if ready.save is None or model.overlap:
             break
+
         if sends:  # Otherwise this crash has the effect of a restart before the input.
             yield Outcome(local_of(model, model.setup.boot(me.member, disk), disk), outputs, cost, appended, True)
         disk = disk.after(ready.save)
         sends += ready.after_persist
         me.saved()
         known = (-1, -1)
+
     after = local_of(model, me, disk)
     if ready.save is not None:
         after = after._replace(saving=(ready.save, ready.after_persist))

@@ -102,6 +102,7 @@ class _Search:
         self._add(State([Closure(node.phase, node.bit) for node in graph.start], graph.history, (0,) * len(Budget)))
         checked: set[int] = set()
         unconfirmed = 0
+
         while self._queue:
             state = heapq.heappop(self._queue)[2]
             if state.dropped:
@@ -109,6 +110,7 @@ class _Search:
             result.states += 1
             if result.states > states_max:
                 raise TooLarge(f"the model has more than {states_max} states")
+
             if (facts := state.history & graph.facts) not in checked:
                 if conflict := graph.conflict(facts):
                     result.violation = explain(graph, state.path, conflict)
@@ -118,6 +120,7 @@ class _Search:
                     continue
                 checked.add(facts)
                 result.commits |= graph.has_new_commit(facts)
+
             for position, closure in enumerate(state.members):
                 for move, nodes, outputs in closure.moves:
                     if (spent := graph.spend(state.spent, move)) is not None:

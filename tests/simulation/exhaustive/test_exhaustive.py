@@ -82,6 +82,7 @@ def walk(model: Model, rng: Random) -> list[tuple[Disk, ...]]:
     group = model.start(model.setup)
     candidates, disks = model.candidates.split(), []
     sent: list[tuple[MemberId, MemberId, ConsensusMessage]] = []
+
     for _ in range(150):
         name, draw = rng.choice(list(group.engines)), rng.random()
         if draw < 0.02:
@@ -92,6 +93,7 @@ def walk(model: Model, rng: Random) -> list[tuple[Disk, ...]]:
             position = rng.randrange(len(sent))
             sender, name, message = sent[position] if draw < 0.3 else sent.pop(position)
             group.engines[name].step(sender, message)
+
         engine = group.engines[name]
         while True:
             ready = engine.ready()
@@ -107,6 +109,7 @@ def walk(model: Model, rng: Random) -> list[tuple[Disk, ...]]:
             group.disks[name] = group.disks[name].after(ready.save)
             sent += [(name, send.to, send.message) for send in ready.after_persist]
             engine.saved()
+
         disks.append(tuple(group.disks.values()))
     return disks
 

@@ -67,12 +67,14 @@ def _shortest_schedule(graph: Graph, needs: Needs, conflict: int) -> tuple[str, 
     for phase, bit in needs:
         allowed[phase] = allowed.get(phase, 0) | bit
         relevant |= bit
+
     start = (graph.start, graph.history & relevant, (0,) * len(Budget))
     queue, seen = deque([(start, ())]), {start}
     while queue and len(seen) < STATES_MAX:
         (nodes, history, spent), schedule = queue.popleft()
         if history & conflict == conflict:
             return tuple(_describe(graph, *taken) for taken in schedule)
+
         for position, node in enumerate(nodes):
             inputs = history & allowed.get(node.phase, 0)
             for step, causes in graph.steps(node, inputs).items():

@@ -42,4 +42,5 @@ def _details(message: ConsensusMessage) -> str:
             return f"refused: lacks {describe(message.missing)}"
         case PreVoteReply() | VoteReply():
             return "granted" if message.granted else "refused"
+
     return " ".join(f"{name}={getattr(message, name)}" for name in message.__struct_fields__ if name != "term")

@@ -104,6 +104,7 @@ class FaultyDisk:
             return durable
         if len(pending) < len(durable):  # An unsynced truncation.
             return pending if self.rng.random() < 0.5 else durable
+
         fate = self.rng.random()
         if fate < 0.2:
             return durable
@@ -111,6 +112,7 @@ class FaultyDisk:
             return pending
         if fate < 0.6 and len(pending) > len(durable):
             return pending[: self.rng.randint(len(durable), len(pending.rstrip(b"\0")) + SECTOR)]
+
         torn = bytearray(pending)  # The size is updated, but some sectors are stale or holes.
         before = durable.ljust(len(torn), b"\0")
         starts = range(0, len(torn), SECTOR)

@@ -111,11 +111,13 @@ def read(page: Path, directory: Path, replaced: dict[str, str] | None = None) ->
     """
     names: dict[str, Any] = {"__name__": "documentation"}
     printed = ""
+
     with clone(directory):
         shell = Shell()
         for (language, text), (following, expected) in pairwise([*blocks(page), ("", "")]):
             for old, new in {**REPLACED, **(replaced or {})}.items():
                 text = text.replace(old, new)
+
             if language == "python":
                 with redirect_stdout(StringIO()) as output:
                     run_python(text, f"{page.name}: {text.splitlines()[0]}", names)
@@ -127,6 +129,7 @@ def read(page: Path, directory: Path, replaced: dict[str, str] | None = None) ->
                 for line in text.splitlines():
                     pattern = ".*".join(map(re.escape, line.strip().split("...")))
                     assert line.startswith("(Pdb)") or re.search(pattern, printed), f"{line}\nis not in:\n{printed}"
+
         shell.close()
     return names
 

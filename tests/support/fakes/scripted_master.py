@@ -114,9 +114,11 @@ class FakeJob:
             path = root / f"{self.id}-{number}.txt"
             path.write_text(text)
             inputs.append(InputFile(str(path), path.stat().st_size, path.stat().st_mtime_ns))
+
         python = f"{sys.version_info.major}.{sys.version_info.minor}"
         pickled = pickle_code(JobFunctions({"map": functions, "reduce": functions}))
         self.code = pack_code(Bundle(pickled, sys_path or [], python, reuse_processes=reuse_processes))
+
         stages = [StageSpec(StageName("map"), TaskKind.MAP, len(texts), final=not reducers)]
         if reducers:
             stages.append(
@@ -134,6 +136,7 @@ class FakeJob:
             fetch_timeout_ms=1000,
             compression="lz4",
         )
+
         self.plan = JobPlan(
             job=self.id,
             name="test",
@@ -174,6 +177,7 @@ class FakeMaster:
         self.ended: list[Ended] = []
         self.offered: list[OfferBlocks] = []
         self.lost: list[ReportLostOutput] = []
+
         self.lost_owner: BlockOwner | None = None  # A false location to report for map outputs.
         self.page_rows = 1_000  # Rows per response for map outputs and winners.
         self.verdict: Callable[[Ended], Verdict] = lambda _: Verdict.ACCEPTED
@@ -185,6 +189,7 @@ class FakeMaster:
         self.keep = True  # The response to offered blocks.
         self.mute = False  # Respond to everything with Unavailable.
         self.asked: list[str] = []  # Requests for blobs, map outputs and winners.
+
         self.heartbeat_ms = 50
         self.session = 100
         self.epoch = 1
@@ -192,6 +197,7 @@ class FakeMaster:
         self._tokens = itertools.count(1)
         self._connections: list[Connection] = []
         self._decoder = message_decoder()
+
         self.server = RpcServer(
             cluster_id=CLUSTER, cluster_token=TOKEN, settings=SETTINGS, handler=self, identity="a" * 32
         )
@@ -247,10 +253,12 @@ class FakeMaster:
     async def on_request(self, peer: Connection, message: msgspec.Struct) -> msgspec.Struct:
         if self.mute:
             raise Unavailable("no leader")
+
         if isinstance(message, RegisterWorker):
             self.registered.append(message)
             self.session_over, self.session = False, self.session + 1
             return Registration(SessionId(self.session), Epoch(self.epoch), self.heartbeat_ms)
+
         if self.session_over:
             raise SessionEnded("over")
         if isinstance(message, WorkerHeartbeat):
@@ -272,6 +280,7 @@ class FakeMaster:
         if isinstance(message, ReportLostOutput):
             self.lost.append(message)
             return Ack()
+
         if isinstance(message, GetMapOutputs | GetWinners):
             self.asked.append(type(message).__name__)
         if isinstance(message, GetMapOutputs):
@@ -289,6 +298,7 @@ class FakeMaster:
         )
         hello = self.registered[-1]
         owner = self.lost_owner or BlockOwner(SessionId(self.session), hello.directory, hello.address)
+
         rows = EncodedRows(
             version=asked.version,
             count=len(done),
@@ -302,6 +312,7 @@ class FakeMaster:
             size_bits=pack_sizes(item.bytes for item in done),
             digest=little_endian(array("Q", [item.digest for item in done])),
         )
+
         data = msgspec.msgpack.encode(rows)
         bytes_max = len(data) * self.page_rows // max(1, len(done)) + 1
         return part_at_offset(data, zlib.crc32(data), asked.offset, bytes_max=bytes_max, is_newest=True)

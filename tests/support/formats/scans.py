@@ -98,12 +98,14 @@ def random_filter(random, names, depth=2):
         left = random_filter(random, names, depth - 1)
         right = random_filter(random, names, depth - 1)
         return random.choice([left & right, left | right, ~left, ~(left | right)])
+
     name = random.choice(names)
     column = jr.col(name)
     _, pool = POOLS[name]
     value = random.choice(pool)
     if name in ("small", "large", "price") and random.random() < 0.3:
         value = random.choice([0.29, 0.5, _NAN, 1 << 53, float(1 << 53)])
+
     compare = random.choice(_COMPARISONS)
     choices = [compare(column, value)] * 3 + [compare(jr.lit(value), column), column.is_null(), column.is_not_null()]
     choices.append(column.is_in(random.choices([*pool, None], k=2)))

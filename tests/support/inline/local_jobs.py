@@ -26,10 +26,12 @@ def run_locally(job: Job, directory: Path, source: str | list[str], name: str = 
         for number, line in enumerate(source):
             (home / "in" / f"{number:04d}").write_text(f"{line}\n")
         source = str(home / "in")
+
     request = make_request(job, input=source, output=output, **options)
     built = prepare(request, Settings(input=InputSection(split_files_max=1)), slots=lambda: 1, one_host=True)
     plan = decode_plan(built.blobs[built.submit.plan])
     local = LocalJob(built)
+
     committer = committer_for(plan)
     committer.write_sentinel()
     try:

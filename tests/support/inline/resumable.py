@@ -130,6 +130,7 @@ class Project:
         home.mkdir()
         attempts = _Attempts(JobCode(plan, "", snapshot.roots), home)
         attempts.finished, attempts.reports = (self.store.url,), {}
+
         committer = committer_for(plan)
         committer.write_sentinel()
         committer.set_up()
@@ -142,9 +143,11 @@ class Project:
             outcome.files = {str(path): path.read_bytes() for path in files}
         except Exception as error:
             outcome.error = error
+
         committer.clean_up()
         for directory in (home, "out"):
             shutil.rmtree(directory, ignore_errors=True)
+
         tally = JobTally()
         for report in attempts.reports.values():
             tally.add(report)

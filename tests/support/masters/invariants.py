@@ -28,17 +28,20 @@ def _broken(state: MasterState) -> Iterator[str]:
     yield from _sessions(state)
     yield from broken_locks(state.service)
     yield from _output_locks(state)
+
     for id, notices in state.outbox.pending.items():
         if id not in state.jobs or not notices:
             yield f"{id}: notifications for an evicted job, or an empty list"
         if any(one.event not in state.outbox.wanted.get(one.sink, ()) for one in notices):
             yield f"{id}: notifications that no sink subscribes to"
+
     for id, lock in state.external_locks.locks.items():
         owner = state.active.get(id)
         if lock.is_over != (owner is None) or (owner and owner.lacks_lock != (lock.state != ExternalLockState.HELD)):
             yield f"{id}: its external lock is {lock}"
         if owner and lock.state == ExternalLockState.WAITING and owner.commit_stages[_PUBLISH].running:
             yield f"{id}: is published without its lock"
+
     for id, job in state.jobs.items():
         if (id in state.active) == job.cleaned_up:
             yield f"{id}: active and cleaned up disagree"
@@ -58,6 +61,7 @@ def _broken(state: MasterState) -> Iterator[str]:
 def _sessions(state: MasterState) -> Iterator[str]:
     if set(state.assigned.by_session) != set(state.sessions.live):
         yield "the attempt index does not match the live sessions"
+
     listed = {token: running for attempts in state.assigned.by_session.values() for token, running in attempts.items()}
     in_tables = {
         running.token: running
@@ -70,6 +74,7 @@ def _sessions(state: MasterState) -> Iterator[str]:
     yield from _slots(state)
     if any(token > state.locks.last_token for token in listed):
         yield "an attempt's token exceeds the token counter"
+
     for directory in state.sessions.draining:
         if directory not in state.sessions.by_directory and directory not in state.sessions.lost:
             yield f"directory {directory} is draining but unknown"
@@ -91,6 +96,7 @@ def _slots(state: MasterState) -> Iterator[str]:
                 submits += [state.jobs[one.attempt.job].submit] * one.size.slots
         if free < 0 or (waiting and attempts[next(iter(waiting))].size.slots <= free):
             yield f"session {id} has {free} free slots while {list(waiting)} are waiting"
+
     counts = state.assigned.slots
     for what, listed, found in (
         ("queues", counts.queues, Counter(submit.queue for submit in submits)),
@@ -99,6 +105,7 @@ def _slots(state: MasterState) -> Iterator[str]:
     ):
         if listed != found:
             yield f"slots of {what} are {found}, but counted as {listed}"
+
     in_setup_queue = {id for queue in state.setup_queues.values() for id in queue}
     if in_setup_queue != set(state.queued):
         yield f"the jobs awaiting setup are {list(state.queued)}, but the setup queues hold {sorted(in_setup_queue)}"
@@ -127,9 +134,11 @@ def _stage(job: JobRecord, stage: StageRecord) -> Iterator[str]:
         first = stage.running.get(partition)
         if first is None or first.session == second.session or first.token >= second.token:
             yield f"task {partition} has speculative attempt {second} with original {first}"
+
     missing = {p for p, value in enumerate(states) if value == TaskState.OPEN} - set(stage.reopened)
     if missing:
         yield f"open tasks that cannot be scheduled: {sorted(missing)}"
+
     recorded = [p for p in range(len(states)) if stage.done_token[p]]
     if stage.recorded != (len(recorded) if not stage.spec.final else 0):
         yield f"{stage.recorded} recorded outputs, actual {len(recorded)}"
@@ -142,6 +151,7 @@ def _stage(job: JobRecord, stage: StageRecord) -> Iterator[str]:
         yield f"outputs by worker are {dict(owners)}, but counted as {stage.outputs}"
     if {owner: len(stage.outputs_at(SessionId(owner))) for owner in owners} != owners:
         yield f"outputs by worker are {dict(owners)}, but indexed as {stage.index.stored}"
+
     charged = sum(stage.ends.get(cause, 0) for cause in COUNTS_AS_FAILURE)
     if stage.fault_count > charged:
         yield f"{stage.fault_count} faults charged, actual {charged}"
@@ -156,6 +166,7 @@ def _job(state: MasterState, job: JobRecord) -> Iterator[str]:
     )
     if job.written != written:
         yield f"{id}: the sealed partitions hold {written}, but are counted as {job.written}"
+
     for stage in job.final_stages():
         winners: Mapping[int, SealedOutput] = state.locks.winners.get((id, stage.spec.name), {})
         done = {partition for partition, value in enumerate(stage.state) if value == TaskState.DONE}
@@ -164,10 +175,12 @@ def _job(state: MasterState, job: JobRecord) -> Iterator[str]:
         for partition, claim in winners.items():
             if not stage.was_assigned(partition, claim.attempt, claim.token):
                 yield f"{id}/{stage.spec.name}/{partition}: the winner was never assigned"
+
     if job.phase in (JobPhase.COMMITTING, JobPhase.RETRACTING, JobPhase.COMMITTED) and not job.all_sealed():
         yield f"{id}: {job.phase} without all partitions"
     if job.ended and any(stage.running for stage in job.stages.values()):
         yield f"{id}: {job.phase} with running attempts"
+
     for stage in job.stages.values():
         for running in stage.attempts():
             yield from _order(job, stage, running)
@@ -203,11 +216,13 @@ def _waits(state: MasterState, job: JobRecord) -> Iterator[str]:
         return
     if not (job.lacks_lock or any(stage.running for stage in job.all_stages()) or job.open_stages()):
         yield f"{job.submit.job}: {job.phase} but no task is running or assignable"
+
     needs_workers = job.phase == JobPhase.RUNNING and job.submit.keeps is not WorkRetention.CHECKPOINT
     for stage in job.stages.values() if needs_workers else ():
         for partition in stage.moving:
             if stage.state_of(partition) == TaskState.DONE or stage.owner[partition] not in state.sessions.live:
                 yield f"{job.submit.job}/{stage.spec.name}: output {partition} moves, but cannot be copied"
+
         for edge in () if stage.done + len(stage.moving) == stage.spec.tasks else stage.spec.edges:
             maps = job.stages[edge.source]
             gone = [

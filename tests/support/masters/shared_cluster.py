@@ -48,6 +48,7 @@ class SharedCluster(FakeCluster):
         has: Counter[object] = Counter(counts.queues) + Counter(counts.users) + Counter(counts.jobs)
         wants = {job: sum(stage.open_count for stage in one.open_stages()) for job, one in self.state.started.items()
                  if one.phase == "running"}  # fmt: skip
+
         for placement in command.placements:
             if placement.stage != MAP:
                 continue
@@ -59,6 +60,7 @@ class SharedCluster(FakeCluster):
                 if has[submit.queue] < most and (not submit.slots_max or has[job] < submit.slots_max):
                     path = (submit.queue, (submit.queue, submit.user), job)
                     able.append((path, (rule.weight, 1.0, PRIORITY_WEIGHTS[submit.priority])))
+
             mine = next((entry for entry in able if entry[0][2] == placement.job), None)
             assert mine is not None, f"{placement.job} exceeds its slot limit"
             for level in range(3):
@@ -67,6 +69,7 @@ class SharedCluster(FakeCluster):
                 assert turns[mine[0][level]] <= min(turns.values()) * 1.000001, (
                     f"{mine[0][level]} was scheduled out of turn"
                 )
+
             for key in mine[0]:
                 has[key] += 1
             wants[placement.job] -= 1

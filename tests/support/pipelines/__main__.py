@@ -29,9 +29,11 @@ def main() -> None:
     parser.add_argument("--directory", type=Path, help="keep the tables in this new directory")
     parser.add_argument("--only", choices=CHECKS, help="make only this comparison")
     options = parser.parse_args()
+
     checks = [options.only] if options.only else list(CHECKS)
     seeds = range(options.seed, options.seed + options.pipelines)
     groups = [list(group) for _, group in groupby(seeds, lambda seed: seed // SEEDS_PER_GROUP)]
+
     agreed: Counter[str] = Counter()
     differing: defaultdict[str, list[int]] = defaultdict(list)
     started = time.monotonic()
@@ -53,6 +55,7 @@ def main() -> None:
                 print(f"{len(some):6}  {kind}  (seeds {', '.join(map(str, some[:6]))})")
             sys.stdout.flush()
             pool.shutdown(cancel_futures=True)
+
     if differing:
         sys.exit(1)
 

@@ -83,6 +83,7 @@ def compare(seed: int, tables: Tables) -> str:
     chance = random.Random(f"run {seed}")
     typed_check = chance.choice([_to_arrow] * 6 + [_collect, _write, _write, _count])
     python_check = chance.choice([_collect] * 9 + [_count])
+
     for path, check in (("typed", typed_check), ("python", python_check)):
         options = _random_options(chance)
         if chance.random() < _SHARE_WITH_FEWEST_TASKS[path]:
@@ -94,6 +95,7 @@ def compare(seed: int, tables: Tables) -> str:
             _run(pipeline, path, check, options)
             if not pipeline.may_fail and chance.random() < _SHARE_WITHOUT_RULES:
                 _check_without_each_rule(pipeline, path)
+
     if pipeline.must_fail:
         return "must fail"
     if pipeline.may_fail:

@@ -219,6 +219,7 @@ class Expressions:
         """Return a constant that can be combined with `beside`. Its code is that of the plain value."""
         chance = self._chance
         family = beside.family
+
         if family == "decimal" and chance.random() < 0.7:
             digits = chance.choice(["0.05", "1.05", "2.5", "-0.25", "0.1", "0.001"])
             code = chance.choice([digits, f"Decimal('{digits}')"])
@@ -229,12 +230,14 @@ class Expressions:
         if family in NUMBERS:
             number = chance.choice([0, 1, 1, 2, 2, 3, 5, -1, -2, 7, 100, 300, 2**31, 2**63 - 1])
             return Term(str(number), _huge(number), INT)
+
         if family == "text":
             word = chance.choice(WORDS)
             return Term(repr(word), quoted(word), TEXT)
         if family == "bool":
             truth = chance.choice(["True", "False"])
             return Term(truth, truth, BOOL)
+
         if family == "date":
             day = chance.choice(DATES)
             return Term(f"date.fromisoformat('{day}')", f"DATE '{day}'", DATE)
@@ -347,16 +350,19 @@ class Expressions:
         symbol = self._chance.choice(["+", "-", "*", "/", "//", "%"])
         code = f"({left.code} {symbol} {right.code})"
         families = {left.kind.family, right.kind.family}
+
         if "float" in families or symbol == "/":
             sql = self._float_arithmetic(self._define(as_float(left)), symbol, self._define(as_float(right)))
             kind = FLOAT if "float" in families else ROUNDED
             return replace(self._node(code, sql, kind, left, right, can_fail=True), type=pa.float64())
+
         if symbol == "*":
             scale = left.kind.scale + right.kind.scale
             sql = f"{left.sql} * {right.sql}"
         else:
             scale = max(left.kind.scale, right.kind.scale)
             sql = _exact_arithmetic(self._scaled(left, scale), symbol, self._scaled(right, scale))
+
         if scale > 30:
             raise Unsuitable
         if families == {"int"}:
@@ -380,15 +386,18 @@ class Expressions:
         base = self._operand(depth, *NUMBERS)
         family = base.kind.family
         style = self._chance.random()
+
         if family == "float" or (family == "int" and style < 0.2):
             exponent = self._chance.choice([0.5, 2.0, -1.0])
             number = self._define(as_float(base))
             power = self._define(f"pow({number}, {exponent})")
             sql = f"CASE WHEN isfinite({power}) OR NOT isfinite({number}) THEN {power} END"
             return self._node(f"({base.code} ** {exponent})", sql, ROUNDED, base, can_fail=True)
+
         if family == "int" and style < 0.4:
             sql = f"CASE WHEN {base.sql} BETWEEN 0 AND 63 THEN pow(2, {base.sql})::HUGEINT END"
             return self._checked(f"(2 ** {base.code})", sql, INT, base)
+
         factors = self._chance.randint(0, 3)
         kind = INT
         if family == "decimal":
@@ -432,6 +441,7 @@ class Expressions:
         target = self._chance.choice(
             [pa.int8(), pa.uint32(), pa.int64(), pa.int64(), pa.decimal128(12, 1), pa.float64()]
         )
+
         if family == "int" and self._chance.random() < 0.25:
             target, kind, sql = pa.string(), TEXT, f"{value}::VARCHAR"
         elif target == pa.float64() and family in NUMBERS:
@@ -455,6 +465,7 @@ class Expressions:
             kind, sql = decimal_kind(1), f"CASE WHEN {fits} THEN {digits} // {unit} END"
         else:
             raise Unsuitable
+
         term = self._node(f"{operand.code}.cast({type_code(target)})", sql, kind, operand, can_fail=True)
         return replace(term, type=target)
 
@@ -468,6 +479,7 @@ class Expressions:
         offset = self._chance.randint(0, 3)
         length = self._chance.randint(0, 3)
         day = f"CASE WHEN regexp_full_match({text}, '\\d{{4}}-\\d\\d-\\d\\d') THEN TRY_CAST({text} AS DATE) END"
+
         call, sql, kind = self._chance.choice([
             (f"contains({pattern!r})", f"regexp_matches({text}, {quoted(pattern)})", BOOL),
             (f"starts_with({word!r})", f"starts_with({text}, {quoted(word)})", BOOL),

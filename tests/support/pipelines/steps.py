@@ -142,6 +142,7 @@ class _Generator:
         """Apply `call` to a dataset, and the query to its table. `python_call` is for datasets without a schema."""
         if len(columns) > _COLUMNS_MAX:
             raise Unsuitable
+
         name = f"d{next(self._numbers)}"
         query = f"SELECT {select or ', '.join(columns)}, row_number() OVER (ORDER BY {order}) _o"
         try:
@@ -151,6 +152,7 @@ class _Generator:
         (size,) = created.fetchall()[0]
         if size > _ROWS_MAX:
             raise Unsuitable
+
         parents = [parent] if other is None else [parent, other]
         has_schema = all(one.has_schema for one in parents)
         python_call = python_call or call
@@ -159,6 +161,7 @@ class _Generator:
         if self._chance.random() < 0.2:
             python_call += IDENTITY
         line = Line(name, f"{parent.name}.{call}", f"{parent.name}.{python_call}")
+
         return Relation(
             name=name,
             table=f"steps.{name}",
@@ -421,12 +424,14 @@ class _Generator:
         key, terms = self._key(relation, expressions)
         new = self._new_name()
         call = f"groupby({key}).map_groups(lambda key, rows: (row | {{{new!r}: n}} for n, row in enumerate(rows, 1))"
+
         within = "_o"
         sorting: list[Term] = []
         if self._chance.random() < 0.5:
             sort_by, sorting = self._key(relation, expressions)
             descending, within = self._directions(sort_by, sorting)
             call += f", sort_by={sort_by}, descending={descending}"
+
         number = f"row_number() OVER (PARTITION BY {_listed(terms)} ORDER BY {within})::HUGEINT AS {new}"
         result = self._call(
             relation,
@@ -501,18 +506,21 @@ class _Generator:
         is_function = key.startswith("lambda")
         if is_function and len(keys) > 1:
             raise Unsuitable
+
         operands: list[Term] = []
         reducers = self._chance.choices(_REDUCERS, k=self._chance.randint(1, 3))
         if set(reducers) & set(_ORDERED_REDUCERS):
             self._need_order(relation)
         results = {self._new_name(): self._reducer(reducer, expressions, operands) for reducer in reducers}
         call = f"aggregate({', '.join(f'{name}={term.code}' for name, term in results.items())})"
+
         names = [term.sql for term in keys]
         if is_function or (keys and names[0] not in relation.columns):
             names = [self._new_name()]
             call += f".rename({{'key': {names[0]!r}}})"
         terms = dict(zip(names, keys, strict=True)) | results
         columns = {name: Column(term.kind, None if is_function else term.type) for name, term in terms.items()}
+
         select = ", ".join(f"{term.sql} AS {name}" for name, term in terms.items())
         rest = f"FROM {expressions.rows}"
         if keys:
@@ -520,6 +528,7 @@ class _Generator:
             rest += f" GROUP BY {_listed(keys)}"
         result = self._derive(relation, call, columns, select=select, rest=rest, order=_by_key(keys) or "count(*)")
         result = replace(result, is_ordered=True, has_schema=result.has_schema and not is_function)
+
         sums = [name for name, term in results.items() if term.code.startswith("jr.Sum") and term.kind != ROUNDED]
         for name in sums:
             overflows = f"SELECT 1 FROM {result.table} WHERE NOT {in_range(name, columns[name].kind)}"
@@ -533,6 +542,7 @@ class _Generator:
         """Return a reducer as a term, and add what it reads to `operands`."""
         if reducer == "rows":
             return Term("jr.Count()", "count(*)::HUGEINT", INT, pa.int64())
+
         families = {"Count": (), "First": (), "Sum": (*NUMBERS, "duration")}
         families |= dict.fromkeys(("Mean", "Std", "Quantile"), NUMBERS)
         operand = expressions.term(self._chance.choice([0, 0, 1, 2]), *families.get(reducer, _KEYS))
@@ -541,6 +551,7 @@ class _Generator:
         argument = repr(value) if operand.code == f"col({value!r})" else operand.code
         code = f"jr.{reducer}({argument})"
         is_float = operand.kind.family == "float"
+
         if reducer == "Count":
             return Term(code, f"count({value})::HUGEINT", INT, pa.int64())
         if reducer == "Distinct":
@@ -558,17 +569,20 @@ class _Generator:
             largest = f"list({value} ORDER BY {value} DESC)"
             lists = [f"{largest} FILTER (NOT isnan({value}))"] * is_float + [f"{largest} FILTER ({value} IS NOT NULL)"]
             return Term(f"jr.TopK(2, {argument})", f"coalesce({', '.join(lists)}, [])[:2]", list_kind(operand.kind))
+
         if operand.kind == DURATION:  # The sum must fit a type that counts nanoseconds.
             expressions.unspecified += f" OR abs({value}) > {100 * DAY}"
         if is_float or reducer in ("Quantile", "Std"):  # Large values could cancel out, and leave a rounding error.
             size = f"abs({as_float(operand)})"
             expressions.unspecified += f" OR {size} > 1e6 AND (isfinite({size}) OR {reducer in ('Quantile', 'Std')})"
+
         if reducer == "Std":
             return Term(code, f"stddev({as_float(operand)})", ROUNDED, pa.float64())
         if reducer == "Quantile":
             share = self._chance.choice([0, 0.25, 0.5, 0.9, 1])
             sql = f"quantile_cont({as_float(operand)}, {share})"
             return Term(f"jr.Quantile({argument}, {share})", sql, ROUNDED, pa.float64())
+
         total = Term(code, f"sum({value})", operand.kind)
         if reducer == "Mean":
             return Term(code, f"{as_float(total)} / count({value})", ROUNDED, pa.float64())
@@ -587,11 +601,13 @@ class _Generator:
         right_on = [self._partner(left, name, right, is_outer=how == "outer") for name in on]
         if len(set(right_on)) < len(on) or left.size * right.size > 20 * _ROWS_MAX:
             raise Unsuitable
+
         shared = [one for one, other in zip(on, right_on, strict=True) if one == other]
         call = f"join({right.name}, {on}, {right_on}"
         if not left.columns.keys() & right.columns.keys() and chance.random() < 0.4:
             call = f"join({right.name}, {_key_function(on)}, {_key_function(right_on)}"
         call += f", how={how!r}, broadcast={broadcast}"
+
         columns = dict(left.columns)
         selected = {name: f"l.{name}" for name in left.columns}
         if how not in ("semi", "anti"):
@@ -606,9 +622,11 @@ class _Generator:
                     new = name + suffix * (name in left.columns)
                     columns[new] = column
                     selected[new] = f"r.{name}"
+
         fields = ""
         if how in ("left", "outer") and not (left.size and right.size):  # Only a schema shows an empty side's fields.
             fields = f", left_fields={list(left.columns)}, right_fields={list(right.columns)}"
+
         pairs = [
             (Term("", f"l.{one}", left.columns[one].kind), Term("", f"r.{other}", right.columns[other].kind))
             for one, other in zip(on, right_on, strict=True)

@@ -168,6 +168,7 @@ def kind_of(type: pa.DataType) -> Kind:
         return decimal_kind(type.scale)
     if types.is_timestamp(type):
         return timestamp_kind(type.tz)
+
     tests = [
         (types.is_integer, INT),
         (types.is_floating, FLOAT),
@@ -201,6 +202,7 @@ def _choices(chance: random.Random, type: pa.DataType) -> list[Any]:
     """Return the values from which a column draws, in their form in DuckDB."""
     type = value_type(type)
     kind = kind_of(type)
+
     values: list[Any]
     extremes: list[Any] = []
     if kind.family == "int" and pa.types.is_signed_integer(type):
@@ -247,6 +249,7 @@ def _choices(chance: random.Random, type: pa.DataType) -> list[Any]:
         values = [False, True]
     else:
         values = list(range(len(OPAQUE_VALUES[type]))) or [None]
+
     if chance.random() < 0.35:
         return values + extremes
     return values
@@ -300,14 +303,17 @@ class Tables:
         values = {}
         for name, type in types.items():
             values[name] = _draw(chance, type, size)
+
         directory = self._directory / f"table{number}"
         directory.mkdir(parents=True)
         code, file_types = _write(chance, format, directory, types, values)
+
         columns = {}
         for name, type in file_types.items():
             kind = kind_of(types.get(name, type))
             columns[name] = Column(kind, None if is_unstable(type) or type == pa.null() else type)
         self._load(f"source{number}", columns, values)
+
         lines = [f"{directory}: {format}, {size} rows"]
         for name, column in columns.items():
             shown = ", ".join(f"{python_value(value, column.kind)!r:.70}" for value in values[name][:60])
@@ -351,6 +357,7 @@ def _write(
     size = len(values["k"])
     is_one_file = format in ("items", "from_arrow")
     cuts = [] if is_one_file else sorted(chance.choices([0, size, *range(size)], k=chance.randint(0, 3)))
+
     is_columnar = format in ("parquet", "arrow")
     partition = f"p{directory.name.removeprefix('table')}"
     labels = None
@@ -359,12 +366,14 @@ def _write(
         values[partition] = []
     if chance.random() < 0.6:  # A writer that infers its types has none for a blank column, nor for an empty input.
         types = types | {name: pa.null() for name in types if all(value is None for value in values[name])}
+
     file_types: dict[str, pa.DataType] = {}
     for index, (start, end) in enumerate(zip([0, *cuts], [*cuts, size], strict=True)):
         names = list(types)
         if is_columnar and cuts and index != 1 and chance.random() < 0.25:
             missing = names.pop(chance.randrange(len(names)) if index else -1)  # The order of the columns stays.
             values[missing][start:end] = [None] * (end - start)
+
         path = directory / f"{index}.{format}"
         if labels:
             values[partition] += [labels[index]] * (end - start)
@@ -376,6 +385,7 @@ def _write(
         file_types |= dict(zip(schema.names, schema.types, strict=True))
     if labels:
         file_types[partition] = pa.scalar(labels[0]).type
+
     aliases = {name: str(type) for name, type in types.items() if type != pa.null()}
     code = {
         "parquet": f"jr.read_parquet('{directory}')",

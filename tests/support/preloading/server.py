@@ -54,6 +54,7 @@ def _preload(libraries: list[str]) -> None:
     thresholds = gc.get_threshold()
     forkserver._import_modules()
     gc.set_threshold(*thresholds)
+
     embedded = import_module("jobrunner.cluster.embedded")
     embedded._import_for_rpc()
     embedded._import_for_daemons()
@@ -66,6 +67,7 @@ def _preload(libraries: list[str]) -> None:
     for name in libraries:
         with contextlib.suppress(ImportError):  # The tests that need it are skipped.
             import_module(name)
+
     assert "fsspec" not in sys.modules, "it reads its configuration from the environment on import"
     assert portability.can_fork()
     gc.freeze()

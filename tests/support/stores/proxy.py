@@ -130,15 +130,18 @@ class Handler(BaseHTTPRequestHandler):
                 501, [], b"<Error><Code>NotImplemented</Code><Message>A header is not known.</Message></Error>"
             )
             return
+
         request = Request(self.command, self.path, self.headers.items(), self.body)
         fault = self.proxy.fault_for(self)
         if fault is not None:
             self._inject(fault, request)
             return
+
         held = next((one for one in self.proxy.held if one.matches(self)), None)
         if held is not None:
             held.arrived.set()
             assert held.let_go.wait(_WAIT_S)
+
         status, headers, data = self.proxy.send(request)
         self._respond(status, headers, data)
         if held is not None:

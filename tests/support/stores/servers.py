@@ -48,11 +48,13 @@ def seaweed(directory: Path) -> Iterator[StoreServer]:
     program = shutil.which("weed")
     if program is None:
         pytest.skip("`weed` is not on PATH: install seaweedfs from conda-forge")
+
     ports = free_ports("127.0.0.1", 8)
     directory.mkdir(parents=True)
     config = directory / "s3.json"
     identity = {"name": "test", "credentials": [{"accessKey": KEY, "secretKey": SECRET}], "actions": ["Admin"]}
     config.write_text(json.dumps({"identities": [identity]}))
+
     named = ["master.port", "master.port.grpc", "volume.port", "volume.port.grpc", "filer.port", "filer.port.grpc",
              "s3.port", "s3.port.grpc"]  # fmt: skip
     argv = [program, "server", f"-dir={directory}", "-ip=127.0.0.1", "-ip.bind=127.0.0.1", "-master.telemetry=false",
@@ -64,6 +66,7 @@ def seaweed(directory: Path) -> Iterator[StoreServer]:
     usage = subprocess.run([program, "server", "-h"], capture_output=True, text=True, check=False).stderr
     if "-s3.port.lance" in usage:
         argv.append("-s3.port.lance=0")
+
     server = _s3_server(directory, ports[6])
     with _running(argv, directory, server, lambda: _make_s3_bucket(server)):
         yield server
@@ -145,6 +148,7 @@ def _running(
     """Start a server and wait until `make_bucket` succeeds, so that the bucket "test" is writable."""
     with server.log.open("wb") as output:
         process = subprocess.Popen(argv, stdout=output, stderr=subprocess.STDOUT, cwd=directory)
+
     try:
         deadline = time.monotonic() + _START_S
         while True:
@@ -156,6 +160,7 @@ def _running(
                 if time.monotonic() > deadline:
                     raise
                 time.sleep(0.05)
+
         yield server
     except BaseException:
         print(server.log.read_text(errors="replace")[-4000:])

@@ -199,6 +199,7 @@ def test_invalid_arguments_print_one_line_and_submit_nothing(masters: FakeMaster
     ):
         _, err = invoke(*words, status=2)
         assert line in err and len(err.splitlines()) == 1, err
+
     assert masters.jobs == {}
 
 

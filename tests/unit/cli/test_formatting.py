@@ -124,6 +124,7 @@ def test_cluster_json_matches_contract() -> None:
     """Monitoring tools depend on it. A master that is down stays in the list."""
     found = json.loads(to_json(cluster_object(cluster_info())))
     assert list(found) == ["cluster_id", "leader", "epoch", "masters", "workers", "jobs", "consensus"]
+
     assert found["masters"][1] == {
         "id": 1,
         "member": "b" * 32,
@@ -138,6 +139,7 @@ def test_cluster_json_matches_contract() -> None:
         "missing_blobs": 0,
         "has_backlog": False,
     }
+
     assert found["workers"][0] == {
         "id": 0,
         "address": "127.0.0.1:3",

@@ -182,9 +182,11 @@ def test_kept_parts_are_read_without_their_extension(extension: str) -> None:
             file.schema = writer.stats.schema
             commit.publish(Winners([Winner(0, 0, Token(1), attempt.seal())], {}))
         commit.clean_up()
+
         output = open_output(url)
         assert list(output) == [("a", "b")] and open_location(url).leftovers() == []
         assert output.arrow().to_table().to_pylist() == [{"key": "a", "value": "b"}]
+
         files = check_directories(list_sources([(url,)]), refuses=True).files
         reader = record_lists(
             InputPlan(Text(), errors="strict", line_bytes_max=100), files, [FileRange(0, 0, files[0].bytes)], {}

@@ -224,11 +224,13 @@ def test_follower_acknowledges_before_applying(protocol: type[Engine], tmp_path:
             store=store, machine=machine, transport=link, settings=SETTINGS, clock=Frozen(), rng=random.Random(1),
             on_fatal=group.fatal.append, on_members=lambda _: None, on_completed=lambda: None,
         )  # fmt: skip
+
         await driver.start()
         for index in (2, 3):
             entry = Entry(index, 2, EntryKind.DATA, add(index))
             driver.receive(MemberId("m2"), encode_message(Append(2, index - 1, min(index - 1, 2), index - 1, (entry,))))
             await until(lambda last=index: f"AppendReply term=2 match={last}" in said)
+
         await until(lambda: 2 in said)
         assert said == ["sync", "AppendReply term=2 match=2", "sync", "AppendReply term=2 match=3", 2]
         await driver.stop()

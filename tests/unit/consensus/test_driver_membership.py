@@ -127,12 +127,14 @@ def test_invalid_membership_changes_are_rejected(protocol: type[Engine], tmp_pat
             await leader.change_members(Remove(NEW))
         with pytest.raises(MemberRefused, match="already a voter"):
             await leader.change_members(Promote(M1))
+
         await leader.change_members(AddLearner(NEWCOMER))
         with pytest.raises(MemberBehind) as refusal:
             await leader.change_members(Promote(NEW))
         assert refusal.value.fields["index"] == 0
         with pytest.raises(Refused, match="voting"):
             await leader.transfer(NEW)
+
         others = [member for member in group.drivers if member != leader.member]
         group.cut.add(others[0])
         await until(lambda: _silent(leader, others[0]) or None)

@@ -198,10 +198,12 @@ def test_transfer_to_partitioned_member_times_out(protocol: type[Engine], tmp_pa
         leader = await group.leader()
         target = next(member for member in group.drivers if member != leader.member)
         await leader.propose(add(1))
+
         group.cut.add(target)
         proposing = asyncio.ensure_future(leader.propose(add(2)))
         await asyncio.sleep(0)
         await asyncio.sleep(0)
+
         with (
             mock.patch.object(asyncio, "timeout", wraps=asyncio.timeout) as timeout,
             pytest.raises(Unavailable, match="did not take over in time"),
@@ -211,6 +213,7 @@ def test_transfer_to_partitioned_member_times_out(protocol: type[Engine], tmp_pa
         (timeout_s,) = timeout.call_args.args
         assert timeout_s < 20 * SETTINGS.election_ms / 1000
         await proposing
+
         # The engine does not count pauses of the process, so it may give up later than the caller.
         await until(lambda: leader._engine.transferring is None)
         group.cut.clear()

@@ -95,8 +95,10 @@ def test_blocks_with_the_same_keys_meet_exactly_once() -> None:
         sizes = [
             summed(chance.choices([0, 5, 50, 4_000], [9, 9, 9, 1], k=partitions), count) for count in maps.values()
         ]
+
         slices = choose_slices(rule, partitions, sizes, list(maps.values()))
         assert len(slices) in (0, partitions) or (rule.coalesces and len(slices) < partitions), seed
+
         spec = stage("join", partitions, *((name, SHUFFLE) for name in maps))
         met = Counter[tuple[int, str, int, int]]()
         for task in range(len(slices) or partitions):
@@ -109,5 +111,6 @@ def test_blocks_with_the_same_keys_meet_exactly_once() -> None:
             for name, left in shares.items():
                 assert (left.reducer, left.partitions) == (right.reducer, right.partitions), seed
                 met.update(product(read, [name], range(left.first, left.last), range(right.first, right.last)))
+
         pairs = [product(range(partitions), [name], range(maps[name]), range(maps["right"])) for name in shares]
         assert met == Counter(pair for some in pairs for pair in some), seed

@@ -214,6 +214,7 @@ def test_invalid_run_leaves_nothing_behind(masters: FakeMasters, preforked: Fake
     (tmp_path / "logs.zip").write_bytes(b"PK")  # Reading it as text would yield garbage with exit status 0.
     (tmp_path / "foreign").mkdir()
     (tmp_path / "foreign" / "caf\udce9.txt").write_text("a\n")  # A Latin-1 file name.
+
     good: dict[str, Any] = {"input": tmp_path / "in.txt", "output": tmp_path / "out"}
     for wrong in (
         {"reducers": 0},

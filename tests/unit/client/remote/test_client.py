@@ -266,11 +266,14 @@ def test_results_yield_lines_in_part_order(client: Client, masters: FakeMasters,
     (out / "part-00002.txt").write_text("stray\n")
     manifest = {"job": JOB, "parts": parts, "counters": {}, "inputs": []}
     (out / "_SUCCESS").write_text(json.dumps(manifest))
+
     masters.jobs[JOB] = status_of(JobState.COMMITTED, output=str(out))
     assert list(client.job(JOB).wait().results()) == ["a\t1", "b\r\t2", "\u2028c\t3"]
+
     (out / "_SUCCESS").write_text(json.dumps({**manifest, "job": job_id_from_number(8)}))
     with pytest.raises(CorruptData, match="was replaced"):
         list(client.job(JOB).results())
+
     masters.jobs[JOB] = status_of(JobState.RUNNING)
     masters.states = [JobState.RUNNING]
     with pytest.raises(SpecError, match="it has no output"):

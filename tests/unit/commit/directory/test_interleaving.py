@@ -181,9 +181,11 @@ class World:
                 "the committed output disappeared"
             )
             return
+
         number = next(number for number in (1, 2, 3) if seen == output_of(number))  # A mixed output matches none.
         assert number >= self.newest, f"output {number} reappeared after output {self.newest}"
         self.newest = number
+
         second = self.jobs[0]
         if number == 1:
             assert second.state not in (JobPhase.COMMITTED, JobPhase.COMMITTED_CLEAN)
@@ -212,15 +214,18 @@ class World:
             self.go_on()
         else:
             raise AssertionError("the jobs did not finish")
+
         settled = self.look()
         for actor in self.actors():
             while not actor.is_done:
                 actor.step()
                 assert self.look() == settled
+
         for job in self.jobs:
             job.collect()
             job.commit().clean_up()
         assert self.look() == settled
+
         second, third = self.jobs
         if not self.is_disturbed:
             if third.state is JobPhase.COMMITTED_CLEAN:

@@ -55,6 +55,7 @@ def test_foreign_output_is_refused_and_untouched(output: Path, foreign: str, mod
     """Files that a third party created during the job must be preserved."""
     commit = make_commit(output, mode=mode)  # type: ignore[arg-type]
     winners = prepare(commit)
+
     elsewhere = output.parent / "elsewhere"
     if foreign == "file":
         output.write_text("mine")
@@ -67,8 +68,10 @@ def test_foreign_output_is_refused_and_untouched(output: Path, foreign: str, mod
         output.mkdir()
         (output / ("_SUCCESS" if foreign == "spark" else "data")).write_text("")
     before = state_of(output)
+
     with pytest.raises(CommitRefused, match="not a jobrunner output"):
         commit.publish(winners)
+
     assert commit.retract() == "withdrawn"
     commit.clean_up()
     assert state_of(output) == before

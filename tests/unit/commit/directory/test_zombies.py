@@ -44,21 +44,26 @@ def test_stale_publisher_and_stale_setup_together_change_nothing(output: Path, p
         for _ in range(index):
             setup.step()
         ran_out = setup.is_done
+
         winners = prepare(replacing(output, 2))
         zombie = publisher(output, winners)
         while not re.match(paused_at.format(output=output), zombie.next_call):
             zombie.step()
+
         replacing(output, 2).publish(winners)
         replacing(output, 2).clean_up()
         run_job(replacing(output, 3), 1)
         expected = contents(output)
+
         setup.finish()
         zombie.finish()
         assert contents(output) == expected, index
+
         replacing(output, 2).clean_up()
         assert beside(output) == []
         shutil.rmtree(output)
         index += 1
+
     assert index > 15
 
 
@@ -70,23 +75,28 @@ def test_other_stale_steps_change_nothing(output: Path, step: str) -> None:
         "retract": lambda commit: commit.retract(),
         "discard_attempt": lambda commit: commit.discard_attempt(5, 0, 5),
     }
+
     index, zombie_ran_out = 0, False
     while not zombie_ran_out:
         commit = replacing(output, 2)
         winners = prepare(commit)
         if step != "retract":
             commit.publish(winners)
+
         zombie = Actor(step, lambda disk: bodies[step](replacing(output, 2, disk)))
         for _ in range(index):
             zombie.step()
         zombie_ran_out = zombie.is_done
+
         if step == "retract":
             assert replacing(output, 2).retract() == "withdrawn"
         replacing(output, 2).clean_up()
         run_job(replacing(output, 3), 1)
         expected = contents(output)
+
         zombie.finish()
         assert contents(output) == expected and beside(output) == []
+
         shutil.rmtree(output)
         index += 1
 

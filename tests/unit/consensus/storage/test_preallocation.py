@@ -114,6 +114,7 @@ def test_full_disk_fails_write_once_preallocation_is_used_up(free: int) -> None:
     store = disk.open()
     store.write(save(data(2)))
     store.sync()
+
     simulated.bytes_free = free
     for index in range(3, 12):
         store.write(save(data(index, text=b"x" * 7_000)))
@@ -121,11 +122,13 @@ def test_full_disk_fails_write_once_preallocation_is_used_up(free: int) -> None:
     with pytest.raises(StorageFailed):
         store.write(save(data(12, text=b"x" * 7_000)))
     store.close()
+
     simulated.crash()
     simulated.bytes_free = None
     store = disk.open()
     assert contents(store)[:11] == [contents(store)[0], data(2), *(data(n, text=b"x" * 7_000) for n in range(3, 12))]
     assert store.log.last_index in (11, 12)  # The record may have fit without its preallocation.
+
     store.write(save(data(store.log.last_index + 1)))
     store.sync()
     store.close()

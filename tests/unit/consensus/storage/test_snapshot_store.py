@@ -143,6 +143,7 @@ def test_crash_at_any_step_of_snapshot_is_recoverable() -> None:
                 done = True
             except PowerCut:
                 pass
+
             disk.operations_left = None
             found = reopen(disk)
             log = found.log
@@ -153,6 +154,7 @@ def test_crash_at_any_step_of_snapshot_is_recoverable() -> None:
                 assert found.snapshot.data() == SNAPSHOT.data and found.state.commit >= SNAPSHOT.index
             first = log.first_index
             assert [one.index for one in found.read(first, 20, 1 << 20)] == list(range(first, 21))
+
             if done:
                 assert first > 1
                 assert found.snapshot is not None
@@ -178,6 +180,7 @@ def test_snapshot_install_is_atomic_under_crashes(entries: int) -> None:
                 done = True
             except PowerCut:
                 pass
+
             disk.operations_left = None
             found = reopen(disk)
             if found.snapshot is None:
@@ -185,6 +188,7 @@ def test_snapshot_install_is_atomic_under_crashes(entries: int) -> None:
             else:
                 assert (found.log.first_index, found.log.term_at(14)) == (15, 3)
                 assert found.log.last_index in ((15,) if done else (14, 15))
+
             again = reopen(disk)
             assert (again.log.first_index, again.log.last_index) == (found.log.first_index, found.log.last_index)
             last = again.log.last_index
@@ -241,15 +245,18 @@ def test_drivers_take_restore_and_transfer_snapshots(protocol: type[Engine], tmp
             behind = next(member for member in group.drivers if member != leader.member)
             await group.kill(behind)
             leader = await group.leader()
+
             # The leader keeps its log for a follower that has responded within an election timeout.
             progress = leader._engine.role.progress[behind]
             await until(lambda: leader._engine.now_ms - progress.heard_ms >= settings.election_ms)
             for _ in range(200):
                 await leader.propose(add(1))
             await until(lambda: leader._engine.log.first_index > 100 or None)
+
             await group.start(behind)
             await until(lambda: group.machines[behind].total == 200 or None)
             assert len(group.machines[behind].applied) < 100
+
             other = leader.member
             await group.kill(other)
             await group.start(other)

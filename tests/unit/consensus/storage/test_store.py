@@ -317,6 +317,7 @@ def test_power_loss_never_loses_synced_data(seed: int) -> None:
     disk.init()
     model = disk.reopen()[0]
     term = 1
+
     for _ in range(6):
         store = disk.open(settings)
         assert contents(store) == model
@@ -329,6 +330,7 @@ def test_power_loss_never_loses_synced_data(seed: int) -> None:
             )
             last = save(*entries)
             store.write(last)
+
             if rng.random() < 0.2:
                 simulated.crash()
                 after = model_after(model, last)
@@ -336,6 +338,7 @@ def test_power_loss_never_loses_synced_data(seed: int) -> None:
                 assert found in (model, after)
                 model = found
                 break
+
             store.sync()
             model = model_after(model, last)
         else:

@@ -46,6 +46,7 @@ def read(
     ends = sorted({0, found.st_size, *cuts})
     ranges = [FileRange(0, start, end - start) for start, end in itertools.pairwise(ends)]
     words = InputPlan(shape, errors=errors, line_bytes_max=1 << 20, bad_records="keep", bad_records_max=most)
+
     bad, bad_of_batches, placed = BadRecords(words), BadRecords(words), []
     records = []
     data = path.read_bytes()
@@ -54,6 +55,7 @@ def read(
         for some in reader:
             records += some
             placed += [reader.position(number) for number in range(len(some))]
+
     rows = [
         row
         for file_range in ranges
@@ -63,6 +65,7 @@ def read(
     assert rows == ([{"line": line} for line in records] if isinstance(shape, Text) else records)
     kept = flushed(bad)
     assert kept == flushed(bad_of_batches)
+
     for record, place in zip(records, placed, strict=True) if plain else ():
         assert place is not None
         value = record if isinstance(record, str) else str(next(iter(record.values())))

@@ -195,6 +195,7 @@ class Handler(http.server.SimpleHTTPRequestHandler):
         if not kind:
             super().do_GET()
             return
+
         data, status, headers = Path(name).read_bytes(), 200, {}
         if kind == "ranges" and (asked := re.fullmatch(r"bytes=(\d+)-(\d+)", self.headers.get("Range", ""))):
             start, size, data = int(asked[1]), len(data), data[int(asked[1]) : int(asked[2]) + 1]
@@ -206,6 +207,7 @@ class Handler(http.server.SimpleHTTPRequestHandler):
             data, headers["Transfer-Encoding"] = b"%x\r\n%b\r\n" % (len(data), data), "chunked"
         elif kind in ("ranges", "cut") or (kind == "silent-cut" and "Range" in self.headers):
             headers["Content-Length"] = str(len(data))
+
         self.send_response(503 if kind == "busy" else status)
         for header in headers.items():
             self.send_header(*header)

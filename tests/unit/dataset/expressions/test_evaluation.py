@@ -151,12 +151,14 @@ def test_constants_compare_exactly(column: pa.Array) -> None:
         Decimal("0.1"),
         Decimal("-7.499"),
     ]
+
     for constant in constants:
         meaning = constant
         if pa.types.is_decimal(column.type) and isinstance(constant, float) and math.isfinite(constant):
             meaning = Decimal(repr(constant))
         if column.type == pa.float32() and constant == 0.1:
             meaning = column[0].as_py()
+
         expressions = [operation(A, constant) for operation in COMPARISONS] + [A.is_in([constant]), lit(constant) > A]
         results = Evaluator(expressions).evaluate(pa.record_batch([column], ["a"]))
         for operation, result in zip([*COMPARISONS, operator.eq, operator.lt], results, strict=True):
@@ -421,6 +423,7 @@ def test_text_methods_are_pythons(kind: pa.DataType) -> None:
         (A.str.slice(1, 10**30), lambda text: text[1:]),
         (A < "ß", lambda text: text < "ß"),
     ]
+
     for expression, function in cases:
         assert values(expression, pa.array([*texts, None], kind)) == [*map(function, texts), None], expression
 

@@ -47,6 +47,7 @@ def test_new_methods_agree_with_polars():
         cases.append((x.list.get(index), theirs.list.get(index, null_on_oob=True), [[1, 2], None, [], [None], [3]]))
     for pattern in (r"(a)(?:=(\d*))?", r"(a)|(?i)(b)", r"[(](?P<n>.)\)(.|\d)", r"((\d)*)$"):
         cases += [(x.str.extract(pattern, group), theirs.str.extract(pattern, group), TEXTS) for group in range(3)]
+
     for ours, expected, values in cases:
         assert computed(ours, values) == pl.DataFrame({"x": values}).select(expected).to_series().to_list(), ours
 

@@ -247,6 +247,7 @@ def test_avro_has_declared_types(tmp_path):
     declared = {"type": "record", "name": "Row", "fields": [{"name": n, "type": kind} for n, kind in types.items()]}
     with open(tmp_path / "a.avro", "wb") as file:
         fastavro.writer(file, declared, [row | {"tags": {"a": 1}, "either": 1}])
+
     assert scan_of(tmp_path, "avro") is None
     scan = scan_of(tmp_path, jr.Avro(columns=list(types)[:-1]))
     assert scan.schema.types[:3] == [pa.int32(), pa.decimal128(5, 2), pa.timestamp("ms", "UTC")]

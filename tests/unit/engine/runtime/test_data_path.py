@@ -101,6 +101,7 @@ class Case:
             inputs.append(InputFile(path.as_uri(), found.st_size, found.st_mtime_ns))
             cut = self.chance.randint(0, found.st_size)
             splits.append([FileRange(number, 0, cut), FileRange(number, cut, found.st_size - cut)])
+
         shuffle = ShufflePlan(
             reducers=self.reducers, buffer_bytes_max=self.chance.choice([200, 2_000, 1 << 20]),
             merge_runs_max=2, batch_rows_max=self.chance.choice([1, 5, 100]), fetch_bytes_max=100, fetch_retries_max=1,
@@ -114,6 +115,7 @@ class Case:
         reduces = StagePlan(
             StageName("reduce"), TaskKind.REDUCE, self.reducers, True, shuffle_from(maps.name), shuffle=shuffle
         )
+
         return JobPlan(
             JobId("j-x"), output, inputs, OutputSection(), "test", Hash(""), {}, Splits.pack(splits), [maps, reduces],
             (words,), AttemptPlan(import_timeout_ms=1),

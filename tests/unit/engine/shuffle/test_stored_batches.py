@@ -46,6 +46,7 @@ def write(
             writer.add(partition, batch)
         summary = writer.finish()
     assert [one for one in directory.rglob("*") if one.is_file()] == [path]
+
     index = read_index(path)
     stored = []
     for partition, (offset, length) in enumerate(zip(index.offsets, index.lengths, strict=True)):
@@ -76,19 +77,23 @@ def columns() -> Iterator[pa.Array]:
     texts = ["a", "a long text of more than twelve bytes", None, ""] * 3
     lists = [[1, None], [2], None, []] * 3
     numbers = pa.array([1, 2, None, 4] * 3)
+
     yield from (numbers.cast(kind) for kind in (pa.int8(), pa.float64(), pa.timestamp("us", "UTC")))
     yield pa.array([True, False, None] * 4)
     yield from (pa.array([Decimal(1), Decimal(2), None] * 4, kind(20, 2)) for kind in (pa.decimal128, pa.decimal256))
     yield from (pa.array(texts, kind) for kind in (pa.string(), pa.large_binary(), pa.string_view(), pa.binary_view()))
     yield pa.array([b"ab", b"cd", None] * 4, pa.binary(2))
+
     yield from (pa.array(lists, kind(pa.int32())) for kind in (pa.list_, pa.large_list, pa.list_view))
     pairs = pa.array([[1, 2], [None, 3], None] * 4, pa.list_(pa.int8(), 2))
     yield pairs
     yield pa.ExtensionArray.from_storage(pa.fixed_shape_tensor(pa.int8(), [2]), pairs)
     yield pa.array([[("k", 1)], [("k", None), ("l", 2)], None] * 4, pa.map_(pa.string(), pa.int8()))
+
     words = pa.array(texts).dictionary_encode()
     yield words
     yield pa.ListArray.from_arrays(pa.array(range(13), pa.int32()), words)
+
     fields = [numbers, pa.array(texts, pa.string_view()), pa.nulls(12)]
     yield pa.StructArray.from_arrays(fields, ["a", "b", "c"], mask=pa.array([False, False, True] * 4))
     yield pa.RunEndEncodedArray.from_arrays([1, 5, 12], ["a", "b", None])

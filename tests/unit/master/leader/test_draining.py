@@ -157,18 +157,22 @@ def test_draining_worker_is_needed_until_others_have_copied_its_output() -> None
     moving = {
         at: EarlierAttempt(Token(maps.done_token[at]), cluster.state.address_of(first)) for at in maps.outputs_at(first)
     }
+
     drain(cluster, first)
     for _ in range(10):
         cluster.now += 0.3
         cluster.tick()
+
     copies = cluster.running("map")
     assert {start.attempt.partition: start.earlier for _, start in copies} == moving
     assert {session for session, _ in copies} == {second}
     assert draining(cluster.state, [first]) == DrainStatus(True, 0, 2, drained=False)
+
     counters = dict(cluster.state.jobs[JOB].tally.counters)
     cluster.finish_all("map")
     assert draining(cluster.state, [first]).drained
     assert cluster.state.jobs[JOB].tally.counters == counters
+
     cluster.run()
     assert (cluster.job, maps.started) == (JobState.COMMITTED, 6)
 
@@ -259,9 +263,11 @@ def test_job_ends_while_workers_keep_leaving(seed: int, has_faults: bool) -> Non
     chain = keeping_chain(stages)
     chain.sessions.append(chain.register(2, slots=1))
     computed = []
+
     for step in range(500):
         chain.now += 0.3
         chain.tick()
+
         worker = rng.randrange(3)
         is_unlucky = has_faults and step < 60 and rng.random() < 0.2
         left = draining(chain.state, [chain.sessions[worker]])
@@ -269,6 +275,7 @@ def test_job_ends_while_workers_keep_leaving(seed: int, has_faults: bool) -> Non
             chain.lose(worker)
         elif step < 60 and len(chain.state.sessions.draining) < 2 and rng.random() < 0.4:
             chain.propose(DrainWorkers([chain.sessions[worker]], True, STOPPING))
+
         held = [one for spec in stages for one in chain.running(spec.name) if not chain.waits(one[1])]
         if ready := [one for one in held if one[1].token in chain.state.assigned.by_token]:
             session, start = rng.choice(ready)
@@ -280,5 +287,6 @@ def test_job_ends_while_workers_keep_leaving(seed: int, has_faults: bool) -> Non
                 computed.append(start.attempt.task)
         if chain.state.jobs[JOB].all_sealed():
             break
+
     assert chain.state.jobs[JOB].all_sealed()
     assert has_faults or len(computed) == len(set(computed))

@@ -239,6 +239,7 @@ def test_store_matches_dict_model_and_changes_replay_to_it(requests: list[object
     clients = [bench.client("a"), bench.client("b")]
     model: dict[str, tuple[bytes, int, ClientId]] = {}
     revision = 0
+
     for request in requests:
         before = dict(model)
         if request is None:
@@ -247,6 +248,7 @@ def test_store_matches_dict_model_and_changes_replay_to_it(requests: list[object
             revision += model != before
             clients[0] = bench.client(f"a{clients[0]}")
             continue
+
         who, compares, then, otherwise = request  # type: ignore[misc]
         succeeded = all(c.modified in (None, model.get(c.key, (b"", 0, 0))[1]) for c in compares)
         for step in then if succeeded else otherwise:
@@ -256,11 +258,13 @@ def test_store_matches_dict_model_and_changes_replay_to_it(requests: list[object
                 model.pop(step.key, None)
         changed = model != before
         revision += changed
+
         done = bench.send(clients[who], Transact(compares, then, otherwise))
         assert isinstance(done, TransactionResult)
         assert (done.succeeded, done.revision) == (succeeded, revision)
         items = bench.service.keys.items
         assert {key: (item.value, item.modified, item.client) for key, item in items.items()} == model
+
     replayed: dict[str, bytes] = {}
     for change in changes(bench, 1)[0]:
         if change.value is None:

@@ -76,6 +76,7 @@ async def sending(world: World, **sinks: SinkSection) -> AsyncIterator[str]:
     server = TestServer(app)
     await server.start_server()
     url = str(server.make_url("/jobs"))
+
     sinks = {
         name: msgspec.structs.replace(
             sink, url=sink.url or str(server.make_url("/hangs" if name == "hangs" else "/jobs"))
@@ -83,6 +84,7 @@ async def sending(world: World, **sinks: SinkSection) -> AsyncIterator[str]:
         for name, sink in sinks.items()
     }
     world.outbox.set_subscriptions({name: sink.events for name, sink in sinks.items()})
+
     running = asyncio.create_task(
         NotificationSender(sinks, outbox=lambda: world.outbox, is_leader=lambda: world.leads, execute=world.execute,
         record=world.record,
@@ -139,6 +141,7 @@ def test_delivery_is_retried_with_backoff_then_dropped() -> None:
                 assert len(world.got) == tries, "retried before the backoff elapsed"
                 world.time += 0.5
                 await world.until(lambda tries=tries: len(world.problems) > tries)  # type: ignore[misc]
+
         assert world.problems == [
             "HTTP status 503",
             "HTTP status 302",

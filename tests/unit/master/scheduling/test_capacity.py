@@ -140,9 +140,11 @@ def test_no_worker_is_oversubscribed_and_every_job_finishes(
     cluster.register(99, slots=4, capacity=Capacity(4_000, 8 * GIB, 2))
     for number, (slots, gpus) in enumerate(shapes):
         cluster.register(number, slots=slots, capacity=Capacity(1_000 * slots, 2 * GIB * slots, gpus))
+
     ids = [job_id_from_number(number + 1) for number in range(len(jobs))]
     for id, (resources, maps) in zip(ids, jobs, strict=True):
         cluster.submit(job=id, output=f"/{id}", maps=maps, reduces=1, resources=resources)
+
     for _ in range(400):
         cluster.tick()
         for id, session in cluster.state.sessions.live.items():
@@ -151,10 +153,12 @@ def test_no_worker_is_oversubscribed_and_every_job_finishes(
                 one.size.slots for one in cluster.state.assigned.by_session[id].values() if one.size != AttemptSize()
             ]
             assert sum(sized) <= session.slots
+
         for stage in ("setup", "map", "reduce", "publish", "cleanup"):
             for one in cluster.running(stage)[:2]:
                 cluster.finish(*one)
         if not cluster.state.active:
             break
+
     assert {cluster.state.jobs[id].state for id in ids if id in cluster.state.jobs} <= {JobState.COMMITTED}
     assert not cluster.state.active

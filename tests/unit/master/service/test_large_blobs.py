@@ -210,6 +210,7 @@ async def test_invalid_uploads_leave_no_file(masters: Masters) -> None:
         await post(masters.http, address, BlobRequest("put", BlobId(JOB, Hash("member.json")), 5), io.BytesIO(b"other"))
     with pytest.raises(Refused):
         await post(masters.http, address, BlobRequest("put", BlobId(JobId(".."), BLOB.hash), 5), io.BytesIO(b"other"))
+
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(transfer, "_SYNC_BYTES", 1)
         patch.setattr(transfer, "sync_data", no_space)
@@ -219,10 +220,12 @@ async def test_invalid_uploads_leave_no_file(masters: Masters) -> None:
         patch.setattr(shutil, "disk_usage", lambda path: SimpleNamespace(free=10 << 20))
         with pytest.raises(Refused, match="has 10 MiB free"):
             await masters.upload()
+
     stranger = ClusterSession("wrong")
     with pytest.raises(Denied):
         await post(stranger, address, BlobRequest("replicate", BLOB))
     await stranger.close()
+
     assert not [path for path in masters.home.rglob("*") if path.is_file()]
 
 

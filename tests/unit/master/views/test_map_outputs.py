@@ -130,6 +130,7 @@ def test_copies_converge_despite_losses_and_failovers(state: MasterState, seed: 
     cache = MapOutputsCache(PART_BYTES)
     readers = [MapOutputsReader(LARGE_JOB, MAPS) for _ in range(3)]
     lost: list[int] = []
+
     for _ in range(150):
         choice = rng.random()
         if choice < 0.1:
@@ -143,6 +144,7 @@ def test_copies_converge_despite_losses_and_failovers(state: MasterState, seed: 
             reader = rng.choice(readers)
             if reader.add(cache.part(state, reader.request(0))):
                 check_copy(reader, state)
+
     for reader in readers:
         update(reader, cache, state)
         check_copy(reader, state)

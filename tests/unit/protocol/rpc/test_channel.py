@@ -292,6 +292,7 @@ def test_every_call_completes_exactly_once(steps: list[tuple[str, int]]) -> None
     here, there = channel(calls_max=4, queue_bytes_max=600), channel(calls_max=3, queue_bytes_max=600)
     now = 0.0
     open_, ended, served, seen = set[int](), list[int](), list[int](), list[int]()
+
     for what, number in steps:
         if what == "call":
             try:
@@ -318,7 +319,9 @@ def test_every_call_completes_exactly_once(steps: list[tuple[str, int]]) -> None
             ended += expired.calls
             assert all(sent for call, sent in expired.calls.items() if call in seen)
             there.expire(now)
+
         assert here.queue_bytes <= 600 and there.queue_bytes <= 600
+
     ended += here.close()
     assert sorted(ended) == sorted(open_)
     assert len(seen) == len(set(seen))

@@ -208,18 +208,21 @@ def test_slow_reader_does_not_delay_other_peers(loop: str) -> None:
             wire = await deaf_link(server.address)
             await until(lambda: handler.opened)
             deaf, other = handler.opened[0], await dial(server.address)
+
             accepted = 0
             while deaf.push(EchoRequest("x", bytes(50_000))):
                 accepted += 1
                 if accepted % 20 == 0:
                     assert (await other.call(EchoRequest("quick"), 5)).text == "QUICK"  # type: ignore[attr-defined]
                 assert accepted < 2_000, "the queue is unbounded"
+
             start = time.monotonic()
             for _ in range(200):
                 assert not deaf.push(EchoRequest("x", bytes(50_000)))
             assert time.monotonic() - start < 5, "a rejected push must not block"
             assert (await other.call(EchoRequest("quick"), 5)).text == "QUICK"  # type: ignore[attr-defined]
             assert not deaf.closed.is_set()
+
             deaf.abort()
             await until(lambda: handler.closed == [deaf])
             await other.close()

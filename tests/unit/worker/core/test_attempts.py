@@ -393,6 +393,7 @@ def test_every_event_is_safe_in_every_phase(phase: AttemptPhase, event: str) -> 
     if phase is AttemptPhase.ENDED:
         worker.core.ended(map_done(item))
     assert worker.core._attempts[item.token].phase is phase
+
     events = {
         "prepared": lambda: worker.core.prepared(item.token, 10),
         "ended": lambda: worker.core.ended(map_done(item)),
@@ -405,6 +406,7 @@ def test_every_event_is_safe_in_every_phase(phase: AttemptPhase, event: str) -> 
         "progress": lambda: worker.core.progress(item.token),
         "tick": lambda: worker.core.tick(100.5),
     }
+
     events[event]()
     events[event]()
     assert len(worker.core.reports(10)) <= 3

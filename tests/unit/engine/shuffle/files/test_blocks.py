@@ -114,6 +114,7 @@ def test_scan_offers_complete_files_and_deletes_others(tmp_path: Path) -> None:
     misnamed = good.with_name("3-2-99.jrb")
     misnamed.write_bytes(good.read_bytes())
     (good.parent / "9-0-1.tmp").write_bytes(b"half")
+
     assert scan(tmp_path) == [
         BlockOffer(
             AttemptId(ATTEMPT.job, StageName("2-map"), 0, 0),
