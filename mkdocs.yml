@@ -52,6 +52,7 @@ nav:
   - tutorial.md
   - pipeline.md
   - project.md
+  - tested.md
   - Recipes:
       - recipes/index.md
       - recipes/daily-partitions.md
