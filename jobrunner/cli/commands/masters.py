@@ -163,11 +163,11 @@ def restore(
         if masters not in (None, len(parsed)):
             raise SpecError(f"--masters is {masters}, but --address names {len(parsed)}; omit --masters")
         masters = len(parsed)
+
     sets = list(sets or ())
     if workers is not None:
         if workers < 0:
             raise SpecError(f"--workers must be at least 0, not {workers}")
-
         # Keep `cluster up` from adding workers up to the old count.
         sets.append(f"cluster.workers={workers}")
     settings = restored_settings(saved, masters=masters, config=config, sets=sets)
@@ -177,12 +177,9 @@ def restore(
     cluster = restore_cluster(
         saved, str(file), directory.absolute(), settings, workers=local_workers, now_ms=wall_ms(), addresses=parsed
     )
+
     _print_unfinished_jobs(saved, file)
-    if parsed:
-        next_step = f"copy {directory} to its machines, and start all its daemons there"
-    else:
-        next_step = f"start it: jobrunner cluster up --dir {directory}"
-    print(f"created a new cluster from the state of {rfc3339(saved.about.made_ms)}; {next_step}", file=sys.stderr)
+    _print_next_step(saved, directory, is_remote=bool(parsed))
     if as_json:
         print(to_json({"cluster_id": cluster.cluster_id, "dir": str(directory), "masters": cluster.addresses}))
     else:
@@ -242,6 +239,14 @@ def _read(file: Path) -> bytes:
 
 
 # --- output ----------------------------------------------------------------------------------------------------------
+
+
+def _print_next_step(saved: "Backup", directory: Path, *, is_remote: bool) -> None:
+    if is_remote:
+        next_step = f"copy {directory} to its machines, and start all its daemons there"
+    else:
+        next_step = f"start it: jobrunner cluster up --dir {directory}"
+    print(f"created a new cluster from the state of {rfc3339(saved.about.made_ms)}; {next_step}", file=sys.stderr)
 
 
 def _print_unfinished_jobs(backup: "Backup", file: Path) -> None:

@@ -193,22 +193,11 @@ class Agent:
             limits=self._settings.resume,
         )
 
-        number = config.name if self._directory.number is None else self._directory.number
-        hello = RegisterWorker(
-            directory=self._directory.uuid,
-            process=uuid.uuid4().hex,
-            name=number,
-            address=self.address,
-            pid=os.getpid(),
-            host=this_host(),
-            slots=config.slots,
-            capacity=config.capacity,
-        )
         self._session = MasterSession(
             owner=self,
             core=self._core,
             masters=self._masters,
-            hello=hello,
+            hello=self._registration_request(),
             settings=self._settings,
             check_directory=self._directory.check,
         )
@@ -228,6 +217,20 @@ class Agent:
             return await self._stopping
         finally:
             await self._shut_down()
+
+    def _registration_request(self) -> RegisterWorker:
+        config = self.config
+        number = config.name if self._directory.number is None else self._directory.number
+        return RegisterWorker(
+            directory=self._directory.uuid,
+            process=uuid.uuid4().hex,
+            name=number,
+            address=self.address,
+            pid=os.getpid(),
+            host=this_host(),
+            slots=config.slots,
+            capacity=config.capacity,
+        )
 
     async def _keep_session(self) -> None:
         try:

@@ -59,11 +59,13 @@ def pack_job(
     if not job.keeps_processes:
         # Raises if the job would see state left here by an earlier inline run.
         refuse_leftover_state(snapshot)
+
     imported = [name for name, module in snapshot.modules.items() if module.is_importable]
     dependencies = find_modules([name for name in imported if name in snapshot.used], snapshot.codes, imported)
     modules = dependencies.local
     # A module that writes a table at its top level would write it again whenever a worker imports it.
     refuse_table_writes([module for module in modules if _runs_top_level(module, snapshot)], imported)
+
     files = read_side_files(job, spools, bytes_max=bytes_max // _FILES_DIVISOR) if job.files or job.archives else []
     versions = versions_of(dependencies.imported | snapshot.installed_modules())
     requirements = None
@@ -75,11 +77,13 @@ def pack_job(
         requirements = reader.read(job)
         projects = reader.directories
         versions = {name: version for name, version in versions.items() if name not in reader.pins}
+
     packages = None if in_place else read_packages(modules, projects, spools)
     # Paths that the job compares must not change.
     if packages and not compares_paths_in(snapshot, packages.roots):
         # Redirect paths into these packages to the worker's copy.
         snapshot.package_roots = tuple(packages.roots)
+
     texts = _function_sources(snapshot.codes, modules)
     bundle = Bundle(
         pickled=b"",
@@ -95,8 +99,15 @@ def pack_job(
         check_versions=job.check_versions,
         reuse_processes=job.keeps_processes,
     )
+    packed = _pack_with_values(job, bundle, snapshot, bytes_max=bytes_max)
+    advance_generators(snapshot.values())
+    return packed
+
+
+def _pack_with_values(job: JobGraph, bundle: Bundle, snapshot: JobSnapshot, *, bytes_max: int) -> bytes:
+    """Pickle the snapshot into the space that the rest of the bundle leaves, and return the packed bundle."""
     sizes = _sizes_by_name(bundle)
-    used_bytes = sum(sizes.values()) + sum(map(len, texts.values()))
+    used_bytes = sum(sizes.values()) + sum(map(len, bundle.texts.values()))
 
     # Compress an extra time only if the exact size may matter.
     if used_bytes > bytes_max // 16:
@@ -110,13 +121,13 @@ def pack_job(
     except Exception as error:
         # Pickling runs user-defined __reduce__ and __getstate__ methods.
         raise _unpicklable_job_error(job, error) from error
+
     packed = pack_code(msgspec.structs.replace(bundle, pickled=pickled))
     if len(packed) > bytes_max and sum(sizes.values()) > len(pickled):
         largest = sorted(sizes, key=lambda name: sizes[name], reverse=True)[:3]
         description = ", ".join(f"{name} of {sizes[name] / (1 << 20):.1f} MiB" for name in largest)
         limit = f"limits.job_bytes_max allows {bytes_max} bytes of modules and packages, compressed"
         raise SpecError(f"the job ships {len(packed)} bytes, mostly in {description}, but {limit}")
-    advance_generators(snapshot.values())
     return packed
 
 
