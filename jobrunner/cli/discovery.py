@@ -58,18 +58,21 @@ def locate(where: ClusterOptions, environ: Mapping[str, str] = os.environ, home:
     addresses: tuple[str, ...] = ()
     if address_text:
         addresses = parse_addresses(address_text)
+
     token_file = where.token_file
     if token_file is None and environ.get(TOKEN_FILE_ENV):
         token_file = Path(environ[TOKEN_FILE_ENV])
     needs_directory = not addresses or token_file is None
     if directory is None and needs_directory and home.is_dir():
         directory = home
+
     if directory is not None:
         recorded = _read_directory(directory)
         token = recorded.token
         if token_file is not None:
             token = read_token(token_file)
         return msgspec.structs.replace(recorded, addresses=addresses or recorded.addresses, token=token)
+
     if not addresses:
         raise SpecError(
             "no cluster: pass --cluster host:port,... or --dir DIR, set JOBRUNNER_CLUSTER, "

@@ -158,6 +158,7 @@ def serve_worker_of(
         slots = 0
         gpus = find_gpus(setting="")
         capacity = Capacity(gpus=len(gpus), reserved=file.reserved)
+
     config = AgentConfig(
         cluster_id=directory.cluster_id,
         cluster_token=directory.token,
@@ -176,6 +177,7 @@ def serve_worker_of(
         ignore_interrupt=not handle_sigint,
         finished=finished,
     )
+
     status = run_worker_process(config, fork_server, load_worker_web)
     if status and _reopen_deleted_log(directory, worker_directory / IDENTITY_FILE):
         text = "%s was deleted while it was in use: this worker restarts with an empty directory"

@@ -99,12 +99,15 @@ def replace_master(directory: Path, master_id: int, *, timeout_s: float, log: Lo
                     return
                 lost_members = members
                 assign_new_member_id(cluster, daemon)
+
             for member in lost_members:
                 if not member.votes:  # Left over from an interrupted command.
                     await group.call(RemoveMaster(member.member))
+
             if not _is_voter(daemon, members):
                 await _join(cluster, group, daemon, log)
                 log(f"master {master_id} (member {daemon.member}) is now a voter")
+
             for member in lost_members:
                 await group.call(RemoveMaster(member.member))
                 log(f"the old member {member.member} is removed")

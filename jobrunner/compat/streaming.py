@@ -48,6 +48,7 @@ def streaming_job(line: CommandLine, files: SideFiles, *, runs_here: bool = Fals
         combiner = commands.phase("combiner")
     elif line.value("combiner"):
         ignored.append("-combiner")
+
     step = HadoopStep(
         properties=properties,
         variables=dict(line.assignments("cmdenv")),
@@ -58,6 +59,7 @@ def streaming_job(line: CommandLine, files: SideFiles, *, runs_here: bool = Fals
         partitioner=choose_class("-partitioner", line.value("partitioner"), steps.PARTITIONERS),
         output_format=choose_class("-outputformat", line.value("outputformat"), steps.OUTPUT_FORMATS),
     )
+
     format = _input_format(line, step)
     name = properties.text("mapreduce.job.name")
     job, unused = steps.build_job([step], line.inputs, format, files, name=name)

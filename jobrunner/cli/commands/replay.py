@@ -64,6 +64,7 @@ def replay(
         raise SpecError(f"ATTEMPT must look like JOB/STAGE/17/2, not {id_text!r}; `{command}` lists the attempts")
     if output is not None and output.exists():
         raise SpecError(f"--output: {output} already exists")
+
     with tempfile.TemporaryDirectory(prefix="jobrunner-replay-") as scratch:
         work_directory = Path(scratch, "work")
         work_directory.mkdir()
@@ -71,10 +72,12 @@ def replay(
         if output is not None:
             # The job may change the current directory.
             output = output.absolute()
+
         began = time.monotonic()
         result = _run(attempt, prepared, wants_output=output is not None, debug=debug)
         counters = ", ".join(f"{name} {count}" for name, count in sorted(result.counters.items())) or "no records"
         print(f"{attempt} succeeded locally in {time.monotonic() - began:.2f} s: {counters}", file=sys.stderr)
+
         if output is not None:
             assert isinstance(result, OutputResult), result
             output.mkdir(parents=True)
@@ -124,6 +127,7 @@ def _run(attempt: AttemptId, prepared: "Replay", *, wants_output: bool, debug: b
     plan, stage = plan_of(prepared.plan_file, attempt)
     if wants_output and not stage.final:
         raise SpecError(f"--output: {attempt} writes no part of the output, only input of later tasks")
+
     try:
         with unescaped_output():
             return prepared.run(attempt, plan, stage)
@@ -134,12 +138,14 @@ def _run(attempt: AttemptId, prepared: "Replay", *, wants_output: bool, debug: b
         if isinstance(original, InputChanged):
             url = original.fields["url"]
             raise SpecError(f"{attempt} cannot be replayed: {url} has changed since the job was submitted") from None
+
         failure = describe_failure(error)
         trace = failure.traceback
         if debug:
             print(trace, file=sys.stderr)
             _debug(original)
             trace = ""
+
         replay_error = ReplayError(f"{attempt} also failed locally: {failure.message}", traceback=trace)
         if failure.position is not None:
             replay_error.add_note(f"it read {failure.position}")

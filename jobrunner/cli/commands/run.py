@@ -259,17 +259,20 @@ def _report_outcome(outcome: Outcome, *, as_json: bool, prints: bool = False, sh
         print_outcome(to_json(status))
         if reason := describe_no_op_run(status.report):
             print(f"jobrunner: {reason}", file=sys.stderr)
+
     try:
         result_of(status, outcome.storage)  # Raises unless the job has committed.
     except JobrunnerError as error:
         _explain_failure(error, outcome)
         raise
+
     bad_input = bad_input_lines(status, keeps_output=not prints)
     for line in (*bad_input, *job_warnings(status)):
         print(f"jobrunner: {line}", file=sys.stderr)
     for name, count in sorted(status.counters.items()):
         if shows_counters and not is_built_in(name):
             print(f"jobrunner: counter {name} = {count}", file=sys.stderr)
+
     if prints:
         assert outcome.output_format is not None
         print_result(status.output, outcome.output_format)

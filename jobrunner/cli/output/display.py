@@ -101,6 +101,7 @@ def print_result(url: str, format: OutputFormat) -> None:
             is_printable = format.is_text and (output.columns is None or is_json)
             if not is_printable:
                 records = iter(output)
+
         if records is None:
             stdout.writelines(block for part in output.parts for block in output.blocks(part))
         for is_pair, group in groupby(records or (), lambda record: isinstance(record, tuple) and len(record) == 2):

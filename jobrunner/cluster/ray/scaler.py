@@ -143,6 +143,7 @@ class Scaler:
         self._is_long_running = cluster.file.ray is not None
         self._owner = cluster.cluster_id[:8]
         section = self._settings.ray
+
         limits = PoolLimits(
             workers_max=section.workers_max,
             slots=self._settings.worker.slots,

@@ -125,9 +125,11 @@ def build_plan(
     for name, schema in graph.schemas.items():
         outputs[name] = with_schema(outputs[name], schema)
     entries = tuple(_format_entry(graph, name, output) for name, output in outputs.items())
+
     large_blobs = {}
     if code.spools:
         large_blobs = {name: spool.hash for name, spool in code.spools.by_name.items()}
+
     return JobPlan(
         job=request.job,
         name=request.name,

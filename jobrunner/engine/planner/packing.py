@@ -129,6 +129,7 @@ def _balanced_splits(
     bytes_left = sum(piece.length + overhead_bytes for _, piece in pieces)
     split = Split()
     filled_bytes = 0
+
     for position, (entry, piece) in enumerate(pieces):
         can_cut = can_cut_any_file and entry.can_cut_anywhere
         # Finish splits until the rest of the piece fits in the current one.
@@ -142,6 +143,7 @@ def _balanced_splits(
                 # The piece is added if at least half of it fits, and enough pieces remain for the later tasks.
                 needs_own_split = not can_cut_any_file and len(pieces) - position < tasks_left
                 is_full = needs_own_split or 2 * free_bytes < piece.length + overhead_bytes
+
             is_finished = (is_full and tasks_left > 1) or len(split) >= section.split_files_max
             if split and (is_finished or piece.start > 0):
                 yield split
@@ -155,6 +157,7 @@ def _balanced_splits(
                 filled_bytes = target_bytes
             else:
                 break
+
         split.append(piece)
         filled_bytes += piece.length + overhead_bytes
     if split:

@@ -58,6 +58,7 @@ def plan_splits(listing: Sequence[PlannedInput], request: SplitRequest, probe: F
             files += inputs
             has_whole_files |= bool(inputs)
             continue
+
         source_files = files_among(inputs)
         goal = goals.choose(source_files, workload)
         entries = [FileToSplit(index, file) for index, file in enumerate(source_files, start=len(files))]
@@ -67,6 +68,7 @@ def plan_splits(listing: Sequence[PlannedInput], request: SplitRequest, probe: F
         has_whole_files |= not all(entry.is_splittable for entry in entries)
         if isinstance(goal, RequiredTasks):
             required_tasks += goal.count
+
     return InputDivision(
         files=files, splits=splits, section=section, required_tasks=required_tasks, has_whole_files=has_whole_files
     )

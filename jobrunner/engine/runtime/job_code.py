@@ -130,16 +130,19 @@ def load_code(code_file: str, plan_file: str) -> JobCode:
     python = f"{sys.version_info.major}.{sys.version_info.minor}"
     if bundle.python != python:
         raise RuntimeError(f"the job was submitted with Python {bundle.python}, this worker runs {python}")
+
     worker_directory = os.path.dirname(os.path.dirname(code_file))
     sys.path[:0] = [path for path in bundle.sys_path if path not in sys.path]
     if bundle.packages:
         from jobrunner.engine.shipping.loading.side_files import enter_packages
 
         enter_packages(bundle.packages, code_file)
+
     if bundle.versions:
         _check_versions(bundle)
     install_bundle_importer(bundle)
     _check_installed(bundle.installed)
+
     if bundle.files:
         from jobrunner.engine.shipping.loading.side_files import enter_files
 
@@ -148,6 +151,7 @@ def load_code(code_file: str, plan_file: str) -> JobCode:
 
     # Decode the splits once, before slots are forked.
     len(plan.splits)
+
     open_before_import = portability.open_files()
     side_files_directory = ""
     if bundle.files:
@@ -156,6 +160,7 @@ def load_code(code_file: str, plan_file: str) -> JobCode:
     # A module may have changed directory, but tasks expect their side files here.
     if side_files_directory:
         os.chdir(side_files_directory)
+
     if plan.resume is not None:
         # Cached before slots are forked, and before tasks change variables.
         process_environment()
@@ -171,6 +176,7 @@ def load_code(code_file: str, plan_file: str) -> JobCode:
         open_files=len(portability.open_files() - open_before_import),
         reuse_processes=bundle.reuse_processes,
     )
+
     _import_format_libraries(code.plan_with_formats())
     maps = [function for stage in functions.stages.values() for function in (stage.map, *stage.maps)]
     if any(traits_of(function).gives == "tables" for function in maps):

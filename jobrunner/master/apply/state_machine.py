@@ -146,6 +146,7 @@ def _register(state: MasterState, command: commands.RegisterSession) -> Result:
     # A restarted elastic worker keeps its slots.
     if previous is not None and command.capacity.reserved is not None:
         slots = previous.slots
+
     session = WorkerSession(
         id=SessionId(state.locks.next_token()),
         directory=command.directory,
@@ -157,6 +158,7 @@ def _register(state: MasterState, command: commands.RegisterSession) -> Result:
         slots=slots,
         capacity=command.capacity,
     )
+
     was_stopping = state.sessions.is_stopping(command.directory)
     replaced = state.sessions.register(session)
     # Add the new session first, so that `worker_lost` counts it among the eligible workers.

@@ -127,6 +127,7 @@ async def wait_admission(config: MasterConfig, host: str, port: int) -> Admissio
     if record.seen_at_bootstrap:
         # A previous run decided to bootstrap, but exited before writing its log.
         return Admission.BOOTSTRAP
+
     others = {member: address for member, (_, address) in config.members.items() if member != config.member}
     peers: dict[MemberId, PeerStatus] = {}
     stop = asyncio.Event()
@@ -158,6 +159,7 @@ async def wait_admission(config: MasterConfig, host: str, port: int) -> Admissio
     )
     server.values[PATH] = read_status
     await server.start(host, port)
+
     http = ClusterSession(config.cluster_token, certificates_of(config.settings.cluster))
     try:
         timeout_s = config.settings.probe_timeout_s
@@ -171,6 +173,7 @@ async def wait_admission(config: MasterConfig, host: str, port: int) -> Admissio
                 BootstrapRecord(record.directory, seen_at_bootstrap).write(config.directory)
             if admission is not Admission.WAIT:
                 return admission
+
             if time.monotonic() - warned_at >= _WARNING_INTERVAL_S:
                 warned_at = time.monotonic()
                 logger.warning("%s", wait_message())

@@ -311,11 +311,13 @@ class FittingWorkers:
         assigned = self._state.assigned
         slots_by_shape = {shape: slots_for(resources, shape) for shape in assigned.shapes}
         self.slots_needed[task.job] = max(slots_by_shape.values(), default=0)
+
         if self._is_overdue(task.job):
             reserved = {id: other for id, other in reserved.items() if self._is_overdue(other.job)}
         reserved_max = max(1, len(self._capacity.slots_of) // _WORKERS_PER_RESERVATION)
         if len(reserved) >= reserved_max or self._capacity.is_reserved_for(task.job):
             return
+
         fitting_shapes = {shape for shape, slots in slots_by_shape.items() if 0 < slots <= slots_max}
         if not fitting_shapes:
             return

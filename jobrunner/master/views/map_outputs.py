@@ -148,6 +148,7 @@ def _encode(
         numbers = pack_column(array("I", partitions))
         owners = _live_owners(state, map(SessionId, dict.fromkeys(owner)))
         is_done = array("B", [stage.state[partition] == TaskState.DONE for partition in partitions])
+
     rows = EncodedRows(
         version=version,
         count=len(owner),

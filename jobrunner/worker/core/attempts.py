@@ -505,6 +505,7 @@ class AttemptTable:
                     if attempt.stage in waiting_stages and is_held_back(self._slots, attempt, slots_max=self.slots_max):
                         skipped.append(heappop(ready))
                         continue
+
                     actions += self._place(attempt, runs_user_code=runs_user_code)
                     if attempt.phase is AttemptPhase.READY and self._gpus_for(attempt) != self.gpus:
                         self._explain_wait_for_gpu(attempt)

@@ -230,20 +230,24 @@ class SlotProcess:
                 # This slot runs the commit tasks of all jobs.
                 with StorageOptions(self._plan.storage).applied():
                     return _refuse_without_access(start, self._plan) or self._commit(run, self._plan)
+
         if self._function_processes is None:
             self._prepare_isolation(run)
         self._plan = self._loaded_code(run.plan).plan
         if refusal := self._check_access(start, self._plan):
             return refusal
+
         stage = self._stages[start.attempt.stage]
         self._needs_new_process = stage.stateful or bool(start.isolation)
         if stage.reuse_processes:
             self._needs_closing |= any(map(has_slot_close, stage.functions.user_functions()))
+
         threads = max(1, self._plan.stage(start.attempt.stage).resources.milli_cpus // 1000)
         if threads != self._threads:
             self._threads = threads
             self._resize_pools = partial(resize_thread_pools, run.thread_variables, threads)
             self._resize_pools()
+
         if self._function_processes is not None:
             self._function_processes.begin_attempt(stage, start.isolation, resize_pools=self._resize_pools)
         if run.split:
@@ -251,6 +255,7 @@ class SlotProcess:
             with open(run.split, "rb") as file:
                 self._plan = with_own_split(stage.plan, file.read())
             stage = msgspec.structs.replace(stage, plan=self._plan)
+
         tracker = OutputTracker(
             wait=partial(self._wait_for_outputs, start.token), moved=partial(self._find_moved, start.token)
         )

@@ -139,11 +139,13 @@ def find_history(scope: str, cluster: ClusterStores, checkpoint: str = "", key: 
     # Read the checkpoint last, so that its copies are preferred. They outlive workers.
     if shared_store is not None:
         read(shared_store, list_lineages)
+
     uncommitted = [lineage for lineage in stores_by_lineage if started_ms(lineage) > cluster.committed_ms]
     for lineage in sorted(uncommitted, reverse=True):
         history = History(lineage)
         for store in stores_by_lineage[lineage]:
             read(store, history.add)
+
         if shared_store in stores_by_lineage[lineage] and history.damaged and not any(history.known_tasks()):
             fix = f"run without {option('resume', True)}"
             # If any record were readable, the key would be right.
@@ -153,6 +155,7 @@ def find_history(scope: str, cluster: ClusterStores, checkpoint: str = "", key: 
                     f"another user's code; set resume.key_file to the key of the first run, or {fix}"
                 )
             raise CorruptData(f"checkpoint: the records in {shared_store}/{lineage} are unreadable; {fix}")
+
         if history.damaged:
             logger.warning("resume: ignoring %d records that are damaged or from another version", history.damaged)
         if any(history.known_tasks()):
@@ -542,6 +545,7 @@ def _describe(
         yield f"continuing job {history.latest.job}"
     else:
         yield f"nothing to reuse from job {history.latest.job}; running all tasks"
+
     coalesced = set[str]()
     for stage in plan.stages:
         if stage.balancing is not None and stage.balancing.coalesces:
@@ -549,6 +553,7 @@ def _describe(
     groups = defaultdict[str, list[StagePlan]](list)
     for stage in plan.stages:
         groups[operations.get(stage.name, stage.name)].append(stage)
+
     for name, stages in groups.items():
         outcomes = [matches[stage.name] for stage in stages]
         tasks = str(sum(stage.tasks for stage in stages))
@@ -557,6 +562,7 @@ def _describe(
             tasks = f"at most {tasks}"
             # Merging small partitions may have made the unfinished tasks unnecessary.
             del reasons[UNFINISHED]
+
         earlier = Counter(job for outcome in outcomes for job, numbers in outcome.earlier_code.items() for _ in numbers)
         clauses = [f"{name}: {sum(len(outcome.reusable) for outcome in outcomes)} of {tasks} tasks can be reused"]
         clauses += [f"{count} of them ran with the code of job {job}" for job, count in earlier.items()]

@@ -421,11 +421,13 @@ class _WorkerFetcher:
         reason = ""
         self._last_data_at = time.monotonic()
         maps_max = min(MAPS_MAX, max(BLOCKS_MAX // len(self._fetch.partitions), 1))
+
         while self.pending_maps and not self._is_abandoned:
             if tries >= self._fetch.limits.fetch_retries_max:
                 for number in self.pending_maps:
                     self._fetch.lost[number] = LossReason(LossKind.UNREACHABLE, f"{self._address}: {reason}")
                 return
+
             if tries:
                 time.sleep(_BACKOFF.pause_s(tries - 1))
             tries += 1
@@ -435,6 +437,7 @@ class _WorkerFetcher:
                 reason = f"{type(error).__name__}: {error}"
             finally:
                 self._set_abandonable_socket(None)
+
             unread = (number for number in self.pending_maps if self._fetch.runs[number] is None)
             remaining = [number for number in unread if number not in self._fetch.lost]
             if len(remaining) < len(self.pending_maps):
