@@ -83,6 +83,7 @@ class JsonLines(_JsonKeywords, ColumnOptions, LineFormat, frozen=True):
     Args:
         types: For input, a pyarrow type or its alias for some fields. If all `columns` have a type, they are a schema.
             Otherwise "int64" and "float64" apply to numbers at any depth: {"prices": "float64"} reads [10] as [10.0].
+            A struct may name only some fields of its objects.
         encoding: The text encoding of the input. By default, the setting `input.encoding`.
         partition_by: For output, the fields whose values name the directories of the parts, as in `day=2026-12-20/`.
         schema: For input, the schema of the objects. A missing field is None, and dates and times are ISO text. An
@@ -276,7 +277,9 @@ class JsonReader(LineReader):
         field = pa.field(name, value_texts.named_type(kind))
         source = self._decode_values(data, str) if pa.types.is_decimal(field.type) else values
         inputs = [source[index][name] for index in indices]
-        column = self._convert_all(indices, lambda start, end: json_columns.json_column(inputs[start:end], field))
+        column = self._convert_all(
+            indices, lambda start, end: json_columns.json_column(inputs[start:end], field, skips_other_fields=True)
+        )
         for index, value in zip(indices, arrow.python_values(column), strict=True):
             values[index][name] = value
 
@@ -437,7 +440,7 @@ class TypedJsonReader(JsonReader, BatchReader):
             if pa.types.is_decimal(field.type):
                 source = exact_rows
             values = list(map(dict.get, source, repeat(field.name), repeat(self._path_value(field))))
-            columns[field.name] = json_columns.json_column(values, field)
+            columns[field.name] = json_columns.json_column(values, field, skips_other_fields=bool(self.options.types))
         return pa.RecordBatch.from_struct_array(arrow.struct_of(columns, len(rows)))
 
     def _path_value(self, field: pa.Field) -> object:

@@ -5,21 +5,31 @@ strings, and top-level decimals from strings or numbers.
 """
 
 from collections.abc import Sequence
+from functools import lru_cache
+from types import GenericAlias
+from typing import Any, TypedDict, cast
 
+import msgspec
 import pyarrow as pa
 
 from jobrunner.data.columns.arrow import text_column
 from jobrunner.data.columns.conversion import conform
 from jobrunner.data.columns.rows import column_of
-from jobrunner.data.columns.types import ColumnTypeError, map_children
+from jobrunner.data.columns.types import ColumnTypeError, contains_type, is_list, map_children
 from jobrunner.data.formats.values.text_types import TextParseError, parse_texts
 
 
-def json_column(values: Sequence[object], field: pa.Field) -> pa.Array:
+def json_column(values: Sequence[object], field: pa.Field, *, skips_other_fields: bool = False) -> pa.Array:
     """Convert the values of one field. For a decimal field, floats must be given as their text.
 
-    Raises ColumnTypeError.
+    With `skips_other_fields`, an object may have more fields than its struct. Raises ColumnTypeError.
     """
+    if skips_other_fields and contains_type(field.type, pa.types.is_struct):
+        try:
+            values = msgspec.convert(values, _annotation(pa.list_(field.type)))
+        except msgspec.ValidationError as error:
+            raise ColumnTypeError(f"field {field.name!r}: the value is not a valid {field.type}: {error}") from None
+
     if pa.types.is_decimal(field.type):
         column = text_column([None if value is None else str(value) for value in values])
     else:
@@ -29,6 +39,19 @@ def json_column(values: Sequence[object], field: pa.Field) -> pa.Array:
     if column.null_count and not field.nullable:
         raise ColumnTypeError(f"field {field.name!r}: it is missing or None, but the schema does not allow nulls")
     return column
+
+
+@lru_cache(maxsize=256)
+def _annotation(data_type: pa.DataType) -> Any:
+    """Return the type with which msgspec drops the fields that no struct names, and leaves all else unchanged."""
+    if pa.types.is_struct(data_type):
+        members = {field.name: _annotation(field.type) for field in data_type}
+        return cast(Any, TypedDict)("Fields", members, total=False) | None
+    if is_list(data_type):
+        return GenericAlias(list, _annotation(data_type.value_type)) | None
+    if pa.types.is_map(data_type):
+        return GenericAlias(dict, (str, _annotation(data_type.item_type))) | list | None
+    return Any
 
 
 def _parse_strings(column: pa.Array, field: pa.Field) -> pa.Array:
