@@ -55,7 +55,20 @@ if TYPE_CHECKING:  # At run time, `__getattr__` imports each name on first use, 
     from jobrunner.data.formats.textual.jsonl import JsonLines
     from jobrunner.data.formats.textual.text import Text
     from jobrunner.dataset.dataset import Dataset, GroupedDataset
-    from jobrunner.dataset.expressions.tree import Expression, apply, coalesce, col, lit, struct, when
+    from jobrunner.dataset.expressions.tree import (
+        Expression,
+        apply,
+        coalesce,
+        col,
+        concat_list,
+        concat_str,
+        from_epoch,
+        lit,
+        max_horizontal,
+        min_horizontal,
+        struct,
+        when,
+    )
     from jobrunner.dataset.sources import (
         from_arrow,
         from_items,
@@ -117,9 +130,10 @@ __all__ = [
     "Max", "Mean", "Min", "Orc", "Output", "OutputBusy", "OutputFormat", "Parquet", "Quantile", "ReadContext",
     "RecordReader", "RecordWriter", "Records", "Refused", "RowWriter", "RunOptions", "RunReport", "SequenceFile",
     "SpecError", "Std", "Step", "Sum", "TaskError", "Text", "TopK", "TotalOrder", "Unavailable", "Unknown",
-    "UnknownJob", "Warc", "apply", "batch", "coalesce", "col", "compact", "configure", "counter", "from_arrow",
-    "from_items", "lit", "named_output", "open_output", "param", "read", "read_csv", "read_database", "read_delta",
-    "read_files", "read_iceberg", "read_json", "read_parquet", "read_text", "struct", "task", "when", "whole_split",
+    "UnknownJob", "Warc", "apply", "batch", "coalesce", "col", "compact", "concat_list", "concat_str", "configure",
+    "counter", "from_arrow", "from_epoch", "from_items", "lit", "max_horizontal", "min_horizontal", "named_output",
+    "open_output", "param", "read", "read_csv", "read_database", "read_delta", "read_files", "read_iceberg",
+    "read_json", "read_parquet", "read_text", "struct", "task", "when", "whole_split",
 ]  # fmt: skip
 
 _NAMES_BY_MODULE = {
@@ -143,7 +157,10 @@ _NAMES_BY_MODULE = {
         "Compacted", "CorruptData", "Fatal", "JobKilled", "JobrunnerError", "LockBusy", "LockInDoubt", "LockLost",
         "OutputBusy", "Refused", "SpecError", "TaskError", "Unavailable", "Unknown", "UnknownJob",
     ),
-    "jobrunner.dataset.expressions.tree": ("Expression", "apply", "coalesce", "col", "lit", "struct", "when"),
+    "jobrunner.dataset.expressions.tree": (
+        "Expression", "apply", "coalesce", "col", "concat_list", "concat_str", "from_epoch", "lit", "max_horizontal",
+        "min_horizontal", "struct", "when",
+    ),
     "jobrunner.engine.functions.decorators": ("batch", "whole_split"),
     "jobrunner.engine.functions.reducers": (
         "Collect", "Count", "Distinct", "Each", "First", "Max", "Mean", "Min", "Quantile", "Std", "Sum", "TopK",

@@ -39,7 +39,7 @@ UNEXPORTED_TYPES = re.compile(
 def public_objects() -> Iterator[tuple[str, Any]]:
     column = jr.col("a")
     clause = jr.when(column)
-    parts = [column.str, column.dt, column.struct, column.list, clause, clause.then(1)]
+    parts = [column.str, column.dt, column.struct, column.list, column.map, clause, clause.then(1)]
     exported = [getattr(module, name) for module in (jr, testing) for name in module.__all__]
     for value in [*exported, *RETURNED_CLASSES, *map(type, parts)]:
         yield value.__name__, value

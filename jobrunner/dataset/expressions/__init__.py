@@ -3,8 +3,9 @@
     tree, arguments   what the user builds: plain values that ship with the job, and need no pyarrow
     evaluation        the types and values of expressions for a record batch, and the rows in each `when` branch
     functions         one record for each function, with its kernel and its properties
-      arithmetic, comparisons, casts, text, parsing, times, calls, hashing   the kernels
-      arrays, exact_numbers, constants, zones                                the representations of operands
+      arithmetic, mathematics, comparisons, casts, hashing, calls   the kernels
+      text, parsing, formatting, times, nested                      those of `.str`, `.dt`, `.list` and `.map`
+      arrays, exact_numbers, constants, zones                       the representations of operands
     errors            the exceptions for type mismatches and for rows that fail
 
 An operation's result depends on the values alone, not on the width, unit or encoding of their type, because the

@@ -310,6 +310,23 @@ def round_to(operand: Operand, *, decimals: int) -> Operand:
     return _as_decimal_or_int64(_round_exactly(to_exact(operand), places), {operand_family})
 
 
+def to_whole(operand: Operand, *, is_upward: bool) -> Operand:
+    """Round up or down to a whole number."""
+    operand_family = family(operand.type)
+    if operand_family is Family.NULL:
+        return operand
+    if operand_family is Family.FLOAT:
+        return pc.ceil(operand) if is_upward else pc.floor(operand)
+    if operand_family not in EXACT:
+        raise Mismatch("the operand must be a number; for times there is .dt.truncate()")
+
+    numbers = to_exact(operand)
+    divisor = 10**numbers.scale
+    units = numbers.units_up_to(divisor)
+    wholes = -(-units // divisor) if is_upward else units // divisor
+    return _as_decimal_or_int64(scaled_integers(wholes, 0, numbers.valid), {operand_family})
+
+
 def _divide_half_even(dividends: Numbers, divisors: Numbers | int) -> Numbers:
     """Divide by positive numbers, and round to the nearest integer, with ties to even."""
     quotients = dividends // divisors

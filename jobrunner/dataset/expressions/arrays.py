@@ -3,7 +3,7 @@
 An operand has one value for each row, or a single value that is broadcast to all rows. It is empty if the batch is.
 """
 
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from functools import lru_cache
 from typing import Any
 from uuid import UUID
@@ -77,6 +77,12 @@ def repeated(array: pa.Array, length: int) -> pa.Array:
     return in_plain_layout(array).take(number_column(np.zeros(length, np.int32)))
 
 
+def of_equal_length(arrays: Sequence[pa.Array]) -> list[pa.Array]:
+    """Expand the single values among operands to the length of the others."""
+    length = max(map(len, arrays))
+    return [repeated(array, length) for array in arrays]
+
+
 def broadcast(*arrays: pa.Array) -> list[pa.Array | pa.Scalar]:
     """Prepare operands for an Arrow function. If their lengths differ, single values become scalars."""
     if len(set(map(len, arrays))) == 1:
@@ -138,6 +144,38 @@ def convert_rows(convert: Callable[[Any], Any], values: pa.Array | list[object])
     except _CONVERSION_ERRORS as error:
         reason = str(error)
     raise NoResult(row, reason)
+
+
+def convert_or_null(convert: Callable[[pa.Array], pa.Array], array: pa.Array) -> pa.Array:
+    """Call a kernel, with null for the rows that fail. Exceptions are slow, so reject rows in bulk where possible."""
+    try:
+        return convert(array)
+    except NoResult as failure:
+        if failure.is_bad is not None:
+            good_rows = array_of(np.arange(len(array)), pa.int64(), ~np.asarray(failure.is_bad))
+            return convert_or_null(convert, array.take(good_rows))
+
+    if array.type.num_fields:
+        return _convert_in_pieces(convert, array)
+    encoded = array.dictionary_encode()
+    return _convert_in_pieces(convert, encoded.dictionary).take(encoded.indices)
+
+
+def _convert_in_pieces(convert: Callable[[pa.Array], pa.Array], array: pa.Array) -> pa.Array:
+    pieces = [convert(array[:0])]
+    size = 1
+    while len(array):
+        try:
+            pieces.append(convert(array[:size]))
+            size *= 2
+        except NoResult as failure:
+            # First convert the rows before the one that has failed.
+            size = max(1, failure.row)
+            if failure.row:
+                continue
+            pieces.append(pa.nulls(1, pieces[0].type))
+        array = array[len(pieces[-1]) :]
+    return pa.concat_arrays(pieces)
 
 
 def map_distinct(array: pa.Array, convert: Callable[[Any], object], dtype: npt.DTypeLike) -> Numbers:

@@ -7,6 +7,7 @@ Integers and decimals are *exact* numbers. `to_exact` represents them as integer
 
 import re
 from collections.abc import Sequence
+from contextlib import suppress
 from datetime import time
 from decimal import Decimal
 from fractions import Fraction
@@ -29,7 +30,14 @@ from jobrunner.data.columns.types import (
     is_list,
     wider_type,
 )
-from jobrunner.dataset.expressions.arrays import Numbers, convert_rows, fail_where, map_distinct, to_plain
+from jobrunner.dataset.expressions.arrays import (
+    Numbers,
+    convert_or_null,
+    convert_rows,
+    fail_where,
+    map_distinct,
+    to_plain,
+)
 from jobrunner.dataset.expressions.errors import Mismatch, NoResult
 from jobrunner.dataset.expressions.exact_numbers import (
     FLOAT_SCALE_MAX,
@@ -43,7 +51,7 @@ from jobrunner.dataset.expressions.exact_numbers import (
     to_exact,
 )
 from jobrunner.dataset.expressions.parsing import parse_timestamps, to_date
-from jobrunner.dataset.expressions.text import all_match
+from jobrunner.dataset.expressions.text import all_match, only_matching
 from jobrunner.dataset.expressions.times import DAY_NS, SECOND_NS, convert_ticks, tick_ns
 from jobrunner.dataset.expressions.zones import zone_named
 from jobrunner.support.system.imports import pc
@@ -85,39 +93,15 @@ def cast(array: pa.Array, *, type: pa.DataType, strict: bool = True) -> pa.Array
 
 
 def _cast_or_null(array: pa.Array, data_type: pa.DataType) -> pa.Array:
-    """Cast, with null for failures. Exceptions are slow, so reject values in bulk, and cast duplicates only once."""
-    try:
-        return cast(array, type=data_type)
-    except NoResult as failure:
-        if failure.is_bad is not None:  # A mask of the rows that have failed.
-            good_rows = array_of(np.arange(len(array)), pa.int64(), ~np.asarray(failure.is_bad))
-            return _cast_or_null(array.take(good_rows), data_type)
     if is_list(array.type) and is_list(data_type):
+        with suppress(NoResult):
+            return cast(array, type=data_type)
         items = _cast_or_null(to_plain(array.flatten()), data_type.value_type)
         array = with_child_arrays(array, pa.large_list(items.type), [items])
-    if array.type.num_fields:
-        return _cast_in_pieces(array, data_type)
+
     if family(array.type) is Family.TEXT and family(data_type) in _CASTABLE_PATTERNS:
-        is_plausible = pc.match_substring_regex(array, f"(?i)^({_CASTABLE_PATTERNS[family(data_type)]})$")
-        array = pc.if_else(is_plausible, array, pa.nulls(len(array), array.type))
-    encoded = array.dictionary_encode()
-    return _cast_in_pieces(encoded.dictionary, data_type).take(encoded.indices)
-
-
-def _cast_in_pieces(array: pa.Array, data_type: pa.DataType) -> pa.Array:
-    pieces = [pa.nulls(0, data_type)]
-    size = 1
-    while len(array):
-        try:
-            pieces.append(cast(array[:size], type=data_type))
-            size *= 2
-        except NoResult as failure:
-            size = max(1, failure.row)
-            if failure.row:  # First cast the rows before the one that has failed.
-                continue
-            pieces.append(pa.nulls(1, data_type))
-        array = array[len(pieces[-1]) :]
-    return pa.concat_arrays(pieces)
+        array = only_matching(pc.ascii_trim_whitespace(array), f"(?is)^({_CASTABLE_PATTERNS[family(data_type)]})$")
+    return convert_or_null(partial(cast, type=data_type), array)
 
 
 # --- numbers ---------------------------------------------------------------------------------------------------------
@@ -207,6 +191,9 @@ def _to_text(array: pa.Array) -> pa.Array:
 def _from_text(strings: pa.Array, data_type: pa.DataType) -> pa.Array:
     target = family(data_type)
     valid = validity(strings)
+    if target is not Family.BYTES:
+        strings = pc.ascii_trim_whitespace(strings)
+
     if target in EXACT:
         return as_array(exact_array(_parse_numbers(strings, max(scale_of(data_type), 0)), data_type))
     if target is Family.FLOAT:

@@ -14,23 +14,31 @@ import msgspec
 import numpy as np
 import pyarrow as pa
 
-from jobrunner.data.columns.arrow import array_of
-from jobrunner.data.columns.conversion import as_list
 from jobrunner.data.columns.types import (
     NO_CATEGORY_ORDER,
     Family,
     contains_type,
     family,
-    is_list,
     is_ordered_categorical,
     is_tensor,
 )
-from jobrunner.dataset.expressions import arithmetic, casts, comparisons, hashing, parsing, text, times
-from jobrunner.dataset.expressions.arrays import Numbers, is_true, repeated, take_rows, to_plain
+from jobrunner.dataset.expressions import (
+    arithmetic,
+    casts,
+    comparisons,
+    formatting,
+    hashing,
+    mathematics,
+    nested,
+    parsing,
+    text,
+    times,
+)
+from jobrunner.dataset.expressions.arrays import Numbers, convert_or_null, is_true, repeated, take_rows, to_plain
 from jobrunner.dataset.expressions.calls import call_for_rows
-from jobrunner.dataset.expressions.constants import round_for_comparison
-from jobrunner.dataset.expressions.errors import ExpressionError, Mismatch
-from jobrunner.dataset.expressions.exact_numbers import Operand, to_exact
+from jobrunner.dataset.expressions.constants import adapt_constant, constant_array, round_for_comparison
+from jobrunner.dataset.expressions.errors import ExpressionError, Mismatch, NoResult
+from jobrunner.dataset.expressions.exact_numbers import Operand
 from jobrunner.dataset.expressions.tree import (
     Call,
     Expression,
@@ -106,27 +114,41 @@ def suggest_names(name: str, names: Sequence[str]) -> str:
 # --- kernels without a module of their own ---------------------------------------------------------------------------
 
 
-def _as_list_array(array: pa.Array) -> pa.Array:
-    if family(array.type) is Family.NULL:
-        return pa.nulls(len(array), pa.list_(pa.null()))
-    array = as_list(array)  # A map is a list of entries.
-    if not is_list(array.type):
-        raise Mismatch("the method needs a list; for text there are .str.len_chars() and .str.slice()")
-    return array
+def _parser(parse: Callable[..., pa.Array], *, required: str) -> Callable[..., pa.Array]:
+    """Give a kernel the option `strict`. All text that it can parse has a match of the pattern `required`."""
+
+    def kernel(array: pa.Array, *, strict: bool = True, **options: object) -> pa.Array:
+        if strict:
+            return parse(array, **options)
+        return convert_or_null(partial(parse, **options), text.only_matching(text.as_text(array), required))
+
+    return kernel
 
 
-def _list_length(array: pa.Array) -> pa.Array:
-    return pc.list_value_length(_as_list_array(array)).cast(pa.int64())
+def _list_contains(invocation: Invocation, array: pa.Array, item: pa.Array) -> pa.Array:
+    # A float constant means the same as in `==`, also beside decimals and float32.
+    written = invocation.call.operands[1]
+    if isinstance(written, Literal) and isinstance(written.value, float):
+        item_type = nested.as_list_array(array).type.value_type
+        value = round_for_comparison(adapt_constant(written.value, [item_type]), item_type)
+        item = constant_array(value)[: len(item)]
+    return nested.list_contains(array, item)
 
 
-def _list_item(array: pa.Array, *, index: int) -> pa.Array:
-    items = _as_list_array(array).flatten()
-    lengths = to_exact(_list_length(array)).units  # A numpy array.
-    ends = np.cumsum(lengths)
-    starts = ends - lengths
-    index = max(-len(items) - 1, min(index, len(items)))
-    positions = index + (ends if index < 0 else starts)
-    return items.take(array_of(positions, pa.int64(), (starts <= positions) & (positions < ends)))
+def _concat_list(invocation: Invocation, *arrays: pa.Array) -> pa.Array:
+    for operand, array in zip(invocation.call.operands, arrays, strict=True):
+        if len(array) and family(array.type) is Family.NULL and not isinstance(operand, Literal):
+            raise NoResult(0, f"{operand} has no type, so its None may be a list or an item; use cast() or fill_null()")
+    return nested.concat_list(*arrays)
+
+
+def _map_get(invocation: Invocation, array: pa.Array, key: pa.Array) -> pa.Array:
+    # Without a schema, Python's dicts are structs with the keys that occur in the batch.
+    written = invocation.call.operands[1]
+    if family(array.type) is Family.STRUCT and isinstance(written, Literal) and isinstance(written.value, str):
+        position = array.type.get_field_index(written.value)
+        return pa.nulls(len(array)) if position < 0 else pc.struct_field(array, [position])
+    return nested.map_get(array, key)
 
 
 def _struct_field(invocation: Invocation, array: pa.Array, *, field: str) -> pa.Array:
@@ -138,7 +160,7 @@ def _struct_field(invocation: Invocation, array: pa.Array, *, field: str) -> pa.
     if family(array.type) is Family.NULL:
         return array
     if family(array.type) is not Family.STRUCT:
-        raise Mismatch("the method needs a struct; for a map use jr.apply()")
+        raise Mismatch("the method needs a struct; for a map use .map.get()")
     names = [member.name for member in array.type]
     key = f"field {invocation.call}"
     if len(array):
@@ -247,6 +269,14 @@ FUNCTIONS = {
     "negate": ExpressionFunction(arithmetic.negate, OperandForm.DEFERRED),
     "abs": ExpressionFunction(arithmetic.absolute, OperandForm.DEFERRED),
     "round": ExpressionFunction(arithmetic.round_to, OperandForm.DEFERRED),
+    "floor": ExpressionFunction(partial(arithmetic.to_whole, is_upward=False), OperandForm.DEFERRED),
+    "ceil": ExpressionFunction(partial(arithmetic.to_whole, is_upward=True), OperandForm.DEFERRED),
+    "sqrt": ExpressionFunction(partial(mathematics.real_function, "sqrt")),
+    "exp": ExpressionFunction(partial(mathematics.real_function, "exp")),
+    "log": ExpressionFunction(mathematics.logarithm),
+    "is_nan": ExpressionFunction(mathematics.is_nan, can_fail=False),
+    "min_horizontal": ExpressionFunction(partial(mathematics.extreme, "<"), check_type=_refuse_ordered_categorical),
+    "max_horizontal": ExpressionFunction(partial(mathematics.extreme, ">"), check_type=_refuse_ordered_categorical),
     "==": _test(partial(comparisons.compare, "==")),
     "!=": _test(partial(comparisons.compare, "!=")),
     "<": _test(partial(comparisons.compare, "<"), check_type=_refuse_ordered_categorical),
@@ -271,24 +301,43 @@ FUNCTIONS = {
     "str.ends_with": _test(text.ends_with),
     "str.to_lowercase": ExpressionFunction(text.to_lowercase),
     "str.to_uppercase": ExpressionFunction(text.to_uppercase),
+    "str.to_titlecase": ExpressionFunction(text.to_titlecase),
+    "str.pad_start": ExpressionFunction(text.pad_start),
     "str.strip_chars": ExpressionFunction(text.strip_chars),
     "str.replace_all": ExpressionFunction(text.replace_all),
     "str.extract": ExpressionFunction(text.extract),
     "str.split": ExpressionFunction(text.split),
     "str.len_chars": ExpressionFunction(text.len_chars, can_fail=False),
     "str.slice": ExpressionFunction(text.slice_chars, can_fail=False),
-    "str.to_date": ExpressionFunction(parsing.to_date),
-    "str.to_datetime": ExpressionFunction(parsing.to_datetime),
+    "str.to_date": ExpressionFunction(_parser(parsing.to_date, required=r"\pN")),
+    "str.to_datetime": ExpressionFunction(_parser(parsing.to_datetime, required=r"\pN")),
+    "str.json_decode": ExpressionFunction(_parser(nested.json_decode, required=r"\S")),
+    "concat_str": ExpressionFunction(nested.concat_str),
     "dt.year": ExpressionFunction(times.year, can_fail=False, is_monotonic=True),
     "dt.month": ExpressionFunction(times.month, can_fail=False),
     "dt.day": ExpressionFunction(times.day, can_fail=False),
     "dt.weekday": ExpressionFunction(times.weekday, can_fail=False),
     "dt.hour": ExpressionFunction(partial(times.clock_field, unit="h", count=24), can_fail=False),
     "dt.minute": ExpressionFunction(partial(times.clock_field, unit="m", count=60), can_fail=False),
+    "dt.second": ExpressionFunction(partial(times.clock_field, unit="s", count=60), can_fail=False),
+    "dt.week": ExpressionFunction(times.week, can_fail=False),
+    "dt.quarter": ExpressionFunction(times.quarter, can_fail=False),
     "dt.date": ExpressionFunction(times.date, is_monotonic=True),
     "dt.truncate": ExpressionFunction(times.truncate, is_monotonic=True),
-    "list.get": ExpressionFunction(_list_item, can_fail=False),
-    "list.len": ExpressionFunction(_list_length, can_fail=False),
+    "dt.strftime": ExpressionFunction(formatting.strftime),
+    "dt.epoch": ExpressionFunction(times.epoch),
+    "dt.offset_by": ExpressionFunction(times.offset_by),
+    "dt.convert_time_zone": ExpressionFunction(times.convert_time_zone, can_fail=False),
+    "from_epoch": ExpressionFunction(times.from_epoch),
+    "list.get": ExpressionFunction(nested.list_item, can_fail=False),
+    "list.len": ExpressionFunction(nested.list_length, can_fail=False),
+    "list.contains": ExpressionFunction(_list_contains, takes_invocation=True, can_fail=False),
+    "list.join": ExpressionFunction(nested.list_join),
+    "list.slice": ExpressionFunction(nested.list_slice, can_fail=False),
+    "concat_list": ExpressionFunction(_concat_list, takes_invocation=True),
+    "map.get": ExpressionFunction(_map_get, takes_invocation=True),
+    "map.keys": ExpressionFunction(nested.map_keys, can_fail=False),
+    "map.values": ExpressionFunction(nested.map_values, can_fail=False),
     "struct": ExpressionFunction(_struct, OperandForm.STORED, takes_invocation=True, can_fail=False),
     "struct.field": ExpressionFunction(_struct_field, takes_invocation=True, can_fail=False),
 }

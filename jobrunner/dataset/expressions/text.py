@@ -9,7 +9,7 @@ import pyarrow as pa
 
 from jobrunner.data.columns.arrow import array_of, number_column, python_values, text_column, text_scalar
 from jobrunner.data.columns.types import Family, family
-from jobrunner.dataset.expressions.arrays import convert_rows, is_true
+from jobrunner.dataset.expressions.arrays import Numbers, convert_rows, is_true
 from jobrunner.dataset.expressions.errors import Mismatch, NoResult
 from jobrunner.support.system.imports import pc
 
@@ -23,6 +23,8 @@ _GROUP_REFERENCE = re.compile(r"\\\d?|\$\$|\$\{(\w+)\}|\$(\d+|[A-Za-z_]\w*)")
 _GROUP_MAX = 9  # In a replacement, RE2 can refer to a group only by a single digit.
 # Quoted text, an escape, a class of characters, the start of a group, or any other character.
 _TOKEN = re.compile(r"\\Q.*?\\E|\\.|\[\^?\]?(?:\[:\^?\w+:\]|\\.|[^\]])*\]|\((?:\?P?<\w+>|\?)?|.", re.DOTALL)
+# The letters whose other case has several characters, or depends on the position in the word.
+_SPECIAL_IN_TITLES = "[\u0130\u0149\u01f0\u0390\u03a3\u03b0\u0587\u1e96-\u1e9a\u1f50-\u1ffc\ufb00-\ufb17]|(^|\\PL)\xdf"
 _NEVER_MATCHES = r"[^\s\S]"
 
 
@@ -38,6 +40,11 @@ def all_match(strings: pa.Array, pattern: str) -> bool:
     """Return whether every non-null string fully matches a regular expression."""
     matches = pc.match_substring_regex(strings, f"^(?:{pattern})$")
     return not is_true(pc.invert(matches)).any()
+
+
+def only_matching(strings: pa.Array, pattern: str) -> pa.Array:
+    """Replace the strings in which a regular expression finds nothing with null."""
+    return pc.if_else(pc.match_substring_regex(strings, pattern), strings, pa.nulls(1, strings.type)[0])
 
 
 @lru_cache(maxsize=256)
@@ -110,10 +117,20 @@ def to_uppercase(array: pa.Array) -> pa.Array:
     return _change_case(as_text(array), pc.ascii_upper, str.upper)
 
 
+def to_titlecase(array: pa.Array) -> pa.Array:
+    strings = as_text(array)
+    rows = np.flatnonzero(is_true(pc.match_substring_regex(strings, _SPECIAL_IN_TITLES)))
+    return _corrected(convert_rows(pc.utf8_title, strings), strings, rows, str.title)
+
+
 def _change_case(strings: pa.Array, in_ascii: Callable[[pa.Array], pa.Array], change: Callable[[str], str]) -> pa.Array:
     """Change case, in Python for non-ASCII text: Arrow is wrong for the German sharp s and the Greek final sigma."""
     rows = np.flatnonzero(is_true(pc.invert(pc.string_is_ascii(strings))))
-    changed = in_ascii(strings)
+    return _corrected(in_ascii(strings), strings, rows, change)
+
+
+def _corrected(changed: pa.Array, strings: pa.Array, rows: Numbers, change: Callable[[str], str]) -> pa.Array:
+    """Replace these rows of `changed` with the results of a Python function for the original `strings`."""
     if not len(rows):
         return changed
     try:
@@ -131,6 +148,10 @@ def strip_chars(array: pa.Array, *, characters: str | None) -> pa.Array:
         characters = _WHITE_SPACE
     stripped: pa.Array = convert_rows(lambda strings: pc.utf8_trim(strings, characters), as_text(array))
     return stripped
+
+
+def pad_start(array: pa.Array, *, length: int, fill_char: str) -> pa.Array:
+    return pc.utf8_lpad(as_text(array), length, fill_char)
 
 
 def len_chars(array: pa.Array) -> pa.Array:

@@ -2,8 +2,8 @@
 
     (col("price") * 2).is_null()   is   Call("is_null", (Call("*", (Column("price"), Literal(2))),))
 
-As in Polars, a bare string is a column name in `when`, `then`, `otherwise`, `coalesce`, `is_between`, `struct` and
-`apply`. Everywhere else it is text.
+As in Polars, a bare string is a column name in `when`, `then`, `otherwise`, `is_between`, `clip`, and the
+functions that combine columns, such as `coalesce`. Everywhere else it is text.
 
 `==` builds a node, so code must not compare expressions, or containers of them, with `==` or `in`. A sum of
 thousands of columns is a tree of that depth, so code must not recurse into operands either.
@@ -13,6 +13,7 @@ from __future__ import annotations
 
 import builtins
 import inspect
+import math
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from functools import reduce
 from itertools import repeat
@@ -39,7 +40,9 @@ _SHOWN_PIECES_MAX = 2_000
 _PREFIXES = {"~": "~", "negate": "-"}
 _BOUND_OPERATORS = {"both": (">=", "<="), "left": (">=", "<"), "right": (">", "<="), "none": (">", "<")}
 _USE_APPLY_HINT = "for anything else, use jr.apply(function, *columns, type=)"
-_ZONE_METHODS = ("convert_time_zone", "tz_convert")  # Their names in Polars and pandas.
+_PLAIN_FUNCTIONS = ("coalesce", "min_horizontal", "max_horizontal", "concat_str", "concat_list", "from_epoch")
+_EPOCH_UNITS = ("d", "s", "ms", "us", "ns")
+_PADDED_LENGTH_MAX = 10_000  # A batch of longer strings could exceed the 2 GiB of a text column.
 _PANDAS_METHODS = {
     "astype": "cast(type)",
     "between": "is_between(lower_bound, upper_bound)",
@@ -135,10 +138,7 @@ class Expression(msgspec.Struct, frozen=True, eq=False):
             >>> jr.from_items([{"s": "42"}]).select(x=jr.col("s").cast("int32")).collect()
             [{'x': 42}]
         """
-        options = {"type": parse_type("cast", type)}
-        if not checked("cast", strict, bool):
-            options["strict"] = False
-        return Call("cast", (self,), options)
+        return Call("cast", (self,), {"type": parse_type("cast", type), **_strictness("cast", strict)})
 
     def hash(self, seed: int = 0) -> Expression:
         """Compute a hash that depends only on the value and the seed, in every run and version.
@@ -179,6 +179,87 @@ class Expression(msgspec.Struct, frozen=True, eq=False):
         """
         return Call("round", (self,), {"decimals": checked("round", decimals, int)})
 
+    def floor(self) -> Expression:
+        """Round down to a whole number. A float stays a float.
+
+        Examples:
+            >>> jr.from_items([{"n": -1.5}]).select(x=jr.col("n").floor()).collect()
+            [{'x': -2.0}]
+        """
+        return Call("floor", (self,))
+
+    def ceil(self) -> Expression:
+        """Round up to a whole number. A float stays a float.
+
+        Examples:
+            >>> jr.from_items([{"n": 1.5}]).select(x=jr.col("n").ceil()).collect()
+            [{'x': 2.0}]
+        """
+        return Call("ceil", (self,))
+
+    def sqrt(self) -> Expression:
+        """Return the square root as a float64. A negative number fails the job.
+
+        Examples:
+            >>> jr.from_items([{"n": 9}]).select(x=jr.col("n").sqrt()).collect()
+            [{'x': 3.0}]
+        """
+        return Call("sqrt", (self,))
+
+    def exp(self) -> Expression:
+        """Raise e to this power, as a float64. An overflow fails the job.
+
+        Examples:
+            >>> jr.from_items([{"n": 0}]).select(x=jr.col("n").exp()).collect()
+            [{'x': 1.0}]
+        """
+        return Call("exp", (self,))
+
+    def log(self, base: float = math.e) -> Expression:
+        """Return the logarithm to the constant `base`, as a float64. Zero or a negative number fails the job.
+
+        Examples:
+            >>> jr.from_items([{"n": 1000}]).select(x=jr.col("n").log(10)).collect()
+            [{'x': 3.0}]
+        """
+        if not isinstance(base, int | float) or not 0 < base < math.inf or base == 1:
+            raise SpecError(f"log: base= must be a positive number other than 1, not {base!r:.200}")
+        return Call("log", (self,), {} if base == math.e else {"base": literal_value(base)})
+
+    def clip(self, lower_bound: object = None, upper_bound: object = None) -> Expression:
+        """Replace a value below `lower_bound` or above `upper_bound` with that bound.
+
+        A bound that is None does not apply, and a string is a column name. None and NaN stay as they are.
+
+        Examples:
+            >>> jr.from_items([{"n": 12}]).select(x=jr.col("n").clip(0, 10)).collect()
+            [{'x': 10}]
+        """
+        cases: list[Expression] = []
+        for symbol, bound in (("<", lower_bound), (">", upper_bound)):
+            if bound is not None:
+                limit = _column_or_value(bound)
+                cases += [Call(symbol, (self, limit)), limit]
+        return CaseExpression("when", (*cases, self)) if cases else self
+
+    def is_nan(self) -> Expression:
+        """Test whether a number is NaN. The result for None is None.
+
+        Examples:
+            >>> jr.from_items([{"n": float("nan")}]).select(x=jr.col("n").is_nan()).collect()
+            [{'x': True}]
+        """
+        return Call("is_nan", (self,))
+
+    def fill_nan(self, value: object) -> Expression:
+        """Replace NaN with `value`: a constant, None, or an expression that is computed only for those rows.
+
+        Examples:
+            >>> jr.from_items([{"n": float("nan")}]).select(x=jr.col("n").fill_nan(None)).collect()
+            [{'x': None}]
+        """
+        return when(self.is_nan()).then(_as_expression(value)).otherwise(self)
+
     @property
     def str(self) -> TextMethods:
         """The methods for text."""
@@ -198,6 +279,11 @@ class Expression(msgspec.Struct, frozen=True, eq=False):
     def list(self) -> ListMethods:
         """The methods for lists."""
         return ListMethods(self)
+
+    @property
+    def map(self) -> MapMethods:
+        """The methods for maps."""
+        return MapMethods(self)
 
     # --- operators ---------------------------------------------------------------------------------------------------
 
@@ -299,7 +385,7 @@ class Expression(msgspec.Struct, frozen=True, eq=False):
         )
 
     def __contains__(self, item: object) -> NoReturn:
-        raise SpecError(f"`in` cannot look into {self}; for text write .str.contains(text, literal=True)")
+        raise SpecError(f"`in` cannot look into {self}; write .list.contains(), or .str.contains(text, literal=True)")
 
     if not TYPE_CHECKING:  # Type checkers would accept any attribute if they saw `__getattr__`.
 
@@ -376,8 +462,9 @@ class Call(Expression, frozen=True, eq=False):
             return _shown_infix(self)
         if self.name in _PREFIXES:
             return [_PREFIXES[self.name], _shown_receiver(first)]
-        if self.name == "coalesce":
-            return _shown_call("coalesce", map(_shown_column_or_value, self.operands))
+        if self.name in _PLAIN_FUNCTIONS:
+            keywords = [f"{name}={shown_value(value)}" for name, value in self.options.items() if value]
+            return _shown_call(self.name, [*map(_shown_column_or_value, self.operands), *keywords])
         if self.name == "struct":
             fields = zip(self.options["names"], self.operands, strict=True)
             return _shown_call("struct", ([name, "=", operand] for name, operand in fields))
@@ -499,13 +586,20 @@ class _Methods(msgspec.Struct, frozen=True, eq=False):
     def _call(self, name: str, **options: object) -> Expression:
         return Call(name, (self._operand,), options)
 
+    def _slice(self, name: str, offset: int, length: int | None) -> Expression:
+        if length is not None:
+            length = checked(name, length, int)
+            if length < 0:
+                raise SpecError(f"{name}: length= must be at least 0, or None for the rest, not {length}")
+        return self._call(name, offset=checked(name, offset, int), length=length)
+
     if not TYPE_CHECKING:
 
         def __getattr__(self, name):
             methods = ", ".join(method for method in vars(type(self)) if not method.startswith("_"))
             fix = _USE_APPLY_HINT
-            if name in _ZONE_METHODS:
-                fix = 'to change the zone, write col("name").cast("timestamp[us, tz=Europe/Oslo]")'
+            if name == "tz_convert":
+                fix = "to change the zone, use convert_time_zone()"
             raise AttributeError(f"there is no method {name!r}; the methods are {methods}; {fix}", name=name, obj=self)
 
 
@@ -568,6 +662,30 @@ class TextMethods(_Methods, frozen=True, eq=False):
         """
         return self._call("str.to_uppercase")
 
+    def to_titlecase(self) -> Expression:
+        """Put the first letter of each word in upper case, and the others in lower case. A word is a run of letters.
+
+        Examples:
+            >>> jr.from_items([{"s": "ada LOVELACE"}]).select(x=jr.col("s").str.to_titlecase()).collect()
+            [{'x': 'Ada Lovelace'}]
+        """
+        return self._call("str.to_titlecase")
+
+    def pad_start(self, length: int, fill_char: str = " ") -> Expression:
+        """Put the character `fill_char` before the text, until it has at least `length` characters.
+
+        Examples:
+            >>> jr.from_items([{"s": "7"}]).select(x=jr.col("s").str.pad_start(3, "0")).collect()
+            [{'x': '007'}]
+        """
+        name = "str.pad_start"
+        length = checked(name, length, int)
+        if not 0 <= length <= _PADDED_LENGTH_MAX:
+            raise SpecError(f"{name}: length= must be from 0 to {_PADDED_LENGTH_MAX}, not {length}")
+        if len(checked(name, fill_char, str)) != 1:
+            raise SpecError(f"{name}: fill_char= must be one character, not {fill_char!r:.200}")
+        return self._call(name, length=length, fill_char=fill_char)
+
     def strip_chars(self, characters: str | None = None) -> Expression:
         """Remove any of `characters`, or else white space, from both ends.
 
@@ -595,11 +713,7 @@ class TextMethods(_Methods, frozen=True, eq=False):
             >>> jr.from_items([{"s": "abcde"}]).select(x=jr.col("s").str.slice(1, 2)).collect()
             [{'x': 'bc'}]
         """
-        if length is not None:
-            length = checked("str.slice", length, int)
-            if length < 0:
-                raise SpecError(f"str.slice: length= must be at least 0, or None for the rest, not {length}")
-        return self._call("str.slice", offset=checked("str.slice", offset, int), length=length)
+        return self._slice("str.slice", offset, length)
 
     def replace_all(self, pattern: str, value: str, *, literal: bool = False) -> Expression:
         """Replace each match of `pattern` (RE2) with `value`.
@@ -625,8 +739,24 @@ class TextMethods(_Methods, frozen=True, eq=False):
             raise SpecError("str.split() cannot take an empty separator")
         return self._call("str.split", by=by)
 
-    def to_date(self, format: str | None = None) -> Expression:
-        """Parse a date in ISO 8601, or in a `format` of Python's `strptime`. Text that does not match fails the job.
+    def json_decode(self, type: pa.DataType | str, *, strict: bool = True) -> Expression:
+        """Parse JSON as a pyarrow `type` or its alias. A struct may name only some fields, and a missing one is None.
+
+        Text that is not JSON or does not fit the type fails the job, or with `strict=False` becomes None.
+
+        Examples:
+            >>> import pyarrow as pa
+            >>> value = jr.col("s").str.json_decode(pa.struct({"id": pa.int64()}))
+            >>> jr.from_items([{"s": '{"id": 7, "more": []}'}]).select(x=value).collect()
+            [{'x': {'id': 7}}]
+        """
+        name = "str.json_decode"
+        return self._call(name, type=parse_type(name, type), **_strictness(name, strict))
+
+    def to_date(self, format: str | None = None, *, strict: bool = True) -> Expression:
+        """Parse a date in ISO 8601, or in a `format` of Python's `strptime`.
+
+        Text that does not match, or names no real day, fails the job, or with `strict=False` becomes None.
 
         Examples:
             >>> jr.from_items([{"s": "25.12.2026"}]).select(x=jr.col("s").str.to_date("%d.%m.%Y")).collect()
@@ -634,13 +764,16 @@ class TextMethods(_Methods, frozen=True, eq=False):
         """
         if format is not None:
             format = checked("str.to_date", format, str)
-        return self._call("str.to_date", format=format)
+        return self._call("str.to_date", format=format, **_strictness("str.to_date", strict))
 
-    def to_datetime(self, format: str | None = None, *, time_zone: str | None = None) -> Expression:
+    def to_datetime(
+        self, format: str | None = None, *, time_zone: str | None = None, strict: bool = True
+    ) -> Expression:
         """Parse a timestamp in microseconds, like `to_date`.
 
         The result has a zone if `time_zone` names one, or if `format` has `%z`, which gives UTC. Text without an offset
         is then a local time in `time_zone`. Text with an offset fails the job if the result has no zone.
+        With `strict=False`, each value that would fail becomes None.
 
         Examples:
             >>> jr.from_items([{"s": "2026-12-25 09:30"}]).select(x=jr.col("s").str.to_datetime()).collect()
@@ -650,7 +783,9 @@ class TextMethods(_Methods, frozen=True, eq=False):
             format = checked("str.to_datetime", format, str)
         if time_zone is not None:
             time_zone = checked("str.to_datetime", time_zone, str)
-        return self._call("str.to_datetime", format=format, time_zone=time_zone)
+        return self._call(
+            "str.to_datetime", format=format, time_zone=time_zone, **_strictness("str.to_datetime", strict)
+        )
 
 
 class TimeMethods(_Methods, frozen=True, eq=False):
@@ -701,6 +836,34 @@ class TimeMethods(_Methods, frozen=True, eq=False):
         """
         return self._call("dt.minute")
 
+    def second(self) -> Expression:
+        """Return the whole second of a timestamp or a time of day, from 0 to 59.
+
+        Examples:
+            >>> value = jr.col("s").str.to_datetime().dt.second()
+            >>> jr.from_items([{"s": "2026-12-25 09:30:15"}]).select(x=value).collect()
+            [{'x': 15}]
+        """
+        return self._call("dt.second")
+
+    def quarter(self) -> Expression:
+        """Return the quarter of the year, from 1 to 4.
+
+        Examples:
+            >>> jr.from_items([{"s": "2026-12-25"}]).select(x=jr.col("s").str.to_date().dt.quarter()).collect()
+            [{'x': 4}]
+        """
+        return self._call("dt.quarter")
+
+    def week(self) -> Expression:
+        """Return the ISO week, from 1 to 53. The days around New Year may be in a week of the other year.
+
+        Examples:
+            >>> jr.from_items([{"s": "2026-12-25"}]).select(x=jr.col("s").str.to_date().dt.week()).collect()
+            [{'x': 52}]
+        """
+        return self._call("dt.week")
+
     def weekday(self) -> Expression:
         """Return the day of the week, from 1 for Monday to 7 for Sunday.
 
@@ -729,6 +892,49 @@ class TimeMethods(_Methods, frozen=True, eq=False):
             [{'x': datetime.date(2026, 12, 1)}]
         """
         return self._call("dt.truncate", every=checked("dt.truncate", every, str))
+
+    def strftime(self, format: str) -> Expression:
+        """Write a date, a timestamp or a time of day as text in `format`, with English names.
+
+        As in Polars, `%3f`, `%6f` and `%f` are 3, 6 and 9 digits of the second, and `%-d` has no padding.
+
+        Examples:
+            >>> value = jr.col("s").str.to_date().dt.strftime("%d %b %Y")
+            >>> jr.from_items([{"s": "2026-12-25"}]).select(x=value).collect()
+            [{'x': '25 Dec 2026'}]
+        """
+        return self._call("dt.strftime", format=checked("dt.strftime", format, str))
+
+    def epoch(self, time_unit: str = "us") -> Expression:
+        """Return the time since 1970 in UTC, rounded down to the `time_unit`: "d", "s", "ms", "us" or "ns".
+
+        Examples:
+            >>> jr.from_items([{"s": "1970-01-02"}]).select(x=jr.col("s").str.to_date().dt.epoch("s")).collect()
+            [{'x': 86400}]
+        """
+        return self._call("dt.epoch", time_unit=_epoch_unit("dt.epoch", time_unit))
+
+    def offset_by(self, by: str) -> Expression:
+        """Add the offset `by`, such as "1mo", "-2w" or "1d12h", in the units of `truncate`.
+
+        Days and longer units keep the local time, and fail the job if the clocks skip or repeat it on the new day.
+        A day that the new month lacks becomes its last day.
+
+        Examples:
+            >>> jr.from_items([{"s": "2026-01-31"}]).select(x=jr.col("s").str.to_date().dt.offset_by("1mo")).collect()
+            [{'x': datetime.date(2026, 2, 28)}]
+        """
+        return self._call("dt.offset_by", by=checked("dt.offset_by", by, str))
+
+    def convert_time_zone(self, time_zone: str) -> Expression:
+        """Return the same instant in `time_zone`. A timestamp without a zone is taken to be in UTC.
+
+        Examples:
+            >>> value = jr.col("s").str.to_datetime().dt.convert_time_zone("Asia/Tokyo").dt.hour()
+            >>> jr.from_items([{"s": "2026-12-25 09:30:15"}]).select(x=value).collect()
+            [{'x': 18}]
+        """
+        return self._call("dt.convert_time_zone", time_zone=checked("dt.convert_time_zone", time_zone, str))
 
 
 class StructMethods(_Methods, frozen=True, eq=False):
@@ -765,6 +971,70 @@ class ListMethods(_Methods, frozen=True, eq=False):
         """
         return self._call("list.len")
 
+    def contains(self, item: object) -> Expression:
+        """Test whether the list has `item`, a constant or an expression. If either is None, so is the result.
+
+        Examples:
+            >>> jr.from_items([{"tags": ["a", "b"]}]).select(x=jr.col("tags").list.contains("b")).collect()
+            [{'x': True}]
+        """
+        return Call("list.contains", (self._operand, _as_expression(item)))
+
+    def join(self, separator: str, *, ignore_nulls: bool = True) -> Expression:
+        """Join a list of text with `separator`. Without `ignore_nulls`, an item that is None makes the result None.
+
+        Examples:
+            >>> jr.from_items([{"tags": ["a", "b"]}]).select(x=jr.col("tags").list.join("-")).collect()
+            [{'x': 'a-b'}]
+        """
+        return self._call("list.join", **_joining("list.join", separator, ignore_nulls))
+
+    def slice(self, offset: int, length: int | None = None) -> Expression:
+        """Return up to `length` items from `offset`, which counts from the end if it is negative.
+
+        Examples:
+            >>> jr.from_items([{"tags": ["a", "b"]}]).select(x=jr.col("tags").list.slice(-1)).collect()
+            [{'x': ['b']}]
+        """
+        return self._slice("list.slice", offset, length)
+
+
+class MapMethods(_Methods, frozen=True, eq=False):
+    """The methods of `expression.map`."""
+
+    def get(self, key: object) -> Expression:
+        """Return the value for `key`, a constant or an expression, or None. A repeated key fails the job.
+
+        Examples:
+            >>> import pyarrow as pa
+            >>> scores = pa.array([{"art": 3}], pa.map_(pa.string(), pa.int64()))
+            >>> jr.from_arrow(pa.table({"scores": scores})).select(x=jr.col("scores").map.get("art")).collect()
+            [{'x': 3}]
+        """
+        return Call("map.get", (self._operand, _as_expression(key)))
+
+    def keys(self) -> Expression:
+        """Return a list of the keys, in their stored order.
+
+        Examples:
+            >>> import pyarrow as pa
+            >>> scores = pa.array([{"art": 3}], pa.map_(pa.string(), pa.int64()))
+            >>> jr.from_arrow(pa.table({"scores": scores})).select(x=jr.col("scores").map.keys()).collect()
+            [{'x': ['art']}]
+        """
+        return self._call("map.keys")
+
+    def values(self) -> Expression:
+        """Return a list of the values, in the order of the keys.
+
+        Examples:
+            >>> import pyarrow as pa
+            >>> scores = pa.array([{"art": 3}], pa.map_(pa.string(), pa.int64()))
+            >>> jr.from_arrow(pa.table({"scores": scores})).select(x=jr.col("scores").map.values()).collect()
+            [{'x': [3]}]
+        """
+        return self._call("map.values")
+
 
 # --- starting an expression ------------------------------------------------------------------------------------------
 
@@ -800,11 +1070,68 @@ def coalesce(*expressions: object) -> Expression:
         >>> jr.from_items([{"a": None, "b": 2}]).select(x=jr.coalesce("a", "b", 0)).collect()
         [{'x': 2}]
     """
-    if len(expressions) == 1 and isinstance(expressions[0], list | tuple):
-        expressions = tuple(expressions[0])
-    if not expressions:
-        raise SpecError("coalesce() needs at least one column name, expression or constant")
-    return Call("coalesce", tuple(map(_column_or_value, expressions)))
+    return _combination("coalesce", expressions)
+
+
+def min_horizontal(*expressions: object) -> Expression:
+    """Return the least of the `expressions` in each row. A string is a column name.
+
+    None is skipped, and so is NaN if there is another number.
+
+    Examples:
+        >>> jr.from_items([{"a": 1, "b": 2}]).select(x=jr.min_horizontal("a", "b")).collect()
+        [{'x': 1}]
+    """
+    return _combination("min_horizontal", expressions)
+
+
+def max_horizontal(*expressions: object) -> Expression:
+    """Return the greatest of the `expressions` in each row. A string is a column name.
+
+    None is skipped, and so is NaN if there is another number.
+
+    Examples:
+        >>> jr.from_items([{"a": 1, "b": 2}]).select(x=jr.max_horizontal("a", "b")).collect()
+        [{'x': 2}]
+    """
+    return _combination("max_horizontal", expressions)
+
+
+def concat_str(*expressions: object, separator: str = "", ignore_nulls: bool = False) -> Expression:
+    """Cast the `expressions` to text, and join them with `separator`. A string is a column name.
+
+    A None makes the result None, or with `ignore_nulls` is left out.
+
+    Examples:
+        >>> jr.from_items([{"a": 1, "b": 2}]).select(x=jr.concat_str("a", "b", separator="-")).collect()
+        [{'x': '1-2'}]
+    """
+    return _combination("concat_str", expressions, **_joining("concat_str", separator, ignore_nulls))
+
+
+def concat_list(*expressions: object) -> Expression:
+    """Return one list with the items of the `expressions`, which are lists or single values.
+
+    A string is a column name. A list that is None makes the result None, but a single None is an item. A None
+    whose type is unknown, as it may be in rows without a schema, fails the job: use `cast` or `fill_null` there.
+
+    Examples:
+        >>> jr.from_items([{"a": [1, 2], "b": 3}]).select(x=jr.concat_list("a", "b")).collect()
+        [{'x': [1, 2, 3]}]
+    """
+    return _combination("concat_list", expressions)
+
+
+def from_epoch(column: Expression | str, time_unit: str = "s") -> Expression:
+    """Convert the integers in `column`, which count from 1970, to timestamps without a zone.
+
+    The `time_unit` is "s", "ms", "us" or "ns", or "d", which gives dates.
+
+    Examples:
+        >>> jr.from_items([{"n": 86400}]).select(x=jr.from_epoch("n")).collect()
+        [{'x': datetime.datetime(1970, 1, 2, 0, 0)}]
+    """
+    return Call("from_epoch", (_column_or_value(column),), {"time_unit": _epoch_unit("from_epoch", time_unit)})
 
 
 def struct(*columns: Expression | str | Sequence[Expression | str], **named: object) -> Expression:
@@ -868,6 +1195,29 @@ def apply(fn: Callable[..., object], *columns: Expression | str, type: pa.DataTy
         raise SpecError(f'apply: name the type of the results of {short_name(fn)}, as in type="string"')
     note_variables(fn)  # Record the loop variables that `fn` uses, to detect whether they change before the run.
     return FunctionCall("apply", tuple(map(_column_or_value, columns)), {"type": parse_type("apply", type)}, fn)
+
+
+def _combination(name: str, expressions: Sequence[object], **options: object) -> Expression:
+    """Return the call of a function that takes several operands, or one list of them."""
+    if len(expressions) == 1 and isinstance(expressions[0], list | tuple):
+        expressions = expressions[0]
+    if not expressions:
+        raise SpecError(f"{name}() needs at least one column name, expression or constant")
+    return Call(name, tuple(map(_column_or_value, expressions)), options)
+
+
+def _strictness(method: str, strict: bool) -> dict[str, bool]:
+    return {} if checked(method, strict, bool) else {"strict": False}
+
+
+def _joining(method: str, separator: str, ignore_nulls: bool) -> dict[str, object]:
+    return {"separator": checked(method, separator, str), "ignore_nulls": checked(method, ignore_nulls, bool)}
+
+
+def _epoch_unit(method: str, time_unit: str) -> str:
+    if checked(method, time_unit, str) not in _EPOCH_UNITS:
+        raise SpecError(f"{method}: time_unit= must be one of {', '.join(_EPOCH_UNITS)}, not {time_unit!r}")
+    return time_unit
 
 
 def _as_expression(operand: object) -> Expression:

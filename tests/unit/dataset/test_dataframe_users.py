@@ -38,7 +38,7 @@ def test_operation_agrees_with_polars(operation):
         ("ds.sort(c('v').desc())", "descending=True"),
         ("ds.aggregate(mean=jr.Mean('k')).schema", 'null_values=["NA"]'),
         ("other.join(ds, on='name').schema", "only 'k', 'v'; name its key with right_on="),
-        ("c('v').dt.tz_convert", 'cast("timestamp[us, tz='),
+        ("c('v').dt.tz_convert", "use convert_time_zone()"),
         ("ds.with_column", "with_columns("),
         ("ds.repartition", "reducers="),
         ("jr.read_csv('nothing.csv').schema", "nothing.csv"),

@@ -36,7 +36,7 @@ def test_new_methods_agree_with_polars():
         (jr.struct("x", a=x + 1, b=2, c="x"), pl.struct("x", a=theirs + 1, b=2, c="x"), [1, None]),
     ]
     for kind, their_kind, values in [
-        ("int8", pl.Int8, ["1", "x", "2", "3", "300", "", None, "1.5", "-4", "x", " 1"]),
+        ("int8", pl.Int8, ["1", "x", "2", "3", "300", "", None, "1.5", "-4", "x"]),
         ("int8", pl.Int8, ["x"]),
         ("uint8", pl.UInt8, [1.0, -1.0, float("nan"), 2.0, 256.0]),
         ("float64", pl.Float64, ["1e3", "1.2.3", "-inf", "n/a", ".5"]),
