@@ -381,7 +381,7 @@ def _dates(column: pa.Array) -> list[Any] | None:
     days = stored(column, np.int32)
     if len(days) >= _SHARED_DATES_ROWS_MIN and days.min() >= 0 and days.max() < _CACHED_DAYS:
         return cast("list[Any]", _cached_dates().take(days).tolist())
-    if not _fit_python_dates(days, "D"):
+    if not fit_python_dates(days, "D"):
         return None
     return cast("list[Any]", days.astype("M8[D]").tolist())
 
@@ -394,7 +394,7 @@ def _cached_dates() -> np.ndarray:
 def _datetimes(column: pa.Array) -> list[Any] | None:
     numbers = numbers_of(column.view(pa.int64()))
     unit = column.type.unit
-    if not _fit_python_dates(numbers, unit):
+    if not fit_python_dates(numbers, unit):
         return None
     if not column.type.tz:
         return cast("list[Any]", numbers.astype(f"M8[{unit}]").tolist())
@@ -403,7 +403,7 @@ def _datetimes(column: pa.Array) -> list[Any] | None:
     return list(map(datetime.astimezone, in_utc, repeat(zone)))
 
 
-def _fit_python_dates(numbers: Integers, unit: str) -> bool:
+def fit_python_dates(numbers: Integers, unit: str) -> bool:
     """Return True if all times are in the range of Python's dates. numpy converts other times to integers."""
     first, end = np.array([_FIRST_DAY, _END_DAY], f"M8[{unit}]").view(np.int64)
     return bool(first <= numbers.min() and numbers.max() < end)

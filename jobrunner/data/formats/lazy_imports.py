@@ -9,8 +9,9 @@ from typing import TYPE_CHECKING
 from jobrunner.support.system.imports import LazyModule, pa, pc
 
 __all__ = [
-    "arrow", "arrow_types", "compression", "conversion", "fastavro", "inference", "json_columns", "known_columns", "np",
-    "object_reuse", "pa", "pa_csv", "pc", "pq", "row_values", "value_batches", "value_texts", "value_types",
+    "arrow", "arrow_types", "column_texts", "compression", "conversion", "fastavro", "inference", "json_columns",
+    "known_columns", "np", "object_reuse", "pa", "pa_csv", "pc", "pq", "row_values", "value_batches", "value_texts",
+    "value_types",
 ]  # fmt: skip
 
 
@@ -22,6 +23,7 @@ if TYPE_CHECKING:
 
     from jobrunner.data.columns import arrow, conversion, inference, object_reuse
     from jobrunner.data.columns import rows as row_values
+    from jobrunner.data.columns import texts as column_texts
     from jobrunner.data.columns import types as arrow_types
     from jobrunner.data.formats.values import batches as value_batches
     from jobrunner.data.formats.values import json_columns, known_columns
@@ -35,6 +37,7 @@ else:
     pq = LazyModule("pyarrow.parquet")
     arrow = LazyModule("jobrunner.data.columns.arrow")
     arrow_types = LazyModule("jobrunner.data.columns.types")
+    column_texts = LazyModule("jobrunner.data.columns.texts")
     conversion = LazyModule("jobrunner.data.columns.conversion")
     inference = LazyModule("jobrunner.data.columns.inference")
     value_batches = LazyModule("jobrunner.data.formats.values.batches")

@@ -5,6 +5,7 @@
     functions         one record for each function, with its kernel and its properties
       arithmetic, mathematics, comparisons, casts, hashing, calls   the kernels
       text, parsing, formatting, times, nested                      those of `.str`, `.dt`, `.list` and `.map`
+      time_scanner                                                  the reader of `strptime` formats
       arrays, exact_numbers, constants, zones                       the representations of operands
     errors            the exceptions for type mismatches and for rows that fail
 

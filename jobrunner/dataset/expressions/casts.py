@@ -18,6 +18,7 @@ import pyarrow as pa
 
 from jobrunner.data.columns.arrow import array_of, cast_bytes, python_values, text_column, validity
 from jobrunner.data.columns.conversion import conform, with_child_arrays
+from jobrunner.data.columns.texts import NeedsPython, concatenated_texts, scalar_texts
 from jobrunner.data.columns.types import (
     DIGITS_MAX,
     EXACT,
@@ -31,7 +32,6 @@ from jobrunner.data.columns.types import (
     wider_type,
 )
 from jobrunner.dataset.expressions.arrays import (
-    Numbers,
     convert_or_null,
     convert_rows,
     fail_where,
@@ -49,9 +49,10 @@ from jobrunner.dataset.expressions.exact_numbers import (
     scale_of,
     scaled_integers,
     to_exact,
+    with_python_rest,
 )
-from jobrunner.dataset.expressions.parsing import parse_timestamps, to_date
-from jobrunner.dataset.expressions.text import all_match, only_matching
+from jobrunner.dataset.expressions.parsing import ISO_TIME, parse_timestamps, to_date
+from jobrunner.dataset.expressions.text import all_match, full_matches, only_matching
 from jobrunner.dataset.expressions.times import DAY_NS, SECOND_NS, convert_ticks, tick_ns
 from jobrunner.dataset.expressions.zones import zone_named
 from jobrunner.support.system.imports import pc
@@ -146,14 +147,13 @@ def _from_floats(array: pa.Array, scale: int) -> ScaledIntegers:
     floats, valid = floats_of(array)
     if valid is not None:
         floats = np.where(valid, floats, 0.0)
-    if scale <= FLOAT_SCALE_MAX:
-        factor = float(10**scale)
-        with np.errstate(all="ignore"):
-            units = np.rint(floats * factor)
-            is_exact = (np.abs(units) < 10.0 ** _EXACT_DIGITS[64]) & (units / factor == floats)
-        if is_exact.all():
-            return scaled_integers(units.astype(np.int64), scale, valid)
-    return scaled_integers(map_distinct(array, partial(_units_of_float, scale=scale), object), scale, valid)
+
+    factor = float(10**scale)
+    with np.errstate(all="ignore"):
+        units = np.rint(floats * factor)
+        is_exact = (np.abs(units) < 10.0 ** _EXACT_DIGITS[64]) & (units / factor == floats) & (scale <= FLOAT_SCALE_MAX)
+        exact = scaled_integers(units.astype(np.int64), scale, is_exact)
+    return with_python_rest(exact, array, partial(_units_of_float, scale=scale))
 
 
 def _units_of_float(number: float, *, scale: int) -> int:
@@ -182,6 +182,10 @@ def _to_text(array: pa.Array) -> pa.Array:
     if source in (Family.BOOL, Family.INTEGER, Family.BYTES):
         strings: pa.Array = convert_rows(lambda part: part.cast(pa.string()), array)
         return strings
+
+    with suppress(NeedsPython):
+        return scalar_texts(array, separator=" ", format_decimal="{:f}".format)
+
     values = convert_rows(python_values, array)
     if source is Family.DECIMAL:
         return text_column([None if value is None else f"{value:f}" for value in values])
@@ -208,7 +212,8 @@ def _from_text(strings: pa.Array, data_type: pa.DataType) -> pa.Array:
     if target in MOMENTS:
         return parse_timestamps(strings, data_type)
     if target is Family.TIME:
-        nanoseconds = scaled_integers(map_distinct(strings, _nanoseconds_of_day, np.int64), 0, valid)
+        moments = concatenated_texts("1970-01-01 ", full_matches(strings, ISO_TIME).cast(pa.string()))
+        nanoseconds = with_python_rest(to_exact(moments.cast(pa.timestamp("ns"))), strings, _nanoseconds_of_day)
         return as_array(exact_array(convert_ticks(nanoseconds, source_ns=1, target_ns=tick_ns(data_type)), data_type))
     if target is Family.BYTES:
         strings = strings.cast(pa.large_binary())
@@ -220,12 +225,16 @@ def _from_text(strings: pa.Array, data_type: pa.DataType) -> pa.Array:
 
 def _parse_numbers(strings: pa.Array, scale: int) -> ScaledIntegers:
     """Parse numbers. Arrow parses only simple forms, because it accepts hexadecimal and misses some overflows."""
-    if scale == 0 and all_match(strings, rf"-?\d{{1,{WORD_DIGITS}}}"):
+    parse = partial(_units_of_text, scale=scale)
+    if scale > WORD_DIGITS:
+        return scaled_integers(map_distinct(strings, parse, object), scale, validity(strings))
+
+    digits = rf"\d{{1,{WORD_DIGITS}}}"
+    if scale == 0 and all_match(strings, f"-?{digits}"):
         return to_exact(strings.cast(pa.int64()))
-    if 0 < scale <= WORD_DIGITS and all_match(strings, rf"-?\d{{1,{WORD_DIGITS}}}(\.\d{{1,{scale}}})?"):
-        return to_exact(strings.cast(pa.decimal128(DIGITS_MAX, scale)))
-    units: Numbers = map_distinct(strings, partial(_units_of_text, scale=scale), object)
-    return scaled_integers(units, scale, validity(strings))
+
+    simple = full_matches(strings, rf"[+-]?{digits}(\.\d{{0,{scale}}}0{{0,{WORD_DIGITS - scale}}})?")
+    return with_python_rest(to_exact(simple.cast(pa.decimal128(DIGITS_MAX, scale))), strings, parse)
 
 
 def _nanoseconds_of_day(text: str) -> int:

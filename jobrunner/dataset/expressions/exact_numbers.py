@@ -6,7 +6,8 @@ Each vector carries a bound on its magnitudes. While the bound fits in 64 bits, 
 declared precision, an operation is one pass over int64. Beyond that the same code runs on Python's integers.
 """
 
-from typing import TypeAlias
+from collections.abc import Callable
+from typing import Any, TypeAlias
 
 import msgspec
 import numpy as np
@@ -14,7 +15,7 @@ import pyarrow as pa
 
 from jobrunner.data.columns.arrow import Mask, array_of, stored, validity
 from jobrunner.data.columns.types import Family, family, unscaled_range
-from jobrunner.dataset.expressions.arrays import Numbers, fail_where, is_true
+from jobrunner.dataset.expressions.arrays import Numbers, fail_where, is_true, map_distinct
 
 INT64_MAX = 2**63 - 1
 FLOAT_INTEGER_MAX = 2**53  # A float64 represents every integer up to this limit exactly.
@@ -91,6 +92,20 @@ def scaled_integers(units: Numbers, scale: int, valid: Mask | None) -> ScaledInt
     if bound > INT64_MAX:
         return ScaledIntegers(units.astype(object, copy=False), scale, bound, valid)
     return ScaledIntegers(units.astype(np.int64, copy=False), scale, bound, valid)
+
+
+def with_python_rest(converted: ScaledIntegers, array: pa.Array, convert: Callable[[Any], int]) -> ScaledIntegers:
+    """Complete what a kernel has made of `array`: call `convert` for the values that it has left null.
+
+    Raises NoResult for the first row for which `convert` raises ValueError.
+    """
+    valid = validity(array)
+    if converted.valid is None or (converted.valid if valid is None else converted.valid[valid]).all():
+        return msgspec.structs.replace(converted, valid=valid)
+
+    rest = array.take(array_of(np.arange(len(array)), pa.int64(), ~converted.valid))
+    units = np.where(converted.valid, converted.units, map_distinct(rest, convert, object))
+    return scaled_integers(units, converted.scale, valid)
 
 
 def to_exact(operand: Operand) -> ScaledIntegers:

@@ -10,11 +10,11 @@ import pyarrow as pa
 
 from jobrunner.data.columns.arrow import array_of, number_column, text_column, text_scalar
 from jobrunner.data.columns.types import Family, family
+from jobrunner.data.columns.utc_offsets import DAY_S
 from jobrunner.dataset.expressions.arrays import Numbers, fail_where
 from jobrunner.dataset.expressions.errors import Mismatch
 from jobrunner.dataset.expressions.exact_numbers import to_exact
 from jobrunner.dataset.expressions.times import SECOND_NS, as_dates_or_timestamps, floor_ticks, local_ticks, tick_ns
-from jobrunner.dataset.expressions.zones import DAY_S
 from jobrunner.support.system.imports import pc
 
 _TOKEN = re.compile(r"%[-.:]?\d?.?|[^%]+", re.DOTALL)

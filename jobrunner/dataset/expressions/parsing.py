@@ -1,7 +1,7 @@
 """Parsing text as dates and timestamps. A wrong type or format raises Mismatch, and an invalid row NoResult.
 
-Python's parsers define the results, because Arrow's `strptime` accepts 30 February and ignores week numbers. The fast
-paths handle only common ISO 8601 forms and fixed-width formats.
+Python's parsers define the results, because Arrow's `strptime` accepts 30 February and ignores week numbers. Arrow
+gets only ISO 8601 text that a pattern shows to be valid, `time_scanner.py` reads formats, and Python the other rows.
 """
 
 import re
@@ -12,47 +12,47 @@ from functools import lru_cache, partial
 import numpy as np
 import pyarrow as pa
 
-from jobrunner.data.columns.arrow import Mask, stored, validity
-from jobrunner.dataset.expressions.arrays import Numbers, map_distinct
+from jobrunner.data.columns.arrow import Mask, integers_of
+from jobrunner.dataset.expressions.arrays import Numbers, is_true
 from jobrunner.dataset.expressions.errors import Mismatch
-from jobrunner.dataset.expressions.exact_numbers import ScaledIntegers, as_array, exact_array, scaled_integers, to_exact
-from jobrunner.dataset.expressions.text import all_match, as_text
-from jobrunner.dataset.expressions.times import DAY_NS, SECOND_NS, convert_ticks, days_of_months, tick_ns
-from jobrunner.dataset.expressions.zones import DAY_S, unique_offsets, zone_named
+from jobrunner.dataset.expressions.exact_numbers import (
+    ScaledIntegers,
+    as_array,
+    exact_array,
+    scaled_integers,
+    to_exact,
+    with_python_rest,
+)
+from jobrunner.dataset.expressions.text import as_text, full_matches
+from jobrunner.dataset.expressions.time_scanner import scan_times
+from jobrunner.dataset.expressions.times import DAY_NS, SECOND_NS, convert_ticks, tick_ns
+from jobrunner.dataset.expressions.zones import unique_offsets, zone_named
 
 _EPOCH = datetime(1970, 1, 1)
 _MICROSECOND = timedelta(microseconds=1)
 _MICROSECOND_NS = 1_000
-_ISO_DATE = r"[1-9]\d{3}-\d\d-\d\d"
-_ISO_TIME = r"[T ]([01]\d|2[0-3]):[0-5]\d:[0-5]\d(\.\d{1,6})?"
-_ISO_OFFSET = r"(Z|[+-]([01]\d|2[0-3]):[0-5]\d)"
+_DAY_OF_ANY_YEAR = r"(0[1-9]|1[0-2])-(0[1-9]|1\d|2[0-8])|(0[13-9]|1[0-2])-(29|30)|(0[13578]|1[02])-31"
+_ISO_DATE = rf"[1-9]\d(\d\d-({_DAY_OF_ANY_YEAR})|(0[48]|[2468][048]|[13579][26])-02-29)"
+ISO_TIME = r"([01]\d|2[0-3]):[0-5]\d(:[0-5]\d(\.\d{1,6})?)?"
+_ISO_OFFSET = r"(Z|[+-]([01]\d|2[0-3])(:?[0-5]\d)?)"
 _BELOW_MICROSECONDS = re.compile(r"[.,]\d{6}(\d+)")
 _FRACTIONAL_HOUR_OR_MINUTE = re.compile(r"[T ]\d\d(:?\d\d)?[.,]")  # Python would misread the fraction as seconds.
 _TOKEN = re.compile(r"%[.:]?.|.", re.DOTALL)
 _SHORTHANDS = {"%F": "%Y-%m-%d", "%T": "%H:%M:%S", "%R": "%H:%M", "%D": "%m/%d/%y", "%.f": ".%f", "%:z": "%z"}
 _DIRECTIVES = frozenset(f"%{letter}" for letter in "aAwdbBmyYHIpMSfzjUWGuV%")
 _WEEKDAYS = frozenset({"%a", "%A", "%w", "%u"})
-_FIXED_FIELDS = {  # The width, minimum and maximum of each numeric directive.
-    "%Y": (4, 1, 9999), "%m": (2, 1, 12), "%d": (2, 1, 31), "%H": (2, 0, 23), "%M": (2, 0, 59), "%S": (2, 0, 59),
-}  # fmt: skip
 
 
 def to_date(array: pa.Array, *, format: str | None) -> pa.Array:
     strings = as_text(array)
-    valid = validity(strings)
     if format is None:
-        if all_match(strings, _ISO_DATE):
-            with suppress(pa.ArrowInvalid):
-                return strings.cast(pa.date32())
-        days = map_distinct(strings, _iso_day, np.int64)
+        days = with_python_rest(to_exact(full_matches(strings, _ISO_DATE).cast(pa.date32())), strings, _iso_day)
     else:
         tokens = _tokens(format)
-        seconds = _fixed_width_seconds(strings, tokens)
-        if seconds is None:
-            days = map_distinct(strings, lambda text: _day_number(_strptime(text, tokens)), np.int64)
-        else:
-            days = seconds // DAY_S
-    return as_array(exact_array(scaled_integers(days, 0, valid), pa.date32()))
+        times = scan_times(strings, tokens)
+        scanned = scaled_integers(times.days, 0, times.is_valid)
+        days = with_python_rest(scanned, strings, lambda text: _day_number(_strptime(text, tokens)))
+    return as_array(exact_array(days, pa.date32()))
 
 
 def to_datetime(array: pa.Array, *, format: str | None, time_zone: str | None) -> pa.Array:
@@ -76,24 +76,34 @@ def parse_timestamps(strings: pa.Array, data_type: pa.TimestampType, format: str
 
 def _parse(strings: pa.Array, format: str | None, *, allows_offsets: bool) -> tuple[ScaledIntegers, int, Mask]:
     """Return the times since 1970, the length of their unit in nanoseconds, and a mask of the local (non-UTC) times."""
-    valid = validity(strings)
-    is_present = np.ones(len(strings), np.bool_)
-    if valid is not None:
-        is_present = valid
-    tokens = None
-    if format is None:
-        with suppress(pa.ArrowInvalid):
-            if all_match(strings, f"{_ISO_DATE}({_ISO_TIME})?"):
-                return to_exact(strings.cast(pa.timestamp("us"))), _MICROSECOND_NS, is_present
-            if allows_offsets and all_match(strings, _ISO_DATE + _ISO_TIME + _ISO_OFFSET):
-                return to_exact(strings.cast(pa.timestamp("us", "UTC"))), _MICROSECOND_NS, np.zeros_like(is_present)
+    tokens = None if format is None else _tokens(format)
+    if tokens is None:
+        microseconds, is_local, has_offset = _parse_iso(strings, allows_offsets=allows_offsets)
     else:
-        tokens = _tokens(format)
-        seconds = _fixed_width_seconds(strings, tokens)
-        if seconds is not None:
-            return scaled_integers(seconds, 0, valid), SECOND_NS, is_present
-    flagged = map_distinct(strings, partial(_flagged_nanoseconds, tokens=tokens, allows_offsets=allows_offsets), object)
-    return scaled_integers(flagged >> 1, 0, valid), 1, (flagged & 1).astype(np.bool_)
+        times = scan_times(strings, tokens)
+        microseconds = times.microseconds
+        is_local = times.is_valid & ("%z" not in tokens)
+        has_offset = times.is_valid & ~is_local & allows_offsets
+
+    ticks = scaled_integers(microseconds, 0, is_local | has_offset)
+    if np.count_nonzero(is_local | has_offset) == len(strings) - strings.null_count:
+        return ticks, _MICROSECOND_NS, is_local
+
+    parsed = scaled_integers(ticks.times(2 * _MICROSECOND_NS).units + is_local, 0, ticks.valid)
+    parse = partial(_flagged_nanoseconds, tokens=tokens, allows_offsets=allows_offsets)
+    flagged = with_python_rest(parsed, strings, parse)
+    return scaled_integers(flagged.units >> 1, 0, flagged.valid), 1, (flagged.units & 1).astype(np.bool_)
+
+
+def _parse_iso(strings: pa.Array, *, allows_offsets: bool) -> tuple[Numbers, Mask, Mask]:
+    """Return the microseconds since 1970, and masks of the rows that were parsed without and with an offset."""
+    local = full_matches(strings, f"{_ISO_DATE}([T ]{ISO_TIME})?").cast(pa.timestamp("us"))
+
+    instants = pa.nulls(len(strings), pa.timestamp("us", "UTC"))
+    if allows_offsets and local.null_count > strings.null_count:
+        instants = full_matches(strings, f"{_ISO_DATE}[T ]{ISO_TIME}{_ISO_OFFSET}").cast(instants.type)
+
+    return integers_of(local) + integers_of(instants), is_true(local.is_valid()), is_true(instants.is_valid())
 
 
 def _flagged_nanoseconds(text: str, *, tokens: tuple[str, ...] | None, allows_offsets: bool) -> int:
@@ -178,36 +188,3 @@ def _strptime(text: str, tokens: tuple[str, ...]) -> datetime:
             if year not in text or not (formatted in text or formatted.lstrip("0") in numbers):
                 raise ValueError("the year has no such day or week")
     return moment
-
-
-def _fixed_width_seconds(strings: pa.Array, tokens: tuple[str, ...]) -> Numbers | None:
-    """Parse a format of zero-padded numbers with NumPy. Return None unless all strings match it and are valid."""
-    if any(token.startswith("%") and token not in _FIXED_FIELDS for token in tokens):
-        return None
-    template = b"".join(
-        b"0" * _FIXED_FIELDS[token][0] if token in _FIXED_FIELDS else token.encode() for token in tokens
-    )
-    try:
-        cells = strings.drop_null().cast(pa.binary()).cast(pa.binary(len(template)))
-    except pa.ArrowInvalid:
-        return None
-    # Subtracting the template turns each digit into its value, and each matching separator into 0.
-    differences = stored(cells, (np.uint8, len(template))) - np.frombuffer(template, np.uint8)
-    fields = {token: np.full(len(cells), least) for token, (_, least, _) in _FIXED_FIELDS.items()}
-    position = 0
-    for token in tokens:
-        width, least, greatest = _FIXED_FIELDS.get(token, (len(token.encode()), 0, 0))
-        digits = differences[:, position : position + width]
-        position += width
-        fields[token] = digits @ 10 ** np.arange(width)[::-1]
-        if (digits > 9).any() or (fields[token] < least).any() or (fields[token] > greatest).any():
-            return None
-    months = (fields["%Y"] - 1970) * 12 + fields["%m"] - 1
-    days = days_of_months(months) + fields["%d"] - 1
-    if (days >= days_of_months(months + 1)).any():
-        return None
-    seconds = np.zeros(len(strings), np.int64)
-    valid = validity(strings)
-    rows = slice(None) if valid is None else valid
-    seconds[rows] = days * DAY_S + fields["%H"] * 3_600 + fields["%M"] * 60 + fields["%S"]
-    return seconds

@@ -36,6 +36,12 @@ def as_text(array: pa.Array) -> pa.Array:
     return array
 
 
+def full_matches(strings: pa.Array, pattern: str) -> pa.Array:
+    """Replace the strings that do not fully match a regular expression with null."""
+    matches = pc.match_substring_regex(strings, f"^(?:{pattern})$")
+    return pc.if_else(matches, strings, pa.nulls(1, strings.type)[0]) if matches.false_count else strings
+
+
 def all_match(strings: pa.Array, pattern: str) -> bool:
     """Return whether every non-null string fully matches a regular expression."""
     matches = pc.match_substring_regex(strings, f"^(?:{pattern})$")

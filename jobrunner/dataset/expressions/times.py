@@ -12,6 +12,7 @@ import pyarrow as pa
 
 from jobrunner.data.columns.arrow import array_of
 from jobrunner.data.columns.types import MOMENTS, Family, family
+from jobrunner.data.columns.utc_offsets import DAY_S, utc_offsets
 from jobrunner.dataset.expressions.arrays import Numbers
 from jobrunner.dataset.expressions.errors import Mismatch
 from jobrunner.dataset.expressions.exact_numbers import (
@@ -22,7 +23,7 @@ from jobrunner.dataset.expressions.exact_numbers import (
     scaled_integers,
     to_exact,
 )
-from jobrunner.dataset.expressions.zones import DAY_S, first_offsets, unique_offsets, utc_offsets, zone_named
+from jobrunner.dataset.expressions.zones import first_offsets, unique_offsets, zone_named
 
 SECOND_NS = 10**9
 DAY_NS = DAY_S * SECOND_NS

@@ -9,6 +9,7 @@ import csv
 import re
 import sys
 from collections.abc import Callable, Iterable, Iterator, Sequence
+from contextlib import suppress
 from datetime import date, time
 from functools import partial
 from itertools import islice
@@ -18,7 +19,7 @@ import msgspec
 
 from jobrunner.data.formats.detection import UNBOUNDED_SIZE
 from jobrunner.data.formats.inputs import ByteRange, ReadContext, RecordReader, TableSize
-from jobrunner.data.formats.lazy_imports import arrow, pa, pa_csv, pc, row_values, value_types
+from jobrunner.data.formats.lazy_imports import arrow, column_texts, np, pa, pa_csv, pc, row_values, value_types
 from jobrunner.data.formats.outputs import (
     BadOutput,
     RecordWriter,
@@ -217,6 +218,14 @@ class CsvTextEncoder(RowTextEncoder):
         castable = pa.schema([field for field in batch.schema if _can_cast_to_text(field.type)])
         self.declare(castable)
         columns = {name: batch.column(name).cast(pa.string()) for name in castable.names}
+
+        for name in [name for name in batch.schema.names if name not in columns]:
+            column = batch.column(name)
+            format_column = column_texts.json_texts if column.type.num_fields else column_texts.scalar_texts
+            with suppress(column_texts.NeedsPython):
+                columns[name] = format_column(column)
+                self._record_types({name: [column_texts.example_value(column)]})
+
         if others := [name for name in batch.schema.names if name not in columns]:
             columns |= self.encode(self._captured_rows(batch.select(others)), omitted)
         return {name: columns[name] for name in batch.schema.names}
@@ -262,12 +271,17 @@ class CsvRowWriter(RowWriter):
         write_lines(self._stream, pc.binary_join_element_wise(lines, empty, newline))
 
     def _quoted(self, column: pa.Array) -> pa.Array:
-        needs_quotes = pc.match_substring_regex(column.view(pa.binary()), f'^$|["\\r\\n\\x{ord(self._delimiter):02x}]')
+        contents, offsets = arrow.binary_contents(column)
+        data = contents.tobytes()
+        is_special = offsets[1:] == offsets[:-1]
+        for code in filter(data.__contains__, [*b'"\r\n', ord(self._delimiter)]):
+            is_special[np.searchsorted(offsets, np.flatnonzero(contents == code), side="right") - 1] = True
+
+        needs_quotes = arrow.array_of(is_special, pa.bool_(), arrow.validity(column))
         if not needs_quotes.true_count:
             return column
-        empty = arrow.text_scalar("")
-        quote = arrow.text_scalar('"')
-        quoted = pc.binary_join_element_wise(quote, pc.replace_substring(column, '"', '""'), quote, empty)
+
+        quoted = column_texts.concatenated_texts('"', pc.replace_substring(column, '"', '""'), '"')
         return pc.if_else(needs_quotes, quoted, column)
 
 

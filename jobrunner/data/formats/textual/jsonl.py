@@ -31,6 +31,7 @@ from jobrunner.data.formats.inputs import (
 from jobrunner.data.formats.lazy_imports import (
     arrow,
     arrow_types,
+    column_texts,
     conversion,
     inference,
     json_columns,
@@ -496,7 +497,15 @@ class JsonTextEncoder(RowTextEncoder):
         return {WHOLE_ROW: arrow.binary_column(lines).view(pa.string())}
 
     def encode_batch(self, batch: pa.RecordBatch, omitted: Sequence[str]) -> dict[str, Any]:
-        return self.encode(self._captured_rows(batch), omitted)
+        columns = dict(zip(batch.schema.names, batch.columns, strict=True))
+        written = {name: column for name, column in columns.items() if name not in omitted}
+        try:
+            objects = column_texts.json_texts(arrow.struct_of(written, len(batch)))
+        except column_texts.NeedsPython:
+            return self.encode(self._captured_rows(batch), omitted)
+
+        self._record_types({name: [column_texts.example_value(column)] for name, column in columns.items()})
+        return {WHOLE_ROW: column_texts.concatenated_texts(objects, "\n")}
 
 
 class JsonRowWriter(RowWriter):
