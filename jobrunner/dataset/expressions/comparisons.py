@@ -6,7 +6,7 @@ from collections.abc import Callable, Sequence
 from decimal import Decimal
 from fractions import Fraction
 from functools import lru_cache
-from typing import Any
+from typing import Any, cast
 
 import msgspec
 import numpy as np
@@ -211,6 +211,11 @@ def make_value_set(constants: Sequence[object], data_type: pa.DataType) -> Value
             raise Mismatch(f"the list has {shown_value(example)}: {error}") from None
     if column_family not in _INTEGER_BACKED and column_family is not Family.FLOAT:
         return ValueSet(column_of(non_null).cast(data_type), has_null)
+
+    # A list of ids may be long, and fractions are slow.
+    if column_family is Family.INTEGER and {int}.issuperset(map(type, examples.values())):
+        return ValueSet(_fitting_units(cast("list[int]", non_null), data_type), has_null)
+
     numbers = [_constant_number(adapt_constant(value, [data_type])) for value in non_null]
     if column_family is Family.FLOAT:
         floats = [float(number) for number in numbers if float(number) == number]  # This also drops NaN.
@@ -218,10 +223,13 @@ def make_value_set(constants: Sequence[object], data_type: pa.DataType) -> Value
             floats.append(-0.0)  # Arrow compares bit patterns, so 0.0 would not match -0.0.
         return ValueSet(array_of(np.array(floats, np.float64), data_type), has_null)
     unit = _unit(data_type)
-    least, greatest = unscaled_range(data_type)
     units = [number / unit for number in numbers if isinstance(number, Fraction)]
-    whole_units = [int(count) for count in units if count.denominator == 1 and least <= count <= greatest]
-    return ValueSet(array_of_units(np.array(whole_units, object), data_type), has_null)
+    return ValueSet(_fitting_units([int(count) for count in units if count.denominator == 1], data_type), has_null)
+
+
+def _fitting_units(units: list[int], data_type: pa.DataType) -> pa.Array:
+    least, greatest = unscaled_range(data_type)
+    return array_of_units(np.array([count for count in units if least <= count <= greatest], object), data_type)
 
 
 def _constant_number(value: object) -> Fraction | float:

@@ -202,7 +202,7 @@ def _apply(invocation: Invocation, *arrays: pa.Array, type: pa.DataType) -> pa.A
 def _is_in(invocation: Invocation, array: pa.Array, *, other: Sequence[object]) -> pa.Array:
     values = to_plain(array)
     if array.type not in invocation.cache:
-        constants = [round_for_comparison(value, array.type) for value in other]
+        constants = [round_for_comparison(value, array.type) if type(value) is float else value for value in other]
         invocation.cache[array.type] = comparisons.make_value_set(constants, values.type)
     return invocation.cache[array.type].test(values)
 
