@@ -8,7 +8,6 @@ The key columns of each row are then combined into one integer *code*, so groupi
 
 from collections.abc import Sequence
 from functools import cached_property
-from itertools import islice
 from typing import NamedTuple
 
 import msgspec
@@ -21,11 +20,15 @@ from jobrunner.data.columns.arrow import (
     Mask,
     Words,  # A NumPy array of uint64.
     array_of,
+    binary_contents,
+    binary_scalar,
     numbers_of,
     numpy_type,
+    offsets_of,
     python_values,
     stored,  # Views the raw value buffer of an array in NumPy.
     validity,
+    wrap_binary,
 )
 from jobrunner.data.columns.types import is_list, value_type
 from jobrunner.dataset.keys import as_shuffle_key
@@ -41,6 +44,8 @@ _ROWS_PER_CODE = 16  # With at least this many rows per code, `groups_of` treats
 _SIGN_BIT = np.int64(-1 << 63)
 _NULL_HASH = np.uint64(0x9E3779B97F4A7C15)
 _ODD_FACTOR = np.uint64(0xD6E8FEB86659FD93)  # Multiplying by an odd number modulo 2**64 causes no collisions.
+_NULL_TAG = b"\1"
+_VALUE_TAG = b"\2"
 _NAN_NUMBER = 0x7FF8000000000000  # The integer to which `comparable` maps every NaN.
 
 
@@ -95,7 +100,7 @@ def comparable(column: pa.Array) -> pa.Array:
     if pa.types.is_null(data_type) or pa.types.is_boolean(data_type):
         return column.cast(pa.int64())
     if not is_comparable(data_type):
-        return encoded_keys(_nested_keys(column))
+        return _nested_keys(column)
     return array_of(_ordered_numbers(column), pa.int64(), validity(column))
 
 
@@ -105,24 +110,41 @@ def encoded_keys(values: Sequence[object]) -> pa.Array:
     return encode_keys(values).take(array_of(np.arange(len(values)), pa.int64(), is_present))
 
 
-def _nested_keys(column: pa.Array) -> list[object]:
-    """Convert lists, maps and structs to tuples. Leaves pass through `comparable`, so Python can represent them."""
-    if pa.types.is_dictionary(column.type):
-        return _nested_keys(column.dictionary_decode())
-    if isinstance(column, pa.ExtensionArray):
-        return _nested_keys(column.storage)
-    if is_comparable(column.type):
-        return python_values(comparable(column))
+def _nested_keys(column: pa.Array) -> pa.Array:
+    """Return byte strings that compare like lists, maps or structs as tuples, in which None comes first."""
     if pa.types.is_struct(column.type):
-        fields = [_nested_keys(column.field(name)) for name in sorted(column.type.names)]
-        keys = list(zip(*fields, strict=True)) or [()] * len(column)
+        fields = [_delimited_keys(column.field(name)) for name in sorted(field.name for field in column.type)]
+        keys = _joined_bytes(*fields) if fields else pa.repeat(binary_scalar(b""), len(column))
     elif is_list(column.type) or pa.types.is_map(column.type):
         items, lengths = flattened(column)
-        item_keys = iter(_nested_keys(items))
-        keys = [tuple(islice(item_keys, length)) for length in lengths.tolist()]
+        contents, item_offsets = binary_contents(_delimited_keys(items))
+        keys = wrap_binary(contents, item_offsets[offsets_of(lengths)])
     else:
-        return list(map(as_shuffle_key, python_values(column)))
-    return [key if is_valid else None for key, is_valid in zip(keys, python_values(column.is_valid()), strict=True)]
+        return encoded_keys(list(map(as_shuffle_key, python_values(column))))
+
+    return keys.take(array_of(np.arange(len(keys)), pa.int64(), validity(column))) if column.null_count else keys
+
+
+def _delimited_keys(column: pa.Array) -> pa.Array:
+    """Return byte strings without nulls that keep the order of the values, also if further ones are appended."""
+    values = comparable(column)
+    if values.type in BYTE_STRINGS:
+        escaped = values.cast(pa.binary())
+        if len(escaped) and not binary_contents(escaped)[0].all():
+            escaped = pc.replace_substring(escaped, b"\0", b"\0\xff")
+        keys = _joined_bytes(binary_scalar(_VALUE_TAG), escaped, binary_scalar(b"\0"))
+    else:
+        # Big-endian numbers with an inverted sign bit sort as bytes do.
+        digits = words_of(values)[:, ::-1].astype(">i8", order="C").view(np.uint8)
+        digits[:, 0] ^= 0x80
+        cells = np.insert(digits, 0, ord(_VALUE_TAG), axis=1)
+        keys = wrap_binary(cells.reshape(-1), np.arange(len(cells) + 1) * cells.shape[1])
+
+    return pc.if_else(values.is_valid(), keys, binary_scalar(_NULL_TAG)) if values.null_count else keys
+
+
+def _joined_bytes(*parts: pa.Array | pa.Scalar) -> pa.Array:
+    return pc.binary_join_element_wise(*parts, binary_scalar(b""))
 
 
 def _ordered_numbers(column: pa.Array) -> Integers:
