@@ -17,14 +17,13 @@ Source: O'Malley, TeraByte Sort on Apache Hadoop, 2008 (sampled cut points).
 from collections.abc import Iterable, Iterator, Sequence
 from itertools import chain, groupby, pairwise
 from operator import itemgetter
-from typing import Any
 
 import numpy as np
 import numpy.typing as npt
 import pyarrow as pa
 
 from jobrunner.data.columns.arrow import Integers, number_column, numbers_of
-from jobrunner.dataset.operators import Group, OnBatches, Operator, dict_rows, small_batches
+from jobrunner.dataset.operators import Group, OnBatches, Operator, dict_rows, slices_of
 from jobrunner.dataset.tables.batches import (
     SpilledBatches,
     chunks,
@@ -332,6 +331,42 @@ def with_group_starts(
         previous = batch
 
 
+_RowLists = Iterator[list[dict[str, object]]]
+
+_GROUPED_ROWS_MAX = 1 << 14
+_WINDOW_ROWS_MIN = 32
+_WINDOW_ROWS_MAX = 1_024
+
+
+class _LazyRows:
+    """Converts the rows of a batch to dicts on demand, in windows that grow for as long as few rows are skipped."""
+
+    def __init__(self, batch: pa.RecordBatch) -> None:
+        self._batch = batch
+        self._window: list[dict[str, object]] = []
+        self._window_start = 0
+        self._window_end = 0
+
+    def between(self, start: int, stop: int) -> _RowLists:
+        """Yield a range of rows, which must not precede an earlier one."""
+        while start < stop:
+            if start >= self._window_end:
+                self._convert_from(start)
+
+            yield self._window[start - self._window_start : stop - self._window_start]
+            start = self._window_end
+
+    def _convert_from(self, start: int) -> None:
+        has_skipped_rows = start - self._window_end > _WINDOW_ROWS_MIN
+        size = (
+            _WINDOW_ROWS_MIN if has_skipped_rows or not self._window else min(4 * len(self._window), _WINDOW_ROWS_MAX)
+        )
+
+        (self._window,) = timed_as_input(map(dict_rows, [self._batch.slice(start, size)]))
+        self._window_start = start
+        self._window_end = start + len(self._window)
+
+
 class RowGroups(Operator, frozen=True):
     """Convert sorted batches to the groups that a reduce function receives: a key and an iterator of dicts."""
 
@@ -344,25 +379,25 @@ class RowGroups(Operator, frozen=True):
     def run(self, items: Iterator[pa.RecordBatch]) -> Iterator[Group]:
         steps = Steps()  # Reports progress while the rows are consumed.
         for (_, key), lists in groupby(self._row_lists(items), itemgetter(0)):
-            rows = read_once(steps.of(map(itemgetter(1), lists)))
+            rows = read_once(steps.of(chain.from_iterable(map(itemgetter(1), lists))))
             rows.key = key
             yield key, rows
 
-    def _row_lists(self, batches: Iterator[pa.RecordBatch]) -> Iterator[tuple[tuple[int, object], list[Any]]]:
-        """Yield lists of rows, each with the number and the key of its group."""
+    def _row_lists(self, batches: Iterator[pa.RecordBatch]) -> Iterator[tuple[tuple[int, object], _RowLists]]:
+        """Yield the number and the key of each group with its rows, once for each batch that has some."""
         group: tuple[int, object] = (0, None)
-        pieces = with_group_starts(small_batches(batches), self.keys)
-        converted = ((batch, starts, dict_rows(select_columns(batch, self.columns))) for batch, starts in pieces)
-        for batch, starts, rows in timed_as_input(converted):
+        pieces = with_group_starts(slices_of(batches, _GROUPED_ROWS_MAX), self.keys)
+        for batch, starts in timed_as_input(pieces):
+            rows = _LazyRows(select_columns(batch, self.columns))
             first_keys = take(select_columns(batch, self.keys), np.array(starts, np.int64))
             keys = map(self._key_of, dict_rows(first_keys))
-            bounds = [*starts, len(rows)]
+            bounds = [*starts, len(batch)]
             if bounds[0]:
-                yield group, rows[: bounds[0]]
+                yield group, rows.between(0, bounds[0])
             for key, (start, stop) in zip(keys, pairwise(bounds), strict=True):
                 task().progress()
                 group = (group[0] + 1, key)
-                yield group, rows[start:stop]
+                yield group, rows.between(start, stop)
 
     def _key_of(self, row: dict[str, object]) -> object:
         if self.is_tuple:
