@@ -162,6 +162,12 @@ class TablePlanner:
         return f"{HIDDEN_PREFIX}{self._hidden_count}"
 
     def _find_or_add(self, outputs: dict[str, Expression], expression: Expression) -> str:
+        """Return the name under which `outputs` has an expression. Add it as a hidden column if necessary."""
+        if isinstance(expression, Column):
+            output = outputs.get(expression.name)
+            if isinstance(output, Column) and output.name == expression.name:
+                return expression.name
+
         for name, output in outputs.items():
             is_same_column = (
                 isinstance(output, Column) and isinstance(expression, Column) and output.name == expression.name
@@ -371,6 +377,11 @@ class TablePlanner:
     def _result_columns(self, node: nodes.AggregateNode, *, inputs: dict[str, Expression]) -> list[ResultColumn]:
         """Return how to compute each reducer, and add the columns that they read to `inputs`."""
         schema = self._plan.row_schemas[node.inputs[0]]
+        # With these in place, finding a reducer's column needs no search.
+        for reducer in node.reducers.values():
+            if isinstance(reducer.field, str):
+                inputs.setdefault(reducer.field, Column(reducer.field))
+
         results = []
         for name, reducer in node.reducers.items():
             source = None

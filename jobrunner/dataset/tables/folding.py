@@ -201,8 +201,7 @@ def _sort_ranks(column: pa.Array, *, is_largest: bool) -> Integers:
     numbers = ranks(column)
     if is_largest:
         numbers = ~numbers
-    has_nan = _contains_nan(column)
-    if has_nan.any():
+    if not pa.types.is_integer(column.type) and (has_nan := _contains_nan(column)).any():
         return np.where(has_nan, _INT64.max, numbers)
     return numbers
 
@@ -252,6 +251,14 @@ def _may_be_lowest(numbers: Integers, groups: Codes, count: int) -> Mask:
 
 def min_or_max(column: pa.Array, groups: Groups, *, is_largest: bool) -> pa.Array:
     """Return each group's minimum or maximum: the first of equal values, and NaN only if all values are NaN."""
+    # The profile of a wide table makes thousands of calls for each batch, all with a single group.
+    if len(groups.first_rows) == 1 and pa.types.is_primitive(column.type) and column.null_count < len(column):
+        values = column.drop_null() if column.null_count else column
+        row = int(_sort_ranks(values, is_largest=is_largest).argmin())
+
+        # A slice would keep the whole column in memory.
+        return pa.concat_arrays([values.slice(row, 1)])
+
     numbers = _sort_ranks(column, is_largest=is_largest)
     valid = validity(decoded(column))
     rows, ids, numbers = (_without_nulls(values, valid) for values in (np.arange(len(column)), groups.ids, numbers))
