@@ -694,10 +694,10 @@ class ToOutput(Operator, frozen=True):
     """Pass the records through, after checking that the first is a row or a pair."""
 
     def run(self, items: Iterator[object]) -> Iterator[object]:
-        return chain(map(_row_or_pair, islice(items, 1)), items)
+        return chain(map(row_or_pair, islice(items, 1)), items)
 
 
-def _row_or_pair(record: object) -> object:
+def row_or_pair(record: object) -> object:
     if record is None:
         raise Fatal(f"write: a record is None: {DROP_RECORDS}")
     if _is_line(record) and not object_reuse.is_row(record):

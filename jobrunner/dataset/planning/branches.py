@@ -31,7 +31,7 @@ from jobrunner.dataset.operators import (
     Ungroup,
 )
 from jobrunner.dataset.plan import CallSite
-from jobrunner.dataset.records.columns import Projector
+from jobrunner.dataset.records.columns import CopyRecords, Explode, Projector
 from jobrunner.dataset.records.field_notes import ReceiveFields, SendFields
 from jobrunner.dataset.records.grouping import ByOrder, ByValue
 from jobrunner.dataset.records.joins import BroadcastJoin, Join
@@ -88,6 +88,8 @@ class Branch(msgspec.Struct, frozen=True, eq=False):
             earlier = _ending_on_records(earlier)
         if isinstance(operator, Apply) and operator.takes == "records":
             earlier = tuple(map(_with_copied_rows, earlier))
+        if operator.takes == "records" and operator.functions and _share_values(earlier):
+            earlier += (CopyRecords(),)
 
         depth = self.depth if earlier and _can_merge(earlier[-1], operator) else self.depth + 1
         return replace(self, operators=(*earlier, operator), depth=depth).with_call(call)
@@ -128,6 +130,16 @@ class Branch(msgspec.Struct, frozen=True, eq=False):
         return replace(self, operators=operators).with_call(call)
 
     @property
+    def gives_parsed_json(self) -> bool:
+        """True if the records come from a JSON reader, and have passed only through expressions."""
+        is_json = self.scan is None and not replace(self, operators=()).gives_single_records
+        return is_json and all(step.takes == step.gives == "chunks" and not step.functions for step in self.operators)
+
+    @property
+    def ends_with_join(self) -> bool:
+        return bool(self.operators) and isinstance(self.operators[-1], Join)
+
+    @property
     def has_one_task(self) -> bool:
         return self.shuffle is not None and self.shuffle.tasks == 1
 
@@ -143,6 +155,12 @@ class Branch(msgspec.Struct, frozen=True, eq=False):
         if self.operators:
             return self.operators[-1].gives == "records"
         return self.scan is None and not (self.source and type(self.source.format) is JsonLines)
+
+
+def _share_values(operators: Sequence[Operator]) -> bool:
+    """Return whether the rows after these operators come from `explode`, and have not been copied since."""
+    last = next((operator for operator in reversed(operators) if isinstance(operator, Explode | CopyRecords)), None)
+    return isinstance(last, Explode)
 
 
 def _can_merge(first: Operator, second: Operator) -> bool:

@@ -29,6 +29,7 @@ from jobrunner.dataset.planning.known_types import with_known_types
 from jobrunner.dataset.planning.on_records import Branches, RecordPlanner
 from jobrunner.dataset.planning.optimizer import optimize
 from jobrunner.dataset.planning.schemas import ResolvedPlan
+from jobrunner.dataset.records.columns import JsonToOutput
 from jobrunner.dataset.scans.interface import PrunedSource
 from jobrunner.engine.functions.traits import is_expensive
 from jobrunner.engine.graph.limits import StepResources
@@ -149,6 +150,8 @@ def _last_operator(sink: Sink, branch: Branch) -> Operator:
     on_batches: dict[Sink, Operator] = {"rows": BatchesToOutput(), "count": BatchesToCount()}
     if branch.gives_batches and sink in on_batches:
         return on_batches[sink]
+    if sink == "rows" and branch.gives_parsed_json:
+        return JsonToOutput()
     return on_records[sink]
 
 

@@ -118,8 +118,8 @@ class FieldTracker:
         return branch.then(operator_class(wanted)) if wanted else branch
 
     def _has_chunks(self, edge: PlanEdge, branch: Branch) -> bool:
-        is_expression_filter = edge.use.condition is not None and not edge.node.functions
-        return not branch.gives_single_records and bool(branch.operators or is_expression_filter or self._has_limit)
+        takes_chunks = bool(edge.use.reads) and not edge.use.shuffles and not edge.node.functions
+        return not branch.gives_single_records and bool(branch.operators or takes_chunks or self._has_limit)
 
     def _note_operator(self, edge: PlanEdge, branch: Branch) -> NoteFields:
         operator_class = NoteFields

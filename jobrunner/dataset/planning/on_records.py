@@ -37,7 +37,7 @@ from jobrunner.dataset.planning.field_tracking import FieldTracker, field_step
 from jobrunner.dataset.planning.known_types import TypeKeeper
 from jobrunner.dataset.planning.schemas import ResolvedPlan
 from jobrunner.dataset.records import grouping
-from jobrunner.dataset.records.columns import Explode, KeepFields, ProjectFields, Where
+from jobrunner.dataset.records.columns import Explode, JoinedChunks, KeepFields, ProjectFields, Where
 from jobrunner.dataset.records.field_notes import SendFields
 from jobrunner.dataset.records.joins import BroadcastJoin, Join, JoinSide, Summarize
 from jobrunner.engine.functions.reducers import First
@@ -132,6 +132,8 @@ class RecordPlanner:
             branch = _with_read_steps(branch, key)
             if branch.gives_batches:
                 continued.append(branch.then(_on_batches(operator), node.call))
+            elif branch.ends_with_join and operator.takes == "chunks" and not operator.functions:
+                continued.append(branch.then(JoinedChunks()).then(operator, node.call))
             elif branch.gives_single_records:
                 continued.append(self._without_unused_fields(branch, node).then(operator, node.call))
             else:

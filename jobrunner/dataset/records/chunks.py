@@ -7,7 +7,7 @@ in a failure report are those of the input record that it came from.
 """
 
 from collections import deque
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
 from functools import lru_cache
 from itertools import chain, groupby, islice, repeat
 from operator import attrgetter, countOf, setitem
@@ -20,8 +20,10 @@ import pyarrow as pa
 from jobrunner.data.columns.arrow import Integers
 from jobrunner.data.columns.object_reuse import defensive_copy, item_bytes
 from jobrunner.data.formats.textual.jsonl import JsonStruct
+from jobrunner.dataset.expressions.errors import ExpressionError
 from jobrunner.dataset.fields import FieldReader, blame
 from jobrunner.dataset.origins import task_cursor
+from jobrunner.dataset.plan import Projection
 from jobrunner.dataset.records.mixed_columns import MixedColumn
 from jobrunner.dataset.tables.batches import columns_of
 from jobrunner.engine.functions.context import task
@@ -75,6 +77,30 @@ class Chunk(msgspec.Struct):
             extracted={name: column.take(rows) for name, column in self.extracted.items()},
         )
 
+    def exploded(self, name: str, lists: Sequence[Any]) -> Iterator["Chunk"]:
+        """Yield chunks with a row for each item of each row's list, which becomes the field `name`."""
+        lengths = np.fromiter(map(len, lists), np.int64, len(lists))
+        parents = np.repeat(np.arange(len(self)), lengths)
+        items = chain.from_iterable(lists)
+
+        for start in range(0, len(parents), _CHUNK_ROWS_MAX):
+            rows = parents[start : start + _CHUNK_ROWS_MAX]
+            values = MixedColumn(values=list(islice(items, len(rows))))
+            computed = {other: values if other == name else self.computed[other].take(rows) for other in self.computed}
+            records = list(map(self.records.__getitem__, rows.tolist()))
+
+            task().progress()
+            yield Chunk(records, self.numbers[rows], self.mark, computed=computed | {name: values}, are_dicts=True)
+
+    def unnested(self, projection: Projection) -> "Chunk | None":
+        """Unnest dicts as whole columns. Return None if the rows differ in their fields, or if names clash."""
+        try:
+            columns = _shared_fields(self.records) | self.computed
+            computed = projection.other_columns(columns, lambda _, column: _shared_fields(column.values()))
+        except (_UnequalFields, ExpressionError):
+            return None
+        return Chunk([{}] * len(self), self.numbers, self.mark, computed=computed, are_dicts=True)
+
     def rows(self) -> list[Any]:
         """Return the records with their computed fields. Raises Fatal."""
         if not self.computed:
@@ -98,6 +124,23 @@ class Chunk(msgspec.Struct):
         task_cursor().pinned = self.mark(int(self.numbers[index]))
         (row,) = self.take(np.array([index])).rows()
         return blame(error, row)
+
+
+class _UnequalFields(Exception):
+    pass
+
+
+def _shared_fields(records: list[Any]) -> dict[str, MixedColumn]:
+    """Return the columns of dicts that have the same names in the same order. Raises _UnequalFields."""
+    if countOf(map(type, records), dict) < len(records):
+        raise _UnequalFields
+
+    names = list(records[0])
+    if not {str}.issuperset(map(type, names)) or list(chain.from_iterable(records)) != names * len(records):
+        raise _UnequalFields
+
+    values = list(chain.from_iterable(map(dict.values, records)))
+    return {name: MixedColumn(values=values[number :: len(names)]) for number, name in enumerate(names)}
 
 
 def records_in_chunks(chunks: Iterator[Chunk]) -> Iterator[object]:
@@ -125,6 +168,23 @@ def chunk_of_batch(batch: pa.RecordBatch) -> Chunk:
     mark = task_cursor().mark()
     columns = {name: MixedColumn(arrays=[array]) for name, array in columns_of(batch).items()}
     return Chunk([{}] * len(batch), np.arange(len(batch)), lambda number: mark, computed=columns)
+
+
+def chunks_without_copies(records: Iterator[object]) -> Iterator[Chunk]:
+    """Yield chunks of records that nothing will modify, and that have no position in the input."""
+    no_position = CursorMark()
+    while True:
+        rows: list[object] = []
+        estimated_bytes = 0
+        while estimated_bytes <= _CHUNK_BYTES and len(rows) < _CHUNK_ROWS_MAX:
+            if not (step := list(islice(records, _SIZE_SAMPLE_INTERVAL))):
+                break
+            rows += step
+            estimated_bytes += item_bytes(step[0]) * len(step)
+
+        if not rows:
+            return
+        yield Chunk(rows, np.arange(len(rows)), lambda number: no_position)
 
 
 def chunks_of(records: Iterator[object]) -> Iterator[Chunk]:

@@ -6,6 +6,7 @@ missing fields, so it must be unique within a job.
 
 from collections.abc import Callable, Container, Iterable, Iterator, Mapping, Sequence
 from functools import partial
+from operator import countOf
 from typing import TYPE_CHECKING, Any, Self
 
 from msgspec.structs import replace
@@ -14,7 +15,7 @@ from jobrunner.data.columns.fields import Fields, as_row
 from jobrunner.data.formats.lazy_imports import np, object_reuse, pa
 from jobrunner.dataset.expressions.tree import Expression, field_path
 from jobrunner.dataset.fields import FieldReader, blame
-from jobrunner.dataset.operators import Operator
+from jobrunner.dataset.operators import Operator, row_or_pair
 from jobrunner.dataset.plan import Projection
 from jobrunner.dataset.records.known_types import marked_items
 from jobrunner.engine.runtime.user_code import Steps
@@ -62,9 +63,7 @@ class ProjectFields(Projector, frozen=True):
 
     def _project(self, evaluator: "ChunkEvaluator", fields: FieldReader, chunk: "Chunk") -> "Chunk":
         projection = self.projection
-        if not chunk.are_dicts:
-            rows = list(_rows_of(chunk.replay(Steps()), self.method))  # `Steps` reports progress during iteration.
-            chunk = replace(chunk, records=rows, extracted={}, are_dicts=True)
+        chunk = _with_dicts(chunk, self.method)
 
         computed = dict(zip(projection.computed, evaluator.evaluate(chunk), strict=True))
         for name, column in computed.items():
@@ -78,6 +77,9 @@ class ProjectFields(Projector, frozen=True):
             return replace(chunk, computed=chunk.computed | computed)
 
         inputs = {name: chunk.column(name, fields) for name in projection.reads}
+        if projection.unnested and (unnested := chunk.unnested(projection)) is not None:
+            return unnested
+
         cache = {name: column for name, column in (chunk.extracted | chunk.computed).items() if name not in inputs}
         if projection.unnested:  # Clear the cache, because unnesting may add a field that was missing.
             cache = {}
@@ -163,32 +165,75 @@ class KeepFields(Operator, frozen=True):
 
 
 class Explode(Operator, frozen=True):
-    """Yield a row for each item of a list field. Rows whose list is empty or None are dropped."""
+    """Yield a row for each item of a list field. Rows whose list is empty or None are dropped.
+
+    The rows from one list share their other values, so `CopyRecords` must precede a user's function.
+    """
 
     name: str
     method: str = "explode"
     marks_floats: bool = False  # Whether float32 items are marked. See `known_types.py`.
 
-    def run(self, items: Iterator[object]) -> Iterator[Fields]:
-        name = self.name
-        for row in _rows_of(items, self.method, [name]):
-            values: Any = row.get(name)
-            if values is None or is_missing(values):
-                continue
-            if not (isinstance(values, list | tuple) or getattr(values, "ndim", 0) > 0):
-                raise blame(self._not_a_list_error(values), row)
-            if self.marks_floats:
-                values = marked_items(values)
+    takes = gives = "chunks"
 
-            row_without_list = row | {name: None}
-            for value in values:
-                exploded = object_reuse.defensive_copy(row_without_list)  # A later function may modify it.
-                exploded[name] = object_reuse.copy_if_mutable(value)
-                yield exploded
+    def run(self, items: Iterator["Chunk"]) -> Iterator["Chunk"]:
+        fields = FieldReader(self.method, [self.name])
+        for any_chunk in items:
+            chunk = _with_dicts(any_chunk, self.method)
+            lists = chunk.column(self.name, fields).values()
+            if countOf(map(type, lists), list) < len(lists):
+                lists = [self._items_of(value, chunk, row) for row, value in enumerate(lists)]
+
+            yield from chunk.exploded(self.name, lists)
+
+    def _items_of(self, value: Any, chunk: "Chunk", row: int) -> Iterable[object]:
+        if value is None or is_missing(value):
+            return ()
+        if not (isinstance(value, list | tuple) or getattr(value, "ndim", 0) > 0):
+            raise chunk.blame(self._not_a_list_error(value), row)
+
+        items: Iterable[object] = value
+        return marked_items(items) if self.marks_floats else items
 
     def _not_a_list_error(self, value: object) -> Fatal:
         shown = f"{value!r:.200} of type {type(value).__name__}"
         return Fatal(f"{self.method}: the field {self.name!r} must be a list, a tuple, an array or None, not {shown}")
+
+
+class JoinedChunks(Operator, frozen=True):
+    """Collect the results of a shuffle join, which need no copies, because no function holds them."""
+
+    gives = "chunks"
+
+    def run(self, items: Iterator[object]) -> Iterator["Chunk"]:
+        from jobrunner.dataset.records.chunks import chunks_without_copies
+
+        return chunks_without_copies(items)
+
+
+class CopyRecords(Operator, frozen=True):
+    def run(self, items: Iterator[object]) -> Iterator[object]:
+        return map(object_reuse.defensive_copy, items)
+
+
+class JsonToOutput(Operator, frozen=True):
+    """Pass parsed JSON to an output, which need not copy it, because no function has seen it."""
+
+    takes = "chunks"
+    gives = "row_lists"
+
+    def run(self, items: Iterator["Chunk"]) -> Iterator[list[object]]:
+        for chunk in items:
+            yield chunk.rows() if chunk.are_dicts else list(map(row_or_pair, chunk.replay(Steps())))
+
+
+def _with_dicts(chunk: "Chunk", method: str) -> "Chunk":
+    """Convert the records of a chunk to dicts. Raises Fatal if one is not a row."""
+    if chunk.are_dicts:
+        return chunk
+
+    rows = list(_rows_of(chunk.replay(Steps()), method))
+    return replace(chunk, records=rows, extracted={}, are_dicts=True)
 
 
 def _rows_of(records: Iterator[object], method: str, names: Sequence[str] = ()) -> Iterator[Fields]:

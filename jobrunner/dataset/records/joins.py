@@ -51,6 +51,11 @@ _FAMILY_NAMES: dict[type, str] = {
 }  # fmt: skip
 _FAMILY_BY_CLASS_NAME = {"datetime64": _NAIVE, "timedelta64": _FAMILY_NAMES[timedelta], "UUID": "a UUID"}
 _OTHER = "other"
+
+# The field that marks a right record in the shuffle. A dict gets it with the value None, because flat values shuffle
+# fastest. Any other record is wrapped in a tuple, as the field's value.
+_RIGHT = b"\0right"
+
 _CHUNK_BYTES = 64 << 10  # The bytes of pickled records that are loaded at once.
 _RECENT_KEYS_MAX = 1_024
 _IN_MEMORY_BYTES_MAX = 2 << 20  # Pickled size of the right records of one key that stay in memory.
@@ -345,8 +350,14 @@ def _with_copied_values(row: Fields) -> Fields:
 # --- shuffle join ----------------------------------------------------------------------------------------------------
 
 
-class _RightRecord(list[object]):
-    """A wrapper that marks a right record. Left records are not wrapped, because flat values shuffle fastest."""
+def _is_right(record: object) -> bool:
+    return type(record) is dict and _RIGHT in record
+
+
+def _unmarked(record: Any) -> object:
+    """Return the original of a right record that has crossed the shuffle."""
+    wrapped = record.pop(_RIGHT)
+    return record if wrapped is None else wrapped[0]
 
 
 class JoinSide(Operator, frozen=True):
@@ -368,27 +379,43 @@ class JoinSide(Operator, frozen=True):
         is_null = KeyTypes(summary.key_families.update).is_null
         seen_fields = summary.fields.keys()
         recent_keys = set[object]()  # Recently sent keys are not sent again, which drops most copies of a hot key.
-        pairs = keyed_records(self.key, items)
+        pairs: Iterator[tuple[object, Any]] = keyed_records(self.key, items)
         if sends_only_keys:
             pairs = ((key, None) for key, _ in pairs)
+
+        # The types of keys that have been reported, and that cannot be null.
+        plain_types = set[type]()
+        used_fields = self.used_fields
+        marker: Fields = {} if is_left else {_RIGHT: None}
         for key, record in pairs:
-            if type(record) is not dict or not record.keys() <= seen_fields:
+            is_dict = type(record) is dict
+            if not is_dict or not record.keys() <= seen_fields:
                 summary.add_record(record)
-            if is_null(key):
-                if not keeps_null_keys:
+
+            if type(key) not in plain_types:
+                if not is_null(key):
+                    plain_types |= _PLAIN_KEY_TYPES & {type(key)}
+                elif keeps_null_keys:
+                    key = LastKey.LAST  # Sorts after all other keys.
+                else:
                     continue
-                key = LastKey.LAST  # Sorts after all other keys.
-            if self.used_fields is not None and type(record) is dict:
-                record = {name: record[name] for name in self.used_fields if name in record}
-            if is_left:
+
+            if is_dict and used_fields is not None:
+                kept = marker.copy()
+                for name in used_fields:
+                    if name in record:
+                        kept[name] = record[name]
+                yield key, kept
+            elif is_left:
                 yield key, record
             elif not sends_only_keys:
-                yield key, _RightRecord((record,))
+                yield key, record | marker if is_dict else {_RIGHT: (record,)}
             elif (lookup_key := _lookup_key(key)) not in recent_keys:
                 if len(recent_keys) == _RECENT_KEYS_MAX:
                     recent_keys.clear()
                 recent_keys.add(lookup_key)
-                yield key, _RightRecord((None,))
+                yield key, {_RIGHT: None}
+
         summary.known = known_fields(self.steps)
         yield None, (is_left, summary.packed())
 
@@ -439,15 +466,34 @@ class Join(Operator, frozen=True):
         for key, values in items:
             if key is LastKey.LAST:  # The records with null keys.
                 yield from _unmatched(merger, values)
+                continue
+
+            # Most keys have a single right row, which needs no spool.
+            records = iter(values)
+            right = next(records)
+            if self.copies_values or type(right) is not dict or right.get(_RIGHT, ()) is not None:
+                yield from self._join_group(merger, chain([right], records), matches)
+                continue
+
+            added = None
+            for record in records:
+                if type(record) is not dict or _RIGHT in record:
+                    yield from self._join_group(merger, chain([right, record], records), matches)
+                    break
+                if added is None:
+                    added = merger.added_fields(right)
+                    del added[_RIGHT]
+                yield merger.merged(record, added)
             else:
-                yield from self._join_group(merger, values, matches)
+                if added is None and self.spec.how == "outer":
+                    yield merger.unmatched_right(_unmarked(right))
 
     def _filter(self, groups: Iterator[Group]) -> Iterator[object]:
         keeps_matched = self.spec.how == "semi"
         for _, values in groups:
             is_matched = False
             for record in values:
-                if type(record) is _RightRecord:
+                if _is_right(record):
                     is_matched = True
                 elif is_matched == keeps_matched:
                     yield record
@@ -456,8 +502,8 @@ class Join(Operator, frozen=True):
         in_memory = matches.in_memory
         has_left = False
         for record in values:
-            if type(record) is _RightRecord:
-                matches.add(merger.match_of(*record))
+            if _is_right(record):
+                matches.add(merger.match_of(_unmarked(record)))
             elif in_memory:  # A left record with matches.
                 has_left = True
                 yield from merger.join_matches(record, matches if matches.has_file else in_memory)
@@ -470,8 +516,8 @@ class Join(Operator, frozen=True):
 
 def _unmatched(merger: _Merger, records: Iterable[object]) -> Iterator[object]:
     for record in records:
-        if type(record) is _RightRecord:
-            yield merger.unmatched_right(*record)
+        if _is_right(record):
+            yield merger.unmatched_right(_unmarked(record))
         else:
             yield merger.unmatched_left(record)
 

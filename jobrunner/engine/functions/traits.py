@@ -26,6 +26,7 @@ Takes = Literal[
 ]
 Gives = Literal[
     "records",  # Python values: pairs, or rows for an output.
+    "row_lists",  # Lists of rows for an output: dicts of plain values, which nothing will modify.
     "tables",  # Arrow tables, which hold pairs if their columns are `key` and `value`, and otherwise rows.
     "batches",  # Record batches of rows for an output, whatever their columns.
     "partitioned",  # Tuples (partition, record batch) for later stages. The batches must not change afterwards.

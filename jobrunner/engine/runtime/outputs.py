@@ -233,6 +233,14 @@ class FinalOutputs:
             writer.write_pairs(items)
         return writer.records
 
+    def write_row_lists(self, lists: Iterable[list[dict[str, Any]]]) -> int:
+        """Write lists of rows without copying them, and return the number of rows. No list may be empty."""
+        rest = iter(lists)
+        first = next(rest, None)
+        if first is None:
+            return self._write_nothing()
+        return self._write_rows(lambda buffer: list(map(buffer.add_rows, chain((first,), rest))))
+
     def write_batches(self, batches: Iterable[pa.RecordBatch]) -> int:
         """Write the rows of record batches, whatever their columns, and return their number."""
         rest = iter(batches)

@@ -36,6 +36,7 @@ from jobrunner.support.spec.notes import AttemptNotes
 
 _OUTPUT_METHODS: dict[Gives, Callable[[FinalOutputs, Iterable[Any]], int]] = {
     "records": FinalOutputs.write,
+    "row_lists": FinalOutputs.write_row_lists,
     "tables": FinalOutputs.write_tables,
     "shuffle_rows": FinalOutputs.write_shuffle_rows,
     "batches": FinalOutputs.write_batches,
