@@ -92,18 +92,18 @@ def compile_plan(
         branches = compiler.final_branches(needs_order=False)
     branches = _with_row_policy(compiler.after_checks(branches), plan, format)
     if table_columns is not None:
-        branches = [with_known_types(branch, plan, existing=table_columns) for branch in branches]
+        branches = with_known_types(branches, plan, existing=table_columns)
     if counts_rows:
         branches = [branch.then(RowCounter() if branch.gives_batches else RecordCounter()) for branch in branches]
     if rule is not None:
         if schema is not None:
             schema = rule.stored_schema(schema)
         branches = [add_merge_stages(stages, branches, rule, place=plan.root.call.place)]
+    if sink != "rows" or format.is_text:
+        branches = list(map(compiler.with_plain_values, branches))
+    elif format.row_schema() is None and not is_table:
+        branches = with_known_types(branches, plan, existing={})
     for branch in branches:
-        if sink != "rows" or format.is_text:
-            branch = compiler.with_plain_values(branch)
-        elif format.row_schema() is None and not is_table:
-            branch = with_known_types(branch, plan, existing={})
         stage = stages.close(branch.then(_last_operator(sink, branch)))
         stages.builder.write(stage, format=format, schema=schema)
     graph = stages.builder.build()

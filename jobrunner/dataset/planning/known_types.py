@@ -1,7 +1,7 @@
 """Choosing the operators of `records/known_types.py`, where rows with known types meet rows without."""
 
 from collections import defaultdict
-from collections.abc import Mapping, Set
+from collections.abc import Mapping, Sequence, Set
 from functools import cached_property
 from itertools import product
 
@@ -102,19 +102,23 @@ class TypeKeeper:
         return trace_back(self._plan.root, set[str](), step)
 
 
-def with_known_types(branch: Branch, plan: ResolvedPlan, *, existing: "Mapping[str, pa.DataType]") -> Branch:
-    """Extend a branch of an output that stores types, so that the fields that the plan knows keep theirs.
+def with_known_types(
+    branches: Sequence[Branch], plan: ResolvedPlan, *, existing: "Mapping[str, pa.DataType]"
+) -> Sequence[Branch]:
+    """Extend the branches of an output that stores types, so that the fields that the plan knows keep theirs.
 
     `existing` has the columns that the output table has already, whose types win.
     """
-    if branch.gives_batches:
-        return branch
+    if all(branch.gives_batches for branch in branches):
+        return branches
 
     known = _types_to_keep(plan.row_schemas[plan.root])
     mixed = mixed_in_columns(plan)
     if all(name in existing for name in [*known, *(column.names[0] for column in mixed)]):
-        return branch
-    return branch.then(ToKnownTypes(pa.schema({**known, **existing}), mixed))
+        return branches
+
+    operator = ToKnownTypes(pa.schema({**known, **existing}), mixed)
+    return [branch if branch.gives_batches else branch.then(operator) for branch in branches]
 
 
 def _types_to_keep(schema: RowSchema) -> "dict[str, pa.DataType]":
