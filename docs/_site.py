@@ -95,7 +95,16 @@ def api_reference() -> str:
     lines = []
     for module in (jobrunner, jobrunner.testing):
         lines += [f"## {module.__name__}", *(f"::: {module.__name__}.{name}" for name in module.__all__)]
-    parts = ("WhenClause", "CaseExpression", "TextMethods", "TimeMethods", "StructMethods", "ListMethods", "MapMethods")
+    parts = (
+        "WhenClause",
+        "CaseExpression",
+        "WindowFunction",
+        "TextMethods",
+        "TimeMethods",
+        "StructMethods",
+        "ListMethods",
+        "MapMethods",
+    )
     lines += ["## Parts of expressions", *(f"::: jobrunner.dataset.expressions.tree.{name}" for name in parts)]
     return "\n\n".join(lines)
 

@@ -62,10 +62,13 @@ if TYPE_CHECKING:  # At run time, `__getattr__` imports each name on first use, 
         col,
         concat_list,
         concat_str,
+        dense_rank,
         from_epoch,
         lit,
         max_horizontal,
         min_horizontal,
+        rank,
+        row_number,
         struct,
         when,
     )
@@ -131,9 +134,9 @@ __all__ = [
     "RecordReader", "RecordWriter", "Records", "Refused", "RowWriter", "RunOptions", "RunReport", "SequenceFile",
     "SpecError", "Std", "Step", "Sum", "TaskError", "Text", "TopK", "TotalOrder", "Unavailable", "Unknown",
     "UnknownJob", "Warc", "apply", "batch", "coalesce", "col", "compact", "concat_list", "concat_str", "configure",
-    "counter", "from_arrow", "from_epoch", "from_items", "lit", "max_horizontal", "min_horizontal", "named_output",
-    "open_output", "param", "read", "read_csv", "read_database", "read_delta", "read_files", "read_iceberg",
-    "read_json", "read_parquet", "read_text", "struct", "task", "when", "whole_split",
+    "counter", "dense_rank", "from_arrow", "from_epoch", "from_items", "lit", "max_horizontal", "min_horizontal",
+    "named_output", "open_output", "param", "rank", "read", "read_csv", "read_database", "read_delta", "read_files",
+    "read_iceberg", "read_json", "read_parquet", "read_text", "row_number", "struct", "task", "when", "whole_split",
 ]  # fmt: skip
 
 _NAMES_BY_MODULE = {
@@ -158,8 +161,8 @@ _NAMES_BY_MODULE = {
         "OutputBusy", "Refused", "SpecError", "TaskError", "Unavailable", "Unknown", "UnknownJob",
     ),
     "jobrunner.dataset.expressions.tree": (
-        "Expression", "apply", "coalesce", "col", "concat_list", "concat_str", "from_epoch", "lit", "max_horizontal",
-        "min_horizontal", "struct", "when",
+        "Expression", "apply", "coalesce", "col", "concat_list", "concat_str", "dense_rank", "from_epoch", "lit",
+        "max_horizontal", "min_horizontal", "rank", "row_number", "struct", "when",
     ),
     "jobrunner.engine.functions.decorators": ("batch", "whole_split"),
     "jobrunner.engine.functions.reducers": (

@@ -48,6 +48,7 @@ from jobrunner.dataset.plan import (
 from jobrunner.dataset.planning.deferred import DeferredPlan
 from jobrunner.dataset.planning.schemas import resolve
 from jobrunner.dataset.spellings import DATASET_FIXES, GROUP_FIXES, missing_attribute_error
+from jobrunner.dataset.windows import WindowColumns
 from jobrunner.engine.functions.rate_limit import RETRY_DELAY_S, CallLimits
 from jobrunner.engine.functions.reducers import BuiltinReducer, Reducer
 from jobrunner.engine.functions.traits import is_async, is_batch, is_stage_function
@@ -344,7 +345,9 @@ class Dataset(NoPublicConstructor, Generic[T]):
         refuse_policy(policy, "with an expression, which calls no function for each record")
         check_call_limits(concurrency, rate_limit, [])
         call = _call_site_with_expressions("filter", str(fn), [fn])
-        return new_dataset(nodes.FilterNode(call, (self._node,), fn))
+        windows = WindowColumns(self._node, [fn], call)
+        filtered = nodes.FilterNode(call, (windows.node,), *windows.expressions)
+        return new_dataset(windows.dropped_from(filtered))
 
     def map_batches(
         self,
@@ -476,6 +479,21 @@ class Dataset(NoPublicConstructor, Generic[T]):
         arguments = ", ".join(f"{name}={expression}" for name, expression in columns)
         return self._project(Projection(dict(columns)), "with_columns", arguments)
 
+    def with_row_index(self, name: str = "index") -> "Dataset[Row]":
+        """Return a dataset with a new first column `name`, an int64 that numbers the rows from 0 in their order.
+
+        The rows stay in their tasks. The job stores them once, to count those of each task.
+
+        Raises:
+            SpecError: `name` is not a string. A name that is taken is reported by `schema` or the run.
+
+        Examples:
+            >>> jr.from_items([{"a": 5}, {"a": 7}]).with_row_index().collect()
+            [{'index': 0, 'a': 5}, {'index': 1, 'a': 7}]
+        """
+        (name,) = _column_names("with_row_index", [name])
+        return new_dataset(nodes.RowIndexNode(call_site("with_row_index", repr(name)), (self._node,), name))
+
     def drop(self, *names: str) -> "Dataset[Row]":
         """Return a dataset without the columns `names`, which must exist.
 
@@ -532,7 +550,11 @@ class Dataset(NoPublicConstructor, Generic[T]):
 
     def _project(self, projection: Projection, method: str, arguments: str) -> "Dataset[Row]":
         call = _call_site_with_expressions(method, arguments, projection.computed.values())
-        return new_dataset(nodes.ProjectNode(call, (self._node,), projection))
+        windows = WindowColumns(self._node, list(projection.computed.values()), call)
+        computed = dict(zip(projection.computed, windows.expressions, strict=True))
+
+        projected = nodes.ProjectNode(call, (windows.node,), replace(projection, computed=computed))
+        return new_dataset(windows.dropped_from(projected) if projection.keeps_others else projected)
 
     # --- with a shuffle ----------------------------------------------------------------------------------------------
 

@@ -13,7 +13,16 @@ from jobrunner.client.job import Input
 from jobrunner.data.formats.inputs import ExpectedColumns
 from jobrunner.data.formats.lazy_imports import pa, value_texts
 from jobrunner.data.formats.textual.jsonl import JsonLines
-from jobrunner.dataset.expressions.tree import Column, Expression, Literal, conjuncts, declared_type
+from jobrunner.dataset.expressions.tree import (
+    RANKS,
+    Call,
+    Column,
+    Expression,
+    Literal,
+    WindowCall,
+    conjuncts,
+    declared_type,
+)
 from jobrunner.dataset.lineage import (
     NO_COLUMNS,
     OPAQUE,
@@ -39,6 +48,7 @@ from jobrunner.dataset.plan import (
     OrderUse,
     Projection,
     RowCount,
+    describe_taken_index,
     expression_of,
     parse_field,
     rewritten,
@@ -50,6 +60,7 @@ from jobrunner.engine.functions.rate_limit import CallLimits
 from jobrunner.engine.functions.reducers import Reducer
 from jobrunner.engine.graph.limits import StepResources
 from jobrunner.engine.graph.stages import IncrementalOptions
+from jobrunner.support.errors import SpecError
 from jobrunner.support.spec.error_policy import ErrorPolicy
 from jobrunner.support.system.imports import LazyModule
 
@@ -354,6 +365,84 @@ class MapGroupsNode(Node, frozen=True, eq=False):
         if self.declared is None:
             return UNKNOWN_SCHEMA
         return type_rules.declared_schema(self.declared, is_of_batches=False)
+
+
+class WindowNode(Node, frozen=True, eq=False):
+    """The rows with one more column, the result of a window. Wherever their order can be observed, it is kept."""
+
+    name: str
+    window: WindowCall
+
+    row_count = SAME_ROWS
+
+    @cached_property
+    def partition(self) -> Key:
+        return Key("window", tuple(map(parse_field, self.window.partition)))
+
+    @cached_property
+    def reducer(self) -> Reducer | None:
+        reducer_class = self.window.options.get("reducer")
+        return reducer_class(*map(parse_field, self.window.arguments)) if reducer_class else None
+
+    @cached_property
+    def uses(self) -> Sequence[InputUse]:
+        window = self.window
+        treats_ties_alike = self.reducer is not None or window.name in RANKS
+        return [
+            InputUse(
+                InputRole.GROUPED,
+                OrderUse.KEPT if treats_ties_alike else OrderUse.OBSERVED,
+                reads=(Key("window", tuple(map(parse_field, window.operands))),),
+                shuffles=True,
+                key=self.partition,
+                compared=(self.partition, Key("window", window.order)),
+                ranked=window.arguments if self.reducer and _ranks(self.reducer) else window.order,
+            )
+        ]
+
+    def lineage(self, inputs: Sequence[RowSchema]) -> Sequence[Lineage]:
+        window = self.window
+        if window.name == "shift" or (self.reducer and _ranks(self.reducer)):
+            origin = ColumnOrigin(window.arguments[0], Derivation.CHOSEN)
+        else:
+            all_operands = Call("struct", window.operands, {"names": tuple(map(str, window.operands))})
+            origin = ColumnOrigin(all_operands, Derivation.DEPENDENT)
+        return [replace(UNCHANGED, named={self.name: origin})]
+
+    def schema(self, inputs: Sequence[RowSchema]) -> RowSchema:
+        (schema,) = inputs
+        if not schema.is_open:
+            data_type = type_rules.window_type(self.window, self.reducer, schema)
+            return RowSchema(schema.types | {self.name: data_type}, is_open=False)
+
+        # The new files of a load may all be empty, and have no schema. Such a run fails only if a row arrives.
+        if any(read.incremental for read in reads_of(self)):
+            return schema
+        raise SpecError(self.describe_missing_schema())
+
+    def describe_missing_schema(self) -> str:
+        fix = "pass schema= to read_json() or to the step with your function, or use from_arrow() for from_items()"
+        return f"{self.window} needs rows with a schema; {fix}"
+
+
+class RowIndexNode(Node, frozen=True, eq=False):
+    """The rows with a new first column, their position."""
+
+    name: str
+
+    # A position depends on all other rows, as if they were one group.
+    uses = (InputUse(InputRole.GROUPED, OrderUse.OBSERVED, reads=(), shuffles=False),)
+    row_count = SAME_ROWS
+
+    def lineage(self, inputs: Sequence[RowSchema]) -> Sequence[Lineage]:
+        origin = ColumnOrigin(Literal(None), Derivation.DEPENDENT)
+        return [replace(UNCHANGED, named={self.name: origin}, may_clash=True)]
+
+    def schema(self, inputs: Sequence[RowSchema]) -> RowSchema:
+        (schema,) = inputs
+        if self.name in schema.types:
+            raise SpecError(describe_taken_index(self.name))
+        return RowSchema({self.name: pa.int64(), **schema.types}, schema.is_open)
 
 
 # --- several inputs --------------------------------------------------------------------------------------------------

@@ -608,6 +608,17 @@ def _copied_row(record: object) -> object:
 # --- between stages --------------------------------------------------------------------------------------------------
 
 
+class RefuseRecords(Operator, frozen=True):
+    """Fail the job if there is any record."""
+
+    reason: str
+
+    def run(self, items: Iterator[object]) -> Iterator[object]:
+        for _ in items:
+            raise Fatal(self.reason)
+        yield from ()
+
+
 class Head(Operator, frozen=True):
     count: int
     offset: int = 0

@@ -17,7 +17,7 @@ from typing import Any, Literal, TypeVar
 import msgspec
 
 from jobrunner.dataset.expressions.errors import ExpressionError
-from jobrunner.dataset.expressions.tree import Column, Expression, columns_in, functions_in
+from jobrunner.dataset.expressions.tree import Column, Expression, columns_in, functions_in, windows_in
 from jobrunner.dataset.lineage import (
     EVERY_COLUMN,
     UNCHANGED,
@@ -153,10 +153,12 @@ class Key(msgspec.Struct, frozen=True):
 
 
 def parse_field(field: object) -> Field:
-    """Normalize a field of a key or reducer: `col(name)` becomes `name`, and anything else is unchanged."""
+    """Normalize a field of a key or reducer: `col(name)` becomes `name`, and a window raises SpecError."""
     assert isinstance(field, str | Expression | None), field
     if isinstance(field, Column):
         return field.name
+    if isinstance(field, Expression) and windows_in(field):
+        raise SpecError(f"a key or a reducer cannot contain a window; first write with_columns(name={field})")
     return field
 
 
@@ -235,6 +237,10 @@ def describe_clashes(names: Sequence[object]) -> str:
     noun = "fields" if len(names) > 1 else "field"
     shown = ", ".join(map(repr, names))
     return f'both sides have the {noun} {shown:.500}; pass suffix="_right" to rename those of the right side'
+
+
+def describe_taken_index(name: str) -> str:
+    return f"the rows have a column {name!r} already; pass another name, or drop() that column first"
 
 
 class Projection(msgspec.Struct, frozen=True, eq=False, dict=True):

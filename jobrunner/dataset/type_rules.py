@@ -14,7 +14,7 @@ from msgspec.structs import replace
 from jobrunner.data.columns import types as arrow_types
 from jobrunner.data.columns.rows import is_struct_with_union
 from jobrunner.dataset.expressions.evaluation import result_type
-from jobrunner.dataset.expressions.tree import Column, columns_in, declared_type
+from jobrunner.dataset.expressions.tree import Column, WindowCall, columns_in, declared_type
 from jobrunner.dataset.lineage import Lineage, RowSchema
 from jobrunner.dataset.plan import (
     InputUse,
@@ -155,6 +155,14 @@ def aggregated_schema(key: Key, results: Mapping[str, reducers.Reducer], schema:
 
     # The result of a key function need not have an Arrow type.
     return _updated({}, types, is_open=schema.is_open or key.function is not None)
+
+
+def window_type(window: WindowCall, reducer: reducers.Reducer | None, schema: RowSchema) -> pa.DataType:
+    if window.name == "shift":
+        return type_of(window.arguments[0], schema)
+    if window.name == "cum_sum":
+        return _reduced_type("cum_sum", reducers.Sum(window.arguments[0]), schema)
+    return pa.int64() if reducer is None else _reduced_type("window", reducer, schema)
 
 
 def _reduced_type(name: str, reducer: reducers.Reducer, schema: RowSchema) -> pa.DataType | None:

@@ -25,7 +25,7 @@ RETURNED_CLASSES = (AsyncKv, Counter, JobStatus, Kv, NamedOutput, TaskContext)
 # Users receive objects of these classes, and never call their constructors.
 NOT_CONSTRUCTED = re.compile(
     r"(Grouped)?Dataset|(Async)?(Lock|Kv)|File|JobHandle|Counter|Output|NamedOutput|"
-    r"TaskContext|\w+Methods|WhenClause|CaseExpression"
+    r"TaskContext|\w+Methods|WhenClause|CaseExpression|WindowFunction"
 )
 
 # Classes that are not exported, but that users get from public calls, or pass to them without naming the class.
@@ -39,7 +39,7 @@ UNEXPORTED_TYPES = re.compile(
 def public_objects() -> Iterator[tuple[str, Any]]:
     column = jr.col("a")
     clause = jr.when(column)
-    parts = [column.str, column.dt, column.struct, column.list, column.map, clause, clause.then(1)]
+    parts = [column.str, column.dt, column.struct, column.list, column.map, clause, clause.then(1), jr.rank()]
     exported = [getattr(module, name) for module in (jr, testing) for name in module.__all__]
     for value in [*exported, *RETURNED_CLASSES, *map(type, parts)]:
         yield value.__name__, value

@@ -24,6 +24,7 @@ from typing import TYPE_CHECKING, Any, NoReturn
 import msgspec
 
 from jobrunner.dataset.expressions.arguments import checked, literal_value, parse_type, shown_value
+from jobrunner.engine.functions.reducers import WindowReducer
 from jobrunner.engine.functions.traits import is_async
 from jobrunner.engine.functions.user_function import short_name
 from jobrunner.engine.shipping.loop_variables import note_variables
@@ -34,6 +35,7 @@ if TYPE_CHECKING:
 
 COMPARISONS = ("==", "!=", "<", "<=", ">", ">=")
 ARITHMETIC = ("+", "-", "*", "/", "//", "%", "**")
+RANKS = ("rank", "dense_rank")
 
 _INFIX = frozenset({*COMPARISONS, *ARITHMETIC, "&", "|"})
 _SHOWN_PIECES_MAX = 2_000
@@ -42,6 +44,7 @@ _BOUND_OPERATORS = {"both": (">=", "<="), "left": (">=", "<"), "right": (">", "<
 _USE_APPLY_HINT = "for anything else, use jr.apply(function, *columns, type=)"
 _PLAIN_FUNCTIONS = ("coalesce", "min_horizontal", "max_horizontal", "concat_str", "concat_list", "from_epoch")
 _EPOCH_UNITS = ("d", "s", "ms", "us", "ns")
+_SHIFT_MAX = 100_000  # A task holds this many rows in memory.
 _PADDED_LENGTH_MAX = 10_000  # A batch of longer strings could exceed the 2 GiB of a text column.
 _PANDAS_METHODS = {
     "astype": "cast(type)",
@@ -259,6 +262,31 @@ class Expression(msgspec.Struct, frozen=True, eq=False):
             [{'x': None}]
         """
         return when(self.is_nan()).then(_as_expression(value)).otherwise(self)
+
+    def shift(self, n: int = 1) -> WindowFunction:
+        """Take the value from `n` rows earlier in a window, or later if `n` is negative. Beyond its ends, it is None.
+
+        Examples:
+            >>> import pyarrow as pa
+            >>> rows = jr.from_arrow(pa.table({"user": ["a", "a", "b"], "n": [5, 5, 7]}))
+            >>> rows.select(x=jr.col("n").shift().over("user")).to_arrow().to_pydict()
+            {'x': [None, 5, None]}
+        """
+        n = checked("shift", n, int)
+        if abs(n) > _SHIFT_MAX:
+            raise SpecError(f"shift() moves by at most {_SHIFT_MAX} rows, not {n}; for more, join on jr.row_number()")
+        return WindowFunction("shift", (self,), {"n": n})
+
+    def cum_sum(self) -> WindowFunction:
+        """Sum the values of a window up to each row. As in SQL, None is skipped, and the sum of no values is None.
+
+        Examples:
+            >>> import pyarrow as pa
+            >>> rows = jr.from_arrow(pa.table({"user": ["a", "a", "b"], "n": [5, 5, 7]}))
+            >>> rows.select(x=jr.col("n").cum_sum().over("user")).to_arrow().to_pydict()
+            {'x': [5, 10, 7]}
+        """
+        return WindowFunction("cum_sum", (self,))
 
     @property
     def str(self) -> TextMethods:
@@ -560,6 +588,105 @@ class FunctionCall(Call, frozen=True, eq=False):
 
     def _pieces(self) -> list[_Piece]:
         return _shown_call("apply", [short_name(self.function), *self.operands])
+
+
+WindowKey = str | Expression | Sequence[str | Expression] | None
+
+
+class WindowFunction(Call, frozen=True, eq=False):
+    """The result of `rank`, `shift` and the like: a function of several rows that still needs its `over`."""
+
+    def over(
+        self, partition_by: WindowKey = None, *, order_by: WindowKey = None, descending: bool | Sequence[bool] = False
+    ) -> Expression:
+        """Compute the function for each partition, in `select`, `with_columns` or `filter` of rows with a schema.
+
+        Args:
+            partition_by: A column name, an expression, or a list of those, which are compared as in `groupby`.
+                By default, all rows are one partition, which one task processes.
+            order_by: The same for the order within a partition, as in `sort`. Ties keep their earlier order.
+            descending: True puts the greatest first. It may be a list with one item for each part of `order_by`.
+
+        Raises:
+            SpecError: An argument is invalid, or a rank has no `order_by`.
+
+        Examples:
+            >>> import pyarrow as pa
+            >>> rows = jr.from_arrow(pa.table({"user": ["a", "a", "b"], "n": [5, 5, 7]}))
+            >>> rows.select(x=jr.rank().over(order_by="n", descending=True)).to_arrow().to_pydict()
+            {'x': [2, 2, 1]}
+        """
+        partition = _window_key("partition_by", partition_by)
+        order = _window_key("order_by", order_by)
+        if self.name in RANKS and not order:
+            raise SpecError(f'{self}.over() needs the values to rank, as in order_by="score"')
+        if "reducer" in self.options and order:
+            fix = 'for a running total, write col("name").cum_sum().over(...)'
+            raise SpecError(f"{self}.over() covers its whole partition, and takes no order_by=; {fix}")
+        if descending is not False and not order:
+            raise SpecError("over: descending= needs order_by=")
+
+        directions = tuple(descending) if isinstance(descending, list | tuple) else (descending,) * len(order)
+        if len(directions) != len(order):
+            raise SpecError(f"over: descending= needs one item for each part of order_by=, not {descending!r:.200}")
+
+        return WindowCall(
+            self.name,
+            (*partition, *order, *self.operands),
+            self.options,
+            partition_size=len(partition),
+            descending=tuple(checked("over", direction, bool) for direction in directions),
+        )
+
+    def _pieces(self) -> list[_Piece]:
+        if "reducer" in self.options or not self.operands:
+            return _shown_call(self.name, self.operands)
+        return super()._pieces()
+
+
+class WindowCall(Call, frozen=True, eq=False):
+    """The result of `over`. Its operands are the partition, the order, and the function's argument if it has one."""
+
+    partition_size: int = 0
+    descending: tuple[bool, ...] = ()  # For each part of the order.
+
+    @property
+    def partition(self) -> tuple[Expression, ...]:
+        return self.operands[: self.partition_size]
+
+    @property
+    def order(self) -> tuple[Expression, ...]:
+        return self.operands[self.partition_size :][: len(self.descending)]
+
+    @property
+    def arguments(self) -> tuple[Expression, ...]:
+        return self.operands[self.partition_size + len(self.descending) :]
+
+    def _pieces(self) -> list[_Piece]:
+        shown: list[_Piece] = []
+        for keyword, key in (("", self.partition), ("order_by=", self.order)):
+            if key:
+                shown.append([keyword, "[", _join_pieces(", ", key), "]"])
+        if any(self.descending):
+            shown.append(f"descending={shown_value(self.descending)}")
+        return [WindowFunction(self.name, self.arguments, self.options), _shown_call(".over", shown)]
+
+
+def _window_key(option: str, key: object) -> tuple[Expression, ...]:
+    if key is None:
+        return ()
+
+    fields = key if isinstance(key, list | tuple) else [key]
+    if not all(isinstance(field, str | Expression) for field in fields):
+        allowed = "a column name, an expression such as jr.apply(function, ...), or a list of those"
+        raise SpecError(f"over: {option}= must be {allowed}, not {key!r:.200}")
+    return tuple(map(_column_or_value, fields))
+
+
+def reducer_function(reducer: WindowReducer) -> WindowFunction:
+    """Return the window function for a reducer. Its field becomes an operand, where the planner can see it."""
+    operands = () if reducer.field is None else (_column_or_value(reducer.field),)
+    return WindowFunction(type(reducer).__name__, operands, {"reducer": type(reducer)})
 
 
 class WhenClause(msgspec.Struct, frozen=True, eq=False):
@@ -1170,6 +1297,42 @@ def when(*predicates: Expression | str) -> WhenClause:
     return WhenClause((_all_of(predicates),))
 
 
+def row_number() -> WindowFunction:
+    """Number the rows of each partition of a window from 1.
+
+    Examples:
+        >>> import pyarrow as pa
+        >>> rows = jr.from_arrow(pa.table({"user": ["a", "a", "b"], "n": [5, 5, 7]}))
+        >>> rows.select(x=jr.row_number().over("user")).to_arrow().to_pydict()
+        {'x': [1, 2, 1]}
+    """
+    return WindowFunction("row_number", ())
+
+
+def rank() -> WindowFunction:
+    """Rank the rows of each partition of a window from 1. Ties have the same rank, and leave a gap after it.
+
+    Examples:
+        >>> import pyarrow as pa
+        >>> rows = jr.from_arrow(pa.table({"user": ["a", "a", "b"], "n": [5, 5, 7]}))
+        >>> rows.select(x=jr.rank().over(order_by="n")).to_arrow().to_pydict()
+        {'x': [1, 1, 3]}
+    """
+    return WindowFunction("rank", ())
+
+
+def dense_rank() -> WindowFunction:
+    """Rank the rows of each partition of a window from 1. Ties have the same rank, and leave no gap.
+
+    Examples:
+        >>> import pyarrow as pa
+        >>> rows = jr.from_arrow(pa.table({"user": ["a", "a", "b"], "n": [5, 5, 7]}))
+        >>> rows.select(x=jr.dense_rank().over(order_by="n")).to_arrow().to_pydict()
+        {'x': [1, 1, 2]}
+    """
+    return WindowFunction("dense_rank", ())
+
+
 def apply(fn: Callable[..., object], *columns: Expression | str, type: pa.DataType | str | None = None) -> Expression:
     """Call a Python function for each row.
 
@@ -1281,6 +1444,30 @@ def functions_in(expression: Expression) -> tuple[object, ...]:
     return tuple(node.function for node in walk(expression) if isinstance(node, FunctionCall))
 
 
+def windows_in(expression: Expression) -> list[Call]:
+    return [node for node in walk(expression) if isinstance(node, WindowCall | WindowFunction)]
+
+
+def is_same_expression(first: Expression, second: Expression) -> bool:
+    """Return True only if two expressions without windows give the same values. A user's function may not."""
+    pairs = [(first, second)]
+    seen = set()
+    while pairs:
+        left, right = pairs.pop()
+        if isinstance(left, FunctionCall) or _own_signature(left) != _own_signature(right):
+            return False
+        if (id(left), id(right)) not in seen:
+            seen.add((id(left), id(right)))
+            pairs += zip(operands_of(left), operands_of(right), strict=True)
+    return True
+
+
+def _own_signature(node: Expression) -> object:
+    if isinstance(node, Call):
+        return node.name, len(node.operands), repr(node.options)
+    return type(node), repr(msgspec.structs.astuple(node))
+
+
 def declared_type(expression: Expression) -> pa.DataType | None:
     """Return the type that an expression has whatever its operands are, as a cast does, or None."""
     return expression.options.get("type") if isinstance(expression, Call) else None
@@ -1330,6 +1517,13 @@ def _terms(expression: Expression, symbol: str) -> list[Expression]:
 def substitute(expression: Expression, replacements: Mapping[str, Expression]) -> Expression:
     """Replace columns by expressions, all at once."""
     return rewritten(expression, lambda node: replacements.get(node.name, node) if isinstance(node, Column) else node)
+
+
+def with_replaced_nodes(expression: Expression, replacements: Mapping[int, Expression]) -> Expression:
+    """Replace the nodes with these values of `id()`."""
+    # `rewritten` passes copies of the nodes, in the order of `walk`.
+    originals = walk(expression)
+    return rewritten(expression, lambda copy: replacements.get(id(next(originals)), copy))
 
 
 def rewritten(expression: Expression, change: Callable[[Expression], Expression]) -> Expression:

@@ -29,7 +29,7 @@ from jobrunner.dataset.expressions.tree import (
 )
 from jobrunner.dataset.fields import FieldStep
 from jobrunner.dataset.lineage import EVERY_COLUMN
-from jobrunner.dataset.operators import Apply, Filter, FlatMap, Map, MapBatches, Operator, Store, Ungroup
+from jobrunner.dataset.operators import Apply, Filter, FlatMap, Map, MapBatches, Operator, RefuseRecords, Store, Ungroup
 from jobrunner.dataset.plan import InputUse, JoinSpec, Key, Node, PlanEdge, edges_of, keeps_records, topological
 from jobrunner.dataset.planning.branches import Branch, ShuffleOptions, Stages
 from jobrunner.dataset.planning.estimates import Estimates
@@ -92,6 +92,10 @@ class RecordPlanner:
                 return [self._random_order(node, inputs[0])]
             case nodes.SampleNode():
                 return self.sample(node, inputs[0])
+            case nodes.RowIndexNode():
+                return self.with_row_index(node, inputs[0])
+            case nodes.WindowNode():
+                return [branch.then(RefuseRecords(node.describe_missing_schema())) for branch in inputs[0]]
             case nodes.JoinNode():
                 return self._join(node, *inputs, is_ordered=is_ordered)
         if not node.uses[0].shuffles:
@@ -239,6 +243,15 @@ class RecordPlanner:
             return operator_class(edges=edges, branch=position, fraction=node.fraction, seed=node.seed)
 
         return self._stages.numbered(self._stages.limit_fan_in(branches), sampling, node.call)
+
+    def with_row_index(self, node: nodes.RowIndexNode, branches: Branches) -> Branches:
+        from jobrunner.dataset.tables.exchange import IndexRecords, IndexRows
+
+        def indexing(branch: Branch, edges: tuple[int, ...], position: int) -> Operator:
+            operator_class = IndexRows if branch.gives_batches else IndexRecords
+            return operator_class(edges=edges, branch=position, name=node.name)
+
+        return self._stages.numbered(self._stages.limit_fan_in(branches), indexing, node.call)
 
     def _join(self, node: nodes.JoinNode, left: Branches, right: Branches, *, is_ordered: bool) -> Branches:
         spec = self._with_numbered_keys(node.spec, node)

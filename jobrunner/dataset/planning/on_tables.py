@@ -14,7 +14,7 @@ import pyarrow as pa
 from msgspec.structs import replace
 
 from jobrunner.dataset import nodes
-from jobrunner.dataset.expressions.tree import Column, Expression, columns_in, functions_in, struct, when
+from jobrunner.dataset.expressions.tree import Column, Expression, WindowCall, columns_in, functions_in, struct, when
 from jobrunner.dataset.lineage import UNKNOWN_SCHEMA, RowSchema
 from jobrunner.dataset.operators import Operator
 from jobrunner.dataset.plan import (
@@ -24,11 +24,13 @@ from jobrunner.dataset.plan import (
     Directions,
     Key,
     Node,
+    OrderUse,
     Projection,
     expression_of,
     keeps_unmatched,
     struct_fields,
 )
+from jobrunner.dataset.planning.arrangements import Arrangement, arrangement_for
 from jobrunner.dataset.planning.branches import Branch, ShuffleOptions, Stages
 from jobrunner.dataset.planning.estimates import BROADCAST_MEMORY_BYTES_MAX, Estimates
 from jobrunner.dataset.planning.on_records import RecordPlanner, first_records
@@ -50,6 +52,7 @@ from jobrunner.dataset.tables.joins import BroadcastHashJoin, HashJoin, ShuffleJ
 from jobrunner.dataset.tables.key_filters import ApplyKeyFilter, BuildKeyFilter, CollectKeys
 from jobrunner.dataset.tables.keys import SortKey, is_comparable
 from jobrunner.dataset.tables.sorting import ByRange, RowGroups, SampleKeys, Sort, ThinSample, TopRows
+from jobrunner.dataset.tables.windows import NumberRows, RankRows, ReducePartitions, RunningSum, ShiftValues
 from jobrunner.dataset.type_rules import key_types, type_of
 from jobrunner.engine.functions.reducers import Count
 
@@ -96,6 +99,7 @@ class TablePlanner:
         self._records = records
         self._hidden_count = 0  # Hidden columns hold intermediate values, and never reach the result.
         self._sides: dict[tuple[Node, int], _Side] = {}  # By join and position. `key_set` and `_join` share them.
+        self._windows: dict[Node, WindowCall | None] = {}  # For `arrangement_for`.
 
     def step_for(self, node: Node, *, is_ordered: bool) -> Callable[..., TypedBranches | Sequence[Branch]] | None:
         """Return the function that compiles a node from its input tables, or None if it must run on Python values.
@@ -120,6 +124,10 @@ class TablePlanner:
                 return partial(self._aggregate, node, is_ordered=is_ordered)
             case nodes.MapGroupsNode() if node.key.function is None:
                 return partial(self._map_groups, node, is_ordered=is_ordered)
+            case nodes.WindowNode():
+                return partial(self._window, node, is_ordered=is_ordered)
+            case nodes.RowIndexNode():
+                return partial(self._with_row_index, node)
             case nodes.DistinctNode():
                 return partial(self._distinct, node, is_ordered=is_ordered)
             case nodes.SortNode():
@@ -336,6 +344,10 @@ class TablePlanner:
         table = self.in_order(table)
         return replace(table, branches=self._records.sample(node, table.branches))
 
+    def _with_row_index(self, node: nodes.RowIndexNode, table: TypedBranches) -> TypedBranches:
+        table = self.in_order(table)
+        return TypedBranches(self._records.with_row_index(node, table.branches), {node.name: pa.int64(), **table.types})
+
     def _random_order(self, node: nodes.ShuffleNode, table: TypedBranches) -> TypedBranches:
         table = self.in_order(table)
         name = self._new_hidden_name()
@@ -434,6 +446,58 @@ class TablePlanner:
             branch = Branch(parents=parents, shuffle=ShuffleOptions()).then(LoadBatches())
         groups = branch.then(Sort((*keys, *table.order))).then(RowGroups(tuple(names), node.key.is_tuple, columns))
         return [groups.then(MapGroups(node.function), node.call)]
+
+    # --- windows -----------------------------------------------------------------------------------------------------
+
+    def _window(self, node: nodes.WindowNode, table: TypedBranches, *, is_ordered: bool) -> TypedBranches:
+        """Add the column of a window. With `is_ordered`, the pending sort of the result restores the input's order."""
+        window = node.window
+
+        # The rows have been put back in their order for a user's function.
+        arrangement = Arrangement.SCATTERED
+        if not node.functions:
+            arrangement = arrangement_for(window, node.inputs[0], self._plan, self._windows)
+            self._windows[node] = None
+
+        if node.name not in self._plan.columns(node):
+            return table if is_ordered else self.unordered(table)
+        if not is_ordered and node.uses[0].order is OrderUse.KEPT:
+            table = self.unordered(table)
+
+        table, keys = self._with_keys(table, node.partition)
+        table, order = self._with_keys(table, Key("window", window.order))
+        table, arguments = self._with_keys(table, Key("window", window.arguments))
+        sort_keys = [
+            *map(SortKey, keys),
+            *map(partial(SortKey, nulls_last=True), order, window.descending),
+            *table.order,
+        ]
+
+        if arrangement is Arrangement.SCATTERED:
+            table = self._in_partitions(table, keys, node.call, keeps_order=is_ordered)
+        if arrangement is Arrangement.SCATTERED or (arrangement is Arrangement.PARTITIONED and node.reducer is None):
+            self._windows[node] = window
+            if sort_keys:
+                table = table.then(Sort(tuple(sort_keys)))
+
+        types = table.types | {node.name: self._plan.row_schemas[node].types[node.name]}
+        operator = _window_operator(node, types, keys=tuple(keys), order=tuple(order), arguments=arguments)
+        table = table.then(operator, node.call, types=types)
+        return replace(table, order_call=node.call) if is_ordered else self.unordered(table)
+
+    def _in_partitions(
+        self, table: TypedBranches, keys: Sequence[str], call: CallSite, *, keeps_order: bool
+    ) -> TypedBranches:
+        """Bring all rows with equal keys to one task. With `keeps_order`, the pending sort can undo that."""
+        shuffle = ShuffleOptions(input_bytes=_known_bytes(table))
+        if keeps_order:
+            table = self._with_positions(table)
+
+        if keys:
+            branch = Branch(parents=self._by_hash(table, keys, call), shuffle=shuffle).then(LoadBatches())
+        else:
+            branch = self._stages.gather(self._stages.limit_fan_in(table.branches), tasks=1)
+        return replace(table, branches=[branch])
 
     # --- joins -------------------------------------------------------------------------------------------------------
 
@@ -595,6 +659,28 @@ class _Side(msgspec.Struct, frozen=True, eq=False):
 
     def types(self, extras: Sequence[str] = ()) -> Types:
         return {name: self.table.types[name] for name in (*self.columns, *extras)}
+
+
+def _window_operator(
+    node: nodes.WindowNode, types: Types, *, keys: tuple[str, ...], order: tuple[str, ...], arguments: Sequence[str]
+) -> Operator:
+    """Return the operator of a window, given the columns that hold its operands."""
+    name = node.name
+    match node.window.name:
+        case "row_number":
+            return NumberRows(name, keys)
+        case "rank" | "dense_rank":
+            return RankRows(name, keys, order=order, is_dense=node.window.name == "dense_rank")
+        case "shift":
+            return ShiftValues(name, keys, source=arguments[0], distance=node.window.options["n"])
+        case "cum_sum":
+            return RunningSum(name, keys, source=arguments[0], type=types[name])
+
+    assert node.reducer is not None, node.call
+    source = arguments[0] if arguments else None
+    source_type = pa.null() if source is None else types[source]
+    result = plan_reducer(node.reducer, source=source, source_type=source_type, result=pa.field(name, types[name]))
+    return ReducePartitions(name, keys, result)
 
 
 def _columns_scanned(branch: Branch, names: Sequence[str]) -> tuple[list[str], list[Operator]] | None:

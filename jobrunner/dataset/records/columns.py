@@ -232,11 +232,11 @@ def _with_dicts(chunk: "Chunk", method: str) -> "Chunk":
     if chunk.are_dicts:
         return chunk
 
-    rows = list(_rows_of(chunk.replay(Steps()), method))
+    rows = list(checked_rows(chunk.replay(Steps()), method))
     return replace(chunk, records=rows, extracted={}, are_dicts=True)
 
 
-def _rows_of(records: Iterator[object], method: str, names: Sequence[str] = ()) -> Iterator[Fields]:
+def checked_rows(records: Iterator[object], method: str, names: Sequence[str] = ()) -> Iterator[Fields]:
     """Yield the fields of each record, and report which of `names` occur. Raises Fatal if a record is not a row."""
     reader = FieldReader(method, names)
     for record in records:

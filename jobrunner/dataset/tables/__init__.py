@@ -7,6 +7,7 @@
     dictionaries  dictionary-encoded strings, which stay encoded through filters and grouping
     merging       upserts into Delta and Iceberg tables
     sorting       sort and top-N; partitioning by range; the groups of map_groups
+    windows       ranks, shifts, running sums and reducers, on sorted partitions
     exchange      partitioning by hash or by position; reading what another stage has stored
     folding       exact sums, minima and the other reductions of one column
     keys          comparing, numbering and hashing the rows of key columns

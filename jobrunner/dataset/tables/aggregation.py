@@ -179,12 +179,16 @@ class GroupingSpec(msgspec.Struct, frozen=True):
         """Fold input rows. With `are_distinct`, skip grouping, and turn each row into its own partial result."""
         if not self.states:
             return rows if are_distinct else self.merge(rows)
-        keys = select_columns(rows, self.keys)
         if are_distinct:
-            groups = Groups(np.arange(len(rows)), np.arange(len(rows)))
-        else:
-            groups = groups_of(rows, self.keys)
-            keys = take(keys, groups.first_rows)
+            each_row = Groups(np.arange(len(rows)), np.arange(len(rows)))
+            return self._with_states(select_columns(rows, self.keys), rows, each_row)
+        return self.fold(rows, groups_of(rows, self.keys))
+
+    def fold(self, rows: pa.RecordBatch, groups: Groups) -> pa.RecordBatch:
+        """Fold input rows whose groups are known."""
+        return self._with_states(take(select_columns(rows, self.keys), groups.first_rows), rows, groups)
+
+    def _with_states(self, keys: pa.RecordBatch, rows: pa.RecordBatch, groups: Groups) -> pa.RecordBatch:
         states = {state.name: state.start(rows, groups) for state in self.states}
         return with_columns(keys, states)
 
@@ -383,18 +387,23 @@ class MergeGroups(Operator, frozen=True):
     def _result_rows(self, groups: pa.RecordBatch) -> pa.RecordBatch:
         if not self.results:
             return groups
-        keys = select_columns(groups, self.grouping.keys)
-        columns = columns_of(keys)
-        for result in self.results:
-            try:
-                columns[result.name] = _result_column(result, groups)
-            except folding.SumOverflow as error:
-                total = Decimal(f"{error.unscaled}e{-result.state.type.scale}")
-                raise Fatal(
-                    f"aggregate: {result.name}={result.shown} is {total} for the group {shown_row(keys, error.row)}, "
-                    f"which overflows {result.type}; cast the values to a decimal with fewer places, or to float64"
-                ) from None
-        return batch_of(columns, len(groups))
+        return result_rows(groups, self.grouping.keys, self.results)
+
+
+def result_rows(groups: pa.RecordBatch, key_names: Sequence[str], results: Sequence[ResultColumn]) -> pa.RecordBatch:
+    """Return the keys and the results of completely folded groups. Raises Fatal if a sum overflows."""
+    keys = select_columns(groups, key_names)
+    columns = columns_of(keys)
+    for result in results:
+        try:
+            columns[result.name] = _result_column(result, groups)
+        except folding.SumOverflow as error:
+            total = Decimal(f"{error.unscaled}e{-result.state.type.scale}")
+            raise Fatal(
+                f"aggregate: {result.name}={result.shown} is {total} for the group {shown_row(keys, error.row)}, "
+                f"which overflows {result.type}; cast the values to a decimal with fewer places, or to float64"
+            ) from None
+    return batch_of(columns, len(groups))
 
 
 def _result_column(result: ResultColumn, groups: pa.RecordBatch) -> pa.Array:
@@ -427,18 +436,17 @@ def _quantiles(
     in_order = sorted_batches(values, [SortKey(name) for name in (*keys, state.values_name)])
     open_group: _OpenGroup | None = None
     for batch, starts in with_group_starts(in_order, keys):
-        if not starts:
+        if not len(starts):
             assert open_group is not None
             open_group.add(batch)
             continue
         if open_group is not None:
             open_group.add(batch.slice(0, starts[0]))
             yield open_group.result()
-        bounds = np.array(starts)
         numbers = numbers_of(batch.column(state.values_name))
-        low_rows, high_rows, weights = _interpolation_rows(np.diff(bounds), state.argument)
-        quantiles = _interpolate(numbers[bounds[:-1] + low_rows], numbers[bounds[:-1] + high_rows], weights)
-        yield take(select_columns(batch, keys), bounds[:-1]), quantiles
+        low_rows, high_rows, weights = _interpolation_rows(np.diff(starts), state.argument)
+        quantiles = _interpolate(numbers[starts[:-1] + low_rows], numbers[starts[:-1] + high_rows], weights)
+        yield take(select_columns(batch, keys), starts[:-1]), quantiles
         open_group = _OpenGroup(batch.slice(starts[-1]), keys, state)
     if open_group is not None:
         yield open_group.result()

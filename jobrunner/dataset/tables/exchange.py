@@ -5,7 +5,7 @@ An operator's `takes` and `gives` name the form of its input and output items. "
 """
 
 import pickle
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from itertools import chain, compress, count, pairwise
 from typing import Any
 
@@ -15,11 +15,13 @@ import pyarrow as pa
 from jobrunner.data.columns.arrow import Integers, Mask, Words, batch_of, binary_column, number_column, numbers_of
 from jobrunner.dataset.operators import OnBatches, Operator
 from jobrunner.dataset.origins import slice_with_origin
-from jobrunner.dataset.plan import HIDDEN_PREFIX
-from jobrunner.dataset.tables.batches import SpilledBatches, chunks, open_spool, take, where, with_columns
+from jobrunner.dataset.plan import HIDDEN_PREFIX, describe_taken_index
+from jobrunner.dataset.records.columns import checked_rows
+from jobrunner.dataset.tables.batches import SpilledBatches, chunks, columns_of, open_spool, take, where, with_columns
 from jobrunner.dataset.tables.keys import Codes, row_hashes, stable_order
 from jobrunner.engine.functions.context import StoredBatches, task
 from jobrunner.engine.shuffle.kernels.partition import mix, partition_of
+from jobrunner.support.errors import Fatal
 
 Part = tuple[int, pa.RecordBatch]  # A partition number, and rows for that partition.
 
@@ -189,6 +191,32 @@ class RowNumbers(Operator, frozen=True):
         earlier_branches = self.counts(self.edges[: self.branch])
         own_branch = self.counts([self.edges[self.branch]])
         return sum(earlier_branches) + sum(own_branch[: task().partition])
+
+
+class IndexRecords(RowNumbers, frozen=True):
+    """Give each row its index as a first field."""
+
+    name: str
+
+    def run(self, items: Iterator[object]) -> Iterator[object]:
+        return map(self.with_index, count(self.first_row_index()), checked_rows(items, "with_row_index"))
+
+    def with_index(self, index: object, fields: Mapping[Any, object]) -> dict[str, object]:
+        if self.name in fields:
+            raise Fatal(f"with_row_index: {describe_taken_index(self.name)}")
+        return {self.name: index, **fields}
+
+
+class IndexRows(IndexRecords, frozen=True):
+    takes = "batches"
+    gives = "batches"
+
+    def run(self, items: Iterator[pa.RecordBatch]) -> Iterator[pa.RecordBatch]:
+        number = self.first_row_index()
+        for batch in items:
+            indexes = number_column(np.arange(number, number + len(batch)))
+            yield batch_of(self.with_index(indexes, columns_of(batch)), len(batch))
+            number += len(batch)
 
 
 class EvenRanges(RowNumbers, frozen=True):

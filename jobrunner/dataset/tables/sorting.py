@@ -323,11 +323,11 @@ class _RangeBoundaries:
 
 def with_group_starts(
     batches: Iterable[pa.RecordBatch], keys: Sequence[str]
-) -> Iterator[tuple[pa.RecordBatch, list[int]]]:
+) -> Iterator[tuple[pa.RecordBatch, Integers]]:
     """Yield each sorted batch with the numbers of the rows at which a group starts."""
     previous = None
     for batch in filter(len, batches):
-        yield batch, group_starts(batch, keys, previous).tolist()
+        yield batch, group_starts(batch, keys, previous)
         previous = batch
 
 
@@ -389,9 +389,9 @@ class RowGroups(Operator, frozen=True):
         pieces = with_group_starts(slices_of(batches, _GROUPED_ROWS_MAX), self.keys)
         for batch, starts in timed_as_input(pieces):
             rows = _LazyRows(select_columns(batch, self.columns))
-            first_keys = take(select_columns(batch, self.keys), np.array(starts, np.int64))
+            first_keys = take(select_columns(batch, self.keys), starts)
             keys = map(self._key_of, dict_rows(first_keys))
-            bounds = [*starts, len(batch)]
+            bounds = [*starts.tolist(), len(batch)]
             if bounds[0]:
                 yield group, rows.between(0, bounds[0])
             for key, (start, stop) in zip(keys, pairwise(bounds), strict=True):

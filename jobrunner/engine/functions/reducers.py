@@ -18,7 +18,7 @@ Clients import this module early, so it must not import pyarrow or numpy.
 import math
 from bisect import bisect_left
 from collections import deque
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import fields, is_dataclass
 from datetime import timedelta
 from decimal import Context, Decimal, Inexact, InvalidOperation, localcontext
@@ -26,12 +26,19 @@ from functools import lru_cache, reduce
 from itertools import chain
 from numbers import Integral, Number, Real
 from operator import ne
-from typing import Any, Protocol
+from typing import TYPE_CHECKING, Any, Protocol
 
 import msgspec
 
 from jobrunner.support.encoding.missing_values import is_missing
 from jobrunner.support.errors import SpecError, TaskError
+from jobrunner.support.system.imports import LazyModule
+
+# Only `over` needs this module of a higher layer, and only a program that builds a dataset calls that method.
+if TYPE_CHECKING:
+    from jobrunner.dataset.expressions import tree
+else:
+    tree = LazyModule("jobrunner.dataset.expressions.tree")
 
 _NAN = float("nan")
 _TYPES_WITHOUT_NAN = frozenset({type(None), bool, int, str, bytes})
@@ -115,6 +122,30 @@ class FieldReducer(BuiltinReducer, frozen=True, repr_omit_defaults=True):
 
     def __post_init__(self) -> None:
         _check_field(self)
+
+
+class WindowReducer(FieldReducer, frozen=True):
+    """A reducer that is also a window function."""
+
+    def over(
+        self,
+        partition_by: "tree.WindowKey" = None,
+        *,
+        order_by: "tree.WindowKey" = None,
+        descending: bool | Sequence[bool] = False,
+    ) -> "tree.Expression":
+        """Return an expression that gives each row of a dataset the result for its whole partition.
+
+        `partition_by` is a column name, an expression, or a list of those. By default, all rows are one partition.
+        `order_by` and `descending` raise SpecError, because SQL would then compute a running result: use `cum_sum`.
+
+        Examples:
+            >>> import pyarrow as pa
+            >>> rows = jr.from_arrow(pa.table({"user": ["a", "a", "b"], "n": [5, 5, 7]}))
+            >>> rows.select(x=jr.Sum("n").over("user")).to_arrow().to_pydict()
+            {'x': [10, 10, 7]}
+        """
+        return tree.reducer_function(self).over(partition_by, order_by=order_by, descending=descending)
 
 
 def _check_field(reducer: "FieldReducer | TopK | Collect | Quantile") -> None:
@@ -278,7 +309,7 @@ def _sum_values(values: list[Any]) -> Any:
     return reduce(_add, map(_as_addend, values))
 
 
-class Sum(FieldReducer, frozen=True):
+class Sum(WindowReducer, frozen=True):
     """The sum of the values. In a dataset, it reads `field`, a column name or an expression, and skips None.
 
     Ints and Decimals are exact at any size, True counts as 1, and durations give a duration. numpy arrays are added
@@ -300,7 +331,7 @@ class Sum(FieldReducer, frozen=True):
         return _sum_values(values)
 
 
-class Count(FieldReducer, frozen=True):
+class Count(WindowReducer, frozen=True):
     """The number of records. In a dataset, it skips records whose `field`, a column name or an expression, is None.
 
     In a job, the map function emits bare keys or (key, 1) pairs. Any other pair fails the job, because it could be
@@ -395,7 +426,7 @@ def _min_or_max(choose: Callable[..., object], values: list[object]) -> object:
     return choose(comparable, key=key, default=values[0])
 
 
-class Min(FieldReducer, frozen=True):
+class Min(WindowReducer, frozen=True):
     """The smallest value. In a dataset, it reads `field`, a column name or an expression, and skips None.
 
     Ties go to the earliest value. Values that are or contain a NaN are skipped, unless there are no others.
@@ -412,7 +443,7 @@ class Min(FieldReducer, frozen=True):
         return self._fold([left, right])
 
 
-class Max(FieldReducer, frozen=True):
+class Max(WindowReducer, frozen=True):
     """The largest value. In a dataset, it reads `field`, a column name or an expression, and skips None.
 
     Ties go to the earliest value. Values that are or contain a NaN are skipped, unless there are no others.
@@ -429,7 +460,7 @@ class Max(FieldReducer, frozen=True):
         return self._fold([left, right])
 
 
-class Mean(FieldReducer, frozen=True):
+class Mean(WindowReducer, frozen=True):
     """The mean of the values. In a dataset, it reads `field`, a column name or an expression, and skips None.
 
     The result is a float for ints and floats, a Fraction for Fractions, and a duration, rounded to microseconds, for

@@ -299,3 +299,43 @@ def test_table_key_with_more_data_than_a_task_may_hold(
     with cluster_for(tmp_path, SETTINGS | {"worker.memory_bytes": MEMORY}, masters=1, workers=1, slots=1) as cluster:
         (row,) = pipeline(jr.read_parquet(path)).collect(cluster=cluster.directory, memory="256MiB")
     assert row["result"] == expected
+
+
+@pytest.mark.extended
+def test_windows_of_a_partition_larger_than_memory_survive_a_lost_worker(tmp_path: Path) -> None:
+    gate, waiting = tmp_path / "gate", tmp_path / "waiting"
+
+    def hold(batch: pa.RecordBatch) -> pa.RecordBatch:
+        while not gate.exists():
+            waiting.touch()
+            jr.task().progress()
+            time.sleep(0.02)
+        return batch.drop_columns("text")
+
+    ids = np.arange(HUGE_ROWS)
+    texts = pc.utf8_lpad(pa.array(ids).cast(pa.string()), 1_000)
+    table = pa.table({"id": ids, "key": ids * 0, "tie": ids % 2, "text": texts})
+    pq.write_table(table, tmp_path / "rows.parquet", row_group_size=5_000)
+    windows = jr.read_parquet(tmp_path / "rows.parquet").with_columns(
+        number=jr.row_number().over("key", order_by="tie"),
+        later=c("id").shift(-1).over("key", order_by="tie"),
+        rows=jr.Count().over("key"),
+    )
+
+    settings = SETTINGS | {"worker.memory_bytes": MEMORY}
+    with cluster_for(tmp_path, settings, masters=1, workers=1, slots=1) as cluster, ThreadPoolExecutor() as pool:
+        writing = pool.submit(windows.map_batches(hold).write_parquet, tmp_path / "out", cluster=cluster.directory)
+        try:
+            wait_until(lambda: waiting.exists() or writing.done(), what="the first results")
+            cluster.kill_worker(0)
+            (cluster.directory / "worker-0").rename(tmp_path / "lost disk")
+        finally:
+            gate.touch()
+        cluster.start_missing()
+        writing.result(300)
+
+    found = pq.read_table(tmp_path / "out").sort_by("number")
+    in_order = [*range(0, HUGE_ROWS, 2), *range(1, HUGE_ROWS, 2)]
+    assert found["id"].to_pylist() == in_order
+    assert found["later"].to_pylist() == [*in_order[1:], None]
+    assert found["rows"].unique().to_pylist() == [HUGE_ROWS]

@@ -18,6 +18,7 @@ import pyarrow as pa
 
 import jobrunner as jr
 from jobrunner.dataset.planning import estimates, key_filters, optimizer
+from jobrunner.dataset.tables import sorting
 from tests.support.pipelines.nights import compare_loads
 from tests.support.pipelines.scripts import Difference, Pipeline
 from tests.support.pipelines.steps import generate
@@ -26,6 +27,7 @@ from tests.support.pipelines.tables import Tables
 Options = dict[str, Any]
 _SHARE_WITHOUT_RULES = 0.25
 _BUFFER_BYTES_MIN = 65_536
+_PIECE_BYTES = 16_384
 _SHARE_WITH_FEWEST_TASKS = {"typed": 0.2, "python": 0.75}  # Of the runs. Their time is mostly a fixed cost per task.
 
 
@@ -91,7 +93,13 @@ def compare(seed: int, tables: Tables) -> str:
         # With a limit near the size of these tables, either side of a join may be the only small one.
         bytes_max = chance.choice([0, 300, 1_000, 3_000, estimates.TABLE_BYTES_MAX])
         call = f"{check.__name__.removeprefix('_')}(**{options})  # TABLE_BYTES_MAX = {bytes_max}"
-        with pipeline.reporting(path, call), mock.patch.object(estimates, "TABLE_BYTES_MAX", bytes_max):
+        # The partitions of a window must also span batches.
+        sorted_bytes = chance.choice([1, 300, _PIECE_BYTES]) if ".over(" in pipeline.script() else _PIECE_BYTES
+        with (
+            pipeline.reporting(path, f"{call}, sorted batches of {sorted_bytes} bytes"),
+            mock.patch.object(estimates, "TABLE_BYTES_MAX", bytes_max),
+            mock.patch.object(sorting, "piece_bytes", return_value=sorted_bytes),
+        ):
             _run(pipeline, path, check, options)
             if not pipeline.may_fail and chance.random() < _SHARE_WITHOUT_RULES:
                 _check_without_each_rule(pipeline, path)

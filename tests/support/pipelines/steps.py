@@ -5,6 +5,7 @@ it the results of `limit`, `distinct` and `map_groups`.
 """
 
 import random
+import re
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, replace
 from itertools import count
@@ -51,6 +52,7 @@ _KEYS = (*NUMBERS, "text", "bool", "date", "timestamp", "duration")
 _ORDERED_REDUCERS = ("First", "Collect")
 _REDUCERS = ("rows", "Count", "Distinct", "Min", "Max", "Sum", "Sum", "Mean", "Std", "Quantile", "TopK")
 _REDUCERS += _ORDERED_REDUCERS
+_AGGREGATE_CALL = re.compile(r"\b(count|sum|Min|Max)\([\w*]+\)( FILTER \(NOT isnan\(\w+\)\))?")
 
 
 @dataclass(frozen=True)
@@ -592,6 +594,108 @@ class _Generator:
             return replace(total, kind=INT)
         return total
 
+    def _windows(self, relation: Relation) -> Relation:
+        """Add a few windows, often with the same keys, in one or two calls, with filters before and after them."""
+        if self._chance.random() < 0.3:
+            relation = self._filter(relation)
+
+        keys = self._pick(relation, lambda kind: kind.is_key)
+        order = self._pick(relation, lambda kind: kind.is_key)
+        for _ in range(self._chance.randint(1, 2)):
+            if not relation.is_last:
+                relation = self._with_windows(relation, keys=keys, order=order)
+            if not relation.is_last and self._chance.random() < 0.5:
+                names = [self._chance.choice([*keys, *order, list(relation.columns)[-1]])]
+                expressions = self._expressions(
+                    replace(relation, columns={name: relation.columns[name] for name in names})
+                )
+                relation = self._where(relation, expressions, expressions.alternatives())
+        return relation
+
+    def _with_windows(self, relation: Relation, *, keys: list[str], order: list[str]) -> Relation:
+        # A window needs a schema, so the path of Python values must declare one.
+        types = {name: column.type or column.kind.widest for name, column in relation.columns.items()}
+        if any(map(is_unstable, types.values())):
+            raise Unsuitable
+        fields = ", ".join(f"({name!r}, {type_code(type)})" for name, type in types.items())
+        declaration = f"map(lambda row: row, schema=pa.schema([{fields}]))"
+
+        expressions = self._expressions(relation)
+        operands: list[Term] = []
+        windows = {
+            self._new_name(): self._window(relation, expressions, operands, keys=keys, order=order)
+            for _ in range(self._chance.randint(1, 3))
+        }
+        call = f"with_columns({', '.join(f'{name}={term.code}' for name, term in windows.items())})"
+        result = self._derive(
+            relation,
+            call,
+            relation.columns | {name: Column(term.kind) for name, term in windows.items()},
+            select=", ".join([relation.names, *(f"{term.sql} AS {name}" for name, term in windows.items())]),
+            rest=f"FROM {expressions.rows}",
+            python_call=f"{declaration}.{call}{IDENTITY}",
+        )
+
+        for name, term in windows.items():
+            overflows = f"SELECT 1 FROM {result.table} WHERE NOT {in_range(name, term.kind)}"
+            if term.sql.startswith("sum") and term.kind != ROUNDED and self._database.execute(overflows).fetchall():
+                raise Unsuitable
+        return self._evaluated(expressions, operands, result)
+
+    def _window(
+        self, relation: Relation, expressions: Expressions, operands: list[Term], *, keys: list[str], order: list[str]
+    ) -> Term:
+        """Return a window as a term, and add what it reads to `operands`."""
+        chance = self._chance
+
+        def key_terms(usual: list[str]) -> list[Term]:
+            if chance.random() < 0.7:
+                return list(map(expressions.column, usual))
+            terms = [expressions.term(chance.randint(0, 1), *_KEYS) for _ in range(chance.randint(0, 1))]
+            operands.extend(terms)
+            return terms
+
+        partition = key_terms(keys)
+        arguments = f"[{', '.join(term.code for term in partition)}]"
+        clause = f"PARTITION BY {_listed(partition)}" if partition else ""
+        function = chance.choice(["row_number", "rank", "dense_rank", "shift", "shift", "cum_sum", "reduce", "reduce"])
+        if function == "reduce":
+            reducer = self._reducer(
+                chance.choice(["rows", "Count", "Sum", "Mean", "Min", "Max"]), expressions, operands
+            )
+            sql = _AGGREGATE_CALL.sub(rf"\g<0> OVER ({clause})", reducer.sql)
+            return replace(reducer, code=f"{reducer.code}.over({arguments})", sql=sql)
+
+        ordering = "_o"
+        if sorting := key_terms(order):
+            order_by = f"[{', '.join(term.code for term in sorting)}]"
+            descending, ordering = self._directions(order_by, sorting)
+            arguments += f", order_by={order_by}, descending={descending}"
+        if "rank" in function and sorting:
+            sql = f"{function}() OVER ({clause} ORDER BY {ordering.removesuffix(', _o')})::HUGEINT"
+            return Term(f"jr.{function}().over({arguments})", sql, INT)
+
+        self._need_order(relation)
+        clause += f" ORDER BY {ordering}"
+        if function == "cum_sum":
+            total = self._reducer("Sum", expressions, operands)
+            sql = f"{total.sql} OVER ({clause} ROWS UNBOUNDED PRECEDING)"
+            return Term(f"({operands[-1].code}).cum_sum().over({arguments})", sql, total.kind)
+        if function == "shift":
+            value = expressions.column(self._pick(relation)[0])
+            distance = chance.choice([1, 1, -1, 0, 2, -3, 20])
+            sql = f"{'lag' if distance > 0 else 'lead'}({value.sql}, {abs(distance)}) OVER ({clause})"
+            return Term(f"{value.code}.shift({distance}).over({arguments})", sql, value.kind)
+        return Term(f"jr.row_number().over({arguments})", f"row_number() OVER ({clause})::HUGEINT", INT)
+
+    def _with_row_index(self, relation: Relation) -> Relation:
+        self._need_order(relation)
+        name = self._new_name()
+        select = f"(_o - 1)::HUGEINT AS {name}, {relation.names}"
+        return self._derive(
+            relation, f"with_row_index({name!r})", {name: Column(INT)} | relation.columns, select=select
+        )
+
     def _join(self, left: Relation) -> Relation:
         chance = self._chance
         right = self._other(left)
@@ -705,7 +809,7 @@ _Step = Callable[[_Generator, Relation], Relation]
 _ORDERED_STEPS: list[_Step] = [
     *[_Generator._join] * 4,
     *[_Generator._aggregate, _Generator._distinct, _Generator._explode, _Generator._union, _Generator._with_columns],
-    *[_Generator._limit, _Generator._rename, _Generator._sort],
+    *[_Generator._limit, _Generator._rename, _Generator._sort, _Generator._windows, _Generator._with_row_index],
 ]
 _CROSSED_STEPS = [*_ORDERED_STEPS, *[_Generator._join] * 4]
 _STEPS: list[_Step] = [
@@ -724,4 +828,6 @@ _STEPS: list[_Step] = [
     _Generator._map,
     _Generator._flat_map,
     _Generator._map_groups,
+    *[_Generator._windows] * 6,
+    _Generator._with_row_index,
 ]

@@ -1,0 +1,61 @@
+"""Finding out whether an earlier window has left the rows partitioned and sorted as a later one needs them."""
+
+from collections.abc import Mapping
+from enum import Enum, auto
+
+from msgspec.structs import replace
+
+from jobrunner.dataset.expressions.tree import (
+    Expression,
+    WindowCall,
+    columns_in,
+    is_same_expression,
+    substitute,
+)
+from jobrunner.dataset.lineage import Derivation
+from jobrunner.dataset.plan import Node, only_filters_or_projects
+from jobrunner.dataset.planning.hints import UNKNOWN_COLUMN
+from jobrunner.dataset.planning.schemas import ResolvedPlan
+
+
+class Arrangement(Enum):
+    SCATTERED = auto()
+    PARTITIONED = auto()  # The rows of each partition are adjacent, in one task.
+    SORTED = auto()  # They are also in the window's order.
+
+
+def arrangement_for(
+    window: WindowCall, source: Node, plan: ResolvedPlan, earlier: Mapping[Node, WindowCall | None]
+) -> Arrangement:
+    """Return how the rows of `source` lie.
+
+    `earlier` has the nodes of the windows so far: with the window if it has sorted the rows, and otherwise with None.
+    """
+    keys: Expression = replace(window, operands=(*window.partition, *window.order))
+
+    # Express the keys in the columns of each earlier node, for as long as the rows stay in place.
+    while source in earlier or only_filters_or_projects(source):
+        (edge,) = plan.edges(source)
+        inputs: dict[str, Expression] = dict.fromkeys(columns_in(keys), UNKNOWN_COLUMN)
+        for name in inputs:
+            origin = edge.lineage.origin(name)
+            if origin is not None and origin.derivation is Derivation.SAME_ROW:
+                inputs[name] = origin.expression
+        keys = substitute(keys, inputs)
+
+        if (sorted_by := earlier.get(source)) is not None:
+            assert isinstance(keys, WindowCall)
+            return _compare(keys, sorted_by)
+        source = edge.source
+    return Arrangement.SCATTERED
+
+
+def _compare(wanted: WindowCall, present: WindowCall) -> Arrangement:
+    def includes(window: WindowCall, other: WindowCall) -> bool:
+        return all(any(is_same_expression(key, own) for own in window.partition) for key in other.partition)
+
+    if not (includes(wanted, present) and includes(present, wanted)):
+        return Arrangement.SCATTERED
+    if wanted.descending == present.descending and all(map(is_same_expression, wanted.order, present.order)):
+        return Arrangement.SORTED
+    return Arrangement.PARTITIONED

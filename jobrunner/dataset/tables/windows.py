@@ -1,0 +1,241 @@
+"""Window functions, on batches that are sorted by the window's partition and then by its order.
+
+Each operator adds one column. It carries only a few values from one batch to the next, or else spills, so a partition
+can have any size.
+"""
+
+from collections.abc import Iterator
+from itertools import chain
+
+import numpy as np
+import pyarrow as pa
+
+from jobrunner.data.columns.arrow import Integers, array_of, number_column
+from jobrunner.dataset.expressions.arrays import Numbers, is_true, repeated, to_plain
+from jobrunner.dataset.expressions.errors import NoResult
+from jobrunner.dataset.expressions.exact_numbers import ScaledIntegers, as_array, exact_array, scaled_integers, to_exact
+from jobrunner.dataset.operators import OnBatches
+from jobrunner.dataset.tables.aggregation import GroupingSpec, ResultColumn, result_rows
+from jobrunner.dataset.tables.batches import (
+    SpilledBatches,
+    concatenated,
+    open_spool,
+    with_columns,
+)
+from jobrunner.dataset.tables.columns import shown_row
+from jobrunner.dataset.tables.keys import Groups, float_values, group_starts, groups_of
+from jobrunner.dataset.tables.sorting import with_group_starts
+from jobrunner.support.errors import Fatal
+
+_SHORT_RUN_ROWS = 128  # Floats in runs up to this length are summed side by side, and longer runs one after another.
+
+
+class WindowOperator(OnBatches, frozen=True):
+    name: str  # Of the new column.
+    keys: tuple[str, ...]  # The columns of the partition.
+
+
+def _run_lengths(starts: Integers, rows: int) -> Integers:
+    """Return the number of rows before the first start, followed by the number from each start to the next."""
+    return np.diff(starts, prepend=0, append=rows)
+
+
+def _run_numbers(starts: Integers, rows: int) -> Integers:
+    """Number the runs from 0, given that the first row is a start."""
+    return np.repeat(np.arange(len(starts)), np.diff(starts, append=rows))
+
+
+class _RunningIntegers:
+    """Running sums of integers, which begin again at each start, and otherwise continue in the next batch."""
+
+    def __init__(self) -> None:
+        self.last = 0
+
+    def add(self, values: Numbers, starts: Integers) -> Numbers:
+        sums: Numbers = np.cumsum(values)
+        origins = np.concatenate([np.array([-self.last], sums.dtype), sums[starts] - values[starts]])
+        sums -= np.repeat(origins, _run_lengths(starts, len(values)))
+        self.last = int(sums[-1])
+        return sums
+
+
+class _RunningFloats:
+    """The same for floats, which are added strictly in order.
+
+    Subtracting from one long sum would let the rounding or the NaN of one partition spoil the next.
+    """
+
+    def __init__(self) -> None:
+        self._last = 0.0
+
+    @np.errstate(all="ignore")
+    def add(self, values: Numbers, starts: Integers) -> Numbers:
+        sums = np.append(self._last, values)
+        firsts = np.append(0, starts + 1)
+        lengths = np.diff(firsts, append=len(sums))
+
+        is_long = lengths > _SHORT_RUN_ROWS
+        for first, length in zip(firsts[is_long], lengths[is_long], strict=True):
+            run = sums[first : first + length]
+            np.cumsum(run, out=run)
+
+        firsts, lengths = firsts[~is_long], lengths[~is_long]
+        for position in range(1, lengths.max(initial=0)):
+            continues = lengths > position
+            firsts, lengths = firsts[continues], lengths[continues]
+            sums[firsts + position] += sums[firsts + position - 1]
+
+        self._last = sums[-1]
+        return sums[1:]
+
+
+class NumberRows(WindowOperator, frozen=True):
+    def run(self, items: Iterator[pa.RecordBatch]) -> Iterator[pa.RecordBatch]:
+        counter = _RunningIntegers()
+        for batch, starts in with_group_starts(items, self.keys):
+            numbers = counter.add(np.ones(len(batch), np.int64), starts)
+            yield with_columns(batch, {self.name: number_column(numbers)})
+
+
+class RankRows(WindowOperator, frozen=True):
+    order: tuple[str, ...]
+    is_dense: bool
+
+    def run(self, items: Iterator[pa.RecordBatch]) -> Iterator[pa.RecordBatch]:
+        in_partition = _RunningIntegers()
+        among_ties = _RunningIntegers()
+        previous = None
+        for batch, starts in with_group_starts(items, self.keys):
+            has_new_rank = np.zeros(len(batch), np.bool_)
+            has_new_rank[starts] = True
+            has_new_rank[group_starts(batch, self.order, previous)] = True
+            previous = batch
+
+            if self.is_dense:
+                ranks = in_partition.add(has_new_rank, starts)
+            else:
+                ones = np.ones(len(batch), np.int64)
+                ranks = in_partition.add(ones, starts) - among_ties.add(ones, np.flatnonzero(has_new_rank)) + 1
+            yield with_columns(batch, {self.name: number_column(ranks)})
+
+
+class ShiftValues(WindowOperator, frozen=True):
+    source: str
+    distance: int  # Positive for the value of an earlier row.
+
+    def run(self, items: Iterator[pa.RecordBatch]) -> Iterator[pa.RecordBatch]:
+        # The last rows either supply values to the next batch, or wait for values from it.
+        tail: list[pa.RecordBatch] = []
+        for batch in filter(len, items):
+            rows = concatenated([*tail, batch])
+            tail_start = max(0, len(rows) - abs(self.distance))
+            tail = [rows[tail_start:]]
+
+            if self.distance >= 0:
+                yield self._shifted(rows)[len(rows) - len(batch) :]
+            elif tail_start:
+                yield self._shifted(rows)[:tail_start]
+
+        if self.distance < 0:
+            yield from map(self._shifted, tail)
+
+    def _shifted(self, rows: pa.RecordBatch) -> pa.RecordBatch:
+        partitions = _run_numbers(group_starts(rows, self.keys, None), len(rows))
+        sources = np.arange(len(rows)) - self.distance
+        exists = (sources >= 0) & (sources < len(rows)) & (partitions.take(sources, mode="clip") == partitions)
+
+        values = rows.column(self.source).take(array_of(sources, pa.int64(), exists))
+        return with_columns(rows, {self.name: values})
+
+
+class RunningSum(WindowOperator, frozen=True):
+    source: str
+    type: pa.DataType
+
+    def run(self, items: Iterator[pa.RecordBatch]) -> Iterator[pa.RecordBatch]:
+        counts = _RunningIntegers()
+        integers = _RunningIntegers()
+        floats = _RunningFloats()
+        for batch, starts in with_group_starts(items, self.keys):
+            values = to_plain(batch.column(self.source))
+            has_sum = counts.add(is_true(values.is_valid()), starts) > 0
+
+            if pa.types.is_null(self.type):
+                sums = values
+            elif pa.types.is_floating(self.type):
+                sums = array_of(floats.add(float_values(values), starts), self.type, has_sum)
+            else:
+                numbers = to_exact(values)
+                units = numbers.units_up_to(numbers.bound * len(batch) + abs(integers.last))
+                sums = self._exact_column(scaled_integers(integers.add(units, starts), numbers.scale, has_sum), batch)
+            yield with_columns(batch, {self.name: sums})
+
+    def _exact_column(self, sums: ScaledIntegers, batch: pa.RecordBatch) -> pa.Array:
+        try:
+            return as_array(exact_array(sums, self.type))
+        except NoResult as failure:
+            fix = "cast the values to a decimal with fewer places, or to float64"
+            raise Fatal(f"cum_sum overflows {self.type} at the row {shown_row(batch, failure.row)}; {fix}") from None
+
+
+class ReducePartitions(WindowOperator, frozen=True):
+    """Give each row the result of a reducer for its whole partition."""
+
+    result: ResultColumn
+
+    def run(self, items: Iterator[pa.RecordBatch]) -> Iterator[pa.RecordBatch]:
+        grouping = GroupingSpec(self.keys, self.result.states)
+        unfinished = _OpenPartition(grouping)
+        for batch, starts in with_group_starts(items, self.keys):
+            if not len(starts):
+                unfinished.add(batch)
+                continue
+
+            unfinished.add(batch[: starts[0]])
+            yield from self._finished(unfinished)
+
+            if len(whole := batch[starts[0] : starts[-1]]):
+                first_rows = starts[:-1] - starts[0]
+                groups = Groups(_run_numbers(first_rows, len(whole)), first_rows)
+                values = self._values(grouping.fold(whole, groups))
+                yield with_columns(whole, {self.name: values.take(number_column(groups.ids))})
+
+            unfinished = _OpenPartition(grouping)
+            unfinished.add(batch[starts[-1] :])
+        yield from self._finished(unfinished)
+
+    def _values(self, partials: pa.RecordBatch) -> pa.Array:
+        return result_rows(partials, self.keys, [self.result]).column(self.name)
+
+    def _finished(self, partition: "_OpenPartition") -> Iterator[pa.RecordBatch]:
+        if partition.partial is not None:
+            value = self._values(partition.partial)
+            for batch in partition:
+                yield with_columns(batch, {self.name: repeated(value, len(batch))})
+
+
+class _OpenPartition:
+    """The rows of a partition that may continue in the next batch, and their partial result."""
+
+    _BATCHES_MAX = 2  # In memory. That is enough for a small partition on the border between two batches.
+
+    def __init__(self, grouping: GroupingSpec) -> None:
+        self.partial: pa.RecordBatch | None = None
+        self._grouping = grouping
+        self._batches: list[pa.RecordBatch] = []
+        self._spilled = SpilledBatches(open_spool())
+
+    def add(self, batch: pa.RecordBatch) -> None:
+        if not len(batch):
+            return
+
+        partial = self._grouping.fold(batch, groups_of(batch, ()))
+        self.partial = partial if self.partial is None else self._grouping.merge(concatenated([self.partial, partial]))
+
+        if len(self._batches) < self._BATCHES_MAX:
+            self._batches.append(batch)
+        else:
+            self._spilled.append(batch)
+
+    def __iter__(self) -> Iterator[pa.RecordBatch]:
+        return chain(self._batches, self._spilled)
