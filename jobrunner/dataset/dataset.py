@@ -4,7 +4,6 @@ import inspect
 import sys
 from collections.abc import AsyncIterable, Awaitable, Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
-from importlib.util import find_spec
 from os import PathLike
 from typing import TYPE_CHECKING, Any, Generic, NoReturn, TypedDict, TypeVar, Unpack, get_args, overload
 
@@ -23,6 +22,7 @@ from jobrunner.data.formats.textual.jsonl import JsonLines
 from jobrunner.data.storage.urls import shown_url
 from jobrunner.dataset import nodes, results
 from jobrunner.dataset.existing_rows import SKIP_EXISTING
+from jobrunner.dataset.expressions.arguments import BatchFormat, check_batch_format
 from jobrunner.dataset.expressions.tree import (
     Column,
     Expression,
@@ -33,7 +33,6 @@ from jobrunner.dataset.expressions.tree import (
     lit,
 )
 from jobrunner.dataset.plan import (
-    BatchFormat,
     CallSite,
     Directions,
     How,
@@ -376,7 +375,8 @@ class Dataset(NoPublicConstructor, Generic[T]):
                 It returns a dict of arrays or tensors, a pyarrow table, a pandas or Polars frame, or None.
             batch_size: The number of rows per batch. A task's last batch, or a batch of very large rows, may have
                 fewer. By default, as many as the input delivers at once.
-            batch_format: "arrow" for a `pyarrow.RecordBatch`, "pandas" for a frame, or "numpy" for a dict of arrays.
+            batch_format: "arrow" for a `pyarrow.RecordBatch`, "pandas" or "polars" for a frame, or "numpy" for a dict
+                of arrays.
             on_error: "fail" fails the job if a call fails. With "skip" and "keep", the batch is halved until its bad
                 rows are alone. They are dropped, and "keep" stores them for `open_output(url, name="bad_records")`.
             schema: The columns of the results, as a `pyarrow.Schema` or a dict of types. Later steps are then checked
@@ -392,7 +392,7 @@ class Dataset(NoPublicConstructor, Generic[T]):
             memory: Memory for each such task, in bytes or as text such as "8GiB".
 
         Raises:
-            SpecError: `fn` is not callable, another argument is invalid, or pandas is needed but not installed.
+            SpecError: `fn` is not callable, another argument is invalid, or the frame's library is not installed.
 
         Examples:
             >>> class Model:
@@ -406,10 +406,7 @@ class Dataset(NoPublicConstructor, Generic[T]):
         """
         if batch_size is not None:
             _check_count("batch_size=", batch_size, minimum=1)
-        if batch_format not in get_args(BatchFormat):
-            raise SpecError(f"map_batches: batch_format= must be 'arrow', 'pandas' or 'numpy', not {batch_format!r}")
-        if batch_format == "pandas":
-            _check_pandas("map_batches")
+        check_batch_format("map_batches", batch_format)
         options: dict[str, Any] = {"batch_size": batch_size, "batch_format": batch_format}
         options["policy"] = error_policy(on_error, retries, timeout)
         options["retry_delay_s"] = read_retry_delay(retry_delay, retries=retries)
@@ -955,9 +952,9 @@ class Dataset(NoPublicConstructor, Generic[T]):
                a  b
             0  1  2
         """
-        from jobrunner.dataset.tables.frames import to_frame
+        from jobrunner.dataset.expressions.frames import to_frame
 
-        _check_pandas("to_pandas")
+        check_batch_format("to_pandas", "pandas")
         return to_frame(self._runs.to_arrow(options))
 
     def count(self, **options: Unpack[CollectOptions]) -> int:
@@ -1352,6 +1349,16 @@ class GroupedDataset(NoPublicConstructor, Generic[T]):
     @overload
     def map_groups(
         self,
+        fn: Callable[..., object],
+        sort_by: KeyOf[T] | None = None,
+        descending: bool | Sequence[bool] = False,
+        *,
+        batch_format: BatchFormat,
+        **options: Unpack[StepKeywords],
+    ) -> Dataset[Row]: ...
+    @overload
+    def map_groups(
+        self,
         fn: Callable[[Any, Iterator[T]], Row],
         sort_by: KeyOf[T] | None = None,
         descending: bool | Sequence[bool] = False,
@@ -1387,6 +1394,7 @@ class GroupedDataset(NoPublicConstructor, Generic[T]):
         sort_by: KeyOf[T] | None = None,
         descending: bool | Sequence[bool] = False,
         *,
+        batch_format: BatchFormat | None = None,
         schema: SchemaLike = None,
         cpus: float | None = None,
         gpus: float | None = None,
@@ -1401,6 +1409,9 @@ class GroupedDataset(NoPublicConstructor, Generic[T]):
                 A returned dict that holds only arrays is a table of those columns. A yielded dict is always one row.
             sort_by: The key by which the records of a group are ordered, as in `Dataset.sort`.
             descending: With `sort_by`, True puts the greatest first.
+            batch_format: With "polars" or "pandas", `records` is the whole group as a frame. With "arrow" it is a
+                `pyarrow.Table`, and with "numpy" a dict of arrays. A group that takes more than about a quarter of the
+                task's memory fails the job.
             schema: The columns of the results, as a `pyarrow.Schema` or a dict of types. Later steps are then checked
                 before the job starts, and run on columns. A result that does not fit fails the job.
             cpus: CPUs to reserve for each task that calls `fn`. By default, those of the run.
@@ -1417,6 +1428,8 @@ class GroupedDataset(NoPublicConstructor, Generic[T]):
             [{'user': 'a', 'time': 4}]
         """
         _check_function("map_groups", fn)
+        if batch_format is not None:
+            check_batch_format("map_groups", batch_format)
         schema = declared_schema(schema)
         order = None
         if sort_by is not None:
@@ -1426,7 +1439,9 @@ class GroupedDataset(NoPublicConstructor, Generic[T]):
             raise SpecError("map_groups: descending= needs sort_by=")
         call = call_site("map_groups", f"by {self._key}, {short_name(fn)}", short_name(fn))
         resources = StepResources.read(cpus=cpus, memory=memory, gpus=gpus, labels=labels)
-        node = nodes.MapGroupsNode(call, (self._node,), self._key, fn, order, descending, schema, resources)
+        node = nodes.MapGroupsNode(
+            call, (self._node,), self._key, fn, order, descending, schema, resources, batch_format
+        )
         return new_dataset(node)
 
 
@@ -1492,11 +1507,6 @@ def _refuse_uncalled(method: str, fn: object) -> None:
     """Raise SpecError for a method that was not called, as in `col("day").dt.month` (a property in pandas)."""
     if inspect.ismethod(fn) and is_method_of_expression(fn):
         raise SpecError(f"{method}: {fn.__name__} is a method; call it with parentheses, as in {fn.__name__}()")
-
-
-def _check_pandas(method: str) -> None:
-    if find_spec("pandas") is None:
-        raise SpecError(f"{method}: pandas is not installed; run: pip install pandas")
 
 
 def _whole_record_key(method: str) -> Key:

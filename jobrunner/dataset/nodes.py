@@ -13,6 +13,7 @@ from jobrunner.client.job import Input
 from jobrunner.data.formats.inputs import ExpectedColumns
 from jobrunner.data.formats.lazy_imports import pa, value_texts
 from jobrunner.data.formats.textual.jsonl import JsonLines
+from jobrunner.dataset.expressions.arguments import BatchFormat
 from jobrunner.dataset.expressions.tree import (
     RANKS,
     Call,
@@ -37,7 +38,6 @@ from jobrunner.dataset.plan import (
     ANY_ROWS,
     SAME_ROWS,
     SOME_ROWS,
-    BatchFormat,
     Directions,
     InputRole,
     InputUse,
@@ -339,6 +339,7 @@ class MapGroupsNode(Node, frozen=True, eq=False):
     descending: Directions
     declared: pa.Schema | None
     resources: StepResources
+    batch_format: BatchFormat | None = None
 
     row_count = ANY_ROWS
 
@@ -364,7 +365,7 @@ class MapGroupsNode(Node, frozen=True, eq=False):
     def schema(self, inputs: Sequence[RowSchema]) -> RowSchema:
         if self.declared is None:
             return UNKNOWN_SCHEMA
-        return type_rules.declared_schema(self.declared, is_of_batches=False)
+        return type_rules.declared_schema(self.declared, is_of_batches=self.batch_format is not None)
 
 
 class WindowNode(Node, frozen=True, eq=False):

@@ -28,10 +28,11 @@ from jobrunner.data.columns.fields import as_row
 from jobrunner.data.formats.inputs import RecordReader, RowConversionError, rows_of
 from jobrunner.data.formats.lazy_imports import arrow, arrow_types, object_reuse, pa, value_batches, value_types
 from jobrunner.data.formats.textual.text import WHOLE_LINE
+from jobrunner.dataset.expressions.arguments import BatchFormat
 from jobrunner.dataset.expressions.tree import Expression, functions_in
 from jobrunner.dataset.fields import FieldStep, blame, known_fields
 from jobrunner.dataset.origins import slice_with_origin, task_cursor, with_joined_origins, yield_buffered
-from jobrunner.dataset.plan import BatchFormat, Key, Projection
+from jobrunner.dataset.plan import Key, Projection
 from jobrunner.engine.functions.context import OutsideTask, SplitInfo, UnknownSplit, task
 from jobrunner.engine.functions.pickling import RowPickler, class_order
 from jobrunner.engine.functions.rate_limit import CallLimits
@@ -291,7 +292,7 @@ def is_frame(result: object) -> bool:
 
 def rows_in_frame(frame: object, method: str) -> Iterator[object]:
     """Yield the rows of anything that the function of `map_batches` may return. Raises Fatal."""
-    from jobrunner.dataset.tables.frames import batches_in
+    from jobrunner.dataset.expressions.frames import batches_in
 
     return ToTypedRows().run(batches_in(frame, None, method=method))
 
@@ -524,7 +525,7 @@ class MapBatches(Apply, frozen=True):
             rows_before += len(batch)
 
     def argument_for(self, item: TracedBatch) -> object:
-        from jobrunner.dataset.tables.frames import to_batch_format
+        from jobrunner.dataset.expressions.frames import to_batch_format
 
         return to_batch_format(item.rows, self.batch_format)
 
@@ -560,7 +561,7 @@ class MapBatches(Apply, frozen=True):
             task().progress()
 
     def items_in(self, result: object) -> Iterable["pa.RecordBatch"]:
-        from jobrunner.dataset.tables.frames import batches_in
+        from jobrunner.dataset.expressions.frames import batches_in
 
         if isinstance(result, GeneratorType | chain):  # `TimedCalls` wraps a generator in a chain.
             return chain.from_iterable(map(self.items_in, result))

@@ -38,7 +38,6 @@ Field = str | Expression | None  # None stands for the whole record.
 Directions = bool | tuple[bool, ...]  # Whether a sort is descending, for all fields of its key or for each.
 How = Literal["inner", "left", "outer", "semi", "anti"]
 JoinStrategy = Literal["shuffle", "broadcast left", "broadcast right"]
-BatchFormat = Literal["arrow", "pandas", "numpy"]
 
 HIDDEN_PREFIX = "__jobrunner_"  # The prefix of the columns that the planner adds.
 TOP_RECORDS_MAX = 10_000  # The largest limit for which sort().limit() runs as a top-N in each task.

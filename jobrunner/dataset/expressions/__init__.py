@@ -7,6 +7,7 @@
       text, parsing, formatting, times, nested                      those of `.str`, `.dt`, `.list` and `.map`
       time_scanner                                                  the reader of `strptime` formats
       arrays, exact_numbers, constants, zones                       the representations of operands
+    frames            columns and tables as pandas, Polars or NumPy, for the user's functions
     errors            the exceptions for type mismatches and for rows that fail
 
 An operation's result depends on the values alone, not on the width, unit or encoding of their type, because the

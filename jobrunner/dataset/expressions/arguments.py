@@ -5,8 +5,9 @@ from contextlib import suppress
 from datetime import date, datetime, time, timedelta
 from decimal import Decimal
 from enum import Enum
+from importlib.util import find_spec
 from numbers import Integral
-from typing import TYPE_CHECKING, Any, TypeVar
+from typing import TYPE_CHECKING, Any, Literal, TypeVar, get_args
 from uuid import UUID
 
 from jobrunner.data.formats.lazy_imports import arrow, pa, value_texts
@@ -16,6 +17,7 @@ from jobrunner.support.errors import SpecError
 if TYPE_CHECKING:
     import pyarrow
 
+BatchFormat = Literal["arrow", "pandas", "polars", "numpy"]
 _Option = TypeVar("_Option", str, int, bool)
 
 
@@ -31,6 +33,14 @@ def checked(method: str, value: object, expected_type: type[_Option]) -> _Option
     if type(value) is not expected_type:
         raise SpecError(f"{method}() takes {_TYPE_DESCRIPTIONS[expected_type]}, not {value!r:.200}")
     return value
+
+
+def check_batch_format(method: str, batch_format: object) -> None:
+    """Raise SpecError unless this is a `BatchFormat` whose library is installed."""
+    if batch_format not in get_args(BatchFormat):
+        raise SpecError(f"{method}: batch_format= must be 'arrow', 'pandas', 'polars' or 'numpy', not {batch_format!r}")
+    if batch_format in ("pandas", "polars") and find_spec(str(batch_format)) is None:
+        raise SpecError(f"{method}: {batch_format} is not installed; run: pip install {batch_format}")
 
 
 def parse_type(method: str, data_type: object) -> "pyarrow.DataType":

@@ -9,15 +9,17 @@ from itertools import islice, repeat, starmap
 
 import pyarrow as pa
 
-from jobrunner.data.columns.arrow import python_values
+from jobrunner.data.columns.arrow import batch_of, python_values
 from jobrunner.data.columns.object_reuse import copy_if_mutable
 from jobrunner.data.columns.rows import column_of
 from jobrunner.data.columns.types import ColumnTypeError
 from jobrunner.dataset.expressions.arrays import convert_rows, repeated
 from jobrunner.dataset.expressions.errors import NoResult
+from jobrunner.dataset.expressions.frames import column_in, to_batch_format
 from jobrunner.engine.functions.context import OutsideTask, task
 from jobrunner.engine.functions.timing import FunctionTimer
 from jobrunner.engine.functions.user_function import AWAIT_HINT, UserFunction
+from jobrunner.support.errors import Fatal
 
 _CALLS_PER_REPORT_MAX = 64  # The maximum number of calls between two progress reports.
 _REPORT_INTERVAL_S = 0.001  # If the calls between two reports take longer than this, report again after a single call.
@@ -49,6 +51,22 @@ def call_for_rows(function: UserFunction, columns: Sequence[pa.Array], length: i
             raise NoResult(failure.row, f"the function returned a coroutine: {AWAIT_HINT}, in map()") from None
         raise NoResult(failure.row, f"the result {result!r:.200} does not fit type={data_type}: {failure}") from None
     return array
+
+
+def call_for_columns(
+    function: UserFunction, columns: Sequence[pa.Array], length: int, data_type: pa.DataType, batch_format: str
+) -> pa.Array:
+    """Call a function once with whole columns, and return its column as `data_type`. Raises Fatal for a bad result."""
+    named = {f"column_{position}": repeated(column, length) for position, column in enumerate(columns)}
+    table = to_batch_format(batch_of(named, length), batch_format, method="apply")
+
+    result = column_in(FunctionTimer(function.label).call(function.call, *(table[name] for name in named)), data_type)
+    if len(result) != length:
+        raise Fatal(f"apply: the function must return one value for each of {length} rows, but gave {len(result)}")
+
+    with suppress(OutsideTask):
+        task().progress()
+    return result
 
 
 def _result_column(data_type: pa.DataType, results: Sequence[object]) -> pa.Array:

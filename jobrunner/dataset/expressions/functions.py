@@ -35,7 +35,7 @@ from jobrunner.dataset.expressions import (
     times,
 )
 from jobrunner.dataset.expressions.arrays import Numbers, convert_or_null, is_true, repeated, take_rows, to_plain
-from jobrunner.dataset.expressions.calls import call_for_rows
+from jobrunner.dataset.expressions.calls import call_for_columns, call_for_rows
 from jobrunner.dataset.expressions.constants import adapt_constant, constant_array, round_for_comparison
 from jobrunner.dataset.expressions.errors import ExpressionError, Mismatch, NoResult
 from jobrunner.dataset.expressions.exact_numbers import Operand
@@ -189,13 +189,15 @@ def _power(invocation: Invocation, base: Operand, exponent: Operand) -> Operand:
     return arithmetic.calculate("**", base, exponent)
 
 
-def _apply(invocation: Invocation, *arrays: pa.Array, type: pa.DataType) -> pa.Array:
+def _apply(invocation: Invocation, *arrays: pa.Array, type: pa.DataType, batch_format: str | None = None) -> pa.Array:
     if not invocation.length:
         return pa.nulls(0, type)
 
     if not invocation.cache:
         assert isinstance(invocation.call, FunctionCall)
         invocation.cache["function"] = prepare_callable(invocation.call.function, "apply")
+    if batch_format is not None:
+        return call_for_columns(invocation.cache["function"], arrays, invocation.length, type, batch_format)
     return call_for_rows(invocation.cache["function"], arrays, invocation.length, type)
 
 

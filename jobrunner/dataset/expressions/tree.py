@@ -23,7 +23,14 @@ from typing import TYPE_CHECKING, Any, NoReturn
 
 import msgspec
 
-from jobrunner.dataset.expressions.arguments import checked, literal_value, parse_type, shown_value
+from jobrunner.dataset.expressions.arguments import (
+    BatchFormat,
+    check_batch_format,
+    checked,
+    literal_value,
+    parse_type,
+    shown_value,
+)
 from jobrunner.engine.functions.reducers import WindowReducer
 from jobrunner.engine.functions.traits import is_async
 from jobrunner.engine.functions.user_function import short_name
@@ -1333,14 +1340,21 @@ def dense_rank() -> WindowFunction:
     return WindowFunction("dense_rank", ())
 
 
-def apply(fn: Callable[..., object], *columns: Expression | str, type: pa.DataType | str | None = None) -> Expression:
-    """Call a Python function for each row.
+def apply(
+    fn: Callable[..., object],
+    *columns: Expression | str,
+    type: pa.DataType | str | None = None,
+    batch_format: BatchFormat | None = None,
+) -> Expression:
+    """Call a Python function for each row, or for whole columns.
 
     Args:
         fn: A function, or a callable object or class, which may have `setup_slot()`. It must not be async or yield.
         *columns: The names or expressions whose values, including None, are the arguments of `fn`. Only these are
             converted to Python.
         type: The pyarrow type of the results, or its alias. It is required. A result that does not fit fails the job.
+        batch_format: With "polars" or "pandas", `fn` gets a series for each column, and returns one of the same length.
+            With "arrow" or "numpy", those are arrays. A call has any part of the rows, so `fn` must not combine rows.
 
     Examples:
         >>> jr.from_items([{"n": 255}]).select(x=jr.apply(hex, "n", type="string")).collect()
@@ -1356,8 +1370,17 @@ def apply(fn: Callable[..., object], *columns: Expression | str, type: pa.DataTy
         raise SpecError(f"apply: {short_name(fn)} has setup() or close(); use setup_slot(), or pass it to map()")
     if type is None:
         raise SpecError(f'apply: name the type of the results of {short_name(fn)}, as in type="string"')
-    note_variables(fn)  # Record the loop variables that `fn` uses, to detect whether they change before the run.
-    return FunctionCall("apply", tuple(map(_column_or_value, columns)), {"type": parse_type("apply", type)}, fn)
+
+    options = {"type": parse_type("apply", type)}
+    if batch_format is not None:
+        check_batch_format("apply", batch_format)
+        if not columns:
+            raise SpecError("apply: batch_format= needs at least one column")
+        options["batch_format"] = batch_format
+
+    # Record the loop variables that `fn` uses, to detect whether they change before the run.
+    note_variables(fn)
+    return FunctionCall("apply", tuple(map(_column_or_value, columns)), options, fn)
 
 
 def _combination(name: str, expressions: Sequence[object], **options: object) -> Expression:

@@ -202,7 +202,7 @@ class RecordPlanner:
         return holder
 
     def _shuffle(self, node: Node, branches: Branches, *, is_ordered: bool) -> Branch:
-        map_side, shuffle, reduce_side = _shuffle_steps(node, is_ordered=is_ordered)
+        map_side, shuffle, reduce_side = _shuffle_steps(node, self._plan, is_ordered=is_ordered)
         if is_ordered and Estimates(self._plan).is_small_final_aggregate(node):
             shuffle = replace(shuffle, partition=None, tasks=1)  # A single task needs no sampling to order its keys.
         map_side = self._with_numbered_keys(map_side, node)
@@ -300,7 +300,7 @@ def _with_read_steps(branch: Branch, *keys: Key) -> Branch:
     return branch
 
 
-def _shuffle_steps(node: Node, *, is_ordered: bool) -> tuple[Operator, ShuffleOptions, Operator]:
+def _shuffle_steps(node: Node, plan: ResolvedPlan, *, is_ordered: bool) -> tuple[Operator, ShuffleOptions, Operator]:
     """Return the operator that ends the stages of a node's input, the shuffle, and the operator after it."""
     by_key = ShuffleOptions(partition=TotalOrder() if is_ordered else None)
     match node:
@@ -312,14 +312,31 @@ def _shuffle_steps(node: Node, *, is_ordered: bool) -> tuple[Operator, ShuffleOp
             return by_sort_key, shuffle, grouping.InOrder(node.key)
         case nodes.MapGroupsNode(order=Key() as order):
             by_order = grouping.ByKeyThenOrder(node.key, order, node.descending)
-            return by_order, replace(by_key, sort_values=True), grouping.MapGroups(node.function, order=order)
+            return by_order, replace(by_key, sort_values=True), group_caller(node, plan)
         case nodes.MapGroupsNode():
-            return grouping.ByKey(node.key), by_key, grouping.MapGroups(node.function)
+            return grouping.ByKey(node.key), by_key, group_caller(node, plan)
     assert isinstance(node, nodes.AggregateNode), node
     map_side, aggregation, reduce_side = grouping.aggregation_operators(node.key, node.reducers)
     if not node.key.names:
         return map_side, ShuffleOptions(tasks=1, combine=aggregation), reduce_side
     return map_side, replace(by_key, combine=aggregation), reduce_side
+
+
+def group_caller(node: nodes.MapGroupsNode, plan: ResolvedPlan, *, is_on_tables: bool = False) -> Operator:
+    """Return the operator that calls the function of `map_groups`. `is_on_tables` if batches were shuffled."""
+    order = None if is_on_tables else node.order
+    if node.batch_format is None:
+        return grouping.MapGroups(node.function, order=order)
+    from jobrunner.dataset.tables.whole_groups import MapWholeGroups
+
+    return MapWholeGroups(
+        node.function,
+        order=order,
+        batch_format=node.batch_format,
+        has_batches=is_on_tables,
+        input_schema=plan.arrow_schema(node.inputs[0]),
+        result_schema=node.declared,
+    )
 
 
 def _with_order_check(branch: Branch, use: InputUse) -> Branch:

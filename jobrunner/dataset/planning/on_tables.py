@@ -33,9 +33,8 @@ from jobrunner.dataset.plan import (
 from jobrunner.dataset.planning.arrangements import Arrangement, arrangement_for
 from jobrunner.dataset.planning.branches import Branch, ShuffleOptions, Stages
 from jobrunner.dataset.planning.estimates import BROADCAST_MEMORY_BYTES_MAX, Estimates
-from jobrunner.dataset.planning.on_records import RecordPlanner, first_records
+from jobrunner.dataset.planning.on_records import RecordPlanner, first_records, group_caller
 from jobrunner.dataset.planning.schemas import ResolvedPlan
-from jobrunner.dataset.records.grouping import MapGroups
 from jobrunner.dataset.tables.aggregation import FoldRows, GroupingSpec, MergeGroups, ResultColumn, plan_reducer
 from jobrunner.dataset.tables.columns import (
     ConformBatches,
@@ -51,7 +50,7 @@ from jobrunner.dataset.tables.exchange import AddPositions, AddRandomKey, ByHash
 from jobrunner.dataset.tables.joins import BroadcastHashJoin, HashJoin, ShuffleJoin
 from jobrunner.dataset.tables.key_filters import ApplyKeyFilter, BuildKeyFilter, CollectKeys
 from jobrunner.dataset.tables.keys import SortKey, is_comparable
-from jobrunner.dataset.tables.sorting import ByRange, RowGroups, SampleKeys, Sort, ThinSample, TopRows
+from jobrunner.dataset.tables.sorting import BatchGroups, ByRange, RowGroups, SampleKeys, Sort, ThinSample, TopRows
 from jobrunner.dataset.tables.windows import NumberRows, RankRows, ReducePartitions, RunningSum, ShiftValues
 from jobrunner.dataset.type_rules import key_types, type_of
 from jobrunner.engine.functions.reducers import Count
@@ -444,8 +443,10 @@ class TablePlanner:
         else:
             parents = self._by_hash(table, names, node.call)
             branch = Branch(parents=parents, shuffle=ShuffleOptions()).then(LoadBatches())
-        groups = branch.then(Sort((*keys, *table.order))).then(RowGroups(tuple(names), node.key.is_tuple, columns))
-        return [groups.then(MapGroups(node.function), node.call)]
+
+        group_class = RowGroups if node.batch_format is None else BatchGroups
+        groups = branch.then(Sort((*keys, *table.order))).then(group_class(tuple(names), node.key.is_tuple, columns))
+        return [groups.then(group_caller(node, self._plan, is_on_tables=True), node.call)]
 
     # --- windows -----------------------------------------------------------------------------------------------------
 

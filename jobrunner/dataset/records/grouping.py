@@ -159,7 +159,7 @@ class MapGroups(operators.Apply, frozen=True):
                 records = read_once(steps.of(timed_as_input(map(load_rows, pickles))))
                 records.key = key
             try:
-                yield from self.items_in(call(key, records))
+                yield from self.items_in(call(key, self.group_argument(key, records)))
             except Exception as error:
                 current = records.current() if isinstance(records, ValueIterator) else []
                 blame(error, ": ".join([f"in the group {key!r}", *map(repr, current)]))
@@ -168,6 +168,10 @@ class MapGroups(operators.Apply, frozen=True):
             # A record that the function has not read may have belonged before the others.
             for _ in pickles:
                 task().progress()
+
+    def group_argument(self, key: object, records: Iterable[Any]) -> object:
+        """Return what the function receives for a group, beside its key."""
+        return records
 
     def items_in(self, result: object) -> Iterable[object]:
         if isinstance(result, tuple):
@@ -181,12 +185,14 @@ class MapGroups(operators.Apply, frozen=True):
 
     def _rows(self, result: object) -> Iterable[object]:
         """Return the rows of a table or of a dict of arrays. Anything else is one record."""
-        if not isinstance(result, dict):
-            return operators.rows_in_frame(result, self.method) if operators.is_frame(result) else (result,)
-        for value in result.values():
-            if not (hasattr(value, "__array__") and getattr(value, "ndim", 1) > 0):
-                return (result,)
-        return operators.rows_in_frame(result, self.method) if result else (result,)
+        return operators.rows_in_frame(result, self.method) if is_table(result) else (result,)
+
+
+def is_table(result: object) -> bool:
+    """Return whether the result of a group's function is a table, a data frame or a dict of arrays."""
+    if not isinstance(result, dict):
+        return operators.is_frame(result)
+    return bool(result) and all(hasattr(value, "__array__") and getattr(value, "ndim", 1) for value in result.values())
 
 
 def _checked_pickles(values: Iterator[tuple[bytes, bytes, int]], order: Key) -> Iterator[bytes]:

@@ -8,6 +8,7 @@
     merging       upserts into Delta and Iceberg tables
     sorting       sort and top-N; partitioning by range; the groups of map_groups
     windows       ranks, shifts, running sums and reducers, on sorted partitions
+    whole_groups  map_groups with each group as one table
     exchange      partitioning by hash or by position; reading what another stage has stored
     folding       exact sums, minima and the other reductions of one column
     keys          comparing, numbering and hashing the rows of key columns

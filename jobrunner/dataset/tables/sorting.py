@@ -14,7 +14,7 @@ order that they had in the dataset. A key that fills several partitions is divid
 Source: O'Malley, TeraByte Sort on Apache Hadoop, 2008 (sampled cut points).
 """
 
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from itertools import chain, groupby, pairwise
 from operator import itemgetter
 
@@ -388,18 +388,32 @@ class RowGroups(Operator, frozen=True):
         group: tuple[int, object] = (0, None)
         pieces = with_group_starts(slices_of(batches, _GROUPED_ROWS_MAX), self.keys)
         for batch, starts in timed_as_input(pieces):
-            rows = _LazyRows(select_columns(batch, self.columns))
+            rows_between = self._slicer(select_columns(batch, self.columns))
             first_keys = take(select_columns(batch, self.keys), starts)
             keys = map(self._key_of, dict_rows(first_keys))
             bounds = [*starts.tolist(), len(batch)]
             if bounds[0]:
-                yield group, rows.between(0, bounds[0])
+                yield group, rows_between(0, bounds[0])
             for key, (start, stop) in zip(keys, pairwise(bounds), strict=True):
                 task().progress()
                 group = (group[0] + 1, key)
-                yield group, rows.between(start, stop)
+                yield group, rows_between(start, stop)
+
+    def _slicer(self, batch: pa.RecordBatch) -> Callable[[int, int], _RowLists]:
+        return _LazyRows(batch).between
 
     def _key_of(self, row: dict[str, object]) -> object:
         if self.is_tuple:
             return tuple(row[name] for name in self.keys)
         return row[self.keys[0]]
+
+
+class BatchGroups(RowGroups, frozen=True):
+    """The same, but each group is an iterator of record batches."""
+
+    def run(self, items: Iterator[pa.RecordBatch]) -> Iterator[Group]:
+        for (_, key), slices in groupby(self._row_lists(items), itemgetter(0)):
+            yield key, map(itemgetter(1), slices)
+
+    def _slicer(self, batch: pa.RecordBatch) -> Callable[[int, int], pa.RecordBatch]:
+        return lambda start, stop: batch[start:stop]

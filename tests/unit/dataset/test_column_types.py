@@ -12,7 +12,7 @@ import pydantic
 import pytest
 
 import jobrunner as jr
-from jobrunner.dataset.tables.frames import batches_in, to_batch_format
+from jobrunner.dataset.expressions.frames import batches_in, to_batch_format
 
 pd = pytest.importorskip("pandas")
 

@@ -1,36 +1,50 @@
-"""The arguments and the results of a `map_batches` function: Arrow data, data frames, or dicts of numpy arrays."""
+"""The arguments and the results of a function with `batch_format=`: Arrow data, data frames, or numpy arrays."""
 
 import sys
 from collections.abc import Iterable, Iterator, Mapping
 from importlib.util import find_spec
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Any
 
 import numpy as np
 import pyarrow as pa
 
-from jobrunner.data.columns.arrow import NoPythonValue, batch_of, copy_if_table, decoded, map_converter, python_values
-from jobrunner.data.columns.conversion import conform_batch
+from jobrunner.data.columns.arrow import (
+    NoPythonValue,
+    as_array,
+    batch_of,
+    copy_if_table,
+    decoded,
+    map_converter,
+    python_values,
+)
+from jobrunner.data.columns.conversion import conform, conform_batch, in_plain_layout
 from jobrunner.data.columns.rows import column_of
 from jobrunner.data.columns.torch_tensors import as_array_if_tensor
 from jobrunner.data.columns.types import ColumnTypeError, contains_type, is_tensor, plain_schema, value_type
 from jobrunner.data.formats.values.data_frames import table_of_frame
-from jobrunner.dataset.tables.batches import columns_of
 from jobrunner.support.errors import Fatal
 
 if TYPE_CHECKING:
     import pandas as pd
 
 
-def to_batch_format(batch: pa.RecordBatch, batch_format: str) -> object:
-    """Convert a batch to `batch_format`. Data frames and NumPy arrays are copies, which the function may modify."""
+def to_batch_format(batch: pa.RecordBatch | pa.Table, batch_format: str, *, method: str = "map_batches") -> Any:
+    """Convert rows to `batch_format`. Data frames and NumPy arrays are copies, which the function may modify."""
+    if batch_format == "arrow":
+        return batch
+
+    table = batch if isinstance(batch, pa.Table) else pa.Table.from_batches([batch])
     if batch_format == "pandas":
-        return to_frame(pa.Table.from_batches([batch])).copy()
-    if batch_format == "numpy":
-        try:
-            return {name: _to_numpy(column) for name, column in columns_of(batch).items()}
-        except (ValueError, OverflowError) as error:
-            raise Fatal(f"map_batches: {error}; drop() or cast() that column first") from None
-    return batch
+        return to_frame(table).copy()
+    if batch_format == "polars":
+        import polars as pl
+
+        return pl.DataFrame(table)
+
+    try:
+        return {name: _to_numpy(as_array(table[name])) for name in table.column_names}
+    except (ValueError, OverflowError) as error:
+        raise Fatal(f"{method}: {error}; drop() or cast() that column first") from None
 
 
 def to_frame(table: pa.Table) -> "pd.DataFrame":
@@ -112,6 +126,17 @@ def batches_in(result: object, schema: pa.Schema | None, *, method: str = "map_b
             raise Fatal(f"{method}: the function returned columns with the same name: {names}; rename one")
         if len(batch):
             yield copy_if_table(conform_batch(batch, plain_schema(batch.schema)))
+
+
+def column_in(result: object, data_type: pa.DataType) -> pa.Array:
+    """Return a copy of the column that the function of `apply` has returned, as `data_type`. Raises Fatal."""
+    pandas = sys.modules.get("pandas")
+    try:
+        if pandas is not None and isinstance(result, pandas.Series):
+            result = table_of_frame(result.reset_index(drop=True).to_frame("result"), {"result": data_type})["result"]
+        return pa.concat_arrays([conform(in_plain_layout(_column("result", result, data_type)), data_type)])
+    except (ColumnTypeError, pa.ArrowException) as error:
+        raise Fatal(f"apply: the result does not fit type={data_type}: {error}") from None
 
 
 def _as_batches(result: object, types: Mapping[str, pa.DataType]) -> Iterable[pa.RecordBatch]:

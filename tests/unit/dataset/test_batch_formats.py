@@ -1,0 +1,95 @@
+"""Functions that get whole columns or whole groups in the form of another library."""
+
+from pathlib import Path
+from typing import Any
+
+import numpy as np
+import pyarrow as pa
+import pyarrow.parquet as pq
+import pytest
+
+import jobrunner as jr
+
+pl = pytest.importorskip("polars")
+pd = pytest.importorskip("pandas")
+
+TABLE = pa.table({"key": ["b", None, "b"], "n": pa.array([3, 2, 1], pa.int32()), "big": [2**62 + 1, None, 0]})
+ROWS = jr.from_arrow(TABLE)
+COLUMN_CLASSES = {"arrow": pa.Array, "numpy": np.ndarray, "pandas": pd.Series, "polars": pl.Series}
+TABLE_CLASSES = {"arrow": pa.Table, "numpy": dict, "pandas": pd.DataFrame, "polars": pl.DataFrame}
+
+
+def test_map_batches_takes_polars() -> None:
+    doubled = ROWS.map_batches(lambda frame: frame.select("key", pl.col("n") * 2), batch_format="polars")
+    assert doubled.to_arrow(inline=True).to_pydict() == {"key": ["b", None, "b"], "n": [6, 4, 2]}
+
+
+@pytest.mark.parametrize("batch_format", COLUMN_CLASSES)
+def test_apply_gets_columns_and_keeps_schema_and_pruning(batch_format: Any, tmp_path: Path) -> None:
+    def first(column: Any, constant: Any) -> Any:
+        assert isinstance(column, COLUMN_CLASSES[batch_format])
+        assert len(constant) == len(column)
+        return column
+
+    pq.write_table(TABLE, tmp_path / "rows.parquet")
+    copies = {
+        name: jr.apply(first, name, jr.lit(1), type=TABLE[name].type, batch_format=batch_format)
+        for name in ("key", "big")
+    }
+    result = jr.read_parquet(tmp_path).select(**copies)
+
+    assert "columns (2 of 3)" in result.explain()
+    assert result.to_arrow(inline=True) == TABLE.select(["key", "big"])
+
+
+@pytest.mark.parametrize(
+    ("function", "problem"),
+    [
+        (lambda column: column[1:], "one value for each"),
+        (lambda column: column / 2, "does not fit type=int64"),
+        (lambda column: 1, "expected an array"),
+    ],
+)
+def test_apply_refuses_a_wrong_result(function: Any, problem: str) -> None:
+    with pytest.raises(jr.TaskError, match=problem):
+        ROWS.select(x=jr.apply(function, "n", type="int64", batch_format="polars")).collect(inline=True)
+
+
+@pytest.mark.parametrize(
+    ("batch_format", "groups"),
+    [
+        *((name, ROWS.groupby("key")) for name in TABLE_CLASSES),
+        ("polars", ROWS.groupby(lambda row: row["key"])),
+        ("polars", jr.from_items(TABLE.to_pylist()).groupby("key")),
+    ],
+)
+def test_map_groups_gets_each_group_whole(batch_format: Any, groups: jr.GroupedDataset[Any]) -> None:
+    def check(key: str | None, group: Any) -> Any:
+        assert isinstance(group, TABLE_CLASSES[batch_format])
+        assert len(group["n"]) == (2 if key else 1)
+        return group
+
+    result = groups.map_groups(check, sort_by="n", batch_format=batch_format, schema=TABLE.schema)
+    assert result.to_arrow(inline=True) == TABLE.take([1, 2, 0])
+
+
+def test_group_function_may_give_rows_tables_or_nothing() -> None:
+    def both(key: object, table: pa.Table) -> Any:
+        yield {"n": 0}
+        yield table.select(["n"])
+
+    for function, expected in [(both, [0, 2, 0, 3, 1]), (lambda key, table: key and {"n": len(table)}, [2])]:
+        rows = ROWS.groupby("key").map_groups(function, batch_format="arrow").collect(inline=True)
+        assert rows == [{"n": n} for n in expected]
+
+
+def test_group_that_is_too_large_fails_with_its_key_and_size() -> None:
+    groups = jr.from_arrow(pa.table({"key": np.full(20_000, 7)})).groupby("key")
+    options: Any = {"inline": True, "settings": {"shuffle.buffer_bytes_max": 65_536}}
+
+    def size(key: int, table: pa.Table) -> dict[str, int]:
+        return {"rows": len(table)}
+
+    with pytest.raises(jr.TaskError, match=r'the group 7 has 20,000 rows and 16\d,\d+ bytes.*memory="1GiB"'):
+        groups.map_groups(size, batch_format="arrow").collect(**options)
+    assert groups.map_groups(size, batch_format="arrow", memory="1GiB").collect(**options) == [{"rows": 20_000}]
