@@ -5,7 +5,7 @@ import sys
 from collections.abc import AsyncIterable, Awaitable, Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from os import PathLike
-from typing import TYPE_CHECKING, Any, Generic, NoReturn, TypedDict, TypeVar, Unpack, get_args, overload
+from typing import TYPE_CHECKING, Any, Generic, Literal, NoReturn, TypedDict, TypeVar, Unpack, get_args, overload
 
 from msgspec.structs import replace
 
@@ -22,7 +22,7 @@ from jobrunner.data.formats.textual.jsonl import JsonLines
 from jobrunner.data.storage.urls import shown_url
 from jobrunner.dataset import nodes, results
 from jobrunner.dataset.existing_rows import SKIP_EXISTING
-from jobrunner.dataset.expressions.arguments import BatchFormat, check_batch_format
+from jobrunner.dataset.expressions.arguments import BatchFormat, check_batch_format, checked
 from jobrunner.dataset.expressions.tree import (
     Column,
     Expression,
@@ -46,7 +46,7 @@ from jobrunner.dataset.plan import (
 )
 from jobrunner.dataset.planning.deferred import DeferredPlan
 from jobrunner.dataset.planning.schemas import resolve
-from jobrunner.dataset.spellings import DATASET_FIXES, GROUP_FIXES, missing_attribute_error
+from jobrunner.dataset.spellings import DATASET_FIXES, GROUP_FIXES, join_advice, missing_attribute_error
 from jobrunner.dataset.windows import WindowColumns
 from jobrunner.engine.functions.rate_limit import RETRY_DELAY_S, CallLimits
 from jobrunner.engine.functions.reducers import BuiltinReducer, Reducer
@@ -519,8 +519,10 @@ class Dataset(NoPublicConstructor, Generic[T]):
         pairs = zip(_column_names("rename", list(names)), _column_names("rename", list(names.values())), strict=True)
         return self._project(Projection(renamed=dict(pairs)), "rename", repr(dict(names)))
 
-    def explode(self, name: str) -> "Dataset[Row]":
-        """Return a dataset with a row for each item of the list column `name`. An empty list or None gives no row.
+    def explode(self, name: str, keep_empty: bool = False) -> "Dataset[Row]":
+        """Return a dataset with a row for each item of the list column `name`.
+
+        An empty list or None gives no row, or with `keep_empty` one row with None, as Spark's `explode_outer` does.
 
         Raises:
             SpecError: `name` is not a string. A column that is not a list is reported by `schema` or the run.
@@ -530,7 +532,8 @@ class Dataset(NoPublicConstructor, Generic[T]):
             [{'id': 1, 'tag': 'a'}, {'id': 1, 'tag': 'b'}]
         """
         (name,) = _column_names("explode", [name])
-        return new_dataset(nodes.ExplodeNode(call_site("explode", repr(name)), (self._node,), name))
+        call = call_site("explode", repr(name))
+        return new_dataset(nodes.ExplodeNode(call, (self._node,), name, checked("explode", keep_empty, bool)))
 
     def unnest(self, name: str) -> "Dataset[Row]":
         """Return a dataset in which the fields of the struct or dict `name` are columns. Their names must be unused.
@@ -592,9 +595,9 @@ class Dataset(NoPublicConstructor, Generic[T]):
     def join(
         self,
         other: "Dataset[U]",
-        on: KeyOf[T],
+        on: KeyOf[T] | None = None,
         right_on: KeyOf[U] | None = None,
-        how: How = "inner",
+        how: How | Literal["cross"] = "inner",
         *,
         broadcast: bool | None = None,
         suffix: str | None = None,
@@ -613,7 +616,7 @@ class Dataset(NoPublicConstructor, Generic[T]):
             right_on: The key of `other`, if it differs from `on`.
             how: "inner" keeps only matches. "left" also keeps this dataset's unmatched records, and "outer" those of
                 both, with None in the other side's fields. "semi" keeps this dataset's records that have a match,
-                unchanged, and "anti" those that have none.
+                unchanged, and "anti" those that have none. "cross" takes no key, and gives all pairs.
             broadcast: True gives each task all of `other`, which must fit in its memory, and so avoids a shuffle. By
                 default, a side is broadcast if it is known to be small. An outer join always shuffles.
             suffix: Appended to the field names of `other` that both sides have. Without it, such names fail the job.
@@ -629,6 +632,13 @@ class Dataset(NoPublicConstructor, Generic[T]):
             [{'id': 1, 'cents': 5, 'name': 'Ada'}]
         """
         _check_dataset("join", other)
+        if how == "cross":
+            if on is not None or right_on is not None:
+                raise SpecError('join: how="cross" takes no key; filter() its result, or use how="inner"')
+            on, how = lit(0), "inner"
+        elif on is None:
+            raise SpecError('join() needs a key, as in on="id", or else how="cross" for all pairs')
+
         left = parse_key("join", on)
         right = left
         if right_on is not None:
@@ -1515,8 +1525,8 @@ def _whole_record_key(method: str) -> Key:
 
 def _check_join_options(*, how: object, broadcast: object, suffix: object) -> None:
     if how not in get_args(How):
-        allowed = "'inner', 'left', 'outer', 'semi' or 'anti'"
-        raise SpecError(f"join: how= must be {allowed}, not {how!r}; for 'right', swap the sides")
+        allowed = "'inner', 'left', 'outer', 'semi', 'anti' or 'cross'"
+        raise SpecError(f"join: how= must be {allowed}, not {how!r}{join_advice(how)}")
     if not isinstance(broadcast, bool | None):
         raise SpecError(f"join: broadcast= must be True, False or None, not {broadcast!r}")
     if suffix is not None and not (isinstance(suffix, str) and suffix):

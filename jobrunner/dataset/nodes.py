@@ -232,6 +232,7 @@ class ProjectNode(Node, frozen=True, eq=False):
 
 class ExplodeNode(Node, frozen=True, eq=False):
     name: str
+    keeps_empty: bool
 
     row_count = ANY_ROWS
 

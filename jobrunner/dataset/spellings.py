@@ -36,6 +36,18 @@ GROUP_FIXES = {
     "apply": "map_groups(function)",
     **dict.fromkeys(("agg", "count", "max", "mean", "min", "size", "std", "sum"), _AGGREGATE_EXAMPLE),
 }
+_JOIN_FIXES = {
+    **dict.fromkeys(("right", "rightouter"), "swap the sides, and write 'left'"),
+    **dict.fromkeys(("full", "fullouter"), "write 'outer'"),
+    "leftouter": "write 'left'",
+    "leftsemi": "write 'semi'",
+    "leftanti": "write 'anti'",
+}
+
+
+def join_advice(how: object) -> str:
+    fix = _JOIN_FIXES.get(str(how).replace("_", ""))
+    return f"; {fix}" if fix else ""
 
 
 def missing_attribute_error(owner: object, name: str, fixes: dict[str, str]) -> AttributeError:

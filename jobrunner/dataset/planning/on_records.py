@@ -158,7 +158,12 @@ class RecordPlanner:
                     marks_floats=self.types.has_marks(node),
                 )
             case nodes.ExplodeNode():
-                return Explode(node.name, self._call_name(node, "explode"), marks_floats=self.types.has_marks(node))
+                return Explode(
+                    node.name,
+                    self._call_name(node, "explode"),
+                    keeps_empty=node.keeps_empty,
+                    marks_floats=self.types.has_marks(node),
+                )
         assert isinstance(node, nodes.MapNode), f"no operator was chosen for {node.call}"
         limits = node.limits
         if limits.rate:  # Each step of the dataset has its own rate limit.
@@ -366,7 +371,7 @@ def _on_batches(operator: Operator) -> Operator:
         case Where():
             return RowsWhere(operator.condition, method=operator.method)
         case Explode():
-            return ExplodeRows(operator.name, operator.method)
+            return ExplodeRows(operator.name, operator.method, operator.keeps_empty)
         case Filter():
             return FilterRows(operator)
     return operator

@@ -254,7 +254,9 @@ class TablePlanner:
 
     def _explode(self, node: nodes.ExplodeNode, table: TypedBranches) -> TypedBranches:
         item_type = self._plan.row_schemas[node].types[node.name]
-        return table.then(ExplodeRows(node.name), node.call, types=table.types | {node.name: item_type})
+        return table.then(
+            ExplodeRows(node.name, keeps_empty=node.keeps_empty), node.call, types=table.types | {node.name: item_type}
+        )
 
     def _concat(self, node: nodes.UnionNode, *inputs: TypedBranches) -> TypedBranches:
         types = self._used_types(node)

@@ -165,13 +165,14 @@ class KeepFields(Operator, frozen=True):
 
 
 class Explode(Operator, frozen=True):
-    """Yield a row for each item of a list field. Rows whose list is empty or None are dropped.
+    """Yield a row for each item of a list field. With `keeps_empty`, an empty list or None counts as [None].
 
     The rows from one list share their other values, so `CopyRecords` must precede a user's function.
     """
 
     name: str
     method: str = "explode"
+    keeps_empty: bool = False
     marks_floats: bool = False  # Whether float32 items are marked. See `known_types.py`.
 
     takes = gives = "chunks"
@@ -183,6 +184,8 @@ class Explode(Operator, frozen=True):
             lists = chunk.column(self.name, fields).values()
             if countOf(map(type, lists), list) < len(lists):
                 lists = [self._items_of(value, chunk, row) for row, value in enumerate(lists)]
+            if self.keeps_empty:
+                lists = [list(values) or [None] for values in lists]
 
             yield from chunk.exploded(self.name, lists)
 

@@ -13,7 +13,7 @@ from typing import TypeVar
 import numpy as np
 import pyarrow as pa
 
-from jobrunner.data.columns.arrow import NoPythonValue, batch_of, binary_column, pieces, python_values
+from jobrunner.data.columns.arrow import NoPythonValue, array_of, batch_of, binary_column, pieces, python_values
 from jobrunner.data.columns.conversion import conform, conform_batch
 from jobrunner.data.columns.types import (
     NO_CATEGORY_ORDER,
@@ -40,7 +40,6 @@ from jobrunner.dataset.tables.batches import (
     columns_of,
     flattened,
     kept_rows,
-    list_items,
     piece_bytes,
     row_bytes,
     slice_to_fit_memory,
@@ -191,11 +190,14 @@ def not_boolean_message(expression: Expression, data_type: pa.DataType) -> str:
 class ExplodeRows(operators.OnBatches, frozen=True):
     name: str
     method: str = ""
+    keeps_empty: bool = False
 
     def run(self, items: Iterator[pa.RecordBatch]) -> Iterator[pa.RecordBatch]:
         for batch in _with_missing_columns(items, [self.name], self.method):
             lists = batch.column(self.name)
             if pa.types.is_null(lists.type):
+                if self.keeps_empty:
+                    yield batch
                 continue
             if not is_list(lists.type):
                 raise Fatal(f"{self.method}: {not_list_message(self.name, lists.type)}")
@@ -204,7 +206,12 @@ class ExplodeRows(operators.OnBatches, frozen=True):
                 yield from self._exploded(part)
 
     def _exploded(self, batch: pa.RecordBatch) -> Iterator[pa.RecordBatch]:
-        values, rows = list_items(batch.column(self.name))
+        values, lengths = flattened(batch.column(self.name))
+        rows = np.repeat(np.arange(len(batch)), np.maximum(lengths, int(self.keeps_empty)))
+        if len(rows) > len(values):
+            has_item = lengths[rows] > 0
+            values = values.take(array_of(np.cumsum(has_item) - 1, pa.int64(), has_item))
+
         others = with_columns(batch, {self.name: pa.nulls(len(batch))})
         for piece in pieces(row_bytes(others)[rows], piece_bytes()):
             task().progress()

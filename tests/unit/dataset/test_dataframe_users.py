@@ -44,6 +44,10 @@ def test_operation_agrees_with_polars(operation):
         ("jr.read_csv('nothing.csv').schema", "nothing.csv"),
         ("jr.read_parquet('nothing/').select('a').schema", "nothing"),
         ("jr.read_delta('nothing').schema", "nothing"),
+        ("ds.join(other, on='k', how='full')", "write 'outer'"),
+        ("ds.join(other, on='k', how='right')", "swap the sides"),
+        ("ds.join(other, on='k', how='cross')", "takes no key"),
+        ("ds.join(other)", 'how="cross"'),
         ("ds.merge", "join("),
         ("ds.groupby('k').agg", "aggregate("),
         ("ds['v']", 'col("name")'),
@@ -108,3 +112,23 @@ def test_distinct_takes_several_fields() -> None:
     for first in (None, len):
         with pytest.raises(jr.SpecError, match="distinct: the key must be"):
             jr.from_items(rows).distinct(first, "b")
+
+
+def rows_of(items: list[dict[str, object]], *, has_schema: bool) -> jr.Dataset[dict[str, object]]:
+    return jr.from_arrow(pa.Table.from_pylist(items)) if has_schema else jr.from_items(items)
+
+
+@pytest.mark.parametrize("has_schema", [True, False])
+def test_explode_can_keep_empty_lists(has_schema: bool) -> None:
+    rows = rows_of([{"id": id, "v": v} for id, v in enumerate([[], [5, 6], None, [7]])], has_schema=has_schema)
+    exploded = rows.explode("v", keep_empty=True).to_arrow()
+    assert exploded.to_pydict() == {"id": [0, 1, 1, 2, 3], "v": [None, 5, 6, None, 7]}
+
+
+@pytest.mark.parametrize("broadcast", [None, False])
+@pytest.mark.parametrize("has_schema", [True, False])
+def test_cross_join_gives_all_pairs(has_schema: bool, broadcast: bool | None) -> None:
+    rows = rows_of([{"v": 1}, {"v": None}], has_schema=has_schema)
+    pairs = rows.join(rows, how="cross", suffix="2", broadcast=broadcast)
+    assert pairs.collect() == [{"v": left, "v2": right} for left in (1, None) for right in (1, None)]
+    assert pairs.count() == 4
