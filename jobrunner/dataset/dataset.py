@@ -1,6 +1,7 @@
 """Dataset and GroupedDataset: the methods that extend a plan, and those that run it."""
 
 import inspect
+import logging
 import sys
 from collections.abc import AsyncIterable, Awaitable, Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
@@ -41,6 +42,7 @@ from jobrunner.dataset.plan import (
     Node,
     Projection,
     call_site,
+    only_filters_or_projects,
     parse_key,
     summary,
 )
@@ -80,6 +82,8 @@ U = TypeVar("U")
 Row = dict[str, Any]
 KeyOf = str | Expression | Sequence[str | Expression] | Callable[[U], Any]
 Url = str | PathLike[str]
+
+logger = logging.getLogger(__name__)
 
 
 class JobKeywords(CheckOptions, TaskOptions, total=False):
@@ -698,7 +702,7 @@ class Dataset(NoPublicConstructor, Generic[T]):
         return new_dataset(replace(join, call=call_site(SKIP_EXISTING, f"on={key}")))
 
     def distinct(self, key: KeyOf[T] | None = None, *more: str | Expression) -> "Dataset[T]":
-        """Return a dataset with only the first record for each key.
+        """Return a dataset with only the first record for each key. It does not keep the order of an earlier `sort`.
 
         Args:
             key: A column name, an expression, a list of those, or a function of a record. By default, the record.
@@ -792,6 +796,7 @@ class Dataset(NoPublicConstructor, Generic[T]):
         """
         _check_count("the argument of limit()", n, minimum=0)
         _check_count("offset=", offset, minimum=0)
+        _warn_of_lost_order(self._node)
         return new_dataset(self._limit_node(min(n, sys.maxsize - offset), offset))
 
     def _limit_node(self, n: int, offset: int = 0) -> nodes.LimitNode:
@@ -1463,6 +1468,21 @@ def _call_site_with_expressions(method: str, arguments: str, expressions: Iterab
     return call_site(method, arguments, next(names, ""))
 
 
+def _warn_of_lost_order(node: Node) -> None:
+    """Warn of a limit after `sort().distinct()`, which in pandas would give the first rows of the sort."""
+
+    def last_reordering(step: Node) -> Node:
+        while only_filters_or_projects(step):
+            (step,) = step.inputs
+        return step
+
+    distinct = last_reordering(node)
+    if distinct.call.method == "distinct" and last_reordering(distinct.inputs[0]).call.method == "sort":
+        logger.warning(
+            "%s orders the rows by its own key; to limit them in the earlier order, sort() again", distinct.call
+        )
+
+
 def _parse_directions(method: str, descending: object, key: Key) -> Directions:
     if isinstance(descending, bool):
         return descending
@@ -1504,7 +1524,7 @@ def _named_expressions(method: str, expressions: Mapping[str, object]) -> list[t
             named.append((name, value))
         elif isinstance(value, str):
             named.append((name, col(value)))
-        elif callable(value):
+        elif callable(value) and not isinstance(value, Reducer):
             _refuse_uncalled(method, value)
             fix = f'write {name}=apply({short_name(value)}, "column", type=...)'
             raise SpecError(f"{method}: {name}= must be an expression, not a function; {fix}")

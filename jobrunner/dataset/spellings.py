@@ -1,6 +1,15 @@
 """Suggestions for error messages: the equivalents of methods that users know from pandas, Polars and Spark."""
 
+import re
+
 _AGGREGATE_EXAMPLE = 'aggregate(total=Sum("cents"), n=Count())'
+_PIVOT_EXAMPLE = 'aggregate(tea=Sum(when(col("kind") == "tea").then("cents"))), with one reducer for each new column'
+_SHIFT_EXAMPLE = 'with_columns(previous=col("name").shift().over(key, order_by="time"))'
+_WHOLE_GROUPS = 'map_groups(function, sort_by="time", batch_format="polars"), or "pandas"'
+_PARTITIONING = (
+    "reducers=count in a write method for the number of files, partition_by= there for directories, or mappers=count "
+    "for the number of tasks that read; groups and joins partition their rows themselves"
+)
 
 DATASET_FIXES = {
     "agg": _AGGREGATE_EXAMPLE,
@@ -21,7 +30,6 @@ DATASET_FIXES = {
     "order_by": "sort(key)",
     "query": "filter(expression)",
     "random_shuffle": "shuffle(seed)",
-    "repartition": "reducers=count in a write method",
     "shape": "count() and schema",
     "slice": "limit(count, offset=start)",
     "sort_values": "sort(key)",
@@ -31,9 +39,21 @@ DATASET_FIXES = {
     "unique": "distinct()",
     "where": "filter(expression)",
     "with_column": "with_columns(name=expression)",
+    **dict.fromkeys(("coalesce", "repartition"), _PARTITIONING),
+    **dict.fromkeys(("pivot", "pivot_table"), f"groupby(key).{_PIVOT_EXAMPLE}"),
+    **dict.fromkeys(("melt", "unpivot"), 'union() of one select(name=jr.lit("a"), value="a") for each column'),
+    **dict.fromkeys(("join_asof", "merge_asof"), f"union(), and then groupby(key).{_WHOLE_GROUPS}"),
+    **dict.fromkeys(("reset_index", "with_row_count", "zip_with_index"), "with_row_index()"),
+    "cross_join": 'join(other, how="cross")',
+    "rolling": f"groupby(key).{_WHOLE_GROUPS}",
+    "shift": _SHIFT_EXAMPLE,
 }
 GROUP_FIXES = {
     "apply": "map_groups(function)",
+    "pivot": _PIVOT_EXAMPLE,
+    "shift": _SHIFT_EXAMPLE,
+    "transform": 'with_columns(total=Sum("cents").over(key))',
+    **dict.fromkeys(("apply_in_pandas", "map_batches", "rolling"), _WHOLE_GROUPS),
     **dict.fromkeys(("agg", "count", "max", "mean", "min", "size", "std", "sum"), _AGGREGATE_EXAMPLE),
 }
 _JOIN_FIXES = {
@@ -52,6 +72,8 @@ def join_advice(how: object) -> str:
 
 def missing_attribute_error(owner: object, name: str, fixes: dict[str, str]) -> AttributeError:
     text = f"{type(owner).__name__!r} object has no attribute {name!r}"
-    if name in fixes:
-        text += f"; use {fixes[name]}"
+
+    # Spark writes its names in camel case.
+    if fix := fixes.get(re.sub("(?=[A-Z])", "_", name).lower()):
+        text += f"; use {fix}"
     return AttributeError(text, name=name, obj=owner)

@@ -14,6 +14,7 @@ from __future__ import annotations
 import builtins
 import inspect
 import math
+import re
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from functools import reduce
 from itertools import repeat
@@ -31,7 +32,7 @@ from jobrunner.dataset.expressions.arguments import (
     parse_type,
     shown_value,
 )
-from jobrunner.engine.functions.reducers import WindowReducer
+from jobrunner.engine.functions.reducers import Reducer, WindowReducer
 from jobrunner.engine.functions.traits import is_async
 from jobrunner.engine.functions.user_function import short_name
 from jobrunner.engine.shipping.loop_variables import note_variables
@@ -48,12 +49,16 @@ _INFIX = frozenset({*COMPARISONS, *ARITHMETIC, "&", "|"})
 _SHOWN_PIECES_MAX = 2_000
 _PREFIXES = {"~": "~", "negate": "-"}
 _BOUND_OPERATORS = {"both": (">=", "<="), "left": (">=", "<"), "right": (">", "<="), "none": (">", "<")}
-_USE_APPLY_HINT = "for anything else, use jr.apply(function, *columns, type=)"
+_USE_APPLY_HINT = (
+    'for any function of one row, use jr.apply(function, *columns, type=), which is faster with batch_format="polars"; '
+    "for one of several rows, use map_groups()"
+)
+_PRINTED_COLUMN = re.compile(r'\bcol\(".*"\)')
 _PLAIN_FUNCTIONS = ("coalesce", "min_horizontal", "max_horizontal", "concat_str", "concat_list", "from_epoch")
 _EPOCH_UNITS = ("d", "s", "ms", "us", "ns")
 _SHIFT_MAX = 100_000  # A task holds this many rows in memory.
 _PADDED_LENGTH_MAX = 10_000  # A batch of longer strings could exceed the 2 GiB of a text column.
-_PANDAS_METHODS = {
+_FOREIGN_METHODS = {
     "astype": "cast(type)",
     "between": "is_between(lower_bound, upper_bound)",
     "fillna": "fill_null(value)",
@@ -62,6 +67,12 @@ _PANDAS_METHODS = {
     "isnull": "is_null()",
     "notna": "is_not_null()",
     "notnull": "is_not_null()",
+    "cumsum": "cum_sum().over(key, order_by=...)",
+    "diff": "expression - expression.shift().over(key, order_by=...)",
+    "lag": "shift(1).over(key, order_by=...)",
+    "lead": "shift(-1).over(key, order_by=...)",
+    "over": "it directly after shift(), cum_sum(), jr.row_number(), a rank, or a reducer such as jr.Sum(expression)",
+    "rank": "jr.rank().over(key, order_by=expression)",
 }
 
 
@@ -426,14 +437,16 @@ class Expression(msgspec.Struct, frozen=True, eq=False):
 
         def __getattr__(self, name):
             fix = _USE_APPLY_HINT
-            if name in _PANDAS_METHODS:
-                fix = f"use {_PANDAS_METHODS[name]}"
+            if name in _FOREIGN_METHODS:
+                fix = f"use {_FOREIGN_METHODS[name]}"
             if name == "alias":
                 fix = "name a result with a keyword, as in with_columns(name=expression)"
             if name in ("asc", "desc"):
                 fix = "give the direction to sort(), as in sort(key, descending=True)"
             if name in ("sum", "mean", "min", "max", "count"):
-                fix = f"write aggregate(name=jr.{name.title()}(expression))"
+                fix = f"write aggregate(name=jr.{name.title()}(expression)), or add .over(key) to that reducer"
+            if name.startswith(("rolling", "ewm")):
+                fix = 'use groupby(key).map_groups(function, sort_by=..., batch_format="polars")'
             raise AttributeError(f"an expression has no method {name!r}; {fix}", name=name, obj=self)
 
 
@@ -1192,6 +1205,11 @@ def lit(value: object) -> Expression:
         >>> jr.from_items([{"n": 3}]).select(x=jr.lit("text")).collect()
         [{'x': 'text'}]
     """
+    if isinstance(value, Reducer):
+        fix = "use it in aggregate()"
+        if isinstance(value, WindowReducer):
+            fix += ", or add .over(key) to give each row the result for its key"
+        raise SpecError(f"{value} is a reducer, not an expression; {fix}")
     return Literal(literal_value(value))
 
 
@@ -1409,6 +1427,9 @@ def _epoch_unit(method: str, time_unit: str) -> str:
 def _as_expression(operand: object) -> Expression:
     if isinstance(operand, Expression):
         return operand
+    if isinstance(operand, str) and _PRINTED_COLUMN.search(operand):
+        fix = "to join values, use jr.concat_str(); if you mean this text, write jr.lit(text)"
+        raise SpecError(f"the text {operand!r:.200} has the name of an expression, as from an f-string; {fix}")
     return lit(operand)
 
 

@@ -48,6 +48,14 @@ def test_operation_agrees_with_polars(operation):
         ("ds.join(other, on='k', how='right')", "swap the sides"),
         ("ds.join(other, on='k', how='cross')", "takes no key"),
         ("ds.join(other)", 'how="cross"'),
+        ("ds.pivot", "one reducer for each new column"),
+        ("ds.groupby('k').pivot", "one reducer for each new column"),
+        ("ds.crossJoin", 'how="cross"'),
+        ("ds.select(x=jr.Sum('v'))", "use it in aggregate(), or add .over(key)"),
+        ("c('v') / jr.Sum('v')", ".over(key)"),
+        ("(c('v') - c('v').shift()).over", "directly after shift()"),
+        ("c('v').rolling_mean", "map_groups("),
+        ("""c('k') + f"-{c('v')}" """, "jr.concat_str()"),
         ("ds.merge", "join("),
         ("ds.groupby('k').agg", "aggregate("),
         ("ds['v']", 'col("name")'),
@@ -132,3 +140,18 @@ def test_cross_join_gives_all_pairs(has_schema: bool, broadcast: bool | None) ->
     pairs = rows.join(rows, how="cross", suffix="2", broadcast=broadcast)
     assert pairs.collect() == [{"v": left, "v2": right} for left in (1, None) for right in (1, None)]
     assert pairs.count() == 4
+
+
+def test_limit_warns_that_distinct_has_changed_the_order(caplog: pytest.LogCaptureFixture) -> None:
+    best = jr.from_arrow(TABLE).sort("v").distinct("k")
+    best.sort("v").limit(2)
+    assert not caplog.text
+    best.select("k").limit(2)
+    assert "sort() again" in caplog.text
+
+
+def test_path_in_json_columns_is_refused(tmp_path) -> None:
+    (tmp_path / "rows.jsonl").write_text('{"data": {"a": 1}, "data.b": 2}\n{"data": null}\n')
+    assert jr.read_json(tmp_path, columns=["data.b"]).collect() == [{"data.b": 2}, {"data.b": None}]
+    with pytest.raises(jr.JobrunnerError, match=re.escape('col("data").struct.field("a")')):
+        jr.read_json(tmp_path, columns=["data.a"]).collect()

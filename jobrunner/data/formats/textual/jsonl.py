@@ -301,6 +301,25 @@ class JsonReader(LineReader):
     def _decode_values(self, data: bytes, parse_float: type[str] | None = None) -> list[Any]:
         """Decode a block, keeping only the fields in `columns`, if given. `parse_float=str` keeps decimals exact."""
         columns = tuple(self.options.columns)
+        parents = tuple(sorted({name.partition(".")[0] for name in columns}.difference(columns)))
+        values = self._decode_fields(data, columns + parents, parse_float)
+
+        for name in columns:
+            if "." in name:
+                self._refuse_path(name, values)
+        if parents:
+            return [{name: value[name] for name in columns if name in value} for value in values]
+        return values
+
+    def _refuse_path(self, name: str, objects: list[dict[str, Any]]) -> None:
+        """Raise if a name in `columns` is the path of a nested field, for which every row would get None."""
+        parent, child, *_ = name.split(".")
+        for index, value in enumerate(objects):
+            if name not in value and type(value.get(parent)) is dict and child in value[parent]:
+                fix = f'read "{parent}", and select col("{parent}").struct.field("{child}")'
+                raise self._error(index, f"columns= takes only top-level fields, not {name!r}; {fix}").as_fatal()
+
+    def _decode_fields(self, data: bytes, columns: tuple[str, ...], parse_float: type[str] | None) -> list[Any]:
         if self._text.encoding == "utf-8" and "".join(columns).isascii():
             with suppress(msgspec.DecodeError, RecursionError):
                 return _decode_lines(data, _decoder(columns or None, parse_float))
