@@ -13,6 +13,7 @@
     small_queries  the rule for running a query in this process
     existing_rows  `skip_existing` before its table exists
     windows        turning the windows in expressions into nodes
+    materialized   the stored form of records without a schema
 
 Scheduling, the shuffle, recovery and the commit are those of any job. Operators are pickled with the job. They contain
 only the user's functions and options, never a line number or a stage name, so that an unrelated edit of the user's

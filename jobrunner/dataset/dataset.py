@@ -878,6 +878,26 @@ class Dataset(NoPublicConstructor, Generic[T]):
 
     # --- running the job ---------------------------------------------------------------------------------------------
 
+    def materialize(self, **options: Unpack[CollectOptions]) -> "Dataset[T]":
+        """Run the job now, and return a dataset with the same records, order and schema that reads the stored result.
+
+        Use it to get several results from one computation. The files lie where `collect` puts its own, and are deleted
+        when the program ends, unless you name an `output`.
+
+        Args:
+            **options: Where and how this job runs. See `RunOptions`. Later jobs take their own options.
+
+        Raises:
+            SpecError: An argument, the input or a column name is invalid, or a source is incremental.
+            TaskError: The job failed.
+
+        Examples:
+            >>> numbers = jr.from_items(["1", "2"]).map(int).materialize()
+            >>> numbers.count(), numbers.collect()
+            (2, [1, 2])
+        """
+        return new_dataset(self._runs.materialize(call_site("materialize"), options))
+
     def take(self, n: int, **options: Unpack[CollectOptions]) -> list[T]:
         """Run the job and return the first records as a list, as `limit(n).collect()` does.
 

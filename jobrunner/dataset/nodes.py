@@ -276,6 +276,15 @@ class MapNode(Node, frozen=True, eq=False):
         return inputs[0] if self.method == "filter" else UNKNOWN_SCHEMA
 
 
+class DecodeNode(MapNode, frozen=True, eq=False):
+    """The records of a materialized dataset without a schema, with the types that were known when it was stored."""
+
+    stored_schema: RowSchema = UNKNOWN_SCHEMA
+
+    def schema(self, inputs: Sequence[RowSchema]) -> RowSchema:
+        return self.stored_schema
+
+
 # --- groups ----------------------------------------------------------------------------------------------------------
 
 

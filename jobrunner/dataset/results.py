@@ -1,11 +1,12 @@
 """Running a dataset's job, reading its records back, and describing it.
 
 `collect` and `count` return their results through storage: the job commits an ordinary temporary output, which the
-submitter reads and deletes.
+submitter reads and deletes. `materialize` keeps such an output until the program ends.
 """
 
 from __future__ import annotations
 
+import atexit
 import base64
 import json
 import os
@@ -13,25 +14,29 @@ import sys
 import time
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager, ExitStack, contextmanager
+from contextvars import copy_context
+from functools import partial
 from html import escape
 from typing import TYPE_CHECKING, Any, TypeVar
 
-from jobrunner.client.job import Job, job_from_graph
+from jobrunner.client.job import Input, Job, job_from_graph
 from jobrunner.client.submission.planning_lock import planning_lock
 from jobrunner.data.columns.fields import as_row
 from jobrunner.data.formats.lazy_imports import pa
 from jobrunner.data.formats.outputs import OutputFormat
 from jobrunner.data.formats.registry import input_format, is_built_in
 from jobrunner.data.formats.tabular.arrow_ipc import Arrow, ArrowStream
+from jobrunner.data.formats.textual.text import Text
 from jobrunner.data.storage.filesystem import storage_errors
 from jobrunner.data.storage.options import StorageOptions
 from jobrunner.data.storage.read_ahead import tails
-from jobrunner.data.storage.temporary import delete_temporary, new_temporary_url
+from jobrunner.data.storage.temporary import leased, new_temporary_url
 from jobrunner.data.storage.traffic import traffic
 from jobrunner.dataset.existing_rows import without_missing_tables
-from jobrunner.dataset.nodes import LimitNode, reads_of
+from jobrunner.dataset.materialized import RecordDecoder, decode_batches
+from jobrunner.dataset.nodes import DecodeNode, LimitNode, ReadNode, reads_of
 from jobrunner.dataset.operators import Fused, dict_rows
-from jobrunner.dataset.plan import Node, only_filters_or_projects, topological
+from jobrunner.dataset.plan import CallSite, Node, only_filters_or_projects, topological
 from jobrunner.dataset.planning.compiler import FUSED_OPERATORS_MAX, CompiledPlan, Compiler, compile_plan
 from jobrunner.dataset.planning.deferred import DeferredPlan
 from jobrunner.dataset.planning.estimates import local_files
@@ -40,6 +45,7 @@ from jobrunner.dataset.scans.factory import may_know_columns
 from jobrunner.dataset.scans.interface import UnreadableSourceError
 from jobrunner.dataset.small_queries import SMALL_BYTES_MAX, looks_large, needs_cluster, scanned_bytes, schemaless_bytes
 from jobrunner.engine.functions.pickling import load_rows, order_classes, register_classes
+from jobrunner.engine.functions.rate_limit import CallLimits
 from jobrunner.engine.graph.stages import graph_of
 from jobrunner.engine.runtime.user_code import describe_failure
 from jobrunner.engine.shipping.bundle import MAIN_ALIAS
@@ -68,7 +74,7 @@ T = TypeVar("T")
 PREVIEW_ROWS = 10
 PREVIEW_INPUT_RECORDS = 1_000
 _UNSHARED_DIRECTORY_MESSAGE = (
-    "output: collect(), take() and count() pass their result through a temporary directory, which the workers' hosts "
+    "output: collect(), materialize() and the like put their result in a temporary directory, which the workers' hosts "
     "cannot see; set the cluster's output.temporary_url to storage that they share with this machine, or name a new "
     'directory there, as in output="s3://bucket/tmp/1"'
 )
@@ -204,6 +210,29 @@ class Runs:
                 return Runs(node)._records(plan, {**options, "inline": True, "slots": 1})
             return self._records(plan, options)
 
+    @traffic.planning()
+    def materialize(self, call: CallSite, options: CollectOptions) -> Node:
+        """Store the records, and return a plan that reads them."""
+        options = collect_options(options)
+        for read in reads_of(self._node):
+            if read.source.incremental:
+                raise SpecError(
+                    f"materialize() cannot follow {read.call} with incremental=True, because no table would record "
+                    "what was loaded; write the new rows to a table, and compute from that"
+                )
+
+        with _start_cluster_if_needed(self._node, options), storage_of(options).applied(), ExitStack() as cleanup:
+            plan = _resolve_query(self._node, options)
+            if plan.is_typed(plan.root):
+                compiled = compile_plan(plan, "rows", _lossless_format(plan), is_ordered=True)
+            else:
+                compiled = compile_plan(plan, "encoded", "lines", is_ordered=True)
+
+            result = cleanup.enter_context(self._finished_job(compiled, options))
+            stored = _plan_of_stored(compiled, result.output, call)
+            _close_at_exit(cleanup.pop_all())
+            return stored
+
     def _records(self, plan: ResolvedPlan, options: CollectOptions) -> list[Any]:
         if plan.is_typed(plan.root):
             return [row for batch in self._table(plan, options).to_batches() for row in dict_rows(batch)]
@@ -219,10 +248,7 @@ class Runs:
     def _table(self, plan: ResolvedPlan, options: CollectOptions) -> pa.Table:
         from jobrunner.commit.reader import open_output
 
-        format = Arrow()
-        schema = plan.arrow_schema(plan.root)
-        if schema is not None and format.stored_schema(schema) != schema:
-            format = ArrowStream()
+        format = _lossless_format(plan)
 
         def read(result: JobResult) -> pa.Table:
             return pa.RecordBatchReader.from_stream(open_output(result.output, format=format)).read_all()
@@ -232,6 +258,11 @@ class Runs:
 
     def _read_back(self, compiled: CompiledPlan, options: CollectOptions, read: Callable[[JobResult], T]) -> T:
         """Run a job, and call `read` on its result before the temporary output is deleted."""
+        with self._finished_job(compiled, options) as result:
+            return read(result)
+
+    @contextmanager
+    def _finished_job(self, compiled: CompiledPlan, options: CollectOptions) -> Iterator[JobResult]:
         job = job_from_graph(compiled.graph, **select_options(TaskOptions, options))
         with _with_output(options) as job_options:
             try:
@@ -244,7 +275,7 @@ class Runs:
                     raise SpecError(_UNSHARED_DIRECTORY_MESSAGE) from None
                 raise
             self._remember(compiled, result)
-            return read(result)
+            yield result
 
     def _remember(self, compiled: CompiledPlan, result: JobResult) -> None:
         if result.status.stages:  # Otherwise there was nothing to run.
@@ -260,6 +291,38 @@ class Runs:
         return Explanation("\n".join([f"job {result.id}", *_stage_lines(compiled, result), *advice]))
 
 
+def _lossless_format(plan: ResolvedPlan) -> Arrow:
+    schema = plan.arrow_schema(plan.root)
+    return Arrow() if schema is None or Arrow().stored_schema(schema) == schema else ArrowStream()
+
+
+@planning_lock()
+def _plan_of_stored(compiled: CompiledPlan, url: str, call: CallSite) -> Node:
+    """Return a plan that reads the output of `Runs.materialize`."""
+    from jobrunner.engine.shipping.packing.pickling import snapshot_of
+
+    schema = compiled.optimized.row_schemas[compiled.optimized.root]
+    if not schema.is_open:
+        return ReadNode(call, (), Input((url,), Arrow(), on_error="fail"))
+
+    lines = ReadNode(call, (), Input((url,), Text(encoding="utf-8"), on_error="fail"))
+    decoded = partial(DecodeNode, call, (lines,), limits=CallLimits(), stored_schema=schema)
+    if compiled.gives_batches:
+        return decoded(method="map_batches", function=decode_batches)
+    return decoded(method="map", function=RecordDecoder(snapshot_of(compiled.graph).classes))
+
+
+def _close_at_exit(cleanup: ExitStack) -> None:
+    """Run a cleanup when this process ends, with the present storage options. A forked child leaves it alone."""
+    owner = os.getpid()
+
+    def close() -> None:
+        if os.getpid() == owner:
+            cleanup.close()
+
+    atexit.register(copy_context().run, close)
+
+
 @contextmanager
 def _with_output(options: CollectOptions) -> Iterator[dict[str, Any]]:
     """Yield the options with `output` set. If the user gave none, it is a temporary directory, deleted on exit."""
@@ -267,14 +330,14 @@ def _with_output(options: CollectOptions) -> Iterator[dict[str, Any]]:
 
     run_options: dict[str, Any] = {**options}
     with ExitStack() as stack:
-        if not run_options.get("output") and (url := _shared_temporary_url(options)):
-            run_options["output"] = url
-            stack.callback(delete_temporary, url)
+        if not run_options.get("output") and (shared := _shared_temporary_url(options)).url:
+            run_options["output"] = shared.url
+            stack.enter_context(leased(shared.url, ttl_ms=shared.ttl_ms))
         run_options["output"] = run_options.get("output") or stack.enter_context(temporary_output())
         yield run_options
 
 
-def _shared_temporary_url(options: CollectOptions) -> str:
+def _shared_temporary_url(options: CollectOptions) -> TemporaryUrl:
     """Return a new output below `output.temporary_url` if the workers may be on other machines, or else ""."""
     from jobrunner.client.launch.run import open_cluster
 
@@ -282,10 +345,11 @@ def _shared_temporary_url(options: CollectOptions) -> str:
         from jobrunner.client.remote.client import remote_cluster
 
         with open_cluster(options) as client:
-            return remote_cluster(client).connection.call(NewTemporaryUrl(), TemporaryUrl).url
-    if options.get("ray") and (root := checked_settings(options.get("settings")).output.temporary_url):
-        return new_temporary_url(root, "ray", time.time_ns() // 1_000_000)
-    return ""
+            return remote_cluster(client).connection.call(NewTemporaryUrl(), TemporaryUrl)
+    if options.get("ray") and (section := checked_settings(options.get("settings")).output).temporary_url:
+        url = new_temporary_url(section.temporary_url, "ray", time.time_ns() // 1_000_000)
+        return TemporaryUrl(url, section.temporary_ttl_ms)
+    return TemporaryUrl("")
 
 
 def _run_by_size(job: Job, plan: ResolvedPlan, options: dict[str, Any]) -> JobResult:

@@ -39,6 +39,7 @@ DATASET_FIXES = {
     "unique": "distinct()",
     "where": "filter(expression)",
     "with_column": "with_columns(name=expression)",
+    **dict.fromkeys(("cache", "checkpoint", "persist"), "materialize(), and go on with the dataset that it returns"),
     **dict.fromkeys(("coalesce", "repartition"), _PARTITIONING),
     **dict.fromkeys(("pivot", "pivot_table"), f"groupby(key).{_PIVOT_EXAMPLE}"),
     **dict.fromkeys(("melt", "unpivot"), 'union() of one select(name=jr.lit("a"), value="a") for each column'),

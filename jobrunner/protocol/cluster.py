@@ -23,6 +23,7 @@ class NewTemporaryUrl(Message, frozen=True):
 
 class TemporaryUrl(Message, frozen=True):
     url: str  # "" if `output.temporary_url` is not set.
+    ttl_ms: int = 0  # The cluster's `output.temporary_ttl_ms`.
 
 
 class DrainWorker(Message, frozen=True):

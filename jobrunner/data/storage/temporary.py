@@ -3,12 +3,18 @@
     TEMPORARY_URL/jobrunner-result-CLUSTER-TIME-RANDOM/out
 
 Each output has its own parent directory, which also contains its staging files. Only such directories are deleted.
+A client that still needs an output keeps rewriting the file `lease` there.
 """
 
 import logging
 import re
 import secrets
 import shutil
+import threading
+from collections.abc import Iterator
+from contextlib import contextmanager
+from contextvars import copy_context
+from pathlib import Path
 
 from jobrunner.data.storage.urls import is_local, shown_url
 
@@ -16,6 +22,7 @@ logger = logging.getLogger(__name__)
 
 _OUTPUT_SUFFIX = re.compile(r"/jobrunner-result-(?P<cluster>\w+)-(?P<time_ms>\d+)-[0-9a-f]{16}/out\Z")
 _CLUSTER_CHARS = 12
+_RENEWALS_PER_TTL = 6
 
 
 def new_temporary_url(root: str, cluster_id: str, now_ms: int) -> str:
@@ -39,6 +46,56 @@ def list_temporary_urls(root: str, cluster_id: str, *, before_ms: int) -> list[s
         if match and match["cluster"] == cluster_id[:_CLUSTER_CHARS] and int(match["time_ms"]) < before_ms:
             urls.append(url)
     return urls
+
+
+@contextmanager
+def leased(url: str, *, ttl_ms: int) -> Iterator[None]:
+    """Keep the workers from deleting a temporary output during the block, and delete it afterwards."""
+    has_ended = threading.Event()
+
+    def keep_renewing() -> None:
+        while not has_ended.wait(ttl_ms / _RENEWALS_PER_TTL / 1000):
+            _renew_lease(url)
+
+    # The context has the storage options.
+    thread = threading.Thread(target=copy_context().run, args=[keep_renewing], name="result-lease", daemon=True)
+    thread.start()
+    try:
+        yield
+    finally:
+        has_ended.set()
+        thread.join()
+        delete_temporary(url)
+
+
+def _lease_url(url: str) -> str:
+    return f"{url.removesuffix('/out')}/lease"
+
+
+def _renew_lease(url: str) -> None:
+    from jobrunner.data.storage.capabilities import open_store
+
+    try:
+        if is_local(url):
+            Path(_lease_url(url)).touch()
+        else:
+            store, path = open_store(_lease_url(url))
+            store.put(path, b"")
+    except FileNotFoundError:
+        # The job has not created its directory yet.
+        pass
+    except OSError as error:
+        logger.warning("cannot renew the lease of %s: %s", shown_url(url), shown_url(str(error)))
+
+
+def is_leased(url: str, *, since_ms: int) -> bool:
+    """Return whether the client of a temporary output has renewed its lease since then. Raises OSError."""
+    from jobrunner.data.storage.filesystem import stat_input
+
+    try:
+        return stat_input(_lease_url(url)).mtime_ns // 1_000_000 >= since_ms
+    except FileNotFoundError:
+        return False
 
 
 def delete_temporary(url: str) -> None:

@@ -19,6 +19,7 @@ from jobrunner.data.formats.registry import is_database, is_transactional, outpu
 from jobrunner.data.storage.filesystem import storage_errors
 from jobrunner.dataset import nodes
 from jobrunner.dataset.checks import BatchFindings, CheckVerdict, RecordCounter, RecordFindings, RowCounter
+from jobrunner.dataset.materialized import EncodeBatches, EncodeRecords
 from jobrunner.dataset.nodes import joins_of, output_of
 from jobrunner.dataset.operators import BatchesToCount, BatchesToOutput, Operator, ToCount, ToLines, ToOutput, ToPickles
 from jobrunner.dataset.plan import Node, OrderUse, is_limit, ordered_nodes, summary, topological
@@ -40,7 +41,7 @@ from jobrunner.support.spec.error_policy import ErrorPolicy
 if TYPE_CHECKING:
     from jobrunner.dataset.planning.on_tables import TablePlanner, TypedBranches
 
-Sink = Literal["rows", "lines", "count", "pickles"]  # What the output receives.
+Sink = Literal["rows", "lines", "count", "pickles", "encoded"]  # What the output receives.
 
 FUSED_OPERATORS_MAX = 100  # Each operator adds a few frames to the task's call stack.
 _SHOWN_COLUMNS = 40
@@ -50,6 +51,7 @@ class CompiledPlan(msgspec.Struct, frozen=True):
     graph: JobGraph
     notes: Mapping[str, Sequence[str]]  # For each stage, the lines that `explain` adds.
     optimized: ResolvedPlan
+    gives_batches: bool  # All records reach the output as record batches.
 
 
 @storage_errors("input")
@@ -59,6 +61,7 @@ def compile_plan(
     format: OutputFormat | str,
     *,
     is_collected: bool = False,
+    is_ordered: bool = False,
     parts: int | None = None,
     counts_rows: bool = False,
     table_columns: Mapping[str, pa.DataType] | None = None,
@@ -66,10 +69,13 @@ def compile_plan(
     """Optimize a plan, and return the stages that write its records. Raises SpecError.
 
     With `is_collected`, the records go to the submitter, and their order must not depend on the number of reducers.
+    `is_ordered` asks for that order too, but for any number of records.
     `parts` is the number of output files, if the user has chosen one. `counts_rows` adds a counter for `min_rows`.
     With `table_columns`, the output is a table with these columns, which takes further ones from the rows.
     """
-    compiler = Compiler(msgspec.structs.replace(plan, needs_result=sink != "count"), is_ordered=is_collected)
+    compiler = Compiler(
+        msgspec.structs.replace(plan, needs_result=sink != "count"), is_ordered=is_ordered or is_collected
+    )
     stages = compiler.stages
     result_schema = plan.result_schema()  # Called even for a count, because it rejects conflicting column metadata.
     schema = result_schema if sink == "rows" else None
@@ -103,13 +109,15 @@ def compile_plan(
         branches = list(map(compiler.with_plain_values, branches))
     elif format.row_schema() is None and not is_table:
         branches = with_known_types(branches, plan, existing={})
+
+    gives_batches = all(branch.gives_batches for branch in branches)
     for branch in branches:
-        stage = stages.close(branch.then(_last_operator(sink, branch)))
+        stage = stages.close(branch.then(_last_operator(sink, branch, all_give_batches=gives_batches)))
         stages.builder.write(stage, format=format, schema=schema)
     graph = stages.builder.build()
     graph = msgspec.structs.replace(graph, dataset_summary=summary(plan.root), operations=stages.operations(graph))
     check_loop_variables(graph.user_functions())
-    return CompiledPlan(graph, stages.notes, compiler.plan)
+    return CompiledPlan(graph, stages.notes, compiler.plan, gives_batches)
 
 
 def _with_row_policy(branches: Branches, plan: ResolvedPlan, format: OutputFormat) -> Branches:
@@ -140,7 +148,11 @@ def _output_branches(compiler: Compiler, parts: int | None, *, is_collected: boo
     return [compiler.stages.gather(compiler.stages.limit_fan_in(branches), tasks=int(parts == 1))]
 
 
-def _last_operator(sink: Sink, branch: Branch) -> Operator:
+def _last_operator(sink: Sink, branch: Branch, *, all_give_batches: bool) -> Operator:
+    # All parts of an encoded output must have the same form.
+    if sink == "encoded":
+        return EncodeBatches() if all_give_batches else EncodeRecords()
+
     on_records: dict[Sink, Operator] = {
         "rows": ToOutput(),
         "lines": ToLines(),

@@ -24,7 +24,8 @@ import dataclasses
 import io
 import pickle
 import sys
-from collections.abc import Callable, Sequence
+from collections import Counter
+from collections.abc import Callable, Mapping, Sequence
 from datetime import UTC, date, datetime, time, timedelta, timezone, tzinfo
 from decimal import Decimal
 from enum import Enum
@@ -484,3 +485,60 @@ class _GraphPickler(pickle._Pickler):
     def memoize(self, value: Any) -> None:
         if not _is_immutable(value.__class__):
             super().memoize(value)  # type: ignore[misc]
+
+
+# --- pickles for other jobs ------------------------------------------------------------------------------------------
+
+
+def portable_names(classes: Sequence[type]) -> dict[str, type]:
+    """Give a job's classes names that do not depend on its other classes, unless those have the same name."""
+    counts = Counter[str]()
+    named = {}
+    for cls in classes:
+        counts[cls.__qualname__] += 1
+        named[f"{cls.__qualname__} {counts[cls.__qualname__]}"] = cls
+    return named
+
+
+def _portable_class(name: str) -> NoReturn:
+    raise AssertionError(f"only load_portable() can find the class {name}")
+
+
+class PortablePickler(pickle.Pickler):
+    """A pickler for values that another job loads, which numbers its classes differently."""
+
+    def __init__(self) -> None:
+        self._written: list[bytes] = []
+        super().__init__(SimpleNamespace(write=self._written.append), 4)
+        self.dispatch_table = _dispatch_table()
+        self._names = {id(cls): name for name, cls in portable_names(_registered_classes).items()}
+
+    def reducer_override(self, value: object) -> Any:
+        if id(value) in self._names:
+            return _portable_class, (self._names[id(value)],)
+        return NotImplemented
+
+    def dumps(self, value: object) -> bytes:
+        """Return a complete pickle. Raises BadValue."""
+        self.clear_memo()
+        self._written.clear()
+        try:
+            self.dump(value)
+        except _PICKLING_ERRORS as error:
+            raise BadValue(f"value {_describe_value(value)} cannot be pickled: {error}") from error
+        return b"".join(self._written)
+
+
+class _PortableUnpickler(pickle.Unpickler):
+    classes: Mapping[str, type]
+
+    def find_class(self, module: str, name: str) -> Any:
+        found = super().find_class(module, name)
+        return self.classes.__getitem__ if found is _portable_class else found
+
+
+def load_portable(data: bytes, classes: Mapping[str, type]) -> object:
+    """Load a pickle of `PortablePickler`, given the `portable_names` of the classes of its job."""
+    unpickler = _PortableUnpickler(io.BytesIO(data))
+    unpickler.classes = classes
+    return unpickler.load()

@@ -612,7 +612,8 @@ class MasterServer:
             self._workers[peer.peer.identity] = peer
         if isinstance(message, NewTemporaryUrl):
             root = self.settings.output.temporary_url
-            return TemporaryUrl(root and new_temporary_url(root, self._config.cluster_id, self.wall_ms()))
+            url = root and new_temporary_url(root, self._config.cluster_id, self.wall_ms())
+            return TemporaryUrl(url, self.settings.output.temporary_ttl_ms)
         if isinstance(message, worker_protocol.GetBlobRecord):
             return await self._large_blobs.record(message)
         return await self._requests.handle(message)

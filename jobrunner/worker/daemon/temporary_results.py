@@ -4,7 +4,7 @@ import asyncio
 import logging
 
 from jobrunner.data.storage.options import StorageOptions
-from jobrunner.data.storage.temporary import delete_temporary, list_temporary_urls, temporary_name
+from jobrunner.data.storage.temporary import delete_temporary, is_leased, list_temporary_urls, temporary_name
 from jobrunner.data.storage.urls import shown_url
 from jobrunner.protocol.client import ListJobs
 from jobrunner.protocol.rpc.client import MasterClient
@@ -34,7 +34,7 @@ async def _delete_expired(masters: MasterClient, cluster_id: str, section: Outpu
     in_use = await _names_in_use(masters, since_ms=before_ms) if urls else set()
 
     for url in urls:
-        if temporary_name(url) not in in_use:
+        if temporary_name(url) not in in_use and not await asyncio.to_thread(is_leased, url, since_ms=before_ms):
             await asyncio.to_thread(delete_temporary, url)
 
 

@@ -164,7 +164,7 @@ if __name__ == "__main__":
     settings = {"ray.directory": f"{sys.argv[2]}/nodes/{{node}}", "cluster.start_timeout_ms": 120_000}
     options = {"ray": True, "masters": 1, "workers": 1, "slots": 1, "settings": settings}
     squares = jr.from_items(range(4)).map(lambda n: Square(n, n * n)).sort("square", descending=True)
-    assert squares.take(2, **options) == [Square(3, 9), Square(2, 4)]
+    assert squares.materialize(**options).take(2, **options) == [Square(3, 9), Square(2, 4)]
     squares.join(jr.from_items([{"number": 2}]), on="number").write_parquet(f"{sys.argv[2]}/out", **options)
 """
 

@@ -67,3 +67,37 @@ def test_workers_delete_the_result_of_a_killed_client_after_its_job(root: str, t
         (tmp_path / "go").touch()
         assert cluster.client.job(cluster.client.jobs()[0].id).ended(120).state == "committed"
         wait_until(lambda: sorted(directory.files("")) == foreign, what="the deletion of the result")
+
+
+MATERIALIZING_CLIENT = """
+import sys, jobrunner as jr
+
+numbers = jr.from_items([1, 2]).materialize(cluster=sys.argv[1])
+for _ in sys.stdin:
+    print(numbers.collect(cluster=sys.argv[1]), flush=True)
+"""
+
+
+@pytest.mark.extended
+@pytest.mark.parametrize("is_killed", [True, False])
+def test_materialized_result_stays_as_long_as_its_program(root: str, tmp_path: Path, is_killed: bool) -> None:
+    directory = open_directory(root)
+    settings = SETTINGS | {"output.temporary_url": root, "output.temporary_ttl_ms": 8000}
+    with cluster_for(tmp_path, settings, masters=1, workers=1) as cluster:
+        command = [sys.executable, "-c", MATERIALIZING_CLIENT, cluster.directory]
+        with subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True) as client:
+
+            def collected() -> str:
+                print(file=client.stdin, flush=True)
+                return client.stdout.readline()
+
+            assert collected() == "[1, 2]\n"
+            if is_killed:
+                later = f"{new_temporary_url('', cluster._cluster.cluster_id, time.time_ns() // 1_000_000)[1:]}/part"
+                directory.put(later, b"left")
+                wait_until(lambda: not directory.exists(later), what="a sweep of younger results")
+                assert collected() == "[1, 2]\n"
+
+                client.kill()
+                wait_until(lambda: not directory.files(""), what="the deletion of the result")
+        assert directory.files("") == []

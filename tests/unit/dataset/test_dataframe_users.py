@@ -56,6 +56,8 @@ def test_operation_agrees_with_polars(operation):
         ("(c('v') - c('v').shift()).over", "directly after shift()"),
         ("c('v').rolling_mean", "map_groups("),
         ("""c('k') + f"-{c('v')}" """, "jr.concat_str()"),
+        ("ds.cache", "materialize()"),
+        ("ds.persist", "materialize()"),
         ("ds.merge", "join("),
         ("ds.groupby('k').agg", "aggregate("),
         ("ds['v']", 'col("name")'),

@@ -1,0 +1,99 @@
+"""`materialize` computes a dataset once, and keeps its records, order and types until the program ends."""
+
+import os
+import subprocess
+import sys
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Any
+
+import pyarrow as pa
+import pytest
+
+import jobrunner as jr
+
+c = jr.col
+TABLE = pa.table({"n": pa.array(range(40), pa.int16()), "kind": pa.array(["a", None] * 20).dictionary_encode()})
+ROWS = jr.from_arrow(TABLE)
+ITEMS = jr.from_items([{"n": n} for n in range(40)])
+DATASETS = {
+    "sorted": ROWS.select("n").sort("n", descending=True),
+    "groups and a union": ROWS.groupby("n").aggregate(rows=jr.Count()).union(ROWS),
+    "no rows": ROWS.filter(c("n") < 0),
+    "batches without a schema": ROWS.map_batches(lambda batch: batch.select(["n"])),
+    "known types": ITEMS.with_columns(n=c("n").cast("float32")).sort("n", descending=True),
+    "no records": ITEMS.filter(c("n") < 0),
+}
+
+
+@pytest.mark.parametrize("name", DATASETS)
+def test_records_order_and_types_stay(name: str) -> None:
+    stored = DATASETS[name].materialize(inline=True, mappers=2, reducers=3)
+    found, expected = (rows.to_arrow(inline=True, slots=1) for rows in (stored, DATASETS[name]))
+
+    assert stored.schema == DATASETS[name].schema
+    assert (found.schema, found.to_pylist()) == (expected.schema, expected.to_pylist())
+
+
+def test_function_runs_once_and_its_local_classes_survive(tmp_path: Path) -> None:
+    @dataclass
+    class Sale:
+        cents: int
+
+    def parse(cents: int) -> Any:
+        (tmp_path / str(cents)).touch(exist_ok=False)
+        return Sale(cents) if cents else None
+
+    stored = jr.from_items(range(3)).map(parse).materialize(inline=True)
+    assert stored.collect(inline=True) == [None, Sale(1), Sale(2)]
+    assert stored.filter(lambda sale: isinstance(sale, Sale)).count(inline=True) == 2
+
+
+def test_incremental_source_is_refused(tmp_path: Path) -> None:
+    with pytest.raises(jr.SpecError, match="incremental=True"):
+        jr.read_csv(tmp_path, incremental=True).select("n").materialize()
+
+
+PROGRAM = """
+import dataclasses, os, sys
+import jobrunner as jr
+import helper
+
+@dataclasses.dataclass
+class Sale:
+    shop: object
+
+def parse(name):
+    return Sale(helper.shop(name))
+
+if __name__ == "__main__":
+    sales = jr.from_items(["north"]).map(parse).materialize()
+    assert sales.collect() == [parse("north")]
+    if sys.argv[1] == "die":
+        os.kill(os.getpid(), 9)
+"""
+HELPER = """
+import collections
+Shop = collections.namedtuple("Shop", "name")
+def shop(name):
+    return Shop(name)
+"""
+
+
+@pytest.mark.extended
+def test_files_go_at_the_end_of_the_program_or_with_the_next_one(tmp_path: Path) -> None:
+    (tmp_path / "program.py").write_text(PROGRAM)
+    (tmp_path / "helper.py").write_text(HELPER)
+    temporary = tmp_path / "tmp"
+    temporary.mkdir()
+
+    def run(ending: str) -> int:
+        environment = os.environ | {"TMPDIR": str(temporary)}
+        return subprocess.run(
+            [sys.executable, "program.py", ending], cwd=tmp_path, env=environment, check=False
+        ).returncode
+
+    assert run("die") == -9
+    assert list(temporary.glob("*/out/_SUCCESS"))
+    assert run("exit") == 0
+    assert not list(temporary.glob("*/out"))
