@@ -57,7 +57,6 @@ if TYPE_CHECKING:  # At run time, `__getattr__` imports each name on first use, 
     from jobrunner.dataset.dataset import Dataset, GroupedDataset
     from jobrunner.dataset.expressions.tree import (
         Expression,
-        apply,
         coalesce,
         col,
         concat_list,
@@ -72,6 +71,7 @@ if TYPE_CHECKING:  # At run time, `__getattr__` imports each name on first use, 
         struct,
         when,
     )
+    from jobrunner.dataset.expressions.user_functions import apply
     from jobrunner.dataset.sources import (
         from_arrow,
         from_items,
@@ -161,9 +161,10 @@ _NAMES_BY_MODULE = {
         "OutputBusy", "Refused", "SpecError", "TaskError", "Unavailable", "Unknown", "UnknownJob",
     ),
     "jobrunner.dataset.expressions.tree": (
-        "Expression", "apply", "coalesce", "col", "concat_list", "concat_str", "dense_rank", "from_epoch", "lit",
+        "Expression", "coalesce", "col", "concat_list", "concat_str", "dense_rank", "from_epoch", "lit",
         "max_horizontal", "min_horizontal", "rank", "row_number", "struct", "when",
     ),
+    "jobrunner.dataset.expressions.user_functions": ("apply",),
     "jobrunner.engine.functions.decorators": ("batch", "whole_split"),
     "jobrunner.engine.functions.reducers": (
         "Collect", "Count", "Distinct", "Each", "First", "Max", "Mean", "Min", "Quantile", "Std", "Sum", "TopK",

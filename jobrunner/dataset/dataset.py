@@ -51,7 +51,7 @@ from jobrunner.dataset.planning.schemas import resolve
 from jobrunner.dataset.spellings import DATASET_FIXES, GROUP_FIXES, join_advice, missing_attribute_error
 from jobrunner.dataset.windows import WindowColumns
 from jobrunner.engine.functions.rate_limit import RETRY_DELAY_S, CallLimits
-from jobrunner.engine.functions.reducers import BuiltinReducer, Reducer
+from jobrunner.engine.functions.reducers import BuiltinReducer, Reducer, WindowReducer
 from jobrunner.engine.functions.traits import is_async, is_batch, is_stage_function
 from jobrunner.engine.functions.user_function import short_name
 from jobrunner.engine.graph.limits import StepResources, check_call_limits, check_timeout, read_retry_delay
@@ -643,17 +643,7 @@ class Dataset(NoPublicConstructor, Generic[T]):
         elif on is None:
             raise SpecError('join() needs a key, as in on="id", or else how="cross" for all pairs')
 
-        left = parse_key("join", on)
-        right = left
-        if right_on is not None:
-            right = parse_key("join", right_on)
-        elif any(map(compares_columns, left.expressions)):
-            raise SpecError(
-                f"join: on= takes a key, not a condition such as {left}; name the column of each side, as in "
-                'on="customer_id", right_on="id", and filter() the result by any other condition'
-            )
-        if left.fields and right.fields and len(left.fields) != len(right.fields):
-            raise SpecError(f"join: on={left} and right_on={right} must have the same number of fields")
+        left, right = _join_keys(on, right_on)
         _check_join_options(how=how, broadcast=broadcast, suffix=suffix)
         keys = f"on={left}"
         if str(right) != str(left):
@@ -1544,6 +1534,8 @@ def _named_expressions(method: str, expressions: Mapping[str, object]) -> list[t
             named.append((name, value))
         elif isinstance(value, str):
             named.append((name, col(value)))
+        elif isinstance(value, Reducer) and not isinstance(value, WindowReducer):
+            raise SpecError(f"{method}: {value} is a reducer; use it in aggregate(), and join() the result to the rows")
         elif callable(value) and not isinstance(value, Reducer):
             _refuse_uncalled(method, value)
             fix = f'write {name}=apply({short_name(value)}, "column", type=...)'
@@ -1561,6 +1553,21 @@ def _refuse_uncalled(method: str, fn: object) -> None:
 
 def _whole_record_key(method: str) -> Key:
     return Key(method, (None,))  # The field None stands for the whole record.
+
+
+def _join_keys(on: object, right_on: object) -> tuple[Key, Key]:
+    left = parse_key("join", on)
+    right = left
+    if right_on is not None:
+        right = parse_key("join", right_on)
+    elif any(map(compares_columns, left.expressions)):
+        raise SpecError(
+            f"join: on= takes a key, not a condition such as {left}; name the column of each side, as in "
+            'on="customer_id", right_on="id", and filter() the result by any other condition'
+        )
+    if left.fields and right.fields and len(left.fields) != len(right.fields):
+        raise SpecError(f"join: on={left} and right_on={right} must have the same number of fields")
+    return left, right
 
 
 def _check_join_options(*, how: object, broadcast: object, suffix: object) -> None:

@@ -1,6 +1,7 @@
 """Expressions on the columns of a dataset, such as `col("price") * (1 - col("discount"))`.
 
     tree, arguments   what the user builds: plain values that ship with the job, and need no pyarrow
+    user_functions    the same for `apply`
     evaluation        the types and values of expressions for a record batch, and the rows in each `when` branch
     functions         one record for each function, with its kernel and its properties
       arithmetic, mathematics, comparisons, casts, hashing, calls   the kernels

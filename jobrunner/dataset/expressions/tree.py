@@ -12,7 +12,6 @@ thousands of columns is a tree of that depth, so code must not recurse into oper
 from __future__ import annotations
 
 import builtins
-import inspect
 import math
 import re
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
@@ -25,17 +24,11 @@ from typing import TYPE_CHECKING, Any, NoReturn
 import msgspec
 
 from jobrunner.dataset.expressions.arguments import (
-    BatchFormat,
-    check_batch_format,
     checked,
     literal_value,
     parse_type,
     shown_value,
 )
-from jobrunner.engine.functions.reducers import Reducer, WindowReducer
-from jobrunner.engine.functions.traits import is_async
-from jobrunner.engine.functions.user_function import short_name
-from jobrunner.engine.shipping.loop_variables import note_variables
 from jobrunner.support.errors import SpecError
 
 if TYPE_CHECKING:
@@ -146,8 +139,8 @@ class Expression(msgspec.Struct, frozen=True, eq=False):
         if checked("is_between", closed, str) not in _BOUND_OPERATORS:
             raise SpecError(f"is_between: closed= must be 'both', 'left', 'right' or 'none', not {closed!r}")
         above, below = _BOUND_OPERATORS[closed]
-        lower = _comparison(above, self, _column_or_value(lower_bound))
-        upper = _comparison(below, self, _column_or_value(upper_bound))
+        lower = _comparison(above, self, column_or_value(lower_bound))
+        upper = _comparison(below, self, column_or_value(upper_bound))
         return RangeCheck("&", (lower, upper), {"closed": closed})
 
     def cast(self, type: pa.DataType | builtins.str, *, strict: bool = True) -> Expression:
@@ -259,7 +252,7 @@ class Expression(msgspec.Struct, frozen=True, eq=False):
         cases: list[Expression] = []
         for symbol, bound in (("<", lower_bound), (">", upper_bound)):
             if bound is not None:
-                limit = _column_or_value(bound)
+                limit = column_or_value(bound)
                 cases += [Call(symbol, (self, limit)), limit]
         return CaseExpression("when", (*cases, self)) if cases else self
 
@@ -586,7 +579,7 @@ class CaseExpression(Call, frozen=True, eq=False):
             >>> jr.from_items([{"n": -3}]).select(x=jr.when(jr.col("n") > 0).then("n").otherwise(0)).collect()
             [{'x': 0}]
         """
-        return CaseExpression("when", (*self._open_cases("otherwise"), _column_or_value(statement)))
+        return CaseExpression("when", (*self._open_cases("otherwise"), column_or_value(statement)))
 
     def _open_cases(self, method: str) -> tuple[Expression, ...]:
         if len(self.operands) % 2:  # An unpaired last operand is the value of `otherwise`.
@@ -605,9 +598,10 @@ class FunctionCall(Call, frozen=True, eq=False):
     """The node for `apply`, which calls a user's function. The option "type" is the type of its results."""
 
     function: object = None
+    function_name: str = ""
 
     def _pieces(self) -> list[_Piece]:
-        return _shown_call("apply", [short_name(self.function), *self.operands])
+        return _shown_call("apply", [self.function_name, *self.operands])
 
 
 WindowKey = str | Expression | Sequence[str | Expression] | None
@@ -700,13 +694,13 @@ def _window_key(option: str, key: object) -> tuple[Expression, ...]:
     if not all(isinstance(field, str | Expression) for field in fields):
         allowed = "a column name, an expression such as jr.apply(function, ...), or a list of those"
         raise SpecError(f"over: {option}= must be {allowed}, not {key!r:.200}")
-    return tuple(map(_column_or_value, fields))
+    return tuple(map(column_or_value, fields))
 
 
-def reducer_function(reducer: WindowReducer) -> WindowFunction:
+def reducer_function(reducer_class: type, field: object) -> WindowFunction:
     """Return the window function for a reducer. Its field becomes an operand, where the planner can see it."""
-    operands = () if reducer.field is None else (_column_or_value(reducer.field),)
-    return WindowFunction(type(reducer).__name__, operands, {"reducer": type(reducer)})
+    operands = () if field is None else (column_or_value(field),)
+    return WindowFunction(reducer_class.__name__, operands, {"reducer": reducer_class})
 
 
 class WhenClause(msgspec.Struct, frozen=True, eq=False):
@@ -721,7 +715,7 @@ class WhenClause(msgspec.Struct, frozen=True, eq=False):
             >>> jr.from_items([{"n": 3}]).select(x=jr.when(jr.col("n") > 0).then(jr.lit("gain"))).collect()
             [{'x': 'gain'}]
         """
-        return CaseExpression("when", (*self._operands, _column_or_value(statement)))
+        return CaseExpression("when", (*self._operands, column_or_value(statement)))
 
     def __repr__(self) -> str:
         return f"when({self._operands[-1]}) without .then()"
@@ -1205,10 +1199,8 @@ def lit(value: object) -> Expression:
         >>> jr.from_items([{"n": 3}]).select(x=jr.lit("text")).collect()
         [{'x': 'text'}]
     """
-    if isinstance(value, Reducer):
-        fix = "use it in aggregate()"
-        if isinstance(value, WindowReducer):
-            fix += ", or add .over(key) to give each row the result for its key"
+    if hasattr(value, "over") and not isinstance(value, Expression):
+        fix = "use it in aggregate(), or add .over(key) to give each row the result for its key"
         raise SpecError(f"{value} is a reducer, not an expression; {fix}")
     return Literal(literal_value(value))
 
@@ -1283,7 +1275,7 @@ def from_epoch(column: Expression | str, time_unit: str = "s") -> Expression:
         >>> jr.from_items([{"n": 86400}]).select(x=jr.from_epoch("n")).collect()
         [{'x': datetime.datetime(1970, 1, 2, 0, 0)}]
     """
-    return Call("from_epoch", (_column_or_value(column),), {"time_unit": _epoch_unit("from_epoch", time_unit)})
+    return Call("from_epoch", (column_or_value(column),), {"time_unit": _epoch_unit("from_epoch", time_unit)})
 
 
 def struct(*columns: Expression | str | Sequence[Expression | str], **named: object) -> Expression:
@@ -1295,7 +1287,7 @@ def struct(*columns: Expression | str | Sequence[Expression | str], **named: obj
     """
     if len(columns) == 1 and isinstance(columns[0], list | tuple):
         columns = tuple(columns[0])
-    operands = tuple(map(_column_or_value, (*columns, *named.values())))
+    operands = tuple(map(column_or_value, (*columns, *named.values())))
     names = (*map(_field_name, operands[: len(columns)]), *named)
     if not names or len(set(names)) < len(names):
         raise SpecError(f"struct() needs one or more fields with different names, not {list(names)}")
@@ -1358,56 +1350,13 @@ def dense_rank() -> WindowFunction:
     return WindowFunction("dense_rank", ())
 
 
-def apply(
-    fn: Callable[..., object],
-    *columns: Expression | str,
-    type: pa.DataType | str | None = None,
-    batch_format: BatchFormat | None = None,
-) -> Expression:
-    """Call a Python function for each row, or for whole columns.
-
-    Args:
-        fn: A function, or a callable object or class, which may have `setup_slot()`. It must not be async or yield.
-        *columns: The names or expressions whose values, including None, are the arguments of `fn`. Only these are
-            converted to Python.
-        type: The pyarrow type of the results, or its alias. It is required. A result that does not fit fails the job.
-        batch_format: With "polars" or "pandas", `fn` gets a series for each column, and returns one of the same length.
-            With "arrow" or "numpy", those are arrays. A call has any part of the rows, so `fn` must not combine rows.
-
-    Examples:
-        >>> jr.from_items([{"n": 255}]).select(x=jr.apply(hex, "n", type="string")).collect()
-        [{'x': '0xff'}]
-    """
-    if not callable(fn):
-        raise SpecError(f"apply() takes a function, followed by its columns, not {fn!r:.200}")
-    if is_async(fn):
-        raise SpecError(f"apply: {short_name(fn)} is async; pass it to map() instead")
-    if inspect.isgeneratorfunction(fn):
-        raise SpecError(f"apply: {short_name(fn)} yields; return a list, and explode() the column")
-    if hasattr(fn, "setup") or hasattr(fn, "close"):
-        raise SpecError(f"apply: {short_name(fn)} has setup() or close(); use setup_slot(), or pass it to map()")
-    if type is None:
-        raise SpecError(f'apply: name the type of the results of {short_name(fn)}, as in type="string"')
-
-    options = {"type": parse_type("apply", type)}
-    if batch_format is not None:
-        check_batch_format("apply", batch_format)
-        if not columns:
-            raise SpecError("apply: batch_format= needs at least one column")
-        options["batch_format"] = batch_format
-
-    # Record the loop variables that `fn` uses, to detect whether they change before the run.
-    note_variables(fn)
-    return FunctionCall("apply", tuple(map(_column_or_value, columns)), options, fn)
-
-
 def _combination(name: str, expressions: Sequence[object], **options: object) -> Expression:
     """Return the call of a function that takes several operands, or one list of them."""
     if len(expressions) == 1 and isinstance(expressions[0], list | tuple):
         expressions = expressions[0]
     if not expressions:
         raise SpecError(f"{name}() needs at least one column name, expression or constant")
-    return Call(name, tuple(map(_column_or_value, expressions)), options)
+    return Call(name, tuple(map(column_or_value, expressions)), options)
 
 
 def _strictness(method: str, strict: bool) -> dict[str, bool]:
@@ -1433,7 +1382,7 @@ def _as_expression(operand: object) -> Expression:
     return lit(operand)
 
 
-def _column_or_value(operand: object) -> Expression:
+def column_or_value(operand: object) -> Expression:
     if isinstance(operand, str):
         return col(operand)
     return _as_expression(operand)
@@ -1449,7 +1398,7 @@ def _comparison(symbol: str, left: Expression, right: Expression) -> Expression:
 def _all_of(predicates: tuple[object, ...]) -> Expression:
     if not predicates:
         raise SpecError("when() needs at least one condition")
-    return reduce(and_, map(_column_or_value, predicates))
+    return reduce(and_, map(column_or_value, predicates))
 
 
 # --- taking an expression apart --------------------------------------------------------------------------------------

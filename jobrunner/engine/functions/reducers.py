@@ -145,7 +145,8 @@ class WindowReducer(FieldReducer, frozen=True):
             >>> rows.select(x=jr.Sum("n").over("user")).to_arrow().to_pydict()
             {'x': [10, 10, 7]}
         """
-        return tree.reducer_function(self).over(partition_by, order_by=order_by, descending=descending)
+        function = tree.reducer_function(type(self), self.field)
+        return function.over(partition_by, order_by=order_by, descending=descending)
 
 
 def _check_field(reducer: "FieldReducer | TopK | Collect | Quantile") -> None:
