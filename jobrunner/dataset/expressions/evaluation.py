@@ -260,13 +260,17 @@ class Evaluator:
                 check_type(operand.type)
 
         operands = [operand if isinstance(operand, DeferredArray) else to_plain(operand) for operand in inputs]
-        if len(operands) == 2:
-            for position, node in enumerate(call.operands):
-                if isinstance(node, Literal) and isinstance(node.value, float):
-                    value = adapt_constant(node.value, [operands[1 - position].type])
-                    if call.name in COMPARISONS:
-                        value = round_for_comparison(value, inputs[1 - position].type)
-                    operands[position] = self._constant(value, rows)
+        floats = {
+            position: node.value
+            for position, node in enumerate(call.operands)
+            if isinstance(node, Literal) and isinstance(node.value, float)
+        }
+        for position, written in floats.items():
+            other_types = [operand.type for other, operand in enumerate(operands) if other not in floats]
+            value = adapt_constant(written, other_types)
+            if call.name in COMPARISONS:
+                value = round_for_comparison(value, inputs[1 - position].type)
+            operands[position] = self._constant(value, rows)
         return operands
 
     def _call(self, call: Call, operands: list[Operand], rows: _RowSelection) -> Operand:

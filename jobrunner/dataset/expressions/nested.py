@@ -19,7 +19,7 @@ from jobrunner.data.columns.arrow import (
     validity_bitmap,
 )
 from jobrunner.data.columns.conversion import as_list, child_arrays
-from jobrunner.data.columns.types import ColumnTypeError, Family, family, is_list
+from jobrunner.data.columns.types import ColumnTypeError, Family, contains_type, family, is_list
 from jobrunner.data.formats.values.json_columns import json_column
 from jobrunner.dataset.expressions.arrays import (
     both_valid,
@@ -196,6 +196,9 @@ def map_get(array: pa.Array, key: pa.Array) -> pa.Array:
 
 def json_decode(array: pa.Array, *, type: pa.DataType) -> pa.Array:
     """Parse JSON with the decoder and the conversions of `read_json`."""
+    if type.num_fields and contains_type(type, pa.types.is_decimal):
+        raise Mismatch("a nested decimal cannot be decoded; decode it as float64 or string, and cast() that field")
+
     decoder = msgspec.json.Decoder(float_hook=str if pa.types.is_decimal(type) else None)
 
     def decode(texts: pa.Array) -> pa.Array:

@@ -176,3 +176,9 @@ def test_struct_in_types_may_name_some_fields(tmp_path: Path) -> None:
     assert jr.read_json(path, types=types, columns=["data"]).collect() == [{"data": {"a": 1}}]
     with pytest.raises(jr.JobrunnerError, match="no such field"):
         jr.read_json(path, schema=types).collect()
+
+
+def test_decimals_stay_exact_or_are_refused() -> None:
+    assert values_of(jr.max_horizontal("decimal", 0.1, 0), ROWS[1:3]) == [Decimal("0.1"), ROWS["decimal"][2].as_py()]
+    with pytest.raises(jr.SpecError, match="a nested decimal"):
+        values_of(c("text").str.json_decode(pa.list_(pa.decimal128(5, 2)), strict=False), ROWS)
