@@ -43,7 +43,7 @@ class MapWholeGroups(MapGroups, frozen=True):
     def items_in(self, result: object) -> Iterator[pa.RecordBatch]:
         if is_table(result):
             yield from batches_in(result, self.result_schema, method=self.method)
-        elif isinstance(result, GeneratorType | chain):
+        elif isinstance(result, GeneratorType | chain | list):
             for are_frames, items in groupby(result, is_frame):
                 if are_frames:
                     yield from chain.from_iterable(map(self.items_in, items))

@@ -78,7 +78,11 @@ def test_group_function_may_give_rows_tables_or_nothing() -> None:
         yield {"n": 0}
         yield table.select(["n"])
 
-    for function, expected in [(both, [0, 2, 0, 3, 1]), (lambda key, table: key and {"n": len(table)}, [2])]:
+    for function, expected in [
+        (both, [0, 2, 0, 3, 1]),
+        (lambda key, table: [table.select(["n"])], [2, 3, 1]),
+        (lambda key, table: key and {"n": len(table)}, [2]),
+    ]:
         rows = ROWS.groupby("key").map_groups(function, batch_format="arrow").collect(inline=True)
         assert rows == [{"n": n} for n in expected]
 
