@@ -45,7 +45,8 @@ if TYPE_CHECKING:  # At run time, `__getattr__` imports each name on first use, 
         ReadContext,
         RecordReader,
     )
-    from jobrunner.data.formats.lakehouse.formats import Delta, Iceberg
+    from jobrunner.data.formats.lakehouse.delta import Delta
+    from jobrunner.data.formats.lakehouse.iceberg import Iceberg
     from jobrunner.data.formats.outputs import OutputFormat, RecordWriter, RowWriter
     from jobrunner.data.formats.tabular.arrow_ipc import Arrow
     from jobrunner.data.formats.tabular.avro import Avro
@@ -179,7 +180,8 @@ _NAMES_BY_MODULE = {
         "ByteRange", "FileInputFormat", "InputFormat", "InputSplit", "ReadContext", "RecordReader",
     ),
     "jobrunner.data.formats.textual.jsonl": ("JsonLines",),
-    "jobrunner.data.formats.lakehouse.formats": ("Delta", "Iceberg"),
+    "jobrunner.data.formats.lakehouse.delta": ("Delta",),
+    "jobrunner.data.formats.lakehouse.iceberg": ("Iceberg",),
     "jobrunner.data.formats.tabular.orc": ("Orc",),
     "jobrunner.data.formats.outputs": ("OutputFormat", "RecordWriter", "RowWriter"),
     "jobrunner.data.formats.tabular.parquet": ("Parquet",),

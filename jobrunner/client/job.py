@@ -415,7 +415,7 @@ class Job(JobDefinition):
                     f"outputs= cannot have the name {name!r}; "
                     f"a name consists of {OUTPUT_NAME_RULE}, and {MAIN_OUTPUT!r} and {BAD_RECORDS_NAME!r} are reserved"
                 )
-            if not format._writes_rows():
+            if not format.open_sink().writes_rows():
                 raise SpecError(
                     f"the output {name!r} has the format {type(format).__name__}, which writes only pairs; "
                     'use a format for rows, such as "jsonl" or "parquet"'
@@ -452,7 +452,7 @@ class Job(JobDefinition):
             if step.rate_limit is not None and self.rate_limit is not None:
                 raise SpecError("rate_limit= is given for both the job and a step; remove one of them")
         last_reduce = steps[-1].reduce
-        reason = main_format._rows_only_reason()
+        reason = main_format.open_sink().rows_only_reason()
         if reason and isinstance(last_reduce, BuiltinReducer | Each):
             fix = "a reduce function that yields rows, or a further step whose map turns each pair into a row"
             raise SpecError(f"reduce={last_reduce} gives (key, value) pairs, but {reason}; use {fix}")
@@ -507,8 +507,9 @@ def changed_job(job: Job, **changes: Any) -> Job:
 def _check_dataset_options(graph: JobGraph, format: OutputFormat) -> None:
     if graph.dataset_summary:  # Only a dataset has a summary, and it may use the options below.
         return
-    refuse_policy(format._row_policy(), "in the output_format of a Job; use a dataset's write_delta or write_iceberg")
-    if format._merge_rule() is None:
+    sink = format.open_sink()
+    refuse_policy(sink.row_policy(), "in the output_format of a Job; use a dataset's write_delta or write_iceberg")
+    if sink.merge_rule() is None:
         return
     fix = f'write jr.read_json(...).flat_map(function).to_job(jr.{type(format).__name__}(mode="merge", on=...))'
     raise SpecError(f'only a dataset can be written with mode="merge"; {fix}')

@@ -27,6 +27,8 @@ from jobrunner.support.spec.plan_values import CommitPlan, FileMode, OutputTarge
 from jobrunner.support.spelling import option
 
 if TYPE_CHECKING:  # Workers run only a job's steps, so validation and maintenance are imported on demand.
+    import pyarrow as pa
+
     from jobrunner.commit.reader import VerifyReport
     from jobrunner.commit.recovery import ManifestLocation, OutputLocation
 
@@ -42,6 +44,13 @@ class OutputRequest(msgspec.Struct, frozen=True):
     is_trial: bool = False  # The job has a `limit`, so it reads only the first records of each source.
     schema: str = ""  # The serialized Arrow schema of the job's rows, if it is known.
     needs_lock: bool = False  # Only the holder of an external lock may publish, so the submitter must not.
+
+
+class ExistingColumns(msgspec.Struct, frozen=True):
+    """The columns that a job's rows must fit."""
+
+    types: "dict[str, pa.DataType]" = {}
+    can_grow: bool = False  # The output is a table that takes further columns from the rows.
 
 
 class OutputCommitter(ABC):
@@ -70,6 +79,11 @@ class OutputCommitter(ABC):
     def prefetch_calls(cls, request: OutputRequest) -> list[Callable[[], object]]:
         """Return slow calls to start in the background. Their results are cached, and `validate` reuses them."""
         return []
+
+    @classmethod
+    def existing_columns(cls, request: OutputRequest) -> ExistingColumns:
+        """Return the columns of the output table, which guide how a dataset reads its files. Raises SpecError."""
+        return ExistingColumns()
 
     @classmethod
     @abstractmethod

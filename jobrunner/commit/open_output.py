@@ -2,13 +2,15 @@
 
 import os
 import sys
+from typing import TYPE_CHECKING
 
 from jobrunner.commit import reader
 from jobrunner.commit.bad_records import KeptRecords
 from jobrunner.commit.reader import NoOutput, Output
+from jobrunner.commit.registry import TABLE
 from jobrunner.data.formats.database.address import is_database_url
 from jobrunner.data.formats.outputs import OutputFormat
-from jobrunner.data.formats.registry import is_table
+from jobrunner.data.formats.registry import resolve_format
 from jobrunner.data.storage.filesystem import storage_errors
 from jobrunner.data.storage.options import DEFAULT_STORAGE, StorageOptions, current_storage
 from jobrunner.data.storage.urls import is_local, shown_url
@@ -16,6 +18,9 @@ from jobrunner.protocol.default_options import configured_options
 from jobrunner.protocol.values import BAD_RECORDS_NAME, MAIN_OUTPUT
 from jobrunner.support.errors import SpecError
 from jobrunner.support.public_calls import public_call
+
+if TYPE_CHECKING:
+    from jobrunner.data.formats.lakehouse.formats import LakehouseFormat
 
 # An audit event for reads that Python's own audit events miss. A resumed job reruns any task that raised this event.
 _UNTRACKED_READ_EVENT = "jobrunner.unobserved_output"
@@ -25,7 +30,7 @@ _UNTRACKED_READ_EVENT = "jobrunner.unobserved_output"
 def open_output(
     url: str | os.PathLike[str], *, name: str = MAIN_OUTPUT, format: OutputFormat | str | None = None
 ) -> Output:
-    """Open the committed output of a job, or the current snapshot of a Delta or Iceberg table.
+    """Open the committed output of a job, or the current snapshot of a table, such as a Delta table.
 
     It is read with the `storage.config_dir` that `configure` has set at the time of this call.
 
@@ -68,8 +73,9 @@ def _open(url: str, name: str, format: OutputFormat | str | None) -> Output:
         raise SpecError("the output is a table in a database; read it with read_database(url, table=...)")
     if not is_local(url):
         sys.audit(_UNTRACKED_READ_EVENT, url)
-    if is_table(format):
-        table = _open_table(url, name, format)
+    resolved = None if format is None else resolve_format("output_format", format, OutputFormat)
+    if resolved is not None and resolved.open_sink().committer == TABLE:
+        table = _open_table(url, name, resolved)
     else:
         try:
             return _open_directory(url, name, format)
@@ -89,11 +95,9 @@ def _open_directory(url: str, name: str, format: OutputFormat | str | None) -> O
     return KeptRecords(output.url, [output._manifest])
 
 
-def _open_table(url: str, name: str, format: OutputFormat | str | None) -> Output | None:
-    from jobrunner.commit.lakehouse.maintenance import open_kept_records, open_table_output
+def _open_table(url: str, name: str, format: "LakehouseFormat | None") -> Output | None:
+    from jobrunner.commit.lakehouse.reading import open_table_output
 
     sys.audit(_UNTRACKED_READ_EVENT, url)
     with storage_errors(f"{url} cannot be read", brief=True):
-        if name == BAD_RECORDS_NAME:
-            return open_kept_records(url, format)
-        return open_table_output(url, format)
+        return open_table_output(url, name, format)

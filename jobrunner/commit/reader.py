@@ -187,7 +187,9 @@ class Output(NoPublicConstructor):
         format = self.format
         if format is None or _matches_recorded_text_format(format, self._manifest, parts[0]):
             format = _format_of(self._manifest, parts[0])
-        cannot_hold_rows = self.columns is not None and not format._writes_rows()  # Such rows are stored as JSON lines.
+        cannot_hold_rows = (
+            self.columns is not None and not format.open_sink().writes_rows()
+        )  # Such rows are stored as JSON lines.
         if cannot_hold_rows:
             return output_format("jsonl")
         return format
@@ -201,14 +203,14 @@ class Output(NoPublicConstructor):
 
     def _records(self, format: OutputFormat, part: Part) -> Iterator[object]:
         if part.records:
-            return self._storage.iterate(format._read_back(self._stored_part(part, {})))
+            return self._storage.iterate(format.open_sink().read_back(self._stored_part(part, {})))
         return self._verify_empty(part)
 
     def _rows(self, format: OutputFormat, part: Part, columns: dict[str, ColumnType]) -> Iterator[object]:
         if not part.records:
             return self._verify_empty(part)
         defaults = dict.fromkeys(columns) | _partition_values(part, columns)
-        rows = self._storage.iterate(format._read_rows(self._stored_part(part, columns)))
+        rows = self._storage.iterate(format.open_sink().read_rows(self._stored_part(part, columns)))
         return (defaults | row if type(row) is dict else row for row in rows)
 
     def _verify_empty(self, part: Part) -> Iterator[object]:
@@ -238,7 +240,7 @@ class Output(NoPublicConstructor):
     def _batches(
         self, format: OutputFormat, part: Part, columns: dict[str, ColumnType], schema: "pa.Schema"
     ) -> Iterator["pa.RecordBatch"]:
-        read_batches = format._batch_reader()
+        read_batches = format.open_sink().batch_reader()
         if read_batches is None:
             rows = self._rows(format, part, columns)
             while chunk := list(islice(rows, _BATCH_ROWS)):
@@ -289,7 +291,7 @@ class Output(NoPublicConstructor):
         options = {"format": None, "filesystem": filesystem, **options}
         if options["format"] is None:
             options["format"] = self._pyarrow_dataset_format(first, columns)
-        if "schema" not in options and not (columns and self._format()._shares_schema):
+        if "schema" not in options and not (columns and self._format().open_sink().shares_schema):
             options["schema"] = _arrow_schema(paths, options, columns or {})
         dataset = pyarrow.dataset.dataset(paths, **options)
         if columns and "=" in first.name:
@@ -297,7 +299,7 @@ class Output(NoPublicConstructor):
         return dataset
 
     def _pyarrow_dataset_format(self, part: Part, columns: dict[str, ColumnType] | None) -> "ds.FileFormat | str":
-        file_format = self._format()._pyarrow_dataset_format(columns)
+        file_format = self._format().open_sink().pyarrow_dataset_format(columns)
         if file_format is None:
             raise SpecError(f"{shown_url(self.url)}: Arrow cannot read {part.name}; pass format=, or use open(part)")
         return file_format
@@ -565,7 +567,7 @@ def _has_line_per_record(manifest: Manifest, part: Part) -> bool:
     if entry is None or entry.type not in BUILT_IN:
         return False
     try:
-        return stored_format(entry, part.name)._has_line_per_record
+        return stored_format(entry, part.name).open_sink().has_line_per_record
     except SpecError:
         return False
 

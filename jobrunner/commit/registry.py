@@ -10,8 +10,8 @@ from jobrunner.support.errors import SpecError
 from jobrunner.support.spec.plan_values import CommitPlan
 
 BUILT_IN = ("directory", "rename", "multipart", "move", "manifest")  # A URL's default is the first that supports it.
-TABLE = "table"  # For Delta and Iceberg. The output format selects it.
-DATABASE = "database"  # For PostgreSQL and SQLite. The output format selects it too.
+TABLE = "table"  # For table formats, such as Delta. The format's sink selects it.
+DATABASE = "database"  # For PostgreSQL and SQLite. The sink selects it too.
 
 # The module and class of each committer that is imported on demand. Local outputs need none of them.
 _ON_DEMAND = {

@@ -25,9 +25,16 @@ from jobrunner.compat.lines import (
 )
 from jobrunner.data.formats.binary.sequence import SequenceFile, read_header
 from jobrunner.data.formats.detection import HEAD_BYTES, detect_content
-from jobrunner.data.formats.inputs import ByteRange, FileInputFormat, ReadContext, RecordReader, SeekingFormat
+from jobrunner.data.formats.inputs import (
+    ByteRange,
+    FileInputFormat,
+    FileSource,
+    ReadContext,
+    RecordReader,
+    SeekingFormat,
+)
 from jobrunner.data.formats.lazy_imports import arrow, np, pa
-from jobrunner.data.formats.textual.lines import BatchReader, LineFormat
+from jobrunner.data.formats.textual.lines import BatchReader, LineFormat, LineSource
 from jobrunner.data.storage.filesystem import open_input, read_exactly, read_head
 from jobrunner.data.storage.urls import shown_url
 from jobrunner.support.errors import BadInput, SpecError
@@ -71,21 +78,27 @@ class TextLines(msgspec.Struct, LineFormat, frozen=True, kw_only=True):
     split_bytes_min: int = 1
     encoding: str = ""
 
-    @property
-    def _allows_splits(self) -> bool:
-        return not self.delimiter
-
-    @property
-    def _chooses_splits(self) -> bool:
-        # If True, `_split_starts` overrides the planner's choice of splits.
-        return not self.combines_files
-
     def read(self, stream: BinaryIO, byte_range: ByteRange) -> RecordReader:
         return _TextReader(stream, byte_range, self)
 
-    def _split_starts(self, file: InputFile, context: ReadContext) -> Sequence[int]:
-        if not self.lines_per_task:
-            return _equal_starts(file, context.split_bytes, self.split_bytes_min)
+    def open_source(self) -> LineSource:
+        return _TextLinesSource(self)
+
+
+class _TextLinesSource(LineSource):
+    format: TextLines
+
+    @property
+    def allows_splits(self) -> bool:
+        return not self.format.delimiter
+
+    @property
+    def chooses_splits(self) -> bool:
+        return not self.format.combines_files
+
+    def split_starts(self, file: InputFile, context: ReadContext) -> Sequence[int]:
+        if not self.format.lines_per_task:
+            return _equal_starts(file, context.split_bytes, self.format.split_bytes_min)
         head = read_head(file.url, HEAD_BYTES) if file.bytes >= 0 else None
         if head is None or not detect_content(head, file.url, encoding=context.encoding).is_splittable:
             raise SpecError(f"NLineInputFormat cannot read {shown_url(file.url)}, which is not uncompressed UTF-8")
@@ -96,8 +109,8 @@ class TextLines(msgspec.Struct, LineFormat, frozen=True, kw_only=True):
             while data := read_exactly(stream, _SCAN_BYTES):
                 ends = [position + match.end() for match in re.finditer(b"\n", data)]
                 # The first of these lines that completes a task.
-                first = -(lines + 1) % self.lines_per_task
-                starts += ends[first :: self.lines_per_task]
+                first = -(lines + 1) % self.format.lines_per_task
+                starts += ends[first :: self.format.lines_per_task]
                 position += len(data)
                 lines += len(ends)
         return [start for start in starts if start < file.bytes]
@@ -179,7 +192,6 @@ class SequenceLines(msgspec.Struct, SeekingFormat, frozen=True, kw_only=True):
     as_text: bool
     split_bytes_min: int = 1
 
-    _chooses_splits = True
     head_bytes = SequenceFile.head_bytes
     description = SequenceFile.description
 
@@ -188,9 +200,6 @@ class SequenceLines(msgspec.Struct, SeekingFormat, frozen=True, kw_only=True):
 
     def partition_columns(self, file: InputFile) -> dict[str, str]:
         return {}
-
-    def _split_starts(self, file: InputFile, context: ReadContext) -> Sequence[int]:
-        return _equal_starts(file, context.split_bytes, self.split_bytes_min)
 
     def read(self, stream: BinaryIO, byte_range: ByteRange) -> Iterator[pa.RecordBatch]:
         header = read_header(stream)
@@ -228,19 +237,36 @@ class SequenceLines(msgspec.Struct, SeekingFormat, frozen=True, kw_only=True):
             value = str(value).lower()
         return str(value).encode("utf-8", "surrogateescape")
 
+    def open_source(self) -> FileSource:
+        return _SequenceLinesSource(self)
+
+
+class _SequenceLinesSource(FileSource):
+    format: SequenceLines
+    chooses_splits = True
+
+    def split_starts(self, file: InputFile, context: ReadContext) -> Sequence[int]:
+        return _equal_starts(file, context.split_bytes, self.format.split_bytes_min)
+
 
 class UnreadFiles(msgspec.Struct, FileInputFormat, frozen=True):
     """A format that gives each file a task but reads nothing, because the mapper opens the file itself."""
 
-    _chooses_splits = True
     decompress = False
     head_bytes = 0
 
     def check_files(self, files: Sequence[InputFile], context: ReadContext) -> set[int]:
         return set()  # The indices of the files that cannot be split.
 
-    def _split_starts(self, file: InputFile, context: ReadContext) -> Sequence[int]:
-        return [0]
-
     def read(self, stream: BinaryIO, byte_range: ByteRange) -> Iterable[pa.RecordBatch]:
         return ()
+
+    def open_source(self) -> FileSource:
+        return _UnreadFilesSource(self)
+
+
+class _UnreadFilesSource(FileSource):
+    chooses_splits = True
+
+    def split_starts(self, file: InputFile, context: ReadContext) -> Sequence[int]:
+        return [0]

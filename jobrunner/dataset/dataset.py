@@ -12,7 +12,8 @@ from msgspec.structs import replace
 
 from jobrunner.client.job import Input, Job
 from jobrunner.data.formats.database.format import Database
-from jobrunner.data.formats.lakehouse.formats import Delta, Iceberg
+from jobrunner.data.formats.lakehouse.delta import Delta
+from jobrunner.data.formats.lakehouse.iceberg import Iceberg
 from jobrunner.data.formats.lakehouse.table import Mode, SchemaMode
 from jobrunner.data.formats.lazy_imports import pa
 from jobrunner.data.formats.outputs import OutputFormat

@@ -1,21 +1,14 @@
 """`skip_existing` is an anti join, which each run leaves out as long as its table does not exist."""
 
 import logging
-import os
 from collections.abc import Mapping
 
 from msgspec.structs import replace
 
-from jobrunner.data.formats.database.address import DatabaseError
-from jobrunner.data.formats.database.format import Database, input_relations
-from jobrunner.data.formats.lakehouse.formats import LakehouseFormat, input_addresses, planned_snapshot
-from jobrunner.data.formats.lakehouse.table import table_errors
 from jobrunner.data.formats.registry import input_format, require_extras
-from jobrunner.data.storage.urls import is_local
 from jobrunner.dataset.nodes import ReadNode, reads_of
 from jobrunner.dataset.plan import Node, rewritten, topological
 from jobrunner.protocol.run_options import parse_urls
-from jobrunner.support.errors import SpecError
 from jobrunner.support.settings.structs import Settings
 
 logger = logging.getLogger(__name__)
@@ -52,40 +45,4 @@ def _is_missing_table(read: ReadNode) -> bool:
     format = input_format(read.source.format)
     urls = parse_urls("input", read.source.urls)
     require_extras([format])
-    if isinstance(format, Database):
-        return _is_missing_in_database(format, urls)
-    if not isinstance(format, LakehouseFormat):
-        return False
-
-    for address in input_addresses(format, urls):
-        with table_errors("read", address):
-            if planned_snapshot(address) is not None:
-                return False
-            if address.kind == "delta" and is_local(address.name):
-                _refuse_other_files(address.name)
-    return True
-
-
-def _refuse_other_files(directory: str) -> None:
-    """Raise SpecError if the directory has data in another format, whose rows would all be processed again."""
-    from jobrunner.commit.lakehouse.committer import is_foreign_name  # Lazy, because few runs need it.
-
-    names = os.listdir(directory) if os.path.isdir(directory) else []
-    if foreign_name := min(filter(is_foreign_name, names), default=""):
-        raise SpecError(
-            f"skip_existing: {directory} is neither a Delta table nor empty (it has {foreign_name}); "
-            "for another format, pass a dataset, such as jr.read_parquet(path)"
-        )
-
-
-def _is_missing_in_database(format: Database, urls: tuple[str, ...]) -> bool:
-    from jobrunner.data.formats.database.reading import open_source  # Lazy, because it imports pyarrow.
-
-    try:
-        with open_source(format._address, input_relations(format, urls)[0]) as source:
-            source.columns(format.columns)
-    except DatabaseError as error:
-        if not error.fields.get("is_missing"):
-            raise
-        return True
-    return False
+    return format.open_source().is_missing(urls)

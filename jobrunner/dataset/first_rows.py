@@ -9,7 +9,7 @@ import pyarrow as pa
 
 from jobrunner.client.job import Input
 from jobrunner.client.submission.input_check import check_directories
-from jobrunner.commit.lakehouse.maintenance import find_table
+from jobrunner.commit.lakehouse.discovery import find_table
 from jobrunner.commit.reader import NoOutput, Output, open_output
 from jobrunner.data.columns.rows import decode_arrow_schema
 from jobrunner.data.columns.types import ColumnTypeError

@@ -11,8 +11,8 @@ from msgspec.structs import replace
 
 from jobrunner.client.job import Input
 from jobrunner.data.formats.inputs import ExpectedColumns
-from jobrunner.data.formats.lazy_imports import pa, value_texts
-from jobrunner.data.formats.textual.jsonl import JsonLines
+from jobrunner.data.formats.lazy_imports import pa
+from jobrunner.data.formats.registry import input_format
 from jobrunner.dataset.expressions.arguments import BatchFormat
 from jobrunner.dataset.expressions.tree import (
     RANKS,
@@ -100,11 +100,7 @@ class ReadNode(Node, frozen=True, eq=False):
 
     def schema(self, inputs: Sequence[RowSchema]) -> RowSchema:
         """Return what is known without opening the source. If it has a `Scan`, that knows all columns."""
-        declared = self.source.format.types if type(self.source.format) is JsonLines else {}
-
-        # These two apply to the numbers at any depth of a field, so the field itself may have another type.
-        names = [name for name in declared if declared[name] not in ("int64", "float64")]
-        return RowSchema({name: value_texts.named_type(declared[name]) for name in names}, is_open=True)
+        return RowSchema(input_format(self.source.format).open_source().record_types(), is_open=True)
 
 
 # --- choosing and ordering rows --------------------------------------------------------------------------------------

@@ -25,6 +25,7 @@ from jobrunner.data.columns.fields import as_row
 from jobrunner.data.formats.lazy_imports import pa
 from jobrunner.data.formats.outputs import OutputFormat
 from jobrunner.data.formats.registry import input_format, is_built_in
+from jobrunner.data.formats.scans import UnreadableSourceError
 from jobrunner.data.formats.tabular.arrow_ipc import Arrow, ArrowStream
 from jobrunner.data.formats.textual.text import Text
 from jobrunner.data.storage.filesystem import storage_errors
@@ -41,8 +42,6 @@ from jobrunner.dataset.planning.compiler import FUSED_OPERATORS_MAX, CompiledPla
 from jobrunner.dataset.planning.deferred import DeferredPlan
 from jobrunner.dataset.planning.estimates import local_files
 from jobrunner.dataset.planning.schemas import ResolvedPlan, resolve
-from jobrunner.dataset.scans.factory import may_know_columns
-from jobrunner.dataset.scans.interface import UnreadableSourceError
 from jobrunner.dataset.small_queries import SMALL_BYTES_MAX, looks_large, needs_cluster, scanned_bytes, schemaless_bytes
 from jobrunner.engine.functions.pickling import load_rows, order_classes, register_classes
 from jobrunner.engine.functions.rate_limit import CallLimits
@@ -135,7 +134,7 @@ def _expecting_run(root: Node, options: Mapping[str, object]) -> AbstractContext
     formats = [input_format(node.source.format) for node in reads_of(root)]
     preload = ["jobrunner.dataset.operators", *(type(format).__module__ for format in formats if is_built_in(format))]
     urls = [node.source.urls for node in reads_of(root)]
-    if any(map(may_know_columns, formats)):
+    if any(format.open_source().may_know_columns for format in formats):
         preload.append("jobrunner.data.formats.projection")
         inputs = (source for node in topological(root) if not node.functions for source in node.inputs)
         if any(not source.inputs for source in inputs):

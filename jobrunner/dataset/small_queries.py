@@ -11,7 +11,8 @@ from contextlib import suppress
 
 from jobrunner.client.job import Job
 from jobrunner.client.submission.planning_lock import planning_lock
-from jobrunner.data.formats.registry import input_format, is_built_in, is_database
+from jobrunner.data.formats.inputs import FormatWrapper
+from jobrunner.data.formats.registry import input_format, is_built_in
 from jobrunner.data.formats.values.arrow_data import ArrowData
 from jobrunner.data.formats.values.items import Items
 from jobrunner.data.storage.urls import compression_of, is_local, is_object_store, local_path
@@ -46,7 +47,7 @@ def needs_cluster(root: Node, options: CollectOptions) -> bool:
         return True
     for node in reads_of(root):
         format = input_format(node.source.format)
-        if is_database(format) or not (is_built_in(format) or type(format) in (Items, ArrowData)):
+        if not format.open_source().pins_versions or not (is_built_in(format) or type(format) in (Items, ArrowData)):
             return True
     settings = checked_settings(options.get("settings"))
     has_cluster_settings = any(getattr(settings, name) != getattr(Settings(), name) for name in _CLUSTER_SECTIONS)
@@ -86,15 +87,15 @@ def _source_bytes(source: PrunedSource) -> int:
         return _TOO_LARGE_BYTES
     if source.size is not None:
         return opening_bytes + max(source.size.bytes // _TABLE_SPEEDUP, source.size.rows * _ROW_BYTES)
-    if listing := input_format(source.input.format)._scan_listing:
+    if listing := input_format(source.input.format).open_source().scan_listing:
         return sum(map(_input_bytes, listing.files))
     return _TOO_LARGE_BYTES
 
 
 def schemaless_bytes(job: Job, inputs: Iterable[PlannedInput]) -> int:
     """Return the cost, in bytes, of reading those sources of a planned job that have no schema."""
-    # A dataset wraps the format of each source that has a schema. `_underlying` is the unwrapped format.
-    is_scanned = [source.format._underlying is not source.format for source in graph_of(job).sources]
+    # A dataset wraps the format of each source that has a schema.
+    is_scanned = [isinstance(source.format, FormatWrapper) for source in graph_of(job).sources]
     return sum(_input_bytes(planned) for planned in inputs if not is_scanned[planned.source])
 
 

@@ -4,13 +4,12 @@ from collections.abc import Callable, Iterable, Mapping, Sequence
 from os import PathLike
 from typing import TYPE_CHECKING, Any, Literal, TypeVar, cast
 
-from msgspec.structs import replace
-
 from jobrunner.client.job import Input
 from jobrunner.data.formats.binary.whole_files import File, Files
 from jobrunner.data.formats.database.format import Database
 from jobrunner.data.formats.inputs import InputFormat
-from jobrunner.data.formats.lakehouse.formats import Delta, Iceberg
+from jobrunner.data.formats.lakehouse.delta import Delta
+from jobrunner.data.formats.lakehouse.iceberg import Iceberg
 from jobrunner.data.formats.options import with_hints
 from jobrunner.data.formats.registry import input_format
 from jobrunner.data.formats.schemas import SchemaLike, declared_schema
@@ -361,9 +360,9 @@ def read_database(
     if schema is not None:
         raise SpecError("schema= needs a function that connects; with a URL, the database's own types apply")
     format = Database(url, table=table, query=query, partition_on=partition_on, columns=names)
-    if not format._default_urls:
+    if not format.open_source().default_urls:
         raise SpecError("read_database() needs either table= or query=")
-    return _read("read_database", format._default_urls, format)
+    return _read("read_database", format.open_source().default_urls, format)
 
 
 @public_call
@@ -433,9 +432,7 @@ def _read(
     parsed_urls = parse_urls("urls", urls)
     if not parsed_urls:
         raise SpecError(f"{method}() needs at least one file, glob, directory or URL")
-    # Require type inference, so that files that cannot be sampled are not silently read as strings.
-    if type(format) is Csv and format.infer_types is None:
-        format = replace(format, infer_types=True)
+    format = format.open_source().for_dataset()
     first_url = shown_url(parsed_urls[0])
     if len(first_url) > _SHOWN_URL_CHARS:
         first_url = f"...{first_url[-_SHOWN_URL_CHARS:]}"

@@ -78,7 +78,7 @@ def check_input_format(
         return
     if is_splittable:
         _check_splits(format, url, records, text_bytes=0)
-    elif isinstance(format, LineFormat) and is_built_in(format) and format._allows_splits:
+    elif isinstance(format, LineFormat) and is_built_in(format) and format.open_source().allows_splits:
         # Tasks can still share the file: each scans it from the start, and keeps its part of the decompressed text.
         _check_splits(format, url, records, text_bytes=stat_input(url).bytes)
     if detects_truncation:
@@ -174,7 +174,7 @@ def check_row_format(
     rows = capture_rows(rows)  # Copies them to plain dicts.
     assert isinstance(format, OutputFormat)
     _require(bool(rows) and not format.partitioning(), "the format cannot be tested without rows, or with partitions")
-    _require(format._writes_rows(), f"{type(format).__name__} does not implement open_rows()")
+    _require(format.open_sink().writes_rows(), f"{type(format).__name__} does not implement open_rows()")
     null_row = dict.fromkeys(field_names(rows))
     records: Sequence[object]
     if expected is None:
@@ -245,9 +245,9 @@ class _ScratchPart:
             open=lambda: io.BytesIO(data),
         )
         if self._columns is None:
-            return list(deepcopy(self._format)._read_back(part))
+            return list(deepcopy(self._format).open_sink().read_back(part))
         null_row = dict.fromkeys(self._columns)
-        rows = deepcopy(self._format)._read_rows(replace(part, columns=self._columns))
+        rows = deepcopy(self._format).open_sink().read_rows(replace(part, columns=self._columns))
         return [null_row | row if type(row) is dict else row for row in rows]
 
 

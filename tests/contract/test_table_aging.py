@@ -17,7 +17,7 @@ import jobrunner as jr
 from jobrunner.cli.commands import outputs
 from jobrunner.commit.lakehouse import compaction
 from jobrunner.commit.lakehouse.loaded_files import read_loaded_files
-from jobrunner.data.formats.lakehouse import formats
+from jobrunner.data.formats.lakehouse import parquet_tables
 from jobrunner.data.formats.lakehouse.formats import load_snapshot
 from jobrunner.data.formats.lakehouse.table import JobMark, JobOutcome, TableChange, TableSnapshot
 from jobrunner.support.errors import CorruptData
@@ -45,7 +45,7 @@ def compact(lake: Lake) -> tuple[int, int, int]:
 
 
 def latest(lake: Lake) -> TableSnapshot:
-    return load_snapshot(lake.format()._address(lake.name))
+    return load_snapshot(lake.format().open_sink().address(lake.name))
 
 
 def merge(lake: Lake, row: dict[str, Any]) -> None:
@@ -86,7 +86,7 @@ def test_compaction_changes_no_row(lake: Lake) -> None:
 def test_read_suggests_a_compaction_only_if_it_helps(
     lake: Lake, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
-    monkeypatch.setattr(formats, "_EXCESS_FILES_MAX", 1)
+    monkeypatch.setattr(parquet_tables, "_EXCESS_FILES_MAX", 1)
     fill(lake)
     for _ in range(2):
         assert len(jr.read(lake.name, lake.format()).filter(jr.col("n") >= 0).collect(inline=True)) == 4
@@ -255,7 +255,7 @@ def test_compaction_and_expiry_forget_nothing(lake: Lake, tmp_path: Path) -> Non
     for n in (1, 2):
         (tmp_path / f"{n}.json").write_text(f'{{"n": {n}}}\n{{"n": 0}}\n')
         load(f"night-{n}")
-    assert len(read_loaded_files(lake.format()._address(lake.name), latest(lake)).blocks) == 1
+    assert len(read_loaded_files(lake.format().open_sink().address(lake.name), latest(lake)).blocks) == 1
     assert compact(lake) == (2, 1, 0)
     latest(lake).commit(JobMark("j-fenced", JobOutcome.ABORTED, uuid.uuid4()), TableChange("append", []))
     expire(lake)

@@ -66,7 +66,7 @@ def counts(result: Any) -> tuple[int, int, int]:
 
 
 def live_files(lake: Lake) -> list[str]:
-    return [file.url for file in load_snapshot(lake.format()._address(lake.name)).scan().files]
+    return [file.url for file in load_snapshot(lake.format().open_sink().address(lake.name)).scan().files]
 
 
 def numbers(ids: Any, value: str = "old") -> pa.Table:

@@ -13,8 +13,7 @@ import jobrunner as jr
 from jobrunner.client.submission.leftovers import clean_up_leftovers
 from jobrunner.commit.lakehouse.maintenance import TableLocation
 from jobrunner.commit.lakehouse.protocol import COMMITS, STAGING
-from jobrunner.data.formats.lakehouse.formats import ADDRESS_FILE, trusted_address
-from jobrunner.data.formats.lakehouse.table import TableAddress
+from jobrunner.data.formats.lakehouse.table import ADDRESS_FILE, TableAddress
 from jobrunner.support.errors import SpecError
 from jobrunner.support.ids import job_id_from_number
 from jobrunner.support.settings.structs import Settings
@@ -22,6 +21,11 @@ from tests.support.formats.tables import Lake
 
 ROWS = [{"day": 1}]
 MODULE = "harmless_mark"
+
+
+def trusted_address(address: TableAddress, record_url: str) -> TableAddress:
+    directory, _, record = record_url.rpartition("/")
+    return address.sink.recorded_address(address, directory=directory, record=record)
 
 
 @pytest.fixture
@@ -91,7 +95,7 @@ def test_recorded_server_must_be_configured_unless_the_record_is_private(
 
 def test_recorded_server_is_accepted_once_the_user_has_named_it() -> None:
     """A job finds the leftovers of earlier ones, and its own result, through the table's directory."""
-    address = jr.Iceberg(catalog="http://named.invalid")._address("shop.sales")
+    address = jr.Iceberg(catalog="http://named.invalid").open_sink().address("shop.sales")
     assert trusted_address(address, "s3://lake/shop/sales/address.json") == address
 
 
@@ -103,7 +107,7 @@ def test_configuration_in_a_shared_working_directory_is_refused(
     Path(".pyiceberg.yaml").write_text("catalog: {}")
     Path(".pyiceberg.yaml").chmod(0o666)
     with pytest.raises(SpecError, match="every user can write"):
-        jr.Iceberg()._address("shop.sales")
+        jr.Iceberg().open_sink().address("shop.sales")
 
 
 @pytest.mark.parametrize("linked", [STAGING, f"{STAGING}/JOB", "data", "data/JOB"])

@@ -428,13 +428,13 @@ def test_iceberg_catalogs_resolve_without_secrets(tmp_path: Path, monkeypatch: p
     monkeypatch.setenv("HOME", str(tmp_path))
     for name, value in {"URI": "postgresql://me:hunter2@db/x", "TOKEN": "hunter2", "WAREHOUSE": "s3://b/w"}.items():
         monkeypatch.setenv(f"PYICEBERG_CATALOG__PROD__{name}", value)
-    assert jr.Iceberg(catalog="prod")._address("a.b").catalog == {"name": "prod", "warehouse": "s3://b/w"}
+    assert jr.Iceberg(catalog="prod").open_sink().address("a.b").catalog == {"name": "prod", "warehouse": "s3://b/w"}
     for catalog in (None, "./warehouse", tmp_path / "warehouse", "sqlite:///warehouse/catalog.db"):
-        assert jr.Iceberg(catalog=catalog)._address("a.b").catalog_file == f"{tmp_path}/warehouse/catalog.db"
+        assert jr.Iceberg(catalog=catalog).open_sink().address("a.b").catalog_file == f"{tmp_path}/warehouse/catalog.db"
     with pytest.raises(SpecError, match="'prdo' is not configured; use prod"):
-        jr.Iceberg(catalog="prdo")._address("a.b")
+        jr.Iceberg(catalog="prdo").open_sink().address("a.b")
     with pytest.raises(SpecError, match=r"namespace\.table"):
-        jr.Iceberg()._address("sales")
+        jr.Iceberg().open_sink().address("sales")
 
 
 # --- submission -------------------------------------------------------------------------------------------------------
@@ -493,7 +493,7 @@ def test_iceberg_names_and_transforms_are_checked_before_any_work(iceberg: Lake)
     for text in ("week(t)", "bucket(id, 4)", "bucket(0, id)"):
         with pytest.raises(SpecError, match=r"partition_by= must be .*bucket\(N, c\)"):
             iceberg.format(partition_by=[text])
-    assert list(map(str, iceberg.format(partition_by=["days(t)"])._partition_fields())) == ["day(t)"]
+    assert list(map(str, iceberg.format(partition_by=["days(t)"]).open_sink().partition_fields())) == ["day(t)"]
     iceberg.name = "lake.shop.sales"
     with pytest.raises(SpecError, match=r"in a SQL catalog must be named namespace\.table"):
         iceberg.submit()

@@ -30,7 +30,7 @@ NOT_CONSTRUCTED = re.compile(
 
 # Classes that are not exported, but that users get from public calls, or pass to them without naming the class.
 UNEXPORTED_TYPES = re.compile(
-    r"\w+(Info|Status|History|Options)|Job(Definition|Keywords|State)|Lock(List|Owner)|"
+    r"\w+(Info|Status|History|Options|Source|Sink)|Job(Definition|Keywords|State)|Lock(List|Owner)|"
     r"Daemon|Field(Expression|Reducer)|FileStats|InputFile|LeaseState|MasterMember|"
     r"Part|RecordPosition|RunOutcome|Settings|TaskId"
 )

@@ -70,7 +70,7 @@ class UserOutput:
 
 def reading_hint(url: str, format: OutputFormat) -> str:
     """Return an expression that reads the main output at `url` with another program, or ""."""
-    if not (hint := format._reading_hint(f"{url}/part-*", has_rows=False)):  # The glob excludes _SUCCESS.
+    if not (hint := format.open_sink().reading_hint(f"{url}/part-*", has_rows=False)):  # The glob excludes _SUCCESS.
         return ""
     from jobrunner.commit.reader import open_output
 
@@ -83,7 +83,7 @@ def reading_hint(url: str, format: OutputFormat) -> str:
     if len(output._manifest.outputs) > 1:
         parts += "/main"
     parts += "/*" * len(format.partitioning()) + "/part-*"
-    return format._reading_hint(parts, has_rows=output.columns is not None)
+    return format.open_sink().reading_hint(parts, has_rows=output.columns is not None)
 
 
 def print_result(url: str, format: OutputFormat) -> None:
@@ -97,7 +97,8 @@ def print_result(url: str, format: OutputFormat) -> None:
         records = None
         with contextlib.suppress(SpecError):  # The format cannot read its own parts.
             # Rows can be printed without decoding if each line names all of its columns, as in unpartitioned JSONL.
-            is_json = not format._writes_rows() or not (format._shares_schema or format.partitioning())
+            sink = format.open_sink()
+            is_json = not sink.writes_rows() or not (sink.shares_schema or format.partitioning())
             is_printable = format.is_text and (output.columns is None or is_json)
             if not is_printable:
                 records = iter(output)

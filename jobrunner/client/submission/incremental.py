@@ -13,6 +13,7 @@ from collections.abc import Iterable, Mapping, Sequence
 from contextlib import suppress
 from functools import partial
 from itertools import combinations
+from typing import cast
 
 import msgspec
 from msgspec.structs import replace
@@ -22,6 +23,7 @@ from jobrunner.client.submission.input_check import check_directories
 from jobrunner.client.submission.pipes import pipe_name
 from jobrunner.client.submission.source_tables import find_increments, positions_to_record
 from jobrunner.commit.lakehouse.directory import open_directory
+from jobrunner.commit.lakehouse.discovery import location_of
 from jobrunner.commit.lakehouse.loaded_files import (
     LoadedFiles,
     delete_unused_segments,
@@ -31,9 +33,8 @@ from jobrunner.commit.lakehouse.loaded_files import (
     record_positions,
     shared_paths,
 )
-from jobrunner.commit.lakehouse.maintenance import location_of
 from jobrunner.commit.lakehouse.protocol import TableJob
-from jobrunner.data.formats.inputs import FileInputFormat
+from jobrunner.data.formats.inputs import FileInputFormat, unwrapped
 from jobrunner.data.formats.lakehouse.formats import LakehouseFormat, planned_snapshot
 from jobrunner.data.formats.lakehouse.table import JobOutcome, TableAddress, TableSnapshot, table_errors
 from jobrunner.data.storage.filesystem import exists
@@ -67,7 +68,7 @@ class _ListingArguments(msgspec.Struct, frozen=True):
 
     @classmethod
     def of(cls, source: Source) -> "_ListingArguments":
-        return cls(parse_urls("input", source.urls), source.format._shows_file_names)
+        return cls(parse_urls("input", source.urls), source.format.open_source().shows_file_names)
 
     def list_files(self, settings: Settings, *, warns: bool = True) -> Listing:
         listing = list_inputs(self.urls, as_records=self.as_records, may_be_empty=True)
@@ -89,11 +90,12 @@ class _Difference(msgspec.Struct, frozen=True):
 def _check_request(request: JobRequest) -> None:
     """Raise SpecError unless the run can record the files of its incremental sources. Does no I/O."""
     format = request.graph.output_format
-    if not isinstance(format, LakehouseFormat):
+    if not format.open_sink().has_history:
         raise SpecError(
             f"{option('incremental', True)} needs a Delta or Iceberg table as the output, to record what it has "
             f"loaded; for a database, read all rows and write them with {option('mode', 'merge')}"
         )
+    assert isinstance(format, LakehouseFormat)
     if format.mode not in _SUPPORTED_MODES:
         raise SpecError(
             f"{option('incremental', True)} needs the mode append or merge, or overwrite to start again, not "
@@ -107,10 +109,10 @@ def _check_request(request: JobRequest) -> None:
     for source, urls in zip(request.graph.sources, request.input, strict=True):
         if source.incremental is None:
             continue
-        if not isinstance(source.format, FileInputFormat | LakehouseFormat):
-            format_name = type(source.format._underlying).__name__
+        if not (isinstance(source.format, FileInputFormat) or source.format.open_source().has_history):
+            format_name = type(unwrapped(source.format)).__name__
             raise SpecError(f"an incremental source must be files, Delta or Iceberg, not {format_name}")
-        if isinstance(source.format, LakehouseFormat) and source.format._pinned_version is not None:
+        if isinstance(source.format, LakehouseFormat) and source.format.open_source().pinned_version is not None:
             raise SpecError("an incremental source cannot have a fixed version or snapshot")
         for name in filter(None, map(pipe_name, urls)):
             raise SpecError(f"an incremental source must be files, directories, globs or URLs, not the pipe {name}")
@@ -143,7 +145,7 @@ def with_new_files(request: JobRequest, settings: Settings) -> JobRequest:
     graph = request.graph
     format = graph.output_format
     assert isinstance(format, LakehouseFormat)
-    address = format._address(request.output)
+    address = format.open_sink().address(request.output)
     file_sources = [
         source for source in graph.sources if source.incremental and isinstance(source.format, FileInputFormat)
     ]
@@ -167,7 +169,7 @@ def with_new_files(request: JobRequest, settings: Settings) -> JobRequest:
         if source.incremental is None:
             return source
         options = replace(source.incremental, earlier_loads=loaded.loads)
-        if isinstance(source.format, LakehouseFormat):
+        if source.format.open_source().has_history:
             tables = find_increments(source, loaded.tables, snapshot)  # The new data of each source table.
             return replace(source, incremental=replace(options, tables=tables))
         return replace(source, incremental=replace(options, files=differences[_ListingArguments.of(source)].new))
@@ -223,7 +225,8 @@ def _warn_if_empty(address: TableAddress, snapshot: TableSnapshot) -> None:
 
 
 def _nothing_new(request: JobRequest, snapshot: TableSnapshot | None) -> IdleRun:
-    output = snapshot.location if snapshot else location_of(request.output, request.graph.output_format)
+    format = cast(LakehouseFormat, request.graph.output_format)
+    output = snapshot.location if snapshot else location_of(request.output, format)
     report = RunReport(outcome=RunOutcome.NOTHING_NEW, job_id=text_of(request.key), committed_by=None, output=output)
     if snapshot and snapshot.version >= 0:
         report = replace(report, table_version=snapshot.version)
@@ -234,7 +237,7 @@ def _has_data(source: Source) -> bool:
     assert source.incremental is not None
     if any(table.scan.files for table in source.incremental.tables):
         return True
-    return source.format._one_record_per_file or any(file.bytes for file in source.incremental.files)
+    return source.format.open_source().one_record_per_file or any(file.bytes for file in source.incremental.files)
 
 
 def _list_together(all_arguments: Iterable[_ListingArguments], settings: Settings) -> dict[_ListingArguments, Listing]:

@@ -21,7 +21,7 @@ from jobrunner.commit.directory.paths import SUCCESS
 from jobrunner.commit.manifest import Manifest, Part, decode_manifest
 from jobrunner.commit.object_store.paths import ROOT
 from jobrunner.data.formats.detection import HEAD_BYTES, detect_compression, estimate_text_bytes
-from jobrunner.data.formats.inputs import FileInputFormat, InputFormat, InputSplit, ReadContext
+from jobrunner.data.formats.inputs import FileInputFormat, InputFormat, InputSplit, ReadContext, unwrapped
 from jobrunner.data.formats.registry import is_built_in
 from jobrunner.data.storage.blobs import BlobSpools
 from jobrunner.data.storage.filesystem import (
@@ -58,7 +58,7 @@ class StoredFiles:
 
         Without this check, a word count over a ZIP archive would succeed and produce garbage. Raises SpecError.
         """
-        if format._one_record_per_file:
+        if format.open_source().one_record_per_file:
             return set(range(len(files)))
         # Without range requests, each split would download the whole file.
         unsplittable = {
@@ -68,7 +68,7 @@ class StoredFiles:
             return unsplittable | format.check_files(files, context)
 
     def split_starts(self, file: InputFile, format: FileInputFormat, context: ReadContext) -> Sequence[int]:
-        return format._split_starts(file, context)
+        return format.open_source().split_starts(file, context)
 
     def compressed_text(self, file: InputFile, codecs: Container[str]) -> tuple[str, int] | None:
         """Return the codec and the estimated uncompressed size, or None unless the file is found to use `codecs`."""
@@ -95,7 +95,7 @@ def list_splits(
     splits: list[OpaqueSplit] = []
     spool = None
     offsets = dict[int, range]()
-    is_pinned = format._underlying._pins_versions  # A split always gives the same records, so its task can be reused.
+    is_pinned = unwrapped(format).open_source().pins_versions
     with _convert_format_errors(format):
         for split in format.splits(urls, context):
             if not (isinstance(split, InputSplit) and isinstance(split.name, str) and isinstance(split.data, bytes)):
@@ -126,7 +126,7 @@ def _convert_format_errors(format: InputFormat) -> Iterator[None]:
     try:
         yield
     except Exception as error:
-        if isinstance(error, JobrunnerError) or is_built_in(format._underlying):
+        if isinstance(error, JobrunnerError) or is_built_in(unwrapped(format)):
             raise
         frames = traceback.extract_tb(error.__traceback__)
         user_frames = [frame for frame in frames if not frame.filename.startswith((_PACKAGE, contextlib.__file__))]
@@ -134,7 +134,7 @@ def _convert_format_errors(format: InputFormat) -> Iterator[None]:
         if user_frames:
             where = f" ({user_frames[0].filename}, line {user_frames[0].lineno})"
         text = shown_url(f"{type(error).__name__}: {error}")
-        raise SpecError(f"input_format: {type(format._underlying).__name__} failed{where}: {text}") from error
+        raise SpecError(f"input_format: {type(unwrapped(format)).__name__} failed{where}: {text}") from error
 
 
 # The files in an input directory must form a complete data set:

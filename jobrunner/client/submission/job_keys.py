@@ -1,13 +1,11 @@
 """The digests that distinguish a repeat of a job from another job with the same `job_id`."""
 
 import hashlib
-from collections.abc import Sequence
 
 import msgspec
 
 from jobrunner.client.submission.planning_lock import planning_lock
-from jobrunner.data.formats.database.format import Database, input_relations
-from jobrunner.data.formats.inputs import InputFormat
+from jobrunner.data.formats.inputs import unwrapped
 from jobrunner.engine.graph.stages import JobGraph
 from jobrunner.engine.planner.request import JobRequest
 from jobrunner.engine.shipping.packing.snapshot import JobSnapshot
@@ -16,18 +14,13 @@ from jobrunner.support.spec.job_key import JobKey
 
 def make_key(text: str, request: JobRequest) -> JobKey:
     """Return the key of a request. The input is not read, since it may be gone when the job is repeated."""
-    inputs = sorted({name for urls, format in request.sources() for name in _input_names(urls, format._underlying)})
+    inputs = sorted(
+        {name for urls, format in request.sources() for name in unwrapped(format).open_source().identity(urls)}
+    )
     params = sorted((name, str(value)) for name, value in request.params.items())
     return JobKey(
         text=text, inputs=_digest(inputs), params=_digest([params, request.limit]), code=_code_digest(request.graph)
     )
-
-
-def _input_names(urls: Sequence[str], format: InputFormat) -> Sequence[str]:
-    """Return the names that identify an input: its paths, or the URL and the query of a database."""
-    if isinstance(format, Database):
-        return [f"{format.url} {relation.sql}" for relation in input_relations(format, urls)]
-    return urls
 
 
 @planning_lock()

@@ -3,16 +3,15 @@
 import logging
 import shlex
 from collections.abc import Callable
-from typing import cast
 
 from jobrunner.client.submission.planning_lock import planning_lock
 from jobrunner.cluster.run_directory import forget_job, killed_runs_of
+from jobrunner.commit.committer import OutputRequest
 from jobrunner.commit.directory.checks import canonical_output
 from jobrunner.commit.object_store.paths import PROBE
 from jobrunner.commit.recovery import Leftover, OutputLocation
-from jobrunner.commit.registry import DATABASE, choose_committer, committer_named
-from jobrunner.data.formats.database.format import Database, output_url
-from jobrunner.data.formats.registry import is_database, is_table
+from jobrunner.commit.registry import choose_committer, committer_named
+from jobrunner.data.formats.outputs import OutputFormat
 from jobrunner.data.storage.urls import canonical_url, is_local, refuse_password, shown_url
 from jobrunner.support.errors import JobrunnerError
 from jobrunner.support.ids import JobId
@@ -30,7 +29,7 @@ def clean_up_leftovers(
     settings: Settings,
     is_active: Callable[[JobId], bool] = lambda job: False,
     *,
-    format: object = None,
+    format: OutputFormat | None = None,
 ) -> None:
     """Clean up an output location for `job`. Jobs for which `is_active` returns True are left alone.
 
@@ -38,20 +37,16 @@ def clean_up_leftovers(
     """
     try:
         refuse_password(url, "output")
-        if is_table(format):
-            from jobrunner.commit.lakehouse.maintenance import TableLocation, location_of
-
-            output = location_of(url, format)
-            location: OutputLocation = TableLocation(output)
-        elif is_database(format):
-            output = output_url(cast(Database, format), url)
-            location = committer_named(DATABASE).open_location(output)
+        if format is not None and (name := format.open_sink().committer):
+            committer = committer_named(name)
+            output = committer.locate(OutputRequest(url, "error", format=format))
         else:
             if is_local(url):
                 output = canonical_output(url)
             else:
                 output = canonical_url(url)
-            location = choose_committer(output, settings.output.commit).open_location(output)
+            committer = choose_committer(output, settings.output.commit)
+        location = committer.open_location(output)
         for path, killed_run in killed_runs_of(output):  # `path` is the directory of the run's embedded cluster.
             location.discard(killed_run.job)
             forget_job(path)

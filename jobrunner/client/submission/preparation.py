@@ -21,7 +21,7 @@ from collections.abc import Callable, Iterator
 from functools import cache, partial
 from itertools import chain
 from pathlib import Path
-from typing import TYPE_CHECKING, Unpack, cast, get_args
+from typing import TYPE_CHECKING, Unpack, cast
 
 import msgspec
 
@@ -32,10 +32,10 @@ from jobrunner.client.submission.trial import check_trial_output, trial_division
 from jobrunner.commit.committer import OutputCommitter, OutputRequest
 from jobrunner.commit.directory.paths import SUCCESS
 from jobrunner.commit.manifest import decode_manifest, describe_dropped, partitions_of
-from jobrunner.commit.registry import DATABASE, TABLE, choose_committer, committer_for, committer_named
+from jobrunner.commit.registry import choose_committer, committer_for, committer_named
 from jobrunner.data.formats.database.address import is_database_url
-from jobrunner.data.formats.inputs import FileInputFormat, InputFormat
-from jobrunner.data.formats.registry import is_database, is_table, is_transactional, require_extras
+from jobrunner.data.formats.inputs import FileInputFormat, InputFormat, unwrapped, with_planning
+from jobrunner.data.formats.registry import require_extras
 from jobrunner.data.formats.values.items import ITEMS_URL, Items
 from jobrunner.data.storage.blobs import BlobSpools
 from jobrunner.data.storage.filesystem import NOT_FOUND_ERRORS, open_input, storage_errors
@@ -63,7 +63,7 @@ from jobrunner.support.errors import JobrunnerError, SpecError, Unknown
 from jobrunner.support.ids import new_job_id
 from jobrunner.support.settings.structs import Settings
 from jobrunner.support.spec.params import refuse_read_outside_task
-from jobrunner.support.spec.plan_values import FileMode, OpaqueSplit, PlannedInput
+from jobrunner.support.spec.plan_values import OpaqueSplit, PlannedInput
 from jobrunner.support.spelling import option
 from jobrunner.support.system.clock import wall_ms
 from jobrunner.support.system.portability import machine_bytes
@@ -141,7 +141,7 @@ def prepare(
     from jobrunner.engine.planner.build import ShippedCode, ShuffleParameters, build_job, build_plan
 
     settings = job_settings(request.graph, settings)
-    require_extras([*(format._underlying for _, format in request.sources()), *request.graph.outputs.values()])
+    require_extras([*(unwrapped(format) for _, format in request.sources()), *request.graph.outputs.values()])
 
     request = _with_final_stages(request, settings)
     graph = request.graph
@@ -217,12 +217,10 @@ def this_user() -> str:
 
 def _with_mode(job: JobDefinition, mode: str) -> JobDefinition:
     """Check the option `mode`, and pass it to the format if the output is a table. Raises SpecError."""
-    format = graph_of(job).output_format
-    if is_transactional(format):
-        assert isinstance(format, msgspec.Struct)
-        arguments = msgspec.structs.asdict(format) | {"mode": mode}
-        return job._with_output_format(type(format)(**arguments))
-    if mode not in get_args(FileMode):
+    sink = graph_of(job).output_format.open_sink()
+    if sink.is_transactional:
+        return job._with_output_format(sink.with_mode(mode))
+    if mode not in sink.modes:
         raise SpecError(
             f"{option('mode', mode)} needs a Delta, Iceberg or database table as the output; "
             "the modes for files are error, overwrite and overwrite_all"
@@ -273,7 +271,7 @@ def _with_incremental(graph: JobGraph, options: SubmitOptions) -> JobGraph:
 
 
 def _urls_of(source: Source) -> tuple[str, ...]:
-    urls = parse_urls("input", source.urls) or source.format._default_urls
+    urls = parse_urls("input", source.urls) or source.format.open_source().default_urls
     if not urls:
         raise SpecError("the job has no input; give at least one file, glob, directory or URL, or items")
     if "" in urls:
@@ -322,10 +320,8 @@ def choose_output(request: JobRequest, settings: Settings) -> "tuple[type[Output
     """Return the committer of a job's output, and the request to pass to it. Raises SpecError."""
     graph = request.graph
     require_extras([graph.output_format])
-    if is_table(graph.output_format):
-        committer = committer_named(TABLE)
-    elif is_database(graph.output_format):
-        committer = committer_named(DATABASE)
+    if name := graph.output_format.open_sink().committer:
+        committer = committer_named(name)
     elif is_database_url(request.output):
         raise SpecError("the output is the URL of a database, which needs write_database or the format Database")
     else:
@@ -368,16 +364,14 @@ def _check_output(request: JobRequest, settings: Settings) -> "OutputTarget":
 def _check_table_is_only_output(graph: JobGraph, settings: Settings) -> None:
     """Reject other outputs beside a table, since no transaction would cover both."""
     formats = {**graph.outputs, **graph.named_outputs}
-    if len(formats) > 1 and any(map(is_table, formats.values())):
-        raise SpecError(f"a job that writes a Delta or Iceberg table cannot have named outputs: {', '.join(formats)}")
-    if not any(map(is_database, formats.values())):
-        return
-    if len(formats) > 1:
-        raise SpecError(f"a job that writes to a database cannot have named outputs: {', '.join(formats)}")
-    if graph.keeps_bad_records or graph.keeps_unreadable_records(settings.input.bad_records):
-        raise SpecError(
-            'a database has no place for kept records; set on_error and input.bad_records to "fail" or "skip"'
-        )
+    for sink in (format.open_sink() for format in formats.values()):
+        if sink.is_transactional and len(formats) > 1:
+            raise SpecError(f"a job that writes to {sink.description} cannot have named outputs: {', '.join(formats)}")
+        if not sink.keeps_bad_records and (
+            graph.keeps_bad_records or graph.keeps_unreadable_records(settings.input.bad_records)
+        ):
+            fix = 'set on_error and input.bad_records to "fail" or "skip"'
+            raise SpecError(f"{sink.description} has no place for kept records; {fix}")
 
 
 def _check_partitioning(graph: JobGraph, url: str) -> None:
@@ -484,12 +478,15 @@ def _list_input(
     from jobrunner.engine.planner.build import logged_bytes_max
 
     sources = request.graph.sources
-    sources_with_file_names = {index for index, source in enumerate(sources) if source.format._shows_file_names}
+    sources_with_file_names = {
+        index for index, source in enumerate(sources) if source.format.open_source().shows_file_names
+    }
     file_urls = _file_urls(request)
     prelisted = {index: source.incremental.files for index, source in enumerate(sources) if source.incremental}
     warnings = list[str]()
     for index, source in enumerate(sources):
-        if scan_listing := source.format._scan_listing:  # A dataset has already listed and chosen its files.
+        # A dataset has already listed and chosen its files.
+        if scan_listing := source.format.open_source().scan_listing:
             prelisted[index] = scan_listing.files
             warnings += scan_listing.warnings
     pipes = [url for url in chain.from_iterable(file_urls) if pipe_name(url)]
@@ -513,11 +510,9 @@ def _list_input(
             scan_tasks = None
             if not split_request.has_custom_split_bytes:
                 scan_tasks = partial(split_request.scan_tasks, calls_python=workload.calls_python)
-            context = msgspec.structs.replace(
-                context, _scan_tasks=scan_tasks, _scale_split_bytes=split_request.split_bytes
-            )
+            context = with_planning(context, scan_tasks=scan_tasks, scale_split_bytes=split_request.split_bytes)
             if incremental := sources[index].incremental:
-                context = msgspec.structs.replace(context, _table_scans=incremental.table_scans())
+                context = with_planning(context, table_scans=incremental.table_scans())
             files += list_splits(format, urls, index, context, spools, bytes_max=bytes_max)
     check_utf8("input", [file.url for file in files])
     return files

@@ -63,7 +63,7 @@ def _prefetch_for_planning(request: JobRequest, settings: Settings, stack: ExitS
     for urls, format in request.sources():
         if isinstance(format, FileInputFormat) and all(map(is_object_store, urls)):
             # Do not wait for this call on exit, so that a slow listing cannot delay an error.
-            BackgroundCall(partial(list_inputs, urls, as_records=format._shows_file_names))
+            BackgroundCall(partial(list_inputs, urls, as_records=format.open_source().shows_file_names))
 
 
 def locate_output(request: JobRequest, settings: Settings) -> str:

@@ -21,7 +21,7 @@ def find_increments(
     assert isinstance(format, LakehouseFormat) and source.incremental is not None
     increments = []
     for url in parse_urls("input", source.urls):
-        address = format._address(url)
+        address = format.open_sink().address(url)
         with table_errors("read", address):
             snapshot = load_snapshot(address)
             if output is not None and snapshot.location == output.location:
@@ -73,7 +73,7 @@ def positions_to_record(increments: Iterable[TableIncrement]) -> dict[str, tuple
 
 def _table_names(url: str, address: TableAddress, snapshot: TableSnapshot) -> tuple[str, ...]:
     """Return the names by which a later run notices that another table has replaced this one."""
-    if address.kind == "iceberg":  # Some catalogs give each table a new location.
+    if address.sink.has_catalog:  # Some catalogs give each table a new location.
         catalog = [address.catalog.get(key, "") for key in ("name", "uri", "warehouse")]
         return snapshot.location, " ".join([*catalog, address.name])
     if is_local(url):  # A symbolic link may later point to another table.

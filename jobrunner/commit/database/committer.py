@@ -9,7 +9,14 @@ from typing import TYPE_CHECKING, TypeVar
 
 from msgspec.structs import replace
 
-from jobrunner.commit.committer import OutputCommitter, OutputRequest, already_appended, mandatory_step, trial_refusal
+from jobrunner.commit.committer import (
+    ExistingColumns,
+    OutputCommitter,
+    OutputRequest,
+    already_appended,
+    mandatory_step,
+    trial_refusal,
+)
 from jobrunner.commit.database.maintenance import DatabaseLocation
 from jobrunner.commit.database.merging import key_terms
 from jobrunner.commit.database.protocol import DatabaseJob, commit_of_key, database_exists, resolve_table, session_for
@@ -18,7 +25,7 @@ from jobrunner.commit.directory.attempt import AttemptFiles, OutputWriter
 from jobrunner.commit.directory.disk import WritableFile
 from jobrunner.commit.manifest import record_of, report_of
 from jobrunner.commit.recovery import OutputLocation
-from jobrunner.data.formats.database.address import DatabaseError, database_errors
+from jobrunner.data.formats.database.address import DatabaseError, database_errors, parse_address
 from jobrunner.data.formats.database.format import Database, named_table, output_url
 from jobrunner.data.formats.database.output import DatabaseOutput
 from jobrunner.data.formats.database.writing.parts import DatabaseTarget
@@ -51,9 +58,22 @@ class DatabaseCommitter(OutputCommitter):
         return output_url(_format_of(request), request.url)
 
     @classmethod
+    def existing_columns(cls, request: OutputRequest) -> ExistingColumns:
+        from jobrunner.data.formats.database.writing.writer import source_types  # Lazy, because it imports pyarrow.
+
+        format = _format_of(request)
+        address = parse_address(format.url)
+        if format.mode == "error" or not database_exists(address):
+            return ExistingColumns(can_grow=True)
+        table = resolve_table(address, named_table(format, request.url))
+        with session_for(address, table, f"write to {table}") as session:
+            columns = session.columns() or ()
+        return ExistingColumns(source_types(address.kind, columns), can_grow=not columns)
+
+    @classmethod
     def validate(cls, request: OutputRequest) -> OutputTarget:
         format = _format_of(request)
-        address = format._address
+        address = parse_address(format.url)
         table = named_table(format, request.url)
         if table.name.lower().startswith(RESERVED_PREFIX):
             raise SpecError(f"cannot write to {table}, because names that start with {RESERVED_PREFIX} are reserved")
@@ -61,7 +81,7 @@ class DatabaseCommitter(OutputCommitter):
         if request.is_trial:  # A trial (a run with `limit`) must not change a table, even one created while it runs.
             mode = "error"
         table = resolve_table(address, table)
-        target = DatabaseTarget(address=address, table=table, mode=mode, merge=format._merge_rule())
+        target = DatabaseTarget(address=address, table=table, mode=mode, merge=format.open_sink().merge_rule())
         columns = None
         if database_exists(address):
             with session_for(address, table, f"write to {table}") as session:
@@ -81,10 +101,10 @@ class DatabaseCommitter(OutputCommitter):
     @classmethod
     def find_commit(cls, request: OutputRequest, key: str) -> Commit | None:
         format = _format_of(request)
-        if not database_exists(format._address):
+        if not database_exists(parse_address(format.url)):
             return None
-        table = resolve_table(format._address, named_table(format, request.url))
-        with session_for(format._address, table, f"read the jobs of {table}") as session:
+        table = resolve_table(parse_address(format.url), named_table(format, request.url))
+        with session_for(parse_address(format.url), table, f"read the jobs of {table}") as session:
             return commit_of_key(session, key)
 
     @classmethod

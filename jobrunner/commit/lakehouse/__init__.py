@@ -16,5 +16,8 @@ loaded_files.py the record of loaded files
 directory.py    the file operations, on a local disk or an object store
 merges.py       the files that a merge searches, and its conflicts with other writers
 compaction.py   `compact`
-maintenance.py  `recover`, `gc`, `verify` and `open_output`
+discovery.py    the table that a URL names
+maintenance.py  `recover` and `gc`
+reading.py      `open_output`
+verification.py `verify`
 """

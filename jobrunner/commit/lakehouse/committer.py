@@ -1,4 +1,4 @@
-"""The output committer for a Delta or Iceberg table, and the checks before a job's submission.
+"""The output committer for a table format, and the checks before a job's submission.
 
 A layout is a table's columns and partitioning. The gate is a file that exists while the job may commit (protocol.py).
 """
@@ -12,6 +12,7 @@ from collections.abc import Callable, Iterable, Iterator
 from msgspec.structs import replace
 
 from jobrunner.commit.committer import (
+    ExistingColumns,
     OutputCommitter,
     OutputRequest,
     already_appended,
@@ -22,23 +23,24 @@ from jobrunner.commit.committer import (
 from jobrunner.commit.directory.attempt import AttemptFiles, OutputWriter
 from jobrunner.commit.directory.checks import check_placement
 from jobrunner.commit.lakehouse.directory import open_directory
-from jobrunner.commit.lakehouse.maintenance import TableLocation, find_table, location_of, verify_table
+from jobrunner.commit.lakehouse.discovery import find_table, has_job_files, location_of
+from jobrunner.commit.lakehouse.maintenance import TableLocation
 from jobrunner.commit.lakehouse.merges import plan_merge
 from jobrunner.commit.lakehouse.protocol import TableJob, check_creatable
+from jobrunner.commit.lakehouse.verification import verify_table
 from jobrunner.commit.listing import summarize
 from jobrunner.commit.manifest import record_of, report_of
 from jobrunner.commit.nesting import refuse_nested
 from jobrunner.commit.object_store.checks import probe_location
-from jobrunner.commit.object_store.paths import ROOT
 from jobrunner.commit.reader import VerifyReport
 from jobrunner.commit.recovery import OutputLocation
+from jobrunner.data.formats.inputs import unwrapped
 from jobrunner.data.formats.lakehouse.formats import (
     LakehouseFormat,
     open_table,
-    output_for,
     planned_snapshot,
-    require_library,
 )
+from jobrunner.data.formats.lakehouse.output import LakehouseOutput
 from jobrunner.data.formats.lakehouse.table import (
     OVERWRITE_MODES,
     JobOutcome,
@@ -48,7 +50,8 @@ from jobrunner.data.formats.lakehouse.table import (
     table_errors,
 )
 from jobrunner.data.formats.lazy_imports import row_values
-from jobrunner.data.formats.registry import load_format
+from jobrunner.data.formats.options import hints_of
+from jobrunner.data.formats.registry import load_format, require_extras
 from jobrunner.data.storage.capabilities import probe_create
 from jobrunner.data.storage.filesystem import exists
 from jobrunner.data.storage.urls import is_local, shown_url
@@ -73,9 +76,19 @@ class LakehouseCommitter(OutputCommitter):
     @classmethod
     def prefetch_calls(cls, request: OutputRequest) -> list[Callable[[], object]]:
         assert isinstance(request.format, LakehouseFormat)
-        address = request.format._address(request.url)
+        address = request.format.open_sink().address(request.url)
         open_table(address)  # Imports the library, which threads should not do concurrently.
         return [lambda: planned_snapshot(address), lambda: probe_location(probe_create, request.url, request.inputs)]
+
+    @classmethod
+    def existing_columns(cls, request: OutputRequest) -> ExistingColumns:
+        format: LakehouseFormat = request.format
+        address = format.open_sink().address(request.url)
+        types = {}
+        with table_errors("write to", address):
+            if format.schema_mode != "overwrite" and (snapshot := planned_snapshot(address)) is not None:
+                types = {field.name: field.type for field in snapshot.layout("append").schema}
+        return ExistingColumns(types, can_grow=format.schema is None and (not types or format.schema_mode == "merge"))
 
     @classmethod
     def validate(cls, request: OutputRequest) -> OutputTarget:
@@ -83,7 +96,7 @@ class LakehouseCommitter(OutputCommitter):
 
         format = request.format
         assert isinstance(format, LakehouseFormat)
-        address = format._address(request.url)
+        address = format.open_sink().address(request.url)
         with table_errors("write to", address):
             snapshot = planned_snapshot(address)
             if snapshot and format.mode in (*OVERWRITE_MODES, "merge"):
@@ -99,9 +112,9 @@ class LakehouseCommitter(OutputCommitter):
             if snapshot and mode == "error" and not snapshot.is_placeholder():
                 if request.is_trial:
                     raise SpecError(f"{address} exists, and {trial_refusal()}; choose another output")
-                raise SpecError(
-                    f"output: {address} exists; set mode to append, merge, overwrite or overwrite_partitions"
-                )
+                modes = [name for name in ("append", "merge", *OVERWRITE_MODES) if name in address.sink.modes]
+                choices = " or ".join(filter(None, [", ".join(modes[:-1]), *modes[-1:]]))
+                raise SpecError(f"output: {address} exists; set mode to {choices}")
             layout = None
             if snapshot:
                 layout = snapshot.layout(format.mode)
@@ -110,7 +123,7 @@ class LakehouseCommitter(OutputCommitter):
         target = LakehouseTarget(
             address=address,
             mode=mode,
-            partition=format._partition_fields(),
+            partition=format.open_sink().partition_fields(),
             layout=layout,
             read_version=version if overwrites_input else None,
             schema_mode=format.schema_mode,
@@ -119,7 +132,7 @@ class LakehouseCommitter(OutputCommitter):
         if request.schema:
             derived_schema = row_values.decode_arrow_schema(request.schema)
         declared_schema = format.row_schema()
-        rule = format._merge_rule()
+        rule = format.open_sink().merge_rule()
         if rule is not None and declared_schema is not None:
             declared_schema = rule.stored_schema(declared_schema)
         target = plan_layout(target, declared=declared_schema, derived=derived_schema)
@@ -130,7 +143,7 @@ class LakehouseCommitter(OutputCommitter):
             _check_location(address, location, request, is_new=snapshot is None)
             if rule is not None and not request.is_trial:
                 target, merge_files = plan_merge(target, rule, snapshot)
-        output = output_for(format, target)
+        output = LakehouseOutput(target, hints_of(format).checked_columns)
         return OutputTarget(location, "table", format=output, merge_files=merge_files, table_version=version)
 
     @classmethod
@@ -140,7 +153,7 @@ class LakehouseCommitter(OutputCommitter):
     @classmethod
     def find_commit(cls, request: OutputRequest, key: str) -> Commit | None:
         assert isinstance(request.format, LakehouseFormat)
-        address = request.format._address(request.url)
+        address = request.format.open_sink().address(request.url)
         location = TableLocation(cls.locate(request))
         if not request.needs_lock:
             location.recover_key(address, key)  # Finish any interrupted commit of an earlier run with this key.
@@ -148,7 +161,7 @@ class LakehouseCommitter(OutputCommitter):
 
     @classmethod
     def recognizes(cls, url: str) -> bool:
-        return find_table(url) is not None
+        return find_table(url) is not None or has_job_files(url)
 
     @classmethod
     def open_location(cls, url: str) -> OutputLocation:
@@ -195,8 +208,8 @@ class LakehouseCommitter(OutputCommitter):
     def set_up(self) -> None:
         self.prove_access()
         try:  # Fail before any work, instead of at the commit.
-            require_library(self._target.address.kind, where="on this worker")
-            if self._target.address.kind == "iceberg" and not self._target.address.catalog_file:
+            require_extras([self._target.address.sink.format], where="on this worker")
+            if self._target.address.sink.has_catalog and not self._target.address.catalog_file:
                 with table_errors("open, on this worker,", self._target.address):
                     open_table(self._target.address).load()
         except SpecError as error:
@@ -306,7 +319,7 @@ def _snapshot_read_by_job(latest: TableSnapshot, request: OutputRequest) -> Tabl
         snapshot.version: snapshot
         for scan in scans
         for snapshot in scan.snapshots
-        if snapshot.location == latest.location
+        if isinstance(snapshot, TableSnapshot) and snapshot.location == latest.location
     }
     if len(versions) > 1:
         raise SpecError(f"output: {shown_url(request.url)} changed while the job was planned: run the job again")
@@ -316,19 +329,15 @@ def _snapshot_read_by_job(latest: TableSnapshot, request: OutputRequest) -> Tabl
 def _input_locations(request: OutputRequest) -> Iterator[str]:
     """Yield the directories of the tables that the job reads. Unlike names, directories identify tables uniquely."""
     for url, format in request.sources:
-        if isinstance(format._underlying, LakehouseFormat):
-            snapshot = planned_snapshot(format._underlying._address(url))
+        table = unwrapped(format)
+        if isinstance(table, LakehouseFormat):
+            snapshot = planned_snapshot(table.open_sink().address(url))
             if snapshot:
                 yield snapshot.location
 
 
-def is_foreign_name(name: str) -> bool:
-    """Return whether an entry in the directory of a new Delta table cannot come from a job that was creating it."""
-    return name not in (ROOT, "_delta_log") and not name.startswith("j-")
-
-
 def _check_location(address: TableAddress, location: str, request: OutputRequest, *, is_new: bool) -> None:
-    """Check that `location` is writable, and that the directory of a new Delta table has no unrelated files."""
+    """Check that `location` is writable, and that the directory of a new table has no unrelated files."""
     names = []  # The existing entries in the directory of a new table.
     if is_local(location):
         # An Iceberg table with write.metadata.path has no directory until its first data file is written.
@@ -340,11 +349,10 @@ def _check_location(address: TableAddress, location: str, request: OutputRequest
             names = sorted(os.listdir(location))
     else:
         can_create = probe_location(probe_create, location, request.inputs)
-        if address.kind == "delta" and not can_create:
+        if not address.sink.has_catalog and not can_create:
             raise SpecError(f"output: {address} is on a store without conditional writes, so commits could be lost")
         if is_new:
             refuse_nested(location)
             names = [path.partition("/")[0] for path in open_directory(location).files("")]
-    foreign_names = [name for name in names if is_foreign_name(name)]
-    if foreign_names and address.kind == "delta":  # Delta's VACUUM would delete these files.
-        raise SpecError(f"output: {shown_url(location)} is neither a Delta table nor empty (it has {foreign_names[0]})")
+    if problem := address.sink.directory_problem(location, names):
+        raise SpecError(f"output: {problem}")

@@ -20,12 +20,15 @@ from msgspec.structs import replace
 
 from jobrunner.commit.directory.attempt import OutputWriter
 from jobrunner.commit.lakehouse.directory import open_directory
-from jobrunner.commit.lakehouse.maintenance import file_problems, find_table
+from jobrunner.commit.lakehouse.discovery import find_table
 from jobrunner.commit.lakehouse.protocol import TableJob
+from jobrunner.commit.lakehouse.reading import manifests_of
+from jobrunner.commit.lakehouse.verification import file_problems
 from jobrunner.commit.open_output import configured_storage
 from jobrunner.data.columns.conversion import conform
 from jobrunner.data.columns.types import contains_type
 from jobrunner.data.formats.lakehouse.formats import LakehouseFormat, load_snapshot
+from jobrunner.data.formats.lakehouse.parquet_tables import ParquetTableSink
 from jobrunner.data.formats.lakehouse.scan import ScanFile, SnapshotScan, read_scan
 from jobrunner.data.formats.lakehouse.schemas import encode_schema, schema_mismatch
 from jobrunner.data.formats.lakehouse.table import (
@@ -33,7 +36,6 @@ from jobrunner.data.formats.lakehouse.table import (
     FilePartition,
     JobMark,
     JobOutcome,
-    LakehouseTarget,
     TableAddress,
     TableChange,
     TableLayout,
@@ -57,10 +59,6 @@ logger = logging.getLogger(__name__)
 _SMALL_FILE_BYTES = 32 << 20
 _TARGET_FILE_BYTES = 64 << 20  # Larger files would make each merge rewrite more rows.
 _ROW_GROUP_BYTES = 32 << 20  # Measured in memory, before compression.
-_UNSUPPORTED_FEATURES = {
-    "delta": "deletion vectors, or paths with URL escapes that deltalake cannot handle",
-    "iceberg": "a partitioning by a float, a dropped column or an unknown transform",
-}
 
 
 class CompactionReport(msgspec.Struct, frozen=True, kw_only=True):
@@ -104,9 +102,13 @@ def _table_named(url: str, format: OutputFormat | str | None) -> TableAddress:
     refuse_password(url, "table")
     if format is not None:
         resolved = input_format(format)
-        if not isinstance(resolved, LakehouseFormat) or resolved._pinned_version is not None or resolved.columns:
+        if (
+            not isinstance(resolved, LakehouseFormat)
+            or resolved.open_source().pinned_version is not None
+            or resolved.columns
+        ):
             raise SpecError("the format to compact must be delta or iceberg, without a version, a snapshot or columns")
-        return resolved._address(url)
+        return resolved.open_sink().address(url)
     with storage_errors(f"{url} cannot be read", brief=True):
         address = find_table(url)
     if address is None:
@@ -116,6 +118,9 @@ def _table_named(url: str, format: OutputFormat | str | None) -> TableAddress:
 
 class _Compaction:
     def __init__(self, address: TableAddress) -> None:
+        if not isinstance(address.sink, ParquetTableSink):
+            raise SpecError(f"jobrunner cannot compact {address}; use the tools of its format")
+        self._sink = address.sink
         self._address = address
         self._snapshot = load_snapshot(address)
         self._schema = self._snapshot.compacted_schema()
@@ -131,12 +136,13 @@ class _Compaction:
         scan = self._snapshot.scan()
         partitions = self._snapshot.compactable_files()
         if skipped := len(scan.files) - len(partitions):
-            features = _UNSUPPORTED_FEATURES[self._address.kind]
+            features = self._sink.uncompactable_features
             logger.warning("%s: another engine must compact %d files with %s", self._address, skipped, features)
         groups = list(_file_groups(scan.files, partitions))
-        files_to_copy = replace(scan, files=[file for files in groups for file in files])
+        files_to_copy = [file for files in groups for file in files]
+        manifests = manifests_of(self._directory.url, files_to_copy)
         # Once corrupt data is rewritten, `verify` can no longer detect it.
-        if problems := file_problems(self._directory.url, files_to_copy):
+        if problems := file_problems(self._directory.url, files_to_copy, manifests):
             raise CorruptData(f"cannot compact {self._address}: {problems[0]}", url=self._directory.url)
         try:
             for files in groups:
@@ -158,11 +164,10 @@ class _Compaction:
 
     def _write(self, scan: SnapshotScan, partition: FilePartition) -> DataFile:
         float_columns = [field.name for field in self._schema if contains_type(field.type, pa.types.is_floating)]
-        path = f"{self._job.data}/{partition.directory}compacted-{len(self._written):05d}.parquet"
+        path = f"{self._job.data_prefix}{partition.directory}compacted-{len(self._written):05d}.parquet"
         layout = TableLayout(encode_schema(self._schema), partition=())
-        target = LakehouseTarget(self._address, "append", partition=(), layout=layout)
         with closing(OutputWriter(self._directory.open_new(path), path)) as file:
-            with closing(DataFileWriter(cast(BinaryIO, file), self._schema, target, _codec(scan.files))) as writer:
+            with closing(DataFileWriter(cast(BinaryIO, file), self._schema, _codec(scan.files))) as writer:
                 for batch in read_scan(scan.select(float_columns)) if float_columns else ():
                     writer.record_nan_columns(batch)  # Columns with NaN must get no min/max statistics.
                 for batch in _row_groups(read_scan(scan)):
@@ -172,7 +177,7 @@ class _Compaction:
             file.finish()
         self._directory.sync_names([path])
         parent, name = os.path.split(f"{self._directory.url}/{path}")
-        new_file = inspect_file(parent, name, self._address.kind, layout, size=file.bytes, records=file.records)
+        new_file = inspect_file(parent, name, self._address, layout, size=file.bytes, records=file.records)
         return replace(new_file, path=path, partition=partition.values, spec_id=partition.spec_id)
 
     def _commit(self, snapshot: TableSnapshot | None, mark: JobMark) -> None:

@@ -47,8 +47,8 @@ class TableDirectory(Protocol):
     def delete(self, *paths: str) -> None:
         """Delete the files in any order, ignoring missing files."""
 
-    def prune(self, directory: str) -> None:
-        """Remove the empty directories in and above a directory, and abort the unfinished uploads in it."""
+    def prune(self, directory: str, prefix: str = "") -> None:
+        """Remove the empty directories in and above a directory, and abort its uploads to paths with this prefix."""
 
 
 def open_directory(url: str) -> TableDirectory:
@@ -127,7 +127,7 @@ class _LocalDirectory:
             with contextlib.suppress(FileNotFoundError), self._open_without_links(directory) as descriptor:
                 os.unlink(name, dir_fd=descriptor)
 
-    def prune(self, directory: str) -> None:
+    def prune(self, directory: str, prefix: str = "") -> None:
         self._refuse_links(directory)
         subdirectories = [root for root, _, _ in os.walk(f"{self.url}/{directory}", topdown=False)]
         for path in (*subdirectories, *(f"{self.url}/{parent}" for parent in _parents(directory))):
@@ -197,6 +197,7 @@ class _StoreDirectory:
     def delete(self, *paths: str) -> None:
         self._store.delete_many([f"{self._root}/{path}" for path in paths])
 
-    def prune(self, directory: str) -> None:
+    def prune(self, directory: str, prefix: str = "") -> None:
         uploads = self._store.uploads(f"{self._root}/{directory}")
+        uploads = [upload for upload in uploads if upload.target.startswith(f"{self._root}/{prefix}")]
         concurrently(self.url, *(partial(self._store.withdraw, upload) for upload in uploads))

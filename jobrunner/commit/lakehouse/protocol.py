@@ -47,8 +47,9 @@ from jobrunner.commit.manifest import (
     with_all_files,
 )
 from jobrunner.commit.object_store.paths import ROOT
-from jobrunner.data.formats.lakehouse.formats import ADDRESS_FILE, open_table
+from jobrunner.data.formats.lakehouse.formats import open_table
 from jobrunner.data.formats.lakehouse.table import (
+    ADDRESS_FILE,
     DataFile,
     Footprint,
     JobMark,
@@ -139,10 +140,9 @@ class TableJob:
         self.gate = f"{self.staging}/GATE"
         self.record_path = f"{self.staging}/COMMIT.json"
         self._transactions = f"{self.staging}/transactions"
-        if address.kind == "iceberg":
-            self.data = f"data/{job}"  # The directory of the job's data files.
-        else:
-            self.data = job
+        self.data_prefix = address.sink.data_prefix.format(job=job)
+        # The directory of the job's data files. In some formats, other jobs share it.
+        self.data = os.path.dirname(self.data_prefix)
         self.bad_records = f"{BAD_RECORDS_ROOT}/{job}"
         # This sentinel detects a host that has a different SQLite catalog at the same path.
         self._catalog_sentinel = address.catalog_file and f"{address.catalog_file}.{job}"
@@ -154,17 +154,18 @@ class TableJob:
             return f"{self.bad_records}/{os.path.basename(stem)}-{token}{extension}"
         if name.startswith(f"{FOOTPRINT}/"):
             return f"{self.staging}/attempts/{token}.footprint"
-        return f"{self.data}/{name.removesuffix('.parquet')}-{token}.parquet"
+        extension = self.address.sink.format.extension
+        return f"{self.data_prefix}{name.removesuffix(extension)}-{token}{extension}"
 
     def written_files(self) -> list[str]:  # The data files and bad-record files of all attempts.
         paths = self.data, self.bad_records
         data_files, bad_record_files = map_urls(self.directory.files, paths, urls=[self.directory.url])
-        return data_files + bad_record_files
+        return [path for path in data_files if path.startswith(self.data_prefix)] + bad_record_files
 
     def prune(self) -> None:
         """Remove the empty directories and unfinished uploads of all attempts."""
-        paths = self.data, self.bad_records
-        concurrently(self.directory.url, *(partial(self.directory.prune, path) for path in paths))
+        prune_data = partial(self.directory.prune, self.data, self.data_prefix)
+        concurrently(self.directory.url, prune_data, partial(self.directory.prune, self.bad_records))
 
     def listing_path(self, token: int) -> str:
         return f"{self.staging}/attempts/{token}.files"
@@ -334,7 +335,7 @@ class TableJob:
 
     def _write_manifest(self, manifest: Manifest, version: int | None = None) -> None:
         """Write the manifest of a committed job. Only the process that made the commit knows its `version`."""
-        if self.address.kind == "iceberg":  # A Delta table is identified by its directory alone.
+        if not self.address.sink.log_directory:  # Nothing else identifies the table in this directory.
             self.directory.put(ADDRESS_FILE, msgspec.json.encode(self.address))
         if version is None:
             if self._has_manifest():
@@ -365,7 +366,7 @@ class TableJob:
 
         def inspect(part: Part) -> DataFile:
             return inspect_file(
-                self.directory.url, part.path, target.address.kind, layout, size=part.bytes, records=part.records
+                self.directory.url, part.path, target.address, layout, size=part.bytes, records=part.records
             )
 
         return layout, list(map_urls(inspect, manifest.parts, urls=[self.directory.url]))

@@ -1,6 +1,7 @@
 """Input and output formats: conversion between bytes and records. `storage` provides the bytes.
 
 inputs, outputs    the public interfaces, and the code that calls them
+scans              the filters that a source receives
 options            the checks of options that formats share, and the internal options that a dataset's planner sets
 schemas            the option `schema`; `column_options`, `projection` and `merge_rule` implement other shared options
 registry           formats by name, and their descriptions in plans and manifests

@@ -14,6 +14,7 @@ import msgspec
 
 from jobrunner.data.columns.fields import as_row
 from jobrunner.data.formats.detection import escape_surrogates, open_text
+from jobrunner.data.formats.inputs import unwrapped
 from jobrunner.data.formats.outputs import OutputFormat, RowWriter
 from jobrunner.data.formats.textual.lines import BLOCK_BYTES, SKIPPED_CHARS_MAX, LineFormat
 from jobrunner.data.storage.filesystem import open_input, read_exactly
@@ -119,7 +120,7 @@ class BadRecords:
             if url:
                 offsets = [entry.position.offset for entry in file_entries]
                 plan = file_entries[0].plan
-                lines = line_numbers(url, plan.format._underlying, offsets, encoding=plan.encoding)
+                lines = line_numbers(url, unwrapped(plan.format), offsets, encoding=plan.encoding)
             rows += [{"json": _as_json(entry, line)} for line, entry in zip(lines, file_entries, strict=False)]
         if rows:
             self.store(rows)
@@ -244,7 +245,7 @@ def line_numbers(url: str, format: object, offsets: Iterable[int], *, encoding: 
                 data = data[offset - position :]
                 if not skipped:
                     break  # The file was truncated; its reader will report that.
-                line += format._count_line_ends(skipped, previous_byte)
+                line += format.open_source().count_line_ends(skipped, previous_byte)
                 position += len(skipped)
                 previous_byte = skipped[-1:]
             yield line

@@ -6,11 +6,11 @@ from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from typing import Any, ClassVar, cast
 
-from msgspec.structs import force_setattr
+from msgspec.structs import force_setattr, replace
 
-from jobrunner.data.formats.inputs import FileInputFormat
+from jobrunner.data.formats.inputs import FileInputFormat, FileSource, ReadContext
 from jobrunner.data.formats.lazy_imports import pa, value_texts
-from jobrunner.data.formats.options import PlannerHints
+from jobrunner.data.formats.options import PlannerHints, hints_of
 from jobrunner.data.storage.partition_columns import file_column_types, file_columns
 from jobrunner.data.storage.urls import is_local, local_path
 from jobrunner.support.error_text import AMBIGUOUS_FLOAT
@@ -39,23 +39,46 @@ class ColumnOptions(FileInputFormat):
         type_names = {name: _type_name(name, kind) for name, kind in self.types.items()}
         force_setattr(cast(Any, self), "types", type_names)
         if not isinstance(self._hints.path_column, str | None) or self._hints.path_column in ("", *self.types):
-            raise self._path_column_error()
-
-    def _path_column_error(self) -> SpecError:
-        return SpecError(f"include_file_paths= must be the name of a new column, not {self._hints.path_column!r:.200}")
-
-    def _path_texts(self, file: InputFile) -> dict[str, str | None]:
-        texts = file_columns(file)  # The partition values in the file's path, as text.
-        if self._hints.path_column is None:
-            return texts
-        if self._hints.path_column in texts:
-            raise self._path_column_error()
-        path = local_path(file.url) if is_local(file.url) else file.url
-        return texts | {self._hints.path_column: path}
+            raise self.open_source().path_column_error()
 
     def partition_columns(self, file: InputFile) -> dict[str, str]:
         types = {name: self.types.get(name, kind) for name, kind in file_column_types(file).items()}
         return {name: kind for name, kind in types.items() if not self.columns or name in self.columns}
+
+    def open_source(self) -> ColumnOptionSource:
+        return ColumnOptionSource(self)
+
+
+class ColumnOptionSource(FileSource):
+    format: ColumnOptions
+
+    def path_column_error(self) -> SpecError:
+        path_column = hints_of(self.format).path_column
+        return SpecError(f"include_file_paths= must be the name of a new column, not {path_column!r:.200}")
+
+    def path_texts(self, file: InputFile) -> dict[str, str | None]:
+        texts = file_columns(file)  # The partition values in the file's path, as text.
+        path_column = hints_of(self.format).path_column
+        if path_column is None:
+            return texts
+        if path_column in texts:
+            raise self.path_column_error()
+        path = local_path(file.url) if is_local(file.url) else file.url
+        return texts | {path_column: path}
+
+    def declared_types(self) -> dict[str, pa.DataType]:
+        return {name: value_texts.named_type(type_name) for name, type_name in self.format.types.items()}
+
+
+def with_stored_columns(
+    format: FileInputFormat, file: InputFile, names: set[str], context: ReadContext
+) -> FileInputFormat | None:
+    """Implement `stored_columns_format` for a format that has the option `columns`, and a schema in each file."""
+    stored = format.table_schema([file], context)
+    if stored is None:
+        return format
+    columns = sorted(names.intersection(stored.names))
+    return replace(cast(Any, format), columns=columns) if columns else None
 
 
 def _type_name(column: str, kind: object) -> str:

@@ -5,7 +5,7 @@
     FileInputFormat   validate(), is_splittable()    read(stream, byte_range)
 
 For files, `open_range` adds what is common to all formats: version checks, decompression and partition columns.
-Members with a leading underscore are for the planner and the built-in formats, and custom formats do not need them.
+The planner learns everything else from a format's `DataSource`. The default source is derived from the methods above.
 """
 
 from __future__ import annotations
@@ -17,13 +17,22 @@ from contextlib import contextmanager, suppress
 from copy import copy
 from functools import lru_cache, partial
 from itertools import chain
-from typing import TYPE_CHECKING, Any, BinaryIO, ClassVar, NamedTuple, TypeVar, cast
+from typing import TYPE_CHECKING, Any, BinaryIO, ClassVar, TypeVar, cast
 
 import msgspec
 
 from jobrunner.data.formats.detection import HEAD_BYTES, UNBOUNDED_SIZE, detect_compression
-from jobrunner.data.formats.lazy_imports import arrow, compression, object_reuse, pa, value_batches, value_texts
+from jobrunner.data.formats.lazy_imports import (
+    arrow,
+    arrow_types,
+    compression,
+    object_reuse,
+    pa,
+    value_batches,
+    value_texts,
+)
 from jobrunner.data.formats.options import PublicStructMeta
+from jobrunner.data.formats.scans import ScanFilter, TableSize
 from jobrunner.data.storage.blobs import read_stored
 from jobrunner.data.storage.filesystem import (
     changed_error,
@@ -88,13 +97,6 @@ class BadRecord(BadInput):
 # --- interfaces ------------------------------------------------------------------------------------------------------
 
 
-class TableSize(NamedTuple):
-    """Upper bounds on the row count and the in-memory size of a source's selected columns."""
-
-    rows: int
-    bytes: int
-
-
 class ScanWork(msgspec.Struct, frozen=True, kw_only=True):
     """The estimated work of a dataset's scan of Parquet files, which determines the number of tasks."""
 
@@ -146,6 +148,18 @@ class ExpectedColumns(msgspec.Struct, frozen=True, kw_only=True):
         return kind
 
 
+class ReadPlanning(msgspec.Struct, frozen=True, kw_only=True):
+    """What the planner has found out about an input. It is the internal part of a `ReadContext`."""
+
+    scan_tasks: Callable[[int, ScanWork], int] | None = None  # Returns the task count for a scan of this many bytes.
+    scale_split_bytes: Callable[[int], int] | None = None  # Implements `split_bytes_for`.
+    expected: ExpectedColumns = ExpectedColumns()
+    has_read_footers: bool = False  # A dataset has already found all files to be valid Parquet.
+    table_scans: Mapping[str, object] = {}  # For incremental reads: each table's new data files, by its location.
+    # The ranges of a join's keys, outside which rows may be skipped, and the columns to keep dictionary-encoded.
+    hints: ScanHints = msgspec.field(default_factory=ScanHints)
+
+
 class ReadContext(msgspec.Struct, metaclass=PublicStructMeta, frozen=True, kw_only=True, repr_omit_defaults=True):
     """The job's settings for reading input, and the task's callbacks.
 
@@ -172,19 +186,13 @@ class ReadContext(msgspec.Struct, metaclass=PublicStructMeta, frozen=True, kw_on
     counters: MutableMapping[str, int] = {}
     skip_record: SkipRecord | None = None
     progress: Callable[[], None] | None = None
-    _scan_tasks: Callable[[int, ScanWork], int] | None = None  # Returns the task count for a scan of this many bytes.
-    _scale_split_bytes: Callable[[int], int] | None = None  # Implements `split_bytes_for`.
-    _expected: ExpectedColumns = ExpectedColumns()
-    _has_read_footers: bool = False  # A dataset has already found all files to be valid Parquet.
-    _table_scans: Mapping[str, object] = {}  # For incremental reads: each table's new data files, by its location.
-    # The ranges of a join's keys, outside which rows may be skipped, and the columns to keep dictionary-encoded.
-    _hints: ScanHints = msgspec.field(default_factory=ScanHints)
+    _planning: ReadPlanning = ReadPlanning()
 
     def split_bytes_for(self, input_bytes: int) -> int:
         """Return the split size in bytes for an input of `input_bytes`. It exceeds `split_bytes` for a huge input."""
-        if self._scale_split_bytes is None:
+        if self._planning.scale_split_bytes is None:
             return self.split_bytes
-        return self._scale_split_bytes(input_bytes)
+        return self._planning.scale_split_bytes(input_bytes)
 
     def bad_record(self, url: str, offset: int, *, text: str, reason: str) -> None:
         """Report a record that cannot be parsed. This returns normally only if the job skips or keeps bad records.
@@ -202,6 +210,15 @@ class ReadContext(msgspec.Struct, metaclass=PublicStructMeta, frozen=True, kw_on
             message = f"{shown_url(url)}: the record at byte {offset}: {reason}"
             raise BadRecord(message, url=url, offset=offset, reason=reason)
         self.skip_record(RecordPosition(url, offset), text, reason)
+
+
+def planning_of(context: ReadContext) -> ReadPlanning:
+    return context._planning
+
+
+def with_planning(context: ReadContext, **changes: object) -> ReadContext:
+    """Return a context with some fields of its `ReadPlanning` changed."""
+    return msgspec.structs.replace(context, _planning=msgspec.structs.replace(planning_of(context), **changes))
 
 
 class InputSplit(msgspec.Struct, frozen=True):
@@ -279,45 +296,6 @@ class InputFormat:
 
     __slots__ = ()
     preload: ClassVar[tuple[str, ...]] = ()
-    _one_record_per_file: ClassVar[bool] = False  # Files are neither split nor opened, and empty files are records too.
-    _required_extra: ClassVar[Extra | None] = None  # The optional dependencies that must be installed.
-    _has_unsized_work: ClassVar[bool] = False  # If true, size does not predict work, so plan a task per worker slot.
-    _pins_versions: ClassVar[bool] = True  # If false, a later run may read different records from the same split.
-
-    @property
-    def _default_urls(self) -> tuple[str, ...]:
-        """The input to read if the run does not name any."""
-        return ()
-
-    @property
-    def _chooses_splits(self) -> bool:
-        """True if the format, not the planner, chooses where files are split. See `_split_starts`."""
-        return False
-
-    @property
-    def _shows_file_names(self) -> bool:
-        """True if user functions see file names. Each link to the same file is then a separate input."""
-        return self._one_record_per_file or self._chooses_splits
-
-    @property
-    def _underlying(self) -> InputFormat:
-        """The format that this one wraps to select some columns, or else this format itself."""
-        return self
-
-    @property
-    def _can_seek_to_row(self) -> bool:
-        """True if, when tasks divide a file by record numbers, each can find its records without reading them all."""
-        return False
-
-    @property
-    def _scan_work(self) -> ScanWork | None:
-        """The estimated work of a dataset's scan of Parquet files, or None for any other input."""
-        return None
-
-    @property
-    def _scan_listing(self) -> Listing | None:
-        """The files to read, if a dataset's scan has listed and chosen them."""
-        return None
 
     def splits(self, urls: Sequence[str], context: ReadContext) -> Iterable[InputSplit]:
         """Divide `urls`, the job's input, into splits, one per map task. Runs in the submitter.
@@ -325,14 +303,14 @@ class InputFormat:
         A split must pin the version of its data, because every attempt of a task must read the same records.
         `context` has the desired size and number of splits.
         """
-        raise NotImplementedError
+        return self.open_source().splits(urls, context)
 
     def read_split(self, split: InputSplit, context: ReadContext) -> Iterable[Any]:
         """Yield the records of `split`, or Arrow record batches, or return a `RecordReader`.
 
         It runs in a map task, whose settings and callbacks are in `context`.
         """
-        raise NotImplementedError
+        return self.open_source().read_split(split, context)
 
     def table_schema(self, files: Sequence[InputFile], context: ReadContext) -> pa.Schema | None:
         """Return the columns of all `files` together, or None if the records are not known to be rows of a table.
@@ -343,10 +321,6 @@ class InputFormat:
         """
         return None
 
-    def _table_size(self, files: Sequence[InputFile], schema: pa.Schema, context: ReadContext) -> TableSize | None:
-        """Return upper bounds for the rows and bytes of the columns in `schema`, or None if that would be slow."""
-        return None
-
     def with_columns(self, schema: pa.Schema) -> InputFormat:
         """Return a format that reads only the columns of `schema`, a possibly empty subset of `table_schema`.
 
@@ -354,6 +328,174 @@ class InputFormat:
         the columns, fills in None and widens the types, so the default of reading everything is correct.
         """
         return self
+
+    def open_source(self) -> DataSource:
+        """Return the source that reads with these options, without any I/O. Override it to receive filters."""
+        return DataSource(self)
+
+
+class ScanSelection(msgspec.Struct, frozen=True, kw_only=True):
+    """The part of an input that a dataset reads.
+
+    Attributes:
+        splits: Returns the splits, given the context that has their desired size and number.
+        measure: Returns the size, or None if it is unknown. A small input may be broadcast in a join.
+        format: The format that reads the splits, if it is not the source's own.
+        snapshots: Each `TableSnapshot` that was the latest. A job that overwrites its table requires it to stay so.
+        files: The number of files that are read.
+        stored_bytes: Their size.
+        skipped_files: The number of other files, which the filter rules out.
+        is_cheap_to_repeat: True if reading again gives the same rows, and costs less than storing them.
+    """
+
+    splits: Callable[[ReadContext], Iterable[InputSplit]]
+    measure: Callable[[], TableSize | None] = lambda: None
+    format: InputFormat | None = None
+    snapshots: Sequence[object] = ()
+    files: int = 0
+    stored_bytes: int = 0
+    skipped_files: int = 0
+    is_cheap_to_repeat: bool = False
+
+
+class TableScan:
+    """One version of an input, whose columns are in the attribute `schema`. It stays in the submitter."""
+
+    schema: pa.Schema
+
+    def select(self, columns: Sequence[str], filter: ScanFilter) -> ScanSelection:
+        """Plan to read these columns. There may be none, and the batches must then still have the right lengths."""
+        raise NotImplementedError
+
+
+class DataSource:
+    """How a format is read, and what the planner may expect of it. A subclass implements `scan` and `read_split`.
+
+    A source is opened whenever it is needed, in any process, so it holds nothing but its format.
+
+    Attributes:
+        format: The format, which holds the options.
+        required_extra: The extra of jobrunner that must be installed, if any.
+        has_unsized_work: True if the input's size does not predict the work. Each worker slot then gets a task.
+        pins_versions: False if a later run may read other records from the same split, which is then never reused.
+        has_history: True if an incremental job can ask for the rows that were appended since a version.
+        one_record_per_file: True if files are neither split nor opened, and empty files are records too.
+        scan_work: The estimated work, if a dataset has measured the files.
+        scan_listing: The files to read, if a dataset has chosen them.
+    """
+
+    required_extra: Extra | None = None
+    has_unsized_work = False
+    pins_versions = True
+    has_history = False
+    one_record_per_file = False
+    scan_work: ScanWork | None = None
+    scan_listing: Listing | None = None
+
+    def __init__(self, format: InputFormat) -> None:
+        self.format = format
+
+    def scan(self, urls: Sequence[str], context: ReadContext) -> TableScan | None:
+        """Pin the input's version and find its columns, or return None if they are unknown. Runs in the submitter.
+
+        Raises SpecError or OSError.
+        """
+        schema = self.format.table_schema((), context)
+        return None if schema is None else _FormatScan(self, urls, schema, context)
+
+    def splits(self, urls: Sequence[str], context: ReadContext) -> Iterable[InputSplit]:
+        """Return the splits for a `Job`, which reads all columns and rows."""
+        scan = self.scan(urls, context)
+        if scan is None:
+            raise SpecError(f"input_format: {type(self).__name__} implements neither scan() nor splits()")
+        return scan.select(scan.schema.names, ScanFilter()).splits(context)
+
+    def read_split(self, split: InputSplit, context: ReadContext) -> Iterable[Any]:
+        """Yield the record batches of a split, in a task. Every attempt must get the same rows in the same order."""
+        raise NotImplementedError
+
+    def identity(self, urls: Sequence[str]) -> Sequence[str]:
+        """Return names that identify the input, without any I/O. Runs with the same `job_id` must agree on them."""
+        return urls
+
+    def is_missing(self, urls: Sequence[str]) -> bool:
+        """Return True if the input is a table that has not been created yet. Raises SpecError if that is unknown."""
+        return False
+
+    def table_size(self, files: Sequence[InputFile], schema: pa.Schema, context: ReadContext) -> TableSize | None:
+        """Return upper bounds for some columns of the format's `table_schema`, or None if that would be slow."""
+        return None
+
+    def for_dataset(self) -> InputFormat:
+        """Return the format with the defaults that a dataset needs, where they differ from those of a `Job`."""
+        return self.format
+
+    def with_long_lists(self) -> InputFormat | None:
+        """Return a format whose lists of records are long enough to become record batches, or None."""
+        return None
+
+    def record_types(self) -> dict[str, pa.DataType]:
+        """Return the types that some fields are known to have even without a scan. Does no I/O."""
+        return {}
+
+    @property
+    def may_know_columns(self) -> bool:
+        """False if the input never has a schema, so that planning need not look at it."""
+        if type(self).scan is not DataSource.scan:
+            return True
+        table_schema = type(self.format).table_schema
+        if type(self.format).__module__.startswith("jobrunner."):
+            return table_schema is not InputFormat.table_schema
+        # A user's subclass may produce records that do not match an inherited schema.
+        return not table_schema.__module__.startswith("jobrunner.")
+
+    @property
+    def default_urls(self) -> tuple[str, ...]:
+        """The input to read if the run does not name any."""
+        return ()
+
+    @property
+    def chooses_splits(self) -> bool:
+        """True if `FileSource.split_starts`, not the planner, chooses where files are split."""
+        return False
+
+    @property
+    def shows_file_names(self) -> bool:
+        """True if user functions see file names. Each link to the same file is then a separate input."""
+        return self.one_record_per_file or self.chooses_splits
+
+    @property
+    def can_seek_to_row(self) -> bool:
+        """True if, when tasks divide a file by record numbers, each can find its records without reading them all."""
+        return False
+
+
+class _FormatScan(TableScan):
+    """The scan of a format that implements `table_schema` and `with_columns`. It ignores filters."""
+
+    def __init__(self, source: DataSource, urls: Sequence[str], schema: pa.Schema, context: ReadContext) -> None:
+        self.schema = schema
+        self._source = source
+        self._urls = tuple(urls)
+        self._context = context
+
+    def select(self, columns: Sequence[str], filter: ScanFilter) -> ScanSelection:
+        schema = pa.schema(map(arrow_types.plain_schema(self.schema).field, columns))
+        narrowed = self._source.format.with_columns(schema)
+        measure = partial(self._source.table_size, (), schema, self._context)
+        return ScanSelection(splits=partial(narrowed.splits, self._urls), measure=measure, format=narrowed)
+
+
+class FormatWrapper:
+    """A format that reads some of the columns of another one, for a dataset."""
+
+    __slots__ = ()
+    format: InputFormat
+
+
+def unwrapped(format: InputFormat) -> InputFormat:
+    """Return the user's format, without a dataset's wrappers."""
+    return unwrapped(format.format) if isinstance(format, FormatWrapper) else format
 
 
 class FileInputFormat(InputFormat):
@@ -387,25 +529,6 @@ class FileInputFormat(InputFormat):
         """
         raise NotImplementedError
 
-    def _range_reader(self, byte_range: ByteRange) -> RecordReader:
-        """Return a range's reader. Formats that open files themselves override it."""
-        is_whole_file = byte_range.end - byte_range.start >= byte_range.file.bytes
-        # `cut` is how tasks divide the file. With RecordShares, 10% of its bytes stand for 10% of its records.
-        if isinstance(byte_range.file.cut, RecordShares) and not (is_whole_file or self._underlying._can_seek_to_row):
-            return _RecordRangeReader(self, byte_range)
-        return _FileReader(self, byte_range)
-
-    def _prefetch_range(self, stream: RemoteFile, byte_range: ByteRange) -> None:
-        """Prefetch the first bytes that `read` will need from a remote file, while earlier files are being read."""
-        if byte_range.file.cut is None:  # The file is split by plain byte ranges.
-            stream.range_end = byte_range.end
-        if byte_range.start == 0:
-            stream.expect_start()
-
-    def _split_starts(self, file: InputFile, context: ReadContext) -> Sequence[int]:
-        """Return the offsets at which a file's splits start. Called only if `_chooses_splits`."""
-        raise NotImplementedError
-
     def is_splittable(self, file: InputFile, head: bytes) -> bool:
         """Return True if `read` assigns each record to exactly one range, wherever the boundaries fall.
 
@@ -420,10 +543,6 @@ class FileInputFormat(InputFormat):
         except those that are empty or that jobrunner decompresses. So `read` must reject invalid files too.
         """
 
-    def _path_texts(self, file: InputFile) -> dict[str, str | None]:
-        """Return the columns that are derived from a file's path, as text."""
-        return file_columns(file)
-
     def partition_columns(self, file: InputFile) -> dict[str, str]:
         """Return the Hive-style partition columns to add to the rows of `file`, with the names of their Arrow types."""
         return file_column_types(file)
@@ -434,7 +553,7 @@ class FileInputFormat(InputFormat):
         Override it for checks that involve all files. Raises SpecError.
         """
         unsplittable = {index for index, file in enumerate(files) if file.bytes == UNSIZED or _decompresses(self, file)}
-        if context._has_read_footers:
+        if planning_of(context).has_read_footers:
             return unsplittable
         problems = []
         for index, head in _read_heads(self, files, context.split_bytes):
@@ -450,6 +569,66 @@ class FileInputFormat(InputFormat):
         read_by_one_task = [files[index] for index in unsplittable if not isinstance(files[index].cut, TextRanges)]
         _warn_if_large(read_by_one_task, context)
         return unsplittable
+
+    def open_source(self) -> FileSource:
+        return FileSource(self)
+
+
+class FileSource(DataSource):
+    """The source of a file format. jobrunner scans the files itself, and skips the directories that filters rule out.
+
+    Attributes:
+        is_cheap_to_repeat: True if reading the files again costs less than storing their rows.
+    """
+
+    format: FileInputFormat
+    is_cheap_to_repeat = False
+
+    def range_reader(self, byte_range: ByteRange) -> RecordReader:
+        """Return a range's reader. Formats that open files themselves override it."""
+        is_whole_file = byte_range.end - byte_range.start >= byte_range.file.bytes
+        # `cut` is how tasks divide the file. With RecordShares, 10% of its bytes stand for 10% of its records.
+        if isinstance(byte_range.file.cut, RecordShares) and not (
+            is_whole_file or unwrapped(self.format).open_source().can_seek_to_row
+        ):
+            return _RecordRangeReader(self.format, byte_range)
+        return _FileReader(self.format, byte_range)
+
+    def prefetch_range(self, stream: RemoteFile, byte_range: ByteRange) -> None:
+        """Prefetch the first bytes that `read` will need from a remote file, while earlier files are being read."""
+        if byte_range.file.cut is None:  # The file is split by plain byte ranges.
+            stream.range_end = byte_range.end
+        if byte_range.start == 0:
+            stream.expect_start()
+
+    def split_starts(self, file: InputFile, context: ReadContext) -> Sequence[int]:
+        """Return the offsets at which a file's splits start. Called only if `chooses_splits`."""
+        raise NotImplementedError
+
+    def path_texts(self, file: InputFile) -> dict[str, str | None]:
+        """Return the columns that are derived from a file's path, as text."""
+        return file_columns(file)
+
+    def directory_columns(self, file: InputFile) -> Iterable[str]:
+        """Return the columns that a file's rows get from its directories."""
+        return self.format.partition_columns(file)
+
+    @property
+    def infers_types(self) -> bool:
+        """False if the names of directories stay text, unless their types are declared."""
+        return self.may_know_columns
+
+    def declared_types(self) -> dict[str, pa.DataType]:
+        """Return the column types that the options state."""
+        return {}
+
+    def with_settled_types(self, types: Mapping[str, pa.DataType]) -> FileInputFormat:
+        """Return a format that parses text as if these types, which it has inferred, were declared."""
+        return self.format
+
+    def stored_columns_format(self, file: InputFile, names: set[str], context: ReadContext) -> FileInputFormat | None:
+        """Return a format that reads at least these columns as a file stores them, or None if it has none of them."""
+        return self.format
 
 
 class SeekingFormat(FileInputFormat):
@@ -565,7 +744,7 @@ def open_file_range(
         counters=counters,
         skip_record=skip_record,
         progress=progress,
-        _hints=hints or ScanHints(),
+        _planning=ReadPlanning(hints=hints or ScanHints()),
     )
     if isinstance(file, InputFile):
         end = file_range.start + file_range.length
@@ -578,7 +757,9 @@ def open_file_range(
 
 def reading_ranges(ranges: Iterable[tuple[FileInputFormat, ByteRange]]) -> FileQueue:
     """Return a context manager that prefetches these ranges. They must be opened in the same order."""
-    return reading_ahead((span.file, partial(format._prefetch_range, byte_range=span)) for format, span in ranges)
+    return reading_ahead(
+        (span.file, partial(format.open_source().prefetch_range, byte_range=span)) for format, span in ranges
+    )
 
 
 def open_split(format: InputFormat, split: InputSplit, context: ReadContext) -> RecordReader:
@@ -588,7 +769,7 @@ def open_split(format: InputFormat, split: InputSplit, context: ReadContext) -> 
 
 def open_range(format: FileInputFormat, byte_range: ByteRange) -> RecordReader:
     """Open a byte range. Iteration raises InputChanged, BadInput, OSError, and any error from the format."""
-    return format._range_reader(byte_range)
+    return format.open_source().range_reader(byte_range)
 
 
 class _FormatReader(RecordReader):
@@ -629,7 +810,7 @@ class _FormatReader(RecordReader):
         except JobrunnerError:
             raise
         except Exception as error:
-            name = type(self._format._underlying).__name__
+            name = type(unwrapped(self._format)).__name__
             location = ""
             if self._start.offset:
                 location = f" from byte {self._start.offset}"
@@ -726,7 +907,7 @@ def _parsed_text(text: str | None, data_type: pa.DataType) -> pa.Array:
 
 def path_value(format: FileInputFormat, file: InputFile, name: str, data_type: pa.DataType) -> pa.Array:
     """Return the value of a file's partition column as an array of length one. Raises BadInput."""
-    text = format._path_texts(file)[name]
+    text = format.open_source().path_texts(file)[name]
     try:
         return _parsed_text(text, data_type)
     except value_texts.TextParseError as error:

@@ -34,9 +34,14 @@ class PlannerHints(msgspec.Struct, frozen=True, omit_defaults=True):
     checked_columns: tuple[str, ...] | None = ()  # Delta, Iceberg: the columns that `checks=` reads (None: all).
 
 
+def hints_of(format: object) -> PlannerHints:
+    """Return the internal options of a built-in format."""
+    return cast(PlannerHints, cast(Any, format)._hints)
+
+
 def with_hints(format: Format, **hints: object) -> Format:
     """Return a copy of a built-in format with some fields of its `PlannerHints` changed. Raises SpecError."""
-    return replace(format, _hints=replace(cast(Any, format)._hints, **hints))
+    return replace(format, _hints=replace(hints_of(format), **hints))
 
 
 def check_choice(keyword: str, value: object, choices: Sequence[object]) -> None:

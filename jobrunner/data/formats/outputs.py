@@ -2,9 +2,9 @@
 
 pairs ──► PartWriter ──► RecordWriter ──► stream ──► compression ──► staged part file
 rows ──► RowBuffer ──► PartWriter ──► RowWriter ──► stream ──► ...
-open_output ──► OutputFormat._read_back or _read_rows ──► records
+open_output ──► DataSink.read_back or read_rows ──► records
 
-Members with a leading underscore are for the planner and the built-in formats, and custom formats do not need them.
+The planner learns everything else from a format's `DataSink`.
 """
 
 from __future__ import annotations
@@ -17,7 +17,7 @@ import weakref
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import AbstractContextManager, contextmanager, suppress
 from itertools import islice
-from typing import TYPE_CHECKING, Any, BinaryIO, ClassVar, cast
+from typing import TYPE_CHECKING, Any, BinaryIO, ClassVar, cast, get_args
 
 import msgspec
 
@@ -40,7 +40,7 @@ from jobrunner.support.error_text import DURATION_FIX
 from jobrunner.support.errors import SpecError, TaskError
 from jobrunner.support.extras import Extra
 from jobrunner.support.spec.column_types import ColumnType, encode_schema, merge_text_types
-from jobrunner.support.spec.plan_values import InputFile, OutputPlan
+from jobrunner.support.spec.plan_values import FileMode, InputFile, OutputPlan
 
 if TYPE_CHECKING:
     from jobrunner.data.formats.merge_rule import MergeRule
@@ -200,12 +200,7 @@ class OutputFormat:
     __slots__ = ()
     extension: ClassVar[str]
     is_text: ClassVar[bool] = False
-    _has_line_per_record: ClassVar[bool] = False  # If true, `jobrunner verify` counts lines.
     preload: ClassVar[tuple[str, ...]] = ()
-    _shares_schema: ClassVar[bool] = True  # If false, an empty part is not rewritten once the rows' schema is known.
-    _keeps_partition_columns: ClassVar[bool] = False  # If true, partition columns are also written to the files.
-    _derives_partitions: ClassVar[bool] = False  # If true, partition values are computed from fields, as by day(time).
-    _required_extra: ClassVar[Extra | None] = None  # The optional dependencies that must be installed.
 
     def open(self, stream: BinaryIO, schema: str) -> RecordWriter:
         """Return a writer for one part of pairs, which may be empty.
@@ -230,10 +225,6 @@ class OutputFormat:
         """Return the schema that all rows must fit, including partition columns, or None to infer it from the rows."""
         return None
 
-    def _known_columns(self) -> KnownColumns | None:
-        """Return an object that converts rows to the column types of the output table, or None."""
-        return None
-
     def stored_schema(self, schema: pa.Schema) -> pa.Schema:
         """Return the schema to which rows are converted for `open_rows`, given one that is known before the job starts.
 
@@ -241,47 +232,9 @@ class OutputFormat:
         """
         return schema
 
-    def _adapt_rows(self, rows: list[dict[str, Any]]) -> None:
-        """Modify rows in place before their types are inferred. The rows are copies of the user's objects."""
-
     def partitioning(self) -> Sequence[str]:
         """Return the fields whose values name the directories of the parts, outermost first."""
         return ()
-
-    def _row_policy(self) -> ErrorPolicy | None:
-        """Return the policy for a dataset's rows that do not fit the table, or None if they fail the job."""
-        return None
-
-    def _merge_rule(self) -> MergeRule | None:
-        """Return the merge options, or None unless the rows are merged into a table. A merge adds stages to the job."""
-        return None
-
-    def _file_bytes_max(self) -> int | None:
-        """Return the size at which a task starts another part of rows, or None."""
-        return None
-
-    def _derive_partitions(self, batch: pa.RecordBatch) -> list[pa.Array]:
-        """Return each row's value for each name in `partitioning`: text, integers or dates. Raises BadOutput."""
-        raise NotImplementedError
-
-    def _writes_rows(self) -> bool:
-        return type(self).open_rows is not OutputFormat.open_rows
-
-    def _rows_only_reason(self) -> str:
-        """Return why the format cannot write pairs, or "" if it can."""
-        if self.partitioning():
-            return "partition_by needs rows"
-        if self.row_schema() is not None:
-            return "schema= needs rows"
-        if self._file_bytes_max():
-            return "max_file_bytes needs rows"
-        if type(self).open is not OutputFormat.open:
-            return ""
-        return f"{type(self).__name__} writes only rows"
-
-    def _row_text_encoder(self) -> RowTextEncoder | None:
-        """Return a new converter if the format's RowWriter expects text."""
-        return None
 
     def reader(self) -> FileInputFormat | None:
         """Return the format with which `open_output` reads the parts. By default it is this one, if it reads files."""
@@ -289,29 +242,133 @@ class OutputFormat:
             return None
         return self
 
-    def _read_back(self, part: StoredPart) -> Iterator[Any]:
-        """Return a lazy iterator over the records of a part, by default from `reader`. Raises SpecError."""
-        reader = self.reader()
-        if reader is None:
-            raise part.unreadable(f"{type(self).__name__} has no reader(); read the parts with open(part)")
-        return _read_with(reader, part)
-
-    def _read_rows(self, part: StoredPart) -> Iterator[Any]:
-        """Like `_read_back`, for a part of rows. The caller adds partition columns and missing fields to dicts."""
-        return OutputFormat._read_back(self, part)
-
-    def _batch_reader(self) -> ReadBatches | None:
-        """Return a function that reads a part of rows without converting them to Python, or None."""
-        return None
-
     def check_output_options(self) -> None:
         """Raise SpecError if an option cannot be used for output."""
 
-    def _pyarrow_dataset_format(self, columns: dict[str, Any] | None) -> Any:
+    def open_sink(self) -> DataSink:
+        """Return the sink that writes with these options, without any I/O. Override it to commit to a table."""
+        return DataSink(self)
+
+
+class DataSink:
+    """How a format is written, and what the planner may expect of it. The default writes a directory of part files.
+
+    A sink is opened whenever it is needed, in any process, so it holds nothing but its format. See also `TableSink`.
+
+    Attributes:
+        format: The format, which holds the options and opens the writers.
+        required_extra: The extra of jobrunner that must be installed, if any.
+        modes: The supported values of the option `mode`.
+        committer: The name of the protocol that commits to a table, or "" if the output's URL chooses one for files.
+        description: What the output is, for error messages.
+        has_own_url: True if the options say where the rows go, so that they cannot be printed instead.
+        has_history: True if a commit can record what an incremental job has loaded.
+        merges_itself: True if the destination merges rows. Otherwise a merge adds stages to the job.
+        parses_text: True if the destination's types count as declared for CSV input, so that "007" is an integer.
+        keeps_bad_records: False if there is no place for the records that `on_error="keep"` keeps.
+        allows_hadoop_codecs: True if the readers of this text understand the framing of Hadoop's codecs.
+        has_line_per_record: True if `jobrunner verify` can count lines.
+        shares_schema: False if an empty part need not be rewritten once the rows' schema is known.
+        keeps_partition_columns: True if partition columns are also written to the files.
+        derives_partitions: True if partition values are computed from fields, as by day(time).
+    """
+
+    required_extra: Extra | None = None
+    modes: Sequence[str] = get_args(FileMode)
+    committer = ""
+    description = "files"
+    has_own_url = False
+    has_history = False
+    merges_itself = False
+    parses_text = False
+    keeps_bad_records = True
+    allows_hadoop_codecs = False
+    has_line_per_record = False
+    shares_schema = True
+    keeps_partition_columns = False
+    derives_partitions = False
+
+    def __init__(self, format: OutputFormat) -> None:
+        self.format = format
+
+    @property
+    def name(self) -> str:
+        """The format's name in messages."""
+        return type(self.format).__name__
+
+    @property
+    def is_transactional(self) -> bool:
+        """True for a table. It has its own schema, and its format is a msgspec Struct with the field `mode`."""
+        return bool(self.committer)
+
+    def with_mode(self, mode: str) -> OutputFormat:
+        """Return the format of a table with another mode. Raises SpecError."""
+        assert isinstance(self.format, msgspec.Struct)
+        return type(self.format)(**msgspec.structs.asdict(self.format) | {"mode": mode})
+
+    def known_columns(self) -> KnownColumns | None:
+        """Return an object that converts rows to the column types of the output table, or None."""
+        return None
+
+    def adapt_rows(self, rows: list[dict[str, Any]]) -> None:
+        """Modify rows in place before their types are inferred. The rows are copies of the user's objects."""
+
+    def row_policy(self) -> ErrorPolicy | None:
+        """Return the policy for a dataset's rows that do not fit the table, or None if they fail the job."""
+        return None
+
+    def merge_rule(self) -> MergeRule | None:
+        """Return the merge options, or None unless the rows are merged into a table."""
+        return None
+
+    def file_bytes_max(self) -> int | None:
+        """Return the size at which a task starts another part of rows, or None."""
+        return None
+
+    def derive_partitions(self, batch: pa.RecordBatch) -> list[pa.Array]:
+        """Return each row's value for each name in `partitioning`: text, integers or dates. Raises BadOutput."""
+        raise NotImplementedError
+
+    def writes_rows(self) -> bool:
+        """Return whether the format can write rows."""
+        return type(self.format).open_rows is not OutputFormat.open_rows
+
+    def rows_only_reason(self) -> str:
+        """Return why the format cannot write pairs, or "" if it can."""
+        if self.format.partitioning():
+            return "partition_by needs rows"
+        if self.format.row_schema() is not None:
+            return "schema= needs rows"
+        if self.file_bytes_max():
+            return "max_file_bytes needs rows"
+        if type(self.format).open is not OutputFormat.open:
+            return ""
+        return f"{self.name} writes only rows"
+
+    def row_text_encoder(self) -> RowTextEncoder | None:
+        """Return a new converter if the format's RowWriter expects text."""
+        return None
+
+    def read_back(self, part: StoredPart) -> Iterator[Any]:
+        """Return a lazy iterator over the records of a part, by default from `reader`. Raises SpecError."""
+        reader = self.format.reader()
+        if reader is None:
+            raise part.unreadable(f"{self.name} has no reader(); read the parts with open(part)")
+        return _read_with(reader, part)
+
+    def read_rows(self, part: StoredPart) -> Iterator[Any]:
+        """Like `read_back`, for a part of rows. The caller adds partition columns and missing fields to dicts."""
+        return DataSink.read_back(self, part)
+
+    def batch_reader(self) -> ReadBatches | None:
+        """Return a function that reads a part of rows without converting them to Python, or None."""
+        return None
+
+    def pyarrow_dataset_format(self, columns: dict[str, Any] | None) -> Any:
         """Return the `format` for reading the parts with `pyarrow.dataset`, or None. `columns` is None for pairs."""
         return None
 
-    def _reading_hint(self, parts: str, *, has_rows: bool) -> str:
+    def reading_hint(self, parts: str, *, has_rows: bool) -> str:
         """Return example code that reads the glob `parts`, for `jobrunner run` to print, or "" for no hint."""
         return ""
 

@@ -17,6 +17,8 @@ from jobrunner.data.columns.types import ENCODED_TEXT, ColumnTypeError
 from jobrunner.data.formats.inputs import (
     ByteRange,
     FileInputFormat,
+    FileSource,
+    FormatWrapper,
     InputFormat,
     InputSplit,
     ReadContext,
@@ -25,6 +27,8 @@ from jobrunner.data.formats.inputs import (
     open_range,
     open_split,
     path_value,
+    planning_of,
+    unwrapped,
 )
 from jobrunner.data.storage.read_ahead import RemoteFile
 from jobrunner.data.storage.urls import shown_url
@@ -34,11 +38,10 @@ from jobrunner.support.spec.plan_values import UNSIZED, InputFile
 from jobrunner.support.spec.scan_hints import ScanHints
 
 if TYPE_CHECKING:
-    from jobrunner.data.formats.lakehouse.table import TableSnapshot
     from jobrunner.data.storage.listing import Listing
 
 
-class NarrowedFiles(FileInputFormat):
+class NarrowedFiles(FormatWrapper, FileInputFormat):
     """A wrapper that reads only the columns of `encoded_schema`. The `path_columns` come from the files' paths."""
 
     def __init__(
@@ -49,51 +52,55 @@ class NarrowedFiles(FileInputFormat):
         listing: Listing | None = None,
         work: ScanWork | None = None,
     ) -> None:
-        self._format = format
-        self._encoded_schema = encoded_schema
-        self._path_columns = path_columns
-        self._listing = listing
-        self._work = work  # The estimated cost of the scan, which determines the number of tasks.
+        self.format: FileInputFormat = format
+        self.encoded_schema = encoded_schema
+        self.path_columns = path_columns
+        self.listing = listing
+        self.work = work  # The estimated cost of the scan, which determines the number of tasks.
 
     def __reduce__(self) -> tuple[object, ...]:
-        return NarrowedFiles, (self._format, self._encoded_schema, self._path_columns)
+        return NarrowedFiles, (self.format, self.encoded_schema, self.path_columns)
 
-    @property
-    def _underlying(self) -> InputFormat:
-        return self._format._underlying
+    def open_source(self) -> FileSource:
+        return _NarrowedFileSource(self)
 
-    @property
-    def _scan_work(self) -> ScanWork | None:
-        return self._work
 
-    @property
-    def _scan_listing(self) -> Listing | None:
-        return self._listing
+class _NarrowedFileSource(FileSource):
+    format: NarrowedFiles
 
-    def _prefetch_range(self, stream: RemoteFile, byte_range: ByteRange) -> None:
+    def __init__(self, format: NarrowedFiles) -> None:
+        super().__init__(format)
+        self.scan_work = format.work
+        self.scan_listing = format.listing
+
+    def prefetch_range(self, stream: RemoteFile, byte_range: ByteRange) -> None:
         if not self._is_excluded(byte_range):
-            self._format._prefetch_range(stream, byte_range)
+            self.format.format.open_source().prefetch_range(stream, byte_range)
 
     def _is_excluded(self, byte_range: ByteRange) -> bool:
         """Return True if the file can be skipped, because a join has no match for a partition value in its path."""
-        format = self._underlying
+        format = unwrapped(self.format)
         assert isinstance(format, FileInputFormat)
-        for key_range in byte_range.context._hints.key_ranges:
-            if key_range.column in self._path_columns and key_range.column in format._path_texts(byte_range.file):
-                data_type = pa.ipc.read_schema(pa.py_buffer(self._encoded_schema)).field(key_range.column).type
+        for key_range in planning_of(byte_range.context).hints.key_ranges:
+            if key_range.column in self.format.path_columns and key_range.column in format.open_source().path_texts(
+                byte_range.file
+            ):
+                data_type = pa.ipc.read_schema(pa.py_buffer(self.format.encoded_schema)).field(key_range.column).type
                 if key_range.excludes_constant(path_value(format, byte_range.file, key_range.column, data_type)):
                     return True
         return False
 
-    def _range_reader(self, byte_range: ByteRange) -> RecordReader:
+    def range_reader(self, byte_range: ByteRange) -> RecordReader:
         if self._is_excluded(byte_range):
             return _NoRecords()
         context = msgspec.structs.replace(byte_range.context, batches=True, partitioned=False)
-        reader = open_range(self._format, msgspec.structs.replace(byte_range, context=context))
-        return _ConformingReader(reader, self._encoded_schema, byte_range.file, self._underlying, context._hints)
+        reader = open_range(self.format.format, msgspec.structs.replace(byte_range, context=context))
+        return _ConformingReader(
+            reader, self.format.encoded_schema, byte_range.file, unwrapped(self.format), planning_of(context).hints
+        )
 
 
-class NarrowedSplits(InputFormat):
+class NarrowedSplits(FormatWrapper, InputFormat):
     """A wrapper that reads only the columns of `encoded_schema` from an input that does not consist of files.
 
     `plan_splits` returns the splits. `snapshots` are the table versions to read, unless the user has pinned a version.
@@ -104,27 +111,25 @@ class NarrowedSplits(InputFormat):
         format: InputFormat,
         encoded_schema: bytes,
         plan_splits: Callable[[ReadContext], Iterable[InputSplit]] | None = None,
-        snapshots: Sequence[TableSnapshot] = (),
+        snapshots: Sequence[object] = (),
     ) -> None:
-        self._format = format
-        self._encoded_schema = encoded_schema
+        self.format = format
+        self.encoded_schema = encoded_schema
         self._plan_splits = plan_splits
         self.snapshots = snapshots
 
     def __reduce__(self) -> tuple[object, ...]:
-        return NarrowedSplits, (self._format, self._encoded_schema)
-
-    @property
-    def _underlying(self) -> InputFormat:
-        return self._format._underlying
+        return NarrowedSplits, (self.format, self.encoded_schema)
 
     def splits(self, urls: Sequence[str], context: ReadContext) -> Iterable[InputSplit]:
         assert self._plan_splits is not None
         return self._plan_splits(context)
 
     def read_split(self, split: InputSplit, context: ReadContext) -> RecordReader:
-        reader = open_split(self._format, split, msgspec.structs.replace(context, batches=True))
-        return _ConformingReader(reader, self._encoded_schema, InputFile(split.name, UNSIZED, -1), self, context._hints)
+        reader = open_split(self.format, split, msgspec.structs.replace(context, batches=True))
+        return _ConformingReader(
+            reader, self.encoded_schema, InputFile(split.name, UNSIZED, -1), self, planning_of(context).hints
+        )
 
 
 class _NoRecords(RecordReader):
@@ -147,7 +152,7 @@ class _ConformingReader(RecordReader):
         for batch in self._reader.batches():
             if isinstance(self._format, FileInputFormat):
                 missing = set(self._schema.names).difference(batch.schema.names, self._constants)
-                for name in missing.intersection(self._format._path_texts(self._file)):
+                for name in missing.intersection(self._format.open_source().path_texts(self._file)):
                     self._constants[name] = path_value(self._format, self._file, name, self._schema.field(name).type)[0]
             try:
                 conformed = conform_batch(batch, self._schema_for(batch), self._constants)

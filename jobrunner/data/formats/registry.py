@@ -18,7 +18,7 @@ from typing import TYPE_CHECKING, Any, Literal, get_args, get_origin
 
 import msgspec
 
-from jobrunner.data.formats.inputs import FileInputFormat, InputFormat
+from jobrunner.data.formats.inputs import FileInputFormat, FormatWrapper, InputFormat
 from jobrunner.data.formats.lazy_imports import row_values
 from jobrunner.data.formats.options import check_choice
 from jobrunner.data.formats.outputs import BadOutput, OutputFormat
@@ -30,6 +30,7 @@ from jobrunner.support.spec.plan_values import FormatEntry, OutputPlan
 
 if TYPE_CHECKING:
     from importlib.metadata import EntryPoint
+
 
 # Plans and manifests store these names. Each class is a frozen msgspec.Struct whose fields are its options.
 BUILT_IN = {
@@ -46,14 +47,13 @@ BUILT_IN = {
     "records": "jobrunner.data.formats.binary.fixed_length:Records",
     "sequence": "jobrunner.data.formats.binary.sequence:SequenceFile",
     "files": "jobrunner.data.formats.binary.whole_files:Files",
-    "delta": "jobrunner.data.formats.lakehouse.formats:Delta",
-    "iceberg": "jobrunner.data.formats.lakehouse.formats:Iceberg",
+    "delta": "jobrunner.data.formats.lakehouse.delta:Delta",
+    "iceberg": "jobrunner.data.formats.lakehouse.iceberg:Iceberg",
     "database": "jobrunner.data.formats.database.format:Database",
 }
-# In a plan, these classes replace the output format of the same name. Their field `target` describes the table.
+# In a plan, these classes replace the user's output format. Their field `target` describes the table.
 _TABLE_OUTPUTS = {
-    "delta": "jobrunner.data.formats.lakehouse.output:DeltaOutput",
-    "iceberg": "jobrunner.data.formats.lakehouse.output:IcebergOutput",
+    "table": "jobrunner.data.formats.lakehouse.output:LakehouseOutput",
     "database": "jobrunner.data.formats.database.output:DatabaseOutput",
 }
 TABLES = ("delta", "iceberg")
@@ -67,18 +67,19 @@ _EXTENSION = re.compile(r"(\.[A-Za-z0-9]{1,16}){0,3}")
 
 def input_format(value: object) -> InputFormat:
     """Resolve a name or format object to an input format. Raises SpecError."""
-    format: InputFormat = _resolve("input_format", value, InputFormat)
+    format: InputFormat = resolve_format("input_format", value, InputFormat)
     if not isinstance(format, FileInputFormat):
-        _require_overrides("input_format", format, InputFormat, "splits", "read_split")
-    elif format._underlying is format:  # It is not a wrapper around another format.
+        if type(format).open_source is InputFormat.open_source:
+            _require_overrides("input_format", format, InputFormat, "splits", "read_split")
+    elif not isinstance(format, FormatWrapper):
         _require_overrides("input_format", format, FileInputFormat, "read")
     return format
 
 
 def output_format(value: object) -> OutputFormat:
     """Resolve a name or format object to an output format. Raises SpecError."""
-    format: OutputFormat = _resolve("output_format", value, OutputFormat)
-    if not format._writes_rows():
+    format: OutputFormat = resolve_format("output_format", value, OutputFormat)
+    if not format.open_sink().writes_rows():
         _require_overrides("output_format", format, OutputFormat, "open")
     check_partition_names(format.partitioning())
     extension = getattr(format, "extension", None)
@@ -92,13 +93,17 @@ def output_format(value: object) -> OutputFormat:
 def require_extras(formats: Iterable[InputFormat | OutputFormat], *, where: str = "") -> None:
     """Raise SpecError if a format needs a pip extra that is missing. `where` is, for example, "on this worker"."""
     for format in formats:
-        if format._required_extra:
-            format._required_extra.require(f"the format {type(format).__name__.removesuffix('Output')}", where=where)
+        if isinstance(format, OutputFormat):
+            extra, name = format.open_sink().required_extra, format.open_sink().name
+        else:
+            extra, name = format.open_source().required_extra, type(format).__name__
+        if extra:
+            extra.require(f"the format {name}", where=where)
 
 
 def row_output(plan: OutputPlan) -> OutputPlan:
     """Return the plan with which an output's rows are written. Raises BadOutput if its format writes only pairs."""
-    if plan.format._writes_rows():
+    if plan.format.open_sink().writes_rows():
         return plan
     if not plan.is_printed:  # An output that is only printed can fall back to JSON Lines.
         raise BadOutput(
@@ -114,7 +119,7 @@ def with_schema(plan: OutputPlan, encoded_schema: str) -> OutputPlan:
     """Return the plan of an output that receives batches of a serialized schema. Raises SpecError."""
     from jobrunner.data.formats.values.row_buffer import written_schema  # Lazy: it imports pyarrow.
 
-    if not (plan.format._writes_rows() or plan.is_printed):
+    if not (plan.format.open_sink().writes_rows() or plan.is_printed):
         name = type(plan.format).__name__
         raise SpecError(f"the output format {name} writes only (key, value) pairs; for rows, use {ROW_FORMATS}")
     try:
@@ -124,7 +129,8 @@ def with_schema(plan: OutputPlan, encoded_schema: str) -> OutputPlan:
     return msgspec.structs.replace(plan, schema=row_values.encode_arrow_schema(schema))
 
 
-def _resolve(key: str, value: object, base: type) -> Any:
+def resolve_format(key: str, value: object, base: type) -> Any:
+    """Resolve a name or format object to an instance of `base`, without checking its options. Raises SpecError."""
     if isinstance(value, base):
         return value
     name = options = ""
@@ -132,7 +138,7 @@ def _resolve(key: str, value: object, base: type) -> Any:
         name, _, options = value.partition(":")
     format_class = None
     if name in BUILT_IN or (name and not options):
-        format_class = _class_named(name)
+        format_class = class_named(name)
     if format_class is not None and issubclass(format_class, base):
         try:
             if options:
@@ -199,21 +205,9 @@ def _literal_choices(annotation: object) -> list[str]:
     return list(map(str, get_args(annotation)))
 
 
-def is_table(format: object) -> bool:
-    """Return True for a Delta or Iceberg format or its name, without importing anything."""
-    if isinstance(format, str):
-        return format.partition(":")[0] in TABLES
-    return _NAMES_BY_CLASS_PATH.get(_class_path(format)) in TABLES
-
-
-def is_database(format: object) -> bool:
-    """Return True for a Database format, without importing anything."""
-    return _NAMES_BY_CLASS_PATH.get(_class_path(format)) == "database"
-
-
-def is_transactional(format: object) -> bool:
-    """Return True for a Delta, Iceberg or Database format, whose table has its own schema and modes."""
-    return is_table(format) or is_database(format)
+def is_planned_table(format: object) -> bool:
+    """Return True for a format, or its description, that a committer has derived from the user's."""
+    return "target" in describe_format(format)
 
 
 def _require_overrides(key: str, format: object, base: type, *methods: str) -> None:
@@ -233,7 +227,7 @@ def _entry_points() -> "list[EntryPoint]":
     return list(entry_points(group=ENTRY_POINT_GROUP))
 
 
-def _class_named(name: str) -> type | None:
+def class_named(name: str) -> type | None:
     """Return the built-in or installed format of this name, or None. Raises SpecError."""
     if name in BUILT_IN:
         built_in: type = _load_class(BUILT_IN[name])
@@ -334,7 +328,7 @@ def _has_same_attributes(format: object, other: object) -> bool:
 def stored_format(entry: FormatEntry, part_name: str) -> OutputFormat:
     """Return the format of a part from its manifest entry. Raises SpecError."""
     options = msgspec.json.decode(entry.options)
-    if entry.type in (*TABLES, "database"):  # A manifest must not direct its reader to a catalog or a server.
+    if entry.type in (*TABLES, *_TABLE_OUTPUTS):  # A manifest must not direct its reader to a catalog or a server.
         raise SpecError(f"{part_name} claims the format {entry.type}, which only a table can have")
     if entry.type in BUILT_IN:
         return output_format(load_format({**options, "type": entry.type}))
@@ -342,7 +336,7 @@ def stored_format(entry: FormatEntry, part_name: str) -> OutputFormat:
         format_class = None
         fix = "pass it"
     else:
-        format_class = _class_named(entry.type)
+        format_class = class_named(entry.type)
         fix = "install its package, or pass it"
     if format_class is None:
         name = entry.type.removeprefix(_CLASS_PREFIX)

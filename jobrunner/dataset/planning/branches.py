@@ -12,9 +12,7 @@ import msgspec
 from msgspec.structs import replace
 
 from jobrunner.client.job import Input
-from jobrunner.data.formats.options import with_hints
 from jobrunner.data.formats.registry import input_format
-from jobrunner.data.formats.textual.jsonl import JsonLines
 from jobrunner.data.formats.values.items import Items
 from jobrunner.dataset.fields import FieldStep
 from jobrunner.dataset.nodes import ReadNode
@@ -154,7 +152,9 @@ class Branch(msgspec.Struct, frozen=True, eq=False):
         """True if the branch gives one record at a time, not batches, lists or chunks (records plus some columns)."""
         if self.operators:
             return self.operators[-1].gives == "records"
-        return self.scan is None and not (self.source and type(self.source.format) is JsonLines)
+        return self.scan is None and not (
+            self.source and input_format(self.source.format).open_source().with_long_lists()
+        )
 
 
 def _share_values(operators: Sequence[Operator]) -> bool:
@@ -240,8 +240,8 @@ class Stages:
         if branch.source is not None:
             assert branch.read is not None
             format = input_format(branch.source.format)
-            if type(format) is JsonLines and function.takes == "lists":
-                format = with_hints(format, wants_long_lists=True)
+            if function.takes == "lists":
+                format = format.open_source().with_long_lists() or format
             return self.builder.read(
                 name,
                 branch.source.urls,
@@ -379,13 +379,13 @@ def _input_form(branch: Branch) -> Takes:
     if branch.scan is not None:
         return "batches"
     format = input_format(branch.source.format)
-    if isinstance(format, Items) or format._one_record_per_file:
+    if isinstance(format, Items) or format.open_source().one_record_per_file:
         return "records"
     if takes != "chunks":
         return takes
-    # Only JSON readers return lists long enough for chunks. `jr.apply` needs small chunks, as a limit may follow.
+    # `jr.apply` needs small chunks, as a limit may follow.
     has_apply = any(operator.functions for operator in branch.operators if operator.takes == "chunks")
-    if type(format) is JsonLines and not has_apply:
+    if format.open_source().with_long_lists() and not has_apply:
         return "lists"
     return "records"
 

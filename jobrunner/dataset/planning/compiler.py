@@ -14,8 +14,8 @@ from typing import TYPE_CHECKING, Literal
 import msgspec
 
 from jobrunner.data.formats.lazy_imports import pa, row_values
-from jobrunner.data.formats.outputs import OutputFormat
-from jobrunner.data.formats.registry import is_database, is_transactional, output_format
+from jobrunner.data.formats.outputs import DataSink, OutputFormat
+from jobrunner.data.formats.registry import output_format
 from jobrunner.data.storage.filesystem import storage_errors
 from jobrunner.dataset import nodes
 from jobrunner.dataset.checks import BatchFindings, CheckVerdict, RecordCounter, RecordFindings, RowCounter
@@ -82,21 +82,22 @@ def compile_plan(
     if schema is not None and plan.unparsed:  # Some CSV columns stay text until they are written.
         schema = pa.schema([field.with_type(plan.unparsed.get(field.name, field.type)) for field in schema])
     format = output_format(format)
-    is_table = is_transactional(format)
+    destination = format.open_sink()
+    is_table = destination.is_transactional
     if schema is not None and is_table:  # Tables store their own schema metadata.
         schema = row_values.without_metadata(schema)
-    rule = format._merge_rule()
+    rule = destination.merge_rule()
     if rule is not None:
         from jobrunner.dataset.planning.merging import add_merge_stages, check_new_columns  # Lazy: it imports pyarrow.
 
-        check_new_columns(plan, rule, needs_column_names=is_database(format))
-    if is_database(format):  # A database merges the rows itself.
+        check_new_columns(plan, rule, needs_column_names=destination.merges_itself)
+    if destination.merges_itself:
         rule = None
     if rule is None:
         branches = _output_branches(compiler, parts, is_collected=is_collected)
     else:
         branches = compiler.final_branches(needs_order=False)
-    branches = _with_row_policy(compiler.after_checks(branches), plan, format)
+    branches = _with_row_policy(compiler.after_checks(branches), plan, destination)
     if table_columns is not None:
         branches = with_known_types(branches, plan, existing=table_columns)
     if counts_rows:
@@ -120,16 +121,16 @@ def compile_plan(
     return CompiledPlan(graph, stages.notes, compiler.plan, gives_batches)
 
 
-def _with_row_policy(branches: Branches, plan: ResolvedPlan, format: OutputFormat) -> Branches:
+def _with_row_policy(branches: Branches, plan: ResolvedPlan, destination: DataSink) -> Branches:
     """Append operators that apply the output table's `on_error` policy to rows that do not fit it."""
-    policy = format._row_policy() or ErrorPolicy(name="write")
+    policy = destination.row_policy() or ErrorPolicy(name="write")
     if policy.on_error == "fail" and not plan.unparsed:
         return branches
     from jobrunner.dataset.tables.screening import BatchScreen, RecordScreen  # Lazy, because it imports pyarrow.
 
     fixed_names = non_inferred_columns(plan)
-    on_records = RecordScreen(policy, format._merge_rule(), fixed_names)
-    on_batches = BatchScreen(policy, format._merge_rule(), fixed_names, tuple(plan.unparsed))
+    on_records = RecordScreen(policy, destination.merge_rule(), fixed_names)
+    on_batches = BatchScreen(policy, destination.merge_rule(), fixed_names, tuple(plan.unparsed))
     return [branch.then(on_batches if branch.gives_batches else on_records) for branch in branches]
 
 

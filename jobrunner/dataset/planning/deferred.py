@@ -14,12 +14,13 @@ import msgspec
 from msgspec.structs import replace
 
 from jobrunner.client.job import Job, job_from_graph
-from jobrunner.data.formats.inputs import ExpectedColumns, FileInputFormat
+from jobrunner.data.formats.inputs import ExpectedColumns, FileInputFormat, with_planning
 from jobrunner.data.formats.lakehouse.formats import LakehouseFormat
 from jobrunner.data.formats.lazy_imports import value_texts
 from jobrunner.data.formats.options import with_hints
 from jobrunner.data.formats.outputs import OutputFormat
 from jobrunner.data.formats.registry import input_format, output_format
+from jobrunner.data.formats.scans import UnreadableSourceError
 from jobrunner.data.formats.textual.csv import Csv
 from jobrunner.data.formats.textual.text import Lines, Text
 from jobrunner.data.storage.partition_columns import file_columns
@@ -34,7 +35,7 @@ from jobrunner.dataset.planning.destination import checked_columns, extended_col
 from jobrunner.dataset.planning.loads import refuse_dependence_on_runs
 from jobrunner.dataset.planning.new_files import refuse_joins, refuse_limits, row_conditions
 from jobrunner.dataset.planning.schemas import ResolvedPlan, resolve, schemas_without_new_rows
-from jobrunner.dataset.scans.interface import UnreadableSourceError, local_context
+from jobrunner.dataset.scans.interface import local_context
 from jobrunner.engine.functions.traits import FunctionTraits
 from jobrunner.engine.graph.stages import IncrementalOptions, JobGraph, Source, Stage, StageFunctions
 from jobrunner.protocol.run_options import parse_urls
@@ -113,7 +114,7 @@ class DeferredPlan:
         refuse_limits(output_of(root))  # The rest of a partly read file would never be loaded.
         refuse_joins(root)
         if not per_run:
-            refuse_dependence_on_runs(output_of(root), graph.output_format._merge_rule())
+            refuse_dependence_on_runs(output_of(root), graph.output_format.open_sink().merge_rule())
 
         # Only the directories of new files can rule them out, so without any, no other source need be opened.
         new_files = (file for source in graph.sources if source.incremental for file in source.incremental.files)
@@ -240,7 +241,7 @@ def _matching_files(
     from jobrunner.dataset.scans.directories import prune_by_directories  # Lazy, because it imports pyarrow.
 
     assert isinstance(node.source.format, FileInputFormat)
-    context = replace(local_context(settings.input), _expected=node.expected or ExpectedColumns())
+    context = with_planning(local_context(settings.input), expected=node.expected or ExpectedColumns())
     return prune_by_directories(node.source.format, files, condition, context)
 
 

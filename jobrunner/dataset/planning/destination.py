@@ -17,12 +17,13 @@ from collections.abc import Iterable, Sequence, Set
 from contextlib import suppress
 from functools import cache, partial
 from itertools import chain, islice
-from typing import TYPE_CHECKING, cast
+from typing import cast
 
 from msgspec.structs import replace
 
+from jobrunner.commit.committer import ExistingColumns, OutputRequest
+from jobrunner.commit.registry import committer_named
 from jobrunner.data.formats.column_options import ColumnOptions
-from jobrunner.data.formats.database.format import Database, named_table
 from jobrunner.data.formats.inputs import (
     ByteRange,
     ExpectedColumns,
@@ -32,11 +33,9 @@ from jobrunner.data.formats.inputs import (
     open_range,
     sample_of,
 )
-from jobrunner.data.formats.lakehouse.formats import LakehouseFormat, planned_snapshot
-from jobrunner.data.formats.lakehouse.table import table_errors
 from jobrunner.data.formats.lazy_imports import arrow, pa, value_texts
-from jobrunner.data.formats.options import with_hints
-from jobrunner.data.formats.outputs import OutputFormat
+from jobrunner.data.formats.options import hints_of, with_hints
+from jobrunner.data.formats.outputs import DataSink, OutputFormat
 from jobrunner.data.formats.textual.csv import Csv
 from jobrunner.data.formats.textual.jsonl import JsonLines
 from jobrunner.data.storage.partition_columns import file_columns
@@ -57,9 +56,6 @@ from jobrunner.support.settings.loader import checked_settings
 from jobrunner.support.settings.structs import Settings
 from jobrunner.support.spec.plan_values import InputFile
 
-if TYPE_CHECKING:
-    from jobrunner.data.formats.database.writing.parts import TargetColumn
-
 logger = logging.getLogger(__name__)
 
 Types = dict[str, "pa.DataType"]
@@ -70,19 +66,23 @@ _SEARCHED_BLOCKS_MAX = 32  # JSON blocks to search for a field that may be absen
 def resolve_for_destination(root: Node, url: str, table: OutputFormat, settings: Settings | None) -> ResolvedPlan:
     """Return a plan whose sources know the columns of the table that it is written to. Raises SpecError."""
     has_files = any(isinstance(node.source.format, FileInputFormat) for node in reads_of(root))
-    if not has_files or not isinstance(table, LakehouseFormat | Database):
+    sink = table.open_sink()
+    if not has_files or not sink.is_transactional:
         return resolve(root, settings)
-    types = _database_types(url, table) if isinstance(table, Database) else _lakehouse_types(url, table)
+
+    types = _existing_columns(url, sink).types
+    rule = sink.merge_rule()
+    delete_if = rule.delete_if if rule else None
     types_to_parse = {
-        name: data_type for name, data_type in types.items() if data_type != pa.string() and name != table.delete_if
+        name: data_type for name, data_type in types.items() if data_type != pa.string() and name != delete_if
     }
-    if table.delete_if is not None:  # A merge's deletion flag. It has no inferred type if a load deletes nothing.
-        types[table.delete_if] = pa.bool_()
-    root = _with_expected_columns(root, table, types, settings)
-    if table._row_policy():  # The table's `on_error` applies only to values that the writer parses.
+    if delete_if is not None:  # A merge's deletion flag. It has no inferred type if a load deletes nothing.
+        types[delete_if] = pa.bool_()
+    root = _with_expected_columns(root, sink, types, settings)
+    if sink.row_policy():  # The table's `on_error` applies only to values that the writer parses.
         return _plan_parsing_in_writer(root, types_to_parse, types, settings) or resolve(root, settings)
     plan = resolve(root, settings)
-    if isinstance(table, Database) or not any(map(_infers_csv_types, reads_of(output_of(root)))):
+    if sink.parses_text or not any(map(_infers_csv_types, reads_of(output_of(root)))):
         return plan
     # Parsing in the writer can report the offending row, but is slower. Use it only if an inferred type does not fit.
     incompatible = _incompatible_columns(plan, types_to_parse)
@@ -94,25 +94,21 @@ def extended_columns(plan: ResolvedPlan, url: str, table: OutputFormat) -> Types
     schema = plan.row_schemas[plan.root]
     if not schema.is_open or not (schema.types or mixed_in_columns(plan)):
         return None
-    if isinstance(table, Database):
-        return None if _database_columns(url, table) else {}
-    if not isinstance(table, LakehouseFormat) or table.schema is not None:
-        return None
-
-    types = _lakehouse_types(url, table)
-    return types if not types or table.schema_mode == "merge" else None
+    sink = table.open_sink()
+    existing = _existing_columns(url, sink) if sink.is_transactional else ExistingColumns()
+    return existing.types if existing.can_grow else None
 
 
 def _with_expected_columns(
-    root: Node, table: LakehouseFormat | Database, types: dict[str, pa.DataType], settings: Settings | None
+    root: Node, sink: DataSink, types: dict[str, pa.DataType], settings: Settings | None
 ) -> Node:
     """Return a copy of a plan in which each source knows its columns' types in the table, and which may be absent."""
     output = output_of(root)  # The plan without its `checks=`, which must not change the types that are written.
-    sequence_by = table.sequence_by or ""  # The column by which a merge picks the latest row of each key.
+    rule = sink.merge_rule()
+    sequence_by = (rule.sequence_by if rule else None) or ""
     is_text_sequence = sequence_by in types and types[sequence_by] == pa.string()
     sequence_names = _sequence_columns(output, sequence_by, is_text=is_text_sequence)
     targets = _carried_types(output, types)
-    rule = table._merge_rule()
     referenced_names = _referenced_columns(root, merged_columns(rule), settings)
     table_names = _with_earlier_names(root, set(types))  # The table's columns, also as named before any renaming.
 
@@ -128,13 +124,13 @@ def _with_expected_columns(
         expected = replace(
             node.expected or ExpectedColumns(),
             types=targets[node],
-            is_lenient=isinstance(table, Database),  # Accept text such as "007" as a number.
+            is_lenient=sink.parses_text,  # Accept text such as "007" as a number.
             sequences=frozenset(sequence_names.get(node, ())),
         )
         if node.incremental:
             referenced = referenced_names[node].union(format.columns if isinstance(format, ColumnOptions) else ())
             known = table_names | selecting_names[node].intersection(expected.recorded)
-            own = referenced.union(_declared_names(format))
+            own = referenced.union(format.open_source().declared_types() if isinstance(format, FileInputFormat) else ())
             expected = replace(
                 expected,
                 optional=frozenset(known & referenced),
@@ -144,21 +140,15 @@ def _with_expected_columns(
         if type(format) is JsonLines:
             _check_absent_fields(node, format, expected, checked_settings(settings))
             format = _json_with_expected(node, format, expected)
-        elif type(format) is Csv and isinstance(table, LakehouseFormat):
+        elif type(format) is Csv and not sink.parses_text:
             format = with_hints(
                 format, recorded_columns=tuple(sorted(expected.recorded.keys() - expected.types.keys()))
             )
-            if not table._row_policy():
+            if not sink.row_policy():
                 format = with_hints(format, table_columns=tuple(expected.types))  # Type errors then suggest on_error.
         return replace(node, source=dataclasses.replace(node.source, format=format), expected=expected)
 
     return with_reads(root, with_expected)
-
-
-def _declared_names(format: object) -> Iterable[str]:
-    if type(format) is JsonLines and (schema := format.table_schema((), ReadContext())) is not None:
-        return list(schema.names)
-    return format.types if isinstance(format, ColumnOptions) else ()
 
 
 def checked_columns(root: Node) -> tuple[str, ...] | None:
@@ -257,35 +247,13 @@ def _with_unparsed_columns(root: Node, types: Types, settings: Settings | None) 
     return replace(plan, unparsed={name: data_type for name, data_type in unparsed.items() if name in text_names})
 
 
-def _lakehouse_types(url: str, table: LakehouseFormat) -> dict[str, pa.DataType]:
-    address = table._address(url)
-    with table_errors("write to", address):
-        if table.schema_mode != "overwrite" and (snapshot := planned_snapshot(address)) is not None:
-            return {field.name: field.type for field in snapshot.layout("append").schema}
-    return {}
-
-
-def _database_types(url: str, database: Database) -> dict[str, pa.DataType]:
-    from jobrunner.data.formats.database.writing.writer import source_types  # Lazy, because it imports pyarrow.
-
-    return source_types(database._address.kind, _database_columns(url, database))
-
-
-def _database_columns(url: str, database: Database) -> Sequence[TargetColumn]:
-    """Return the columns of the output table, or none if the job creates it."""
-    from jobrunner.commit.database.protocol import database_exists, resolve_table, session_for
-
-    address = database._address
-    if database.mode == "error" or not database_exists(address):
-        return ()
-    table = resolve_table(address, named_table(database, url))
-    with session_for(address, table, f"write to {table}") as session:
-        return session.columns() or ()
+def _existing_columns(url: str, sink: DataSink) -> ExistingColumns:
+    return committer_named(sink.committer).existing_columns(OutputRequest(url, "error", format=sink.format))
 
 
 def _json_with_expected(node: nodes.ReadNode, format: JsonLines, expected: ExpectedColumns) -> JsonLines:
     """Return a format that applies `expected` itself, because schemaless JSON has no `Scan`. Raises SpecError."""
-    if format._has_schema:
+    if format.open_source().has_schema:
         return format
     new_files = node.incremental.files if node.incremental else ()
     for name in expected.sequences.difference(format.types):
@@ -320,7 +288,7 @@ def _absent_fields(
     format: JsonLines, files: Sequence[InputFile], names: set[str], context: ReadContext, *, blocks_per_file: int | None
 ) -> list[str]:
     """Return the fields that the records lack, if there are any records. Stop reading once all have been seen."""
-    absent = names.intersection(format.columns or names) - {format._hints.path_column}
+    absent = names.intersection(format.columns or names) - {hints_of(format).path_column}
     plain_format = JsonLines(encoding=format.encoding)
     readers = (open_range(plain_format, ByteRange(file, 0, abs(file.bytes), context)) for file in files)
     blocks = chain.from_iterable(islice(reader, blocks_per_file) for reader in readers)

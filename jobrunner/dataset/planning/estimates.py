@@ -10,8 +10,9 @@ from collections.abc import Sequence
 
 from jobrunner.client.job import Input
 from jobrunner.client.submission.pipes import pipe_name
-from jobrunner.data.formats.inputs import FileInputFormat, TableSize
+from jobrunner.data.formats.inputs import FileInputFormat
 from jobrunner.data.formats.lazy_imports import pa
+from jobrunner.data.formats.scans import TableSize
 from jobrunner.data.formats.textual.lines import LineFormat
 from jobrunner.data.formats.values.items import Items
 from jobrunner.data.storage.filesystem import read_head

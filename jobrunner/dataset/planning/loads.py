@@ -11,6 +11,7 @@ from msgspec.structs import replace
 
 from jobrunner.data.formats.column_options import ColumnOptions
 from jobrunner.data.formats.merge_rule import MergeRule
+from jobrunner.data.formats.options import hints_of
 from jobrunner.dataset.expressions.tree import Call, Expression, Literal, columns_in, rewritten
 from jobrunner.dataset.lineage import COPYING, EVERY_COLUMN, Derivation
 from jobrunner.dataset.nodes import reads_of
@@ -47,7 +48,7 @@ def refuse_dependence_on_runs(output: Node, rule: MergeRule | None) -> None:
     for read in reads_of(output):
         if read.incremental:
             format = read.source.format
-            path_column = format._hints.path_column if isinstance(format, ColumnOptions) else None
+            path_column = hints_of(format).path_column if isinstance(format, ColumnOptions) else None
             reached[read] = _NewRows(frozenset([path_column] if path_column else []))
 
     for node in topological(output):

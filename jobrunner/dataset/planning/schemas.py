@@ -9,6 +9,7 @@ import msgspec
 from msgspec.structs import replace
 
 from jobrunner.data.formats.lazy_imports import arrow_types, pa
+from jobrunner.data.formats.scans import UnreadableSourceError
 from jobrunner.data.storage.filesystem import storage_errors
 from jobrunner.data.storage.listing import Listing
 from jobrunner.data.storage.traffic import BackgroundCall
@@ -31,7 +32,7 @@ from jobrunner.dataset.plan import (
 )
 from jobrunner.dataset.planning.hints import source_hints
 from jobrunner.dataset.scans.factory import begin_listing, is_file_scan, open_scan
-from jobrunner.dataset.scans.interface import EmptySourceError, PrunedSource, Scan, UnreadableSourceError
+from jobrunner.dataset.scans.interface import EmptySourceError, PrunedSource, Scan
 from jobrunner.support.errors import SpecError
 from jobrunner.support.settings.structs import Settings
 

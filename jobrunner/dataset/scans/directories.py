@@ -4,28 +4,28 @@ from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from functools import partial
 from itertools import compress
-from typing import Any, cast
 
 import pyarrow as pa
 from msgspec.structs import replace
 
 from jobrunner.data.columns.arrow import batch_of, text_column
 from jobrunner.data.columns.types import value_type
-from jobrunner.data.formats.column_options import ColumnOptions
-from jobrunner.data.formats.inputs import ByteRange, FileInputFormat, ReadContext, ignore_record, open_range
+from jobrunner.data.formats.inputs import (
+    ByteRange,
+    FileInputFormat,
+    ReadContext,
+    ignore_record,
+    open_range,
+    planning_of,
+)
 from jobrunner.data.formats.lazy_imports import value_texts
-from jobrunner.data.formats.options import with_hints
-from jobrunner.data.formats.tabular.columnar import ColumnFormat
 from jobrunner.data.formats.tabular.value_ranges import UNKNOWN, ValueRange, bounds_of, constant_range, has_bounds
-from jobrunner.data.formats.textual.csv import Csv
-from jobrunner.data.formats.textual.jsonl import JsonLines
 from jobrunner.data.storage.compression import BadCompression
 from jobrunner.data.storage.filesystem import map_urls
 from jobrunner.data.storage.partition_columns import file_columns
 from jobrunner.dataset.expressions.errors import ExpressionError
 from jobrunner.dataset.expressions.evaluation import Evaluator
 from jobrunner.dataset.expressions.tree import Expression, columns_in
-from jobrunner.dataset.scans.factory import may_know_columns
 from jobrunner.dataset.scans.files import directory_type
 from jobrunner.dataset.scans.pruning import may_match
 from jobrunner.support.errors import BadInput
@@ -36,10 +36,8 @@ def prune_by_directories(
     format: FileInputFormat, files: Sequence[InputFile], condition: Expression, context: ReadContext
 ) -> Sequence[InputFile]:
     """Return the files that may have a row for which the condition is true. Raises OSError."""
-    columns_of = format.partition_columns
-    if isinstance(format, JsonLines):  # Without a schema it reports no partition columns, since its reader adds them.
-        columns_of = partial(ColumnOptions.partition_columns, format)
-    names = {name for file in files for name in columns_of(file)}.intersection(columns_in(condition))
+    source = format.open_source()
+    names = {name for file in files for name in source.directory_columns(file)}.intersection(columns_in(condition))
     strings = {name: text_column([file_columns(file).get(name) for file in files]) for name in names}
     declared = _declared_types(format, files, context)
     inferred = {name: directory_type(column) for name, column in strings.items()} | declared
@@ -47,7 +45,7 @@ def prune_by_directories(
     # An incremental job never marks pruned files as loaded, so a later run may list only those files. The type that
     # is inferred from their directory names alone may not suit the condition, so try strings too.
     choices = [inferred, as_text]
-    if not may_know_columns(format) or (isinstance(format, Csv) and format.infer_types is False):
+    if not source.infers_types:
         choices.reverse()
     types = next((choice for choice in choices if _is_well_typed(condition, choice)), choices[0])
     overridden: dict[InputFile, set[str]] = {}  # The partition columns for which a file stores its own values.
@@ -79,12 +77,8 @@ def _declared_types(
     format: FileInputFormat, files: Sequence[InputFile], context: ReadContext
 ) -> dict[str, pa.DataType]:
     type_names = {name: type_name for file in files for name, type_name in file.partition_types}
-    if isinstance(format, ColumnOptions):
-        type_names |= format.types
     types = {name: value_texts.named_type(type_name) for name, type_name in type_names.items()}
-    if isinstance(format, JsonLines):
-        types |= {field.name: field.type for field in format.table_schema((), context) or ()}
-    return {**context._expected.recorded, **types}
+    return {**planning_of(context).expected.recorded, **types, **format.open_source().declared_types()}
 
 
 def _schema_for(condition: Expression, types: Mapping[str, pa.DataType]) -> pa.Schema:
@@ -106,17 +100,12 @@ def _overridden_columns(format: FileInputFormat, names: set[str], context: ReadC
     if not file.bytes:
         return differing
     path_values = file_columns(file)
-    if type(format) is JsonLines:
-        format = JsonLines(encoding=format.encoding)
-    elif isinstance(format, Csv):
-        format = with_hints(replace(format, infer_types=False, types={}, columns=()), path_column=None)
     with suppress(BadInput, BadCompression):  # A job that loads the file will report the error.
-        if isinstance(format, Csv | ColumnFormat) and (stored := format.table_schema([file], context)) is not None:
-            if names.isdisjoint(stored.names):
-                return differing
-            format = replace(cast(Any, format), columns=sorted(names.intersection(stored.names)))
+        reader = format.open_source().stored_columns_format(file, names, context)
+        if reader is None:
+            return differing
         may_store_columns = not names.issubset(path_values)
-        for records in open_range(format, ByteRange(file, 0, abs(file.bytes), context)):
+        for records in open_range(reader, ByteRange(file, 0, abs(file.bytes), context)):
             stored_values = {
                 (name, str(row[name])) for row in records if type(row) is dict for name in names if name in row
             }

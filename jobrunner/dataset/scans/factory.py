@@ -14,16 +14,15 @@ from msgspec.structs import replace
 from jobrunner.client.job import Input
 from jobrunner.client.submission.pipes import pipe_name, read_pipe_ahead
 from jobrunner.data.formats.column_options import ColumnOptions
-from jobrunner.data.formats.database.format import Database
-from jobrunner.data.formats.inputs import ExpectedColumns, FileInputFormat, InputFormat
-from jobrunner.data.formats.registry import input_format, is_table, require_extras
-from jobrunner.data.formats.textual.jsonl import JsonLines
+from jobrunner.data.formats.inputs import ExpectedColumns, FileInputFormat, with_planning
+from jobrunner.data.formats.registry import input_format, require_extras
+from jobrunner.data.formats.scans import UnreadableSourceError
 from jobrunner.data.storage.filesystem import is_file_server, preload
 from jobrunner.data.storage.listing import Listing, list_sources
 from jobrunner.data.storage.traffic import BackgroundCall
 from jobrunner.data.storage.urls import is_local
 from jobrunner.dataset.expressions.tree import Expression
-from jobrunner.dataset.scans.interface import Scan, UnreadableSourceError, local_context
+from jobrunner.dataset.scans.interface import Scan, local_context
 from jobrunner.engine.graph.stages import IncrementalOptions
 from jobrunner.protocol.run_options import parse_urls
 from jobrunner.support.errors import SpecError
@@ -48,7 +47,7 @@ def open_scan(
     Raises UnreadableSourceError, and SpecError if the files of the source disagree about the type of a column.
     """
     format = input_format(source.format)
-    if not may_know_columns(format):
+    if not format.open_source().may_know_columns:
         return None
     with fast_imports():
         from jobrunner.dataset.scans import files, splits  # Lazy, because they import pyarrow.
@@ -59,7 +58,7 @@ def open_scan(
     if source.incremental and isinstance(format, ColumnOptions):
         expected = replace(expected, optional=expected.optional.union(format.types))
     input_settings = replace(run_settings.input, bad_records=source.on_error or run_settings.input.bad_records)
-    context = replace(local_context(input_settings), _expected=expected)
+    context = with_planning(local_context(input_settings), expected=expected)
     if isinstance(format, FileInputFormat) and incremental is not None:
         if not any(file.bytes for file in incremental.files):
             return None
@@ -68,16 +67,9 @@ def open_scan(
     if isinstance(format, FileInputFormat):
         pending_listing = pending_listing or begin_listing(source, run_settings)
         return files.open_files(urls, format, pending_listing.result(), context, hints)
-    if is_table(format):
-        from jobrunner.dataset.scans.lakehouse import open_tables
-
-        scans = incremental.table_scans() if incremental else {}
-        return open_tables(urls, format, replace(context, _table_scans=scans))
-    if type(format) is Database:
-        from jobrunner.dataset.scans.database import open_database
-
-        return open_database(urls or format._default_urls, format)
-    return splits.open_splits(urls, format, input_settings)
+    if incremental is not None:
+        context = with_planning(context, table_scans=incremental.table_scans())
+    return splits.open_splits(urls or format.open_source().default_urls, format, context)
 
 
 def begin_listing(source: Input, settings: Settings | Mapping[str, object] | None) -> BackgroundCall[Listing]:
@@ -105,18 +97,4 @@ def begin_listing(source: Input, settings: Settings | Mapping[str, object] | Non
 
 def is_file_scan(source: Input) -> bool:
     format = input_format(source.format)
-    return isinstance(format, FileInputFormat) and may_know_columns(format)
-
-
-def may_know_columns(format: InputFormat) -> bool:
-    """Return False if a format never has a schema, so that planning need not list its files."""
-    if is_table(format) or type(format) is Database:
-        return True
-    defining_class = next(base for base in type(format).__mro__ if "table_schema" in vars(base))
-    if defining_class is InputFormat:
-        return False
-    if type(format) is JsonLines:
-        return format._has_schema
-    is_user_format = not type(format).__module__.startswith("jobrunner.")
-    is_inherited = is_user_format and defining_class.__module__.startswith("jobrunner.")
-    return not is_inherited  # A user's subclass may produce records that do not match the inherited schema.
+    return isinstance(format, FileInputFormat) and format.open_source().may_know_columns

@@ -22,14 +22,16 @@ from jobrunner.data.formats.inputs import (
     FileInputFormat,
     ReadContext,
     ScanWork,
-    TableSize,
     open_range,
     opening_bytes,
+    planning_of,
+    with_planning,
 )
 from jobrunner.data.formats.lazy_imports import row_values, value_texts
+from jobrunner.data.formats.options import hints_of
 from jobrunner.data.formats.projection import NarrowedFiles
+from jobrunner.data.formats.scans import CONSTANT_BYTES, TableSize, UnreadableSourceError
 from jobrunner.data.formats.schemas import load_schema
-from jobrunner.data.formats.tabular.avro import Avro
 from jobrunner.data.formats.tabular.columnar import ColumnFormat
 from jobrunner.data.formats.tabular.parquet import Parquet
 from jobrunner.data.formats.tabular.value_ranges import UNKNOWN, ValueRange, bounds_of, constant_range, has_bounds
@@ -42,11 +44,9 @@ from jobrunner.data.storage.partition_columns import file_columns
 from jobrunner.data.storage.urls import shown_url
 from jobrunner.dataset.expressions.tree import Expression, columns_in
 from jobrunner.dataset.scans.interface import (
-    CONSTANT_BYTES,
     EmptySourceError,
     PrunedSource,
     Scan,
-    UnreadableSourceError,
     absent_column_error,
     local_context,
     warn_of_absent,
@@ -75,10 +75,14 @@ def open_files(
         raise UnreadableSourceError(shown_url(f"input: {error}")) from error
     if stored is None:
         return None
-    # `_expected` has the columns of the output table. A database table's types count as if the user had declared them.
-    if isinstance(format, Csv) and context._expected.is_lenient:
-        pinned = {field.name: field.type for field in stored if field.type == context._expected.types.get(field.name)}
-        format = replace(format, types=format.types | pinned)
+    # `expected` has the columns of the output table. A database table's types count as if the user had declared them.
+    if planning_of(context).expected.is_lenient:
+        pinned = {
+            field.name: field.type
+            for field in stored
+            if field.type == planning_of(context).expected.types.get(field.name)
+        }
+        format = format.open_source().with_settled_types(pinned)
     return _FileScan(urls, format, listing, context, stored)
 
 
@@ -138,7 +142,7 @@ class _FileScan(Scan):
         self._warnings = listing.warnings
         self._files = [file for file in listing.files if file.bytes]
         self._context = context
-        self._expected = context._expected
+        self._expected = planning_of(context).expected
         if not self._files and not stored.names:
             raise EmptySourceError(f"input: {shown_url(urls[0])} has no data")
         names = dict.fromkeys(name for file in self._files for name in format.partition_columns(file))
@@ -148,13 +152,14 @@ class _FileScan(Scan):
             selected_names = list(format.columns)
         if isinstance(format, ColumnOptions):
             self._declared = {name: value_texts.named_type(type_name) for name, type_name in format.types.items()}
-            if format._hints.path_column in stored.names:  # The name of an added column with each file's path.
-                raise format._path_column_error()
-            if format._hints.path_column:
-                names[format._hints.path_column] = None
-                self._declared[format._hints.path_column] = pa.string()
+            path_column = hints_of(format).path_column
+            if path_column in stored.names:  # The name of an added column with each file's path.
+                raise format.open_source().path_column_error()
+            if path_column:
+                names[path_column] = None
+                self._declared[path_column] = pa.string()
                 if selected_names:
-                    selected_names.append(format._hints.path_column)
+                    selected_names.append(path_column)
         fields = {field.name: field.type for field in plain_schema(stored)}
         self._partitions = {name: self._partition_values(name) for name in names if name not in fields}
         fields |= {name: values.type for name, values in self._partitions.items()}
@@ -185,7 +190,7 @@ class _FileScan(Scan):
         return {name: data_type for name, data_type in inferred.items() if data_type != pa.null()}
 
     def _partition_values(self, name: str) -> pa.Array:
-        strings = text_column([self._format._path_texts(file).get(name) for file in self._files])
+        strings = text_column([self._format.open_source().path_texts(file).get(name) for file in self._files])
         recorded_types = []
         for file in self._files:
             if name in dict(file.partition_types) and (type_name := self._format.partition_columns(file).get(name)):
@@ -194,7 +199,7 @@ class _FileScan(Scan):
             data_type = self._declared[name]
         elif recorded_types:
             data_type = unified_schema(recorded_types).field(name).type
-        elif isinstance(self._format, Csv) and self._format.infer_types is False:
+        elif not self._format.open_source().infers_types:
             data_type = pa.string()
         else:
             data_type = self._expected.choose_type(name, strings, directory_type(strings), is_lenient=True)
@@ -210,7 +215,7 @@ class _FileScan(Scan):
     def narrow(self, columns: Sequence[str], filters: Sequence[Expression]) -> PrunedSource:
         schema = pa.schema(map(self.schema.field, columns))
         stored = pa.schema([field for field in schema if field.name not in self._partitions])
-        chosen = self._select_files(filters)
+        chosen = self.select_files(filters)
         reader = self._format.with_columns(stored)
         assert isinstance(reader, FileInputFormat)
         listing = Listing(
@@ -227,10 +232,10 @@ class _FileScan(Scan):
             files=len(chosen),
             stored_bytes=sum(selected.file.bytes for selected in chosen),
             skipped_files=len(self._files) - len(chosen),
-            is_cheap_to_repeat=isinstance(self._format, ColumnFormat) and not isinstance(self._format, Avro),
+            is_cheap_to_repeat=self._format.open_source().is_cheap_to_repeat,
         )
 
-    def _select_files(self, filters: Sequence[Expression]) -> list[_SelectedFile]:
+    def select_files(self, filters: Sequence[Expression]) -> list[_SelectedFile]:
         is_kept = may_match(filters, self.schema, self._file_ranges, blocks=len(self._files))
         return list(map(_SelectedFile, compress(self._files, is_kept)))
 
@@ -253,12 +258,12 @@ class _FileScan(Scan):
             return None
         row_bytes = 0  # The memory per row for the columns that come from paths.
         for name in self._partitions.keys() & set(schema.names):
-            lengths = (len(self._format._path_texts(file).get(name) or "") for file in files)
+            lengths = (len(self._format.open_source().path_texts(file).get(name) or "") for file in files)
             row_bytes += CONSTANT_BYTES + max(lengths, default=0)
         return TableSize(rows=size.rows, bytes=size.bytes + size.rows * row_bytes)
 
     def _stored_size(self, chosen: Sequence[_SelectedFile], stored: pa.Schema) -> TableSize | None:
-        return self._format._table_size([selected.file for selected in chosen], stored, self._context)
+        return self._format.open_source().table_size([selected.file for selected in chosen], stored, self._context)
 
 
 class _ParquetScan(_FileScan):
@@ -291,10 +296,10 @@ class _ParquetScan(_FileScan):
         if not conditions:
             return False
         declared = {name: type_name for name, type_name in format.types.items() if name in names}
-        strict = replace(context, _expected=replace(context._expected, optional=frozenset()))
+        strict = with_planning(context, expected=replace(planning_of(context).expected, optional=frozenset()))
         try:
             path_scan = _FileScan(urls, Parquet(types=declared), Listing(tuple(files)), strict, stored=pa.schema([]))
-            chosen = [choice.file for choice in path_scan._select_files(conditions)]
+            chosen = [choice.file for choice in path_scan.select_files(conditions)]
         except SpecError:  # The files may store a column with a partition column's name and another type.
             return False
         self._footers.load(chosen)
@@ -319,8 +324,8 @@ class _ParquetScan(_FileScan):
             return UNKNOWN
         return constant_range(None)  # The file lacks the column, so all its values are null.
 
-    def _select_files(self, filters: Sequence[Expression]) -> list[_SelectedFile]:
-        files = [selected.file for selected in super()._select_files(filters) if selected.file in self._footers.groups]
+    def select_files(self, filters: Sequence[Expression]) -> list[_SelectedFile]:
+        files = [selected.file for selected in super().select_files(filters) if selected.file in self._footers.groups]
         names = {name for condition in filters for name in columns_in(condition)}
         if names <= self._partitions.keys():
             return [_SelectedFile(file, range(self._footers.groups[file])) for file in files]

@@ -14,13 +14,13 @@ from jobrunner.data.formats.inputs import (
     ByteRange,
     FileInputFormat,
     ReadContext,
-    TableSize,
     ignore_record,
     open_range,
     open_split,
     reading_ranges,
 )
 from jobrunner.data.formats.registry import input_format
+from jobrunner.data.formats.scans import TableSize, UnreadableSourceError
 from jobrunner.data.storage.urls import shown_url
 from jobrunner.support.errors import SpecError
 from jobrunner.support.settings.structs import InputSection
@@ -30,12 +30,6 @@ if TYPE_CHECKING:
 
     from jobrunner.data.columns.metadata import ColumnMetadata
     from jobrunner.dataset.expressions.tree import Expression
-
-CONSTANT_BYTES = 32  # The assumed size in memory of a value that is not stored in its file, such as a partition value.
-
-
-class UnreadableSourceError(SpecError):
-    """A source's schema cannot be read. The job must not run, because its values would get different types."""
 
 
 class EmptySourceError(UnreadableSourceError):
@@ -70,8 +64,10 @@ class PrunedSource(msgspec.Struct, frozen=True, dict=True):
     def read(self) -> Iterator[pa.RecordBatch]:
         """Yield the batches in this process, in order and lazily. Raises what a task would, such as BadInput."""
         format = input_format(self.input.format)
-        if isinstance(format, FileInputFormat) and format._scan_listing:  # The chosen files. An unknown size is -1.
-            ranges = [ByteRange(file, 0, abs(file.bytes), self.context) for file in format._scan_listing.files]
+        listing = format.open_source().scan_listing
+        if isinstance(format, FileInputFormat) and listing:
+            # An unknown size is -1.
+            ranges = [ByteRange(file, 0, abs(file.bytes), self.context) for file in listing.files]
             for byte_range in ranges[:1]:  # Do not prefetch yet, because the first file often has enough rows.
                 yield from open_range(format, byte_range).batches()
             with reading_ranges((format, byte_range) for byte_range in ranges[1:]):

@@ -179,7 +179,7 @@ class NewBatches(NewRecords, frozen=True):
 
 def _known_columns() -> KnownColumns | None:
     """Return the table's columns, made nullable since deletions need no values. The writer checks for nulls later."""
-    table_columns = planned_output(task().plan.output)._known_columns()
+    table_columns = planned_output(task().plan.output).open_sink().known_columns()
     if table_columns is None:
         return None
     return table_columns.all_optional()

@@ -120,7 +120,7 @@ class _RowCheck:
     def __init__(self, rule: MergeRule | None, fixed_names: tuple[str, ...] | None) -> None:
         self._rule = rule or MergeRule(on=())
         format = planned_output(task().plan.output)
-        table_columns = format._known_columns()
+        table_columns = format.open_sink().known_columns()
         fields = {field.name: field for field in (table_columns.type if table_columns else ())}
         fields |= {name: pa.field(name, pa.bool_()) for name in [self._rule.delete_if] if name}
         self._required_names = [name for name, field in fields.items() if not field.nullable]

@@ -9,7 +9,6 @@ from msgspec.structs import replace
 
 from jobrunner.data.formats.inputs import InputFormat
 from jobrunner.data.formats.outputs import OutputFormat
-from jobrunner.data.formats.registry import is_transactional
 from jobrunner.engine.functions.rate_limit import CallLimits
 from jobrunner.engine.functions.reducers import BuiltinReducer
 from jobrunner.engine.functions.traits import has_slot_setup, is_batch, is_stage_function, traits_of, user_functions
@@ -62,7 +61,7 @@ class Source(msgspec.Struct, frozen=True):
     is_for_checks: bool = False
 
     def __post_init__(self) -> None:
-        if is_batch(self.map) and self.format._one_record_per_file:
+        if is_batch(self.map) and self.format.open_source().one_record_per_file:
             raise SpecError("a @batch function cannot read Files(); use a function of one file, or @whole_split")
 
     def has_same_reader(self, other: "Source") -> bool:
@@ -289,10 +288,8 @@ class JobGraph(msgspec.Struct, frozen=True, kw_only=True):
     @property
     def may_fail_all_calls(self) -> bool:
         """True if the job succeeds even so. It only adds to a table, and the last rows to add may all be bad."""
-        only_adds = is_transactional(self.output_format) and getattr(self.output_format, "mode", "") in (
-            "append",
-            "merge",
-        )
+        mode = getattr(self.output_format, "mode", "")
+        only_adds = self.output_format.open_sink().is_transactional and mode in ("append", "merge")
         return only_adds and self.max_error_rate == 1
 
     @property

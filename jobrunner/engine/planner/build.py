@@ -10,10 +10,9 @@ from typing import TYPE_CHECKING, Any
 import msgspec
 from msgspec.structs import asdict, replace
 
-from jobrunner.data.formats.inputs import FileInputFormat
+from jobrunner.data.formats.inputs import FileInputFormat, unwrapped
 from jobrunner.data.formats.outputs import OutputFormat
 from jobrunner.data.formats.registry import manifest_entry, with_schema
-from jobrunner.data.formats.textual.text import HadoopText, Lines, Text
 from jobrunner.data.storage.mounts import is_on_overlay
 from jobrunner.data.storage.urls import is_local
 from jobrunner.engine.functions.traits import user_functions
@@ -208,7 +207,7 @@ def _format_entry(graph: JobGraph, name: str, output: OutputPlan) -> FormatEntry
 
 
 def _output_plan(request: JobRequest, format: OutputFormat, target: OutputTarget, compression: str) -> OutputPlan:
-    if format.is_text and compression in _HADOOP_CODECS and not isinstance(format, Text | Lines | HadoopText):
+    if format.is_text and compression in _HADOOP_CODECS and not format.open_sink().allows_hadoop_codecs:
         fix = "use gzip or zstd, which programs that read tables understand"
         raise SpecError(f"the compression {compression} does not work with {type(format).__name__}; {fix}")
 
@@ -348,7 +347,7 @@ class _StagePlanner:
         """Return whether the job is a small copy of files to a remote store: one stage, and no user functions."""
         if not self._is_small_and_remote or len(self._graph.stages) > 1 or self._tasks[stage.name] < 2:
             return False
-        has_only_files = all(isinstance(source.format._underlying, FileInputFormat) for source in stage.sources)
+        has_only_files = all(isinstance(unwrapped(source.format), FileInputFormat) for source in stage.sources)
         return has_only_files and not any(user_functions(source.map) for source in stage.sources)
 
     def _is_final(self, stage: Stage) -> bool:

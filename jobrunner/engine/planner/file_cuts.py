@@ -16,7 +16,7 @@ from typing import Protocol
 import msgspec
 from msgspec.structs import replace
 
-from jobrunner.data.formats.inputs import RECORD_SPLIT_BYTES_MAX, FileInputFormat, ReadContext
+from jobrunner.data.formats.inputs import RECORD_SPLIT_BYTES_MAX, FileInputFormat, ReadContext, with_planning
 from jobrunner.data.formats.registry import is_built_in
 from jobrunner.data.formats.textual.lines import LineFormat
 from jobrunner.data.storage.urls import compression_of
@@ -70,15 +70,15 @@ class CutChooser(msgspec.Struct, frozen=True):
     probe: FileProbe
 
     def choose(self, goal: TaskGoal) -> None:
-        context = replace(read_context(self.section), _has_read_footers=self.workload.scan is not None)
+        context = with_planning(read_context(self.section), has_read_footers=self.workload.scan is not None)
         if isinstance(goal, RequiredTasks):
             context = replace(context, tasks=goal.count)
         else:
             self._cut_compressed_text_for_idle_slots()
 
-        if self.format._chooses_splits:
+        if self.format.open_source().chooses_splits:
             self._cut_at_format_offsets(goal, context)
-        elif isinstance(goal, RequiredTasks) and not self.format._one_record_per_file:
+        elif isinstance(goal, RequiredTasks) and not self.format.open_source().one_record_per_file:
             self._cut_for_required_tasks(goal.count, context)
         elif isinstance(goal, PreferredTasks) and not self.workload.scan:
             self._cut_for_preferred_tasks(goal.count, context)
@@ -135,15 +135,17 @@ class CutChooser(msgspec.Struct, frozen=True):
     def _cut_for_preferred_tasks(self, tasks: int, context: ReadContext) -> None:
         task_bytes = self._bytes_per_task(tasks)
         whole_bytes_max = task_bytes // _WHOLE_FILE_DIVISOR
-        if not self.format._can_seek_to_row:
+        if not self.format.open_source().can_seek_to_row:
             whole_bytes_max = max(whole_bytes_max, _TINY_FILE_BYTES)
 
         # Examine every file that may be cut, but warn only of unsplittable files far larger than a normal split.
         split_bytes = self.section.split_bytes
-        context = replace(context, split_bytes=whole_bytes_max, _scale_split_bytes=lambda size: split_bytes)
+        context = with_planning(
+            replace(context, split_bytes=whole_bytes_max), scale_split_bytes=lambda size: split_bytes
+        )
         self._mark_unsplittable(context)
 
-        may_quote_newlines = isinstance(self.format, LineFormat) and self.format._may_quote_newlines
+        may_quote_newlines = isinstance(self.format, LineFormat) and self.format.open_source().may_quote_newlines
         for entry in self.entries:
             size = entry.file.bytes
             if size <= whole_bytes_max:
@@ -169,7 +171,7 @@ class CutChooser(msgspec.Struct, frozen=True):
         the same time, so a file gets no more ranges than its share of the slots.
         """
         format = self.format
-        is_plain_lines = isinstance(format, LineFormat) and is_built_in(format) and format._allows_splits
+        is_plain_lines = isinstance(format, LineFormat) and is_built_in(format) and format.open_source().allows_splits
         if self.workload.needs_whole_files or not is_plain_lines:
             return
         for entry in self.entries:
@@ -188,7 +190,9 @@ class CutChooser(msgspec.Struct, frozen=True):
 
     def _should_divide_row_groups(self, goal: TaskGoal) -> bool:
         """Return whether to divide Parquet files by rows, even though each task then decodes extra rows."""
-        if not (self.workload.calls_python and self.workload.may_share_records and self.format._can_seek_to_row):
+        if not (
+            self.workload.calls_python and self.workload.may_share_records and self.format.open_source().can_seek_to_row
+        ):
             return False
 
         # Row group counts, if a dataset has read the Parquet footers.

@@ -53,12 +53,12 @@ def pack_splits(
     entries: Sequence[FileToSplit], format: FileInputFormat, goal: TaskGoal, section: InputSection
 ) -> list[Split]:
     """Return the splits of one input. An empty file is in no split, unless its format needs it."""
-    if format._chooses_splits:
+    if format.open_source().chooses_splits:
         splits = _splits_at_format_offsets(entries)
     elif isinstance(goal, SplitBySize):
         splits = _splits_by_size(entries, section)
     else:
-        splits = _balanced_splits(entries, goal, section, is_file_a_record=format._one_record_per_file)
+        splits = _balanced_splits(entries, goal, section, is_file_a_record=format.open_source().one_record_per_file)
     files = {entry.index: entry.file for entry in entries}
     return [[_to_file_offsets(piece, files[piece.file]) for piece in split] for split in splits]
 

@@ -7,7 +7,6 @@ import msgspec
 from msgspec.structs import replace
 
 from jobrunner.data.formats.inputs import InputFormat
-from jobrunner.data.formats.registry import is_transactional
 from jobrunner.engine.graph.stages import JobGraph
 from jobrunner.support.ids import JobId
 from jobrunner.support.settings.structs import Settings
@@ -48,7 +47,7 @@ class JobRequest(msgspec.Struct, frozen=True, kw_only=True):
     @property
     def file_mode(self) -> FileMode:
         """The option `mode` for an output of files. For a table it is "error", because its format holds the mode."""
-        if is_transactional(self.graph.output_format):
+        if self.graph.output_format.open_sink().is_transactional:
             return "error"
         return cast(FileMode, self.options["mode"])
 

@@ -138,7 +138,7 @@ class GoalChooser:
 
     def _choose_for_idle_slots(self, files: Sequence[InputFile], workload: Workload, input_bytes: int) -> TaskGoal:
         request = self._request
-        if request.has_custom_split_bytes or workload.format._chooses_splits:
+        if request.has_custom_split_bytes or workload.format.open_source().chooses_splits:
             return SplitBySize()
         if workload.scan:  # A dataset's Parquet files.
             return PreferredTasks(request.scan_tasks(input_bytes, workload.scan, calls_python=workload.calls_python))
@@ -147,7 +147,7 @@ class GoalChooser:
         work_bytes = opening_bytes(file.url for file in files if file.bytes)
         work_bytes += sum(file.bytes * (_ASSUMED_RATIO if compression_of(file.url) else 1) for file in files)
         tasks = work_bytes // TASK_BYTES_MIN
-        if workload.calls_python and workload.format._can_seek_to_row:
+        if workload.calls_python and workload.format.open_source().can_seek_to_row:
             tasks = max(tasks, input_bytes // (_ROW_BYTES * _PYTHON_ROWS_MIN))
         tasks = request.limit_to_slots(tasks)
         if tasks < 2 or tasks < divide_up(input_bytes, self._split_bytes):

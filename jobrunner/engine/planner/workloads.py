@@ -4,7 +4,7 @@ from collections.abc import Callable
 
 import msgspec
 
-from jobrunner.data.formats.inputs import InputFormat, ScanWork
+from jobrunner.data.formats.inputs import InputFormat, ScanWork, unwrapped
 from jobrunner.engine.functions.reducers import BuiltinReducer
 from jobrunner.engine.functions.traits import (
     is_batch,
@@ -43,8 +43,8 @@ def workloads_of(graph: JobGraph) -> list[Workload]:
     workloads = []
     for stage in graph.stages:
         for source in stage.sources:
-            format = source.format._underlying  # Without any wrapper that selects columns.
-            has_unsized_work = format._has_unsized_work or format._one_record_per_file
+            format = unwrapped(source.format)  # Without any wrapper that selects columns.
+            has_unsized_work = format.open_source().has_unsized_work or format.open_source().one_record_per_file
             # A @batch function with a built-in reducer is fast, and shuffles fewer rows if its splits are larger.
             combines_batches = is_batch(source.map) and isinstance(stage.functions.reduce, BuiltinReducer)
 
@@ -68,7 +68,7 @@ def workloads_of(graph: JobGraph) -> list[Workload]:
                 needs_whole_files=needs_whole_files and not is_fused(source.map),
                 calls_python=stage.name in before_python or _calls_python(source.map),
                 may_share_records=calls_per_record or not needs_whole_files,
-                scan=source.format._scan_work,
+                scan=source.format.open_source().scan_work,
             )
             workloads.append(workload)
     return workloads

@@ -17,6 +17,7 @@ from jobrunner.data.formats.inputs import (
     RecordReader,
     open_file_range,
     reading_ranges,
+    with_planning,
 )
 from jobrunner.data.formats.limit import RecordBudget
 from jobrunner.data.formats.values.batches import BatchConversionError, batches_of
@@ -122,7 +123,7 @@ class SplitInput:
             file = self._files[file_range.file]
             if isinstance(file, InputFile) and not is_local(file.url):
                 end = file_range.start + file_range.length
-                context = ReadContext(_hints=self._task.scan_hints)
+                context = with_planning(ReadContext(), hints=self._task.scan_hints)
                 yield self._plan.sources[file.source].format, ByteRange(file, file_range.start, end, context)
 
 

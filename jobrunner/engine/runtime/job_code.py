@@ -13,7 +13,8 @@ from pathlib import Path
 
 import msgspec
 
-from jobrunner.data.formats.registry import is_built_in, load_format, require_extras
+from jobrunner.data.formats.inputs import InputFormat, unwrapped
+from jobrunner.data.formats.registry import is_built_in, is_planned_table, load_format, require_extras
 from jobrunner.data.formats.values.arrow_data import ArrowData
 from jobrunner.data.formats.values.items import Items
 from jobrunner.data.storage.blobs import catalog
@@ -110,7 +111,9 @@ class JobCode(msgspec.Struct, frozen=True):
     def plan_with_formats(self) -> JobPlan:
         """Return the plan with format objects in place of their descriptions. Raises SpecError."""
         shipped = self.functions.formats
-        return self.plan.with_formats(lambda key, format: shipped[key] if key in shipped else load_format(format))
+        return self.plan.with_formats(
+            lambda key, format: shipped[key] if key in shipped and not is_planned_table(format) else load_format(format)
+        )
 
     def by_stage(self) -> dict[str, StageCode]:
         plan = self.plan_with_formats()
@@ -193,7 +196,7 @@ def _urls_of(plan: JobPlan) -> list[str]:
 
 def _import_format_libraries(plan: JobPlan) -> None:
     """Import the formats' libraries once, before slots are forked. Raises SpecError if an extra is missing."""
-    formats = [source.format._underlying for source in plan.sources]  # Without a dataset's wrappers.
+    formats = [unwrapped(source.format) for source in plan.sources]  # Without a dataset's wrappers.
     formats += [output.format for output in (plan.output, *plan.outputs.values())]
     require_extras(formats, where="on this worker")
     for format in formats:
@@ -233,7 +236,7 @@ def _functions_of(stage: StagePlan, functions: JobFunctions) -> StageFunctions:
 
 def _is_stateless_format(format: object) -> bool:
     """Return True for plain values from memory, and for a dataset's wrapper around a built-in format."""
-    underlying = getattr(format, "_underlying", format)
+    underlying = unwrapped(format) if isinstance(format, InputFormat) else format
     if type(underlying) is Items:
         return not may_leave_state(underlying.shared_code)
     return type(underlying) is ArrowData or (underlying is not format and is_built_in(underlying))

@@ -291,7 +291,7 @@ class FinalOutputs:
     @contextmanager
     def _writing_pairs(self) -> Iterator[PartWriter]:
         """Open the part file for pairs. Raises BadOutput if the output needs rows."""
-        if reason := self._output.format._rows_only_reason():
+        if reason := self._output.format.open_sink().rows_only_reason():
             raise BadOutput(f"got (key, value) pairs, but {reason}: yield rows, such as {{'id': key, 'total': value}}")
         if self._expects_rows:
             raise BadOutput(f"got (key, value) pairs, and another task got rows: {MIXED_RESULTS}")
@@ -300,7 +300,9 @@ class FinalOutputs:
 
     @property
     def _expects_rows(self) -> bool:
-        return is_row_schema(self._start.schema) or bool(self._output.schema or self._output.format._rows_only_reason())
+        return is_row_schema(self._start.schema) or bool(
+            self._output.schema or self._output.format.open_sink().rows_only_reason()
+        )
 
     @contextmanager
     def _writing_part(self) -> Iterator[tuple[OutputWriter, PartWriter]]:
@@ -318,7 +320,7 @@ class FinalOutputs:
         with self._writing_part() as (file, _):
             pass
         format = self._output.format
-        if format._writes_rows() and format._shares_schema and not file.schema:
+        if format.open_sink().writes_rows() and format.open_sink().shares_schema and not file.schema:
             # If other tasks yield rows, this part is rewritten with their schema.
             file.schema = NO_PAIRS
         return 0
@@ -405,7 +407,7 @@ class FinalOutputs:
         output = self._row_output(name)
         schema = buffer.file_schema()
         with finishing_in_background() as finish:
-            files = _files_of(buffer, output.format._file_bytes_max())
+            files = _files_of(buffer, output.format.open_sink().file_bytes_max())
             for number, (directory, suffix, splitter) in enumerate(files):
                 file = self._create(name, directory, suffix + output.extension)
                 with writing_rows(output, cast("BinaryIO", file), schema) as writer:

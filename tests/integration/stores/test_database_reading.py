@@ -266,7 +266,7 @@ def test_rows_stream_in_bounded_batches(url):
     """The last row fails, so a reader that waited for it would yield nothing."""
     query = f"SELECT repeat('x', {source.BATCH_BYTES // 4}) AS c, 1 / (20 - i) FROM generate_series(1, 20) AS i"
     format = jr.Database(url, query=query)
-    (split,) = format.splits(format._default_urls, ReadContext())
+    (split,) = format.splits(format.open_source().default_urls, ReadContext())
     batches = format.read_split(split, ReadContext())
     assert [len(next(batches)) for _ in range(4)] == [4] * 4
     with pytest.raises(BadInput, match="division by zero"):

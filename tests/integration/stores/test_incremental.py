@@ -237,7 +237,7 @@ def test_late_run_fails_without_commit(site: Site) -> None:
 def test_reader_follows_record_that_another_job_has_merged(site: Site) -> None:
     site.deliver(1)
     site.load()
-    address = jr.Delta()._address(site.lake.name)
+    address = jr.Delta().open_sink().address(site.lake.name)
     stale = load_snapshot(address)
     site.deliver(2)
     site.load()

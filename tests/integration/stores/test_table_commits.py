@@ -241,7 +241,7 @@ def test_zombie_is_refused_after_rollback(lake: Lake) -> None:
 @pytest.mark.parametrize("lake", ["iceberg-disk"], indirect=True)
 def test_pyiceberg_does_not_repeat_a_stale_commit(lake: Lake) -> None:
     lake.write(OLD)
-    table = iceberg_catalog.IcebergCatalog(lake.format()._address(lake.name))
+    table = iceberg_catalog.IcebergCatalog(lake.format().open_sink().address(lake.name))
     first = table.load()
     assert first is not None
     lake.write(LATER)
@@ -254,7 +254,7 @@ def test_pyiceberg_does_not_repeat_a_stale_commit(lake: Lake) -> None:
 def test_versions_outlive_restoring_and_expiry(lake: Lake) -> None:
     lake.write(OLD)
     before = lake.table()
-    table = open_table(lake.format()._address(lake.name))
+    table = open_table(lake.format().open_sink().address(lake.name))
     assert table.load().version_of("a") is None
     for job, versions in [("j-first", {"a": 1, "b": 2**63 - 1}), ("j-second", {"a": 0})]:
         table.load().commit(

@@ -299,7 +299,7 @@ def test_loaded_table_outlives_its_credentials(delta: Gateway, tmp_path: Path, m
     file.write_text(profile.format(KEY, SECRET))
     monkeypatch.setenv("AWS_SHARED_CREDENTIALS_FILE", str(file))
     monkeypatch.delenv("AWS_ACCESS_KEY_ID")
-    snapshot = load_snapshot(jr.Delta()._address(delta.lake.name))
+    snapshot = load_snapshot(jr.Delta().open_sink().address(delta.lake.name))
     file.write_text(profile.format("renewed", SECRET))
     delta.proxy.inject(Fault(deliveries=0, answer=400), lambda one: "renewed" not in str(one.headers), times=ALWAYS)
     with pytest.raises(Exception, match="InvalidAccessKeyId"):  # The server knows only the first key.

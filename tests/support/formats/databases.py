@@ -15,7 +15,7 @@ _COMPARISONS = (operator.eq, operator.ne, operator.lt, operator.le, operator.gt,
 
 def scan_of(url, **options):
     format = jr.Database(url, **options)
-    return open_scan(jr.Input(format._default_urls, format), None)
+    return open_scan(jr.Input(format.open_source().default_urls, format), None)
 
 
 def read_here(url, **options):

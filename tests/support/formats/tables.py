@@ -133,7 +133,7 @@ class Lake:
 
 def before_next_commit(lake: Lake, monkeypatch: pytest.MonkeyPatch, action: Callable[[], object]) -> None:
     """Call `action` once, after a writer has made all its checks."""
-    kind = type(load_snapshot(lake.format()._address(lake.name)))
+    kind = type(load_snapshot(lake.format().open_sink().address(lake.name)))
     commit = kind.commit
 
     def delayed(*arguments: Any) -> int:

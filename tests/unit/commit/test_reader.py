@@ -208,5 +208,5 @@ def test_csv_is_read_with_the_delimiter_that_it_was_written_with(tmp_path: Path)
     job = jobrunner.Job(map=lambda key: [(key, "x,y")], output_format=format)
     job.run(items=["a,b"], output=tmp_path / "out", inline=True)
     assert list(open_output(tmp_path / "out", format=Csv())) == [("a,b", "x,y")]
-    assert "separator=';'" in format._reading_hint("part-*", has_rows=False)
-    assert "delim=';'" in format._reading_hint("part-*", has_rows=True)
+    assert "separator=';'" in format.open_sink().reading_hint("part-*", has_rows=False)
+    assert "delim=';'" in format.open_sink().reading_hint("part-*", has_rows=True)

@@ -12,7 +12,7 @@ import msgspec
 
 from jobrunner.data.formats.inputs import ByteRange, RecordReader, SeekingFormat
 from jobrunner.data.formats.lazy_imports import arrow, np, pa
-from jobrunner.data.formats.outputs import BadOutput, ChunkedWriter, OutputFormat, RecordWriter, StoredPart
+from jobrunner.data.formats.outputs import BadOutput, ChunkedWriter, DataSink, OutputFormat, RecordWriter, StoredPart
 from jobrunner.data.formats.textual.text import as_binary, as_bytes
 from jobrunner.data.storage.filesystem import changed_error
 from jobrunner.support.errors import BadInput, SpecError
@@ -56,7 +56,12 @@ class Records(msgspec.Struct, SeekingFormat, OutputFormat, frozen=True):
     def open(self, stream: BinaryIO, schema: str) -> RecordWriter:
         return RecordsWriter(stream, self.length)
 
-    def _read_back(self, part: StoredPart) -> Iterator[Any]:
+    def open_sink(self) -> DataSink:
+        return _RecordsSink(self)
+
+
+class _RecordsSink(DataSink):
+    def read_back(self, part: StoredPart) -> Iterator[Any]:
         raise part.unreadable("fixed-length records do not mark the end of the key; read them with open(part)")
 
 

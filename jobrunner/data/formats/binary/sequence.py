@@ -22,7 +22,7 @@ from jobrunner.data.formats.inputs import ByteRange, RecordReader, SeekingFormat
 from jobrunner.data.formats.lazy_imports import arrow, compression, pa
 from jobrunner.data.formats.markers import find_marker, sync_marker
 from jobrunner.data.formats.options import check_choice
-from jobrunner.data.formats.outputs import BadOutput, OutputFormat, RecordWriter, RowWriter
+from jobrunner.data.formats.outputs import BadOutput, DataSink, OutputFormat, RecordWriter, RowWriter
 from jobrunner.data.formats.tabular.tables import open_pairs
 from jobrunner.data.storage.urls import shown_url
 from jobrunner.support.errors import BadInput
@@ -80,9 +80,6 @@ class SequenceFile(msgspec.Struct, SeekingFormat, OutputFormat, frozen=True, kw_
         chosen_classes = (self.key_class, self.value_class)
         return _SequenceBlockWriter(stream, list(map(_choose_writable, schema, chosen_classes)))
 
-    def _reading_hint(self, parts: str, *, has_rows: bool) -> str:
-        return f"spark.sparkContext.sequenceFile('{parts}')"
-
     def read(self, stream: BinaryIO, byte_range: ByteRange) -> RecordReader:
         return SequenceReader(stream, byte_range)
 
@@ -98,6 +95,14 @@ class SequenceFile(msgspec.Struct, SeekingFormat, OutputFormat, frozen=True, kw_
 
     def partition_columns(self, file: InputFile) -> dict[str, str]:
         return {}
+
+    def open_sink(self) -> DataSink:
+        return _SequenceSink(self)
+
+
+class _SequenceSink(DataSink):
+    def reading_hint(self, parts: str, *, has_rows: bool) -> str:
+        return f"spark.sparkContext.sequenceFile('{parts}')"
 
 
 class SequenceHeader(msgspec.Struct, frozen=True):

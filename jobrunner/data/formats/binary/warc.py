@@ -29,7 +29,7 @@ from jobrunner.data.formats.detection import (
     detect_compression,
     require_magic,
 )
-from jobrunner.data.formats.inputs import ByteRange, FileInputFormat, RecordReader
+from jobrunner.data.formats.inputs import ByteRange, FileInputFormat, FileSource, RecordReader
 from jobrunner.data.formats.lazy_imports import compression, pa
 from jobrunner.data.formats.markers import find_marker
 from jobrunner.data.storage.filesystem import BlockStream
@@ -77,7 +77,6 @@ class Warc(msgspec.Struct, FileInputFormat, frozen=True, kw_only=True):
     has_large_blocks = True  # A small byte range rarely has a record, so range partitioning must sample whole files.
     description = "WARC files"
     preload = ("warcio.statusandheaders",)
-    _required_extra = Extra("warc", ("warcio",))
 
     def __post_init__(self) -> None:
         if not isinstance(self.record_types, tuple | list) or not all(kind in _TYPES for kind in self.record_types):
@@ -96,6 +95,13 @@ class Warc(msgspec.Struct, FileInputFormat, frozen=True, kw_only=True):
 
     def read(self, stream: BinaryIO, byte_range: ByteRange) -> RecordReader:
         return WarcReader(stream, byte_range, self)
+
+    def open_source(self) -> FileSource:
+        return _WarcSource(self)
+
+
+class _WarcSource(FileSource):
+    required_extra = Extra("warc", ("warcio",))
 
 
 class WarcReader(RecordReader):

@@ -9,7 +9,7 @@ from typing import IO, Any, BinaryIO, Literal, cast, overload
 
 import msgspec
 
-from jobrunner.data.formats.inputs import ByteRange, FileInputFormat, ReadContext, RecordReader
+from jobrunner.data.formats.inputs import ByteRange, FileInputFormat, FileSource, ReadContext, RecordReader
 from jobrunner.data.storage.filesystem import check_unchanged_if_needed, open_input, read_exactly
 from jobrunner.data.storage.read_ahead import PIECE_BYTES, RemoteFile
 from jobrunner.data.storage.urls import shown_url
@@ -177,20 +177,27 @@ class _CheckedFile(io.RawIOBase):
 class Files(msgspec.Struct, FileInputFormat, frozen=True):
     """One record per file, as a `File`. The content may be anything: empty, binary, or compressed."""
 
-    _one_record_per_file = True
     has_large_blocks = True  # Makes range partitioning sample whole files instead of small byte ranges.
 
     def check_files(self, files: Sequence[InputFile], context: ReadContext) -> set[int]:
         return set(range(len(files)))  # The indices of the files that cannot be split.
 
     def read(self, stream: BinaryIO, byte_range: ByteRange) -> RecordReader:
-        return self._range_reader(byte_range)
+        return self.open_source().range_reader(byte_range)
 
-    def _prefetch_range(self, stream: RemoteFile, byte_range: ByteRange) -> None:
+    def open_source(self) -> FileSource:
+        return _WholeFileSource(self)
+
+
+class _WholeFileSource(FileSource):
+    format: Files
+    one_record_per_file = True
+
+    def prefetch_range(self, stream: RemoteFile, byte_range: ByteRange) -> None:
         if stream.size <= PIECE_BYTES:  # Do not prefetch a large file: the map function may need only its header.
             stream.expect_start()
 
-    def _range_reader(self, byte_range: ByteRange) -> RecordReader:
+    def range_reader(self, byte_range: ByteRange) -> RecordReader:
         return _WholeFileReader(new_file(byte_range.file))
 
 

@@ -19,7 +19,7 @@ from jobrunner.data.columns.conversion import conform_batch
 from jobrunner.data.columns.types import ColumnTypeError
 from jobrunner.data.formats.database.format import check_sql_options
 from jobrunner.data.formats.database.source import ALWAYS, BATCH_BYTES, ColumnRange, range_conditions
-from jobrunner.data.formats.inputs import InputFormat, InputSplit, ReadContext
+from jobrunner.data.formats.inputs import DataSource, InputFormat, InputSplit, ReadContext
 from jobrunner.data.formats.options import normalize_column_names
 from jobrunner.data.formats.values.batches import batch_of_rows
 from jobrunner.data.storage.urls import shown_url
@@ -54,9 +54,6 @@ class DriverQuery(msgspec.Struct, InputFormat, frozen=True, kw_only=True):
     columns: tuple[str, ...]
     schema: pa.Schema | None
     required_columns: tuple[str, ...] = ()  # The columns that the dataset was planned to read.
-
-    _has_unsized_work = True
-    _pins_versions = False
 
     def __post_init__(self) -> None:
         if (self.table is None) == (self.query is None):
@@ -179,6 +176,14 @@ class DriverQuery(msgspec.Struct, InputFormat, frozen=True, kw_only=True):
         except Exception as error:
             reason = shown_url(" ".join(str(error).split()))[:_MESSAGE_CHARS_MAX]
             raise error_class(f"database: cannot read {self.name}: {type(error).__name__}: {reason}") from error
+
+    def open_source(self) -> DataSource:
+        return _DriverSource(self)
+
+
+class _DriverSource(DataSource):
+    has_unsized_work = True
+    pins_versions = False
 
 
 @contextmanager

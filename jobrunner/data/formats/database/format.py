@@ -1,4 +1,4 @@
-"""The format `Database`: the user's options, and the tables that they select. See `reading.py` and `output.py`."""
+"""The format `Database`, its source and sink, and the tables that its options select."""
 
 from __future__ import annotations
 
@@ -7,11 +7,12 @@ from typing import BinaryIO, get_args
 from urllib.parse import quote, unquote
 
 import msgspec
-from msgspec.structs import force_setattr
+from msgspec.structs import force_setattr, replace
 
 from jobrunner.data.formats.database.address import (
     EXTRAS,
     DatabaseAddress,
+    DatabaseError,
     Relation,
     TableName,
     is_database_url,
@@ -20,14 +21,15 @@ from jobrunner.data.formats.database.address import (
 )
 from jobrunner.data.formats.database.output import DatabaseOutput
 from jobrunner.data.formats.database.writing.parts import DatabaseTarget, Mode
-from jobrunner.data.formats.inputs import InputFormat, InputSplit, ReadContext
+from jobrunner.data.formats.inputs import DataSource, InputFormat, InputSplit, ReadContext, TableScan
 from jobrunner.data.formats.lazy_imports import pa
 from jobrunner.data.formats.merge_rule import MergeRule
 from jobrunner.data.formats.options import check_choice, normalize_column_names
-from jobrunner.data.formats.outputs import OutputFormat, RowWriter
+from jobrunner.data.formats.outputs import DataSink, OutputFormat, RowWriter
+from jobrunner.data.formats.registry import require_extras
+from jobrunner.data.formats.scans import ScanFilter, UnreadableSourceError
 from jobrunner.data.storage.urls import shown_url
 from jobrunner.support.errors import SpecError
-from jobrunner.support.extras import Extra
 
 _QUERY = "query"  # A placeholder for the input URL when the input is a query.
 
@@ -68,14 +70,12 @@ class Database(msgspec.Struct, InputFormat, OutputFormat, frozen=True):
     delete_if: str | None = None
 
     extension = DatabaseOutput.extension
-    _has_unsized_work = True  # The input's size does not predict the work, so each worker slot gets a task.
-    _pins_versions = False  # A later run may read different rows from the same split.
 
     def __post_init__(self) -> None:
         force_setattr(self, "url", parse_address(self.url).url)
         check_sql_options(self, "query", "partition_on")
         if self.table is not None:
-            parse_table(self.table, self._address.kind)
+            parse_table(self.table, parse_address(self.url).kind)
             if self.query is not None:
                 raise SpecError("pass either table= or query=, not both")
         check_choice("mode", self.mode, get_args(Mode))
@@ -83,56 +83,15 @@ class Database(msgspec.Struct, InputFormat, OutputFormat, frozen=True):
         MergeRule(tuple(self.on), self.sequence_by, self.delete_if).check(mode=self.mode)
 
     @property
-    def _address(self) -> DatabaseAddress:
-        return parse_address(self.url)
-
-    @property
-    def _required_extra(self) -> Extra:  # type: ignore[override]
-        return EXTRAS[self._address.kind]
-
-    # --- input ---
-
-    @property
     def preload(self) -> tuple[str, ...]:  # type: ignore[override]
         """The modules that workers import before they start tasks, which depend on the kind of database."""
         package = "jobrunner.data.formats.database"
-        return (f"{package}.reading", f"{package}.{self._address.kind}_source")
-
-    @property
-    def _default_urls(self) -> tuple[str, ...]:
-        if self.query is not None:
-            return (_QUERY,)
-        if self.table is not None:
-            return (self.table,)
-        return ()
-
-    def splits(self, urls: Sequence[str], context: ReadContext) -> Iterator[InputSplit]:
-        from jobrunner.data.formats.database import reading  # It imports pyarrow.
-
-        relations = input_relations(self, urls)
-        tasks = -(-context.tasks // len(relations))
-        for relation in relations:
-            with reading.open_source(self._address, relation) as source:
-                columns = source.columns(self.columns)
-                splits = reading.plan_splits(source, columns, partition_on=self.partition_on, tasks=tasks)
-            yield from splits
-
-    def read_split(self, split: InputSplit, context: ReadContext) -> Iterator[pa.RecordBatch]:
-        from jobrunner.data.formats.database import reading  # It imports pyarrow.
-
-        return reading.read_split(self._address, split)
-
-    # --- output ---
+        return (f"{package}.reading", f"{package}.{parse_address(self.url).kind}_source")
 
     def check_output_options(self) -> None:
         for option in ("query", "partition_on", "columns"):
             if getattr(self, option):
                 raise SpecError(f"output_format: Database({option}=...) is only for input")
-
-    def _merge_rule(self) -> MergeRule | None:
-        if self.mode != "merge":
-            return None
-        return MergeRule(tuple(self.on), self.sequence_by, self.delete_if)
 
     def stored_schema(self, schema: pa.Schema) -> pa.Schema:
         return self._new_table_output().stored_schema(schema)
@@ -143,7 +102,91 @@ class Database(msgspec.Struct, InputFormat, OutputFormat, frozen=True):
     def _new_table_output(self) -> DatabaseOutput:
         """Return an output that assumes a new table, for runs that never connect, such as `run_inline`."""
         table = TableName("", self.table or "table")
-        return DatabaseOutput(DatabaseTarget(self._address, table, self.mode, merge=self._merge_rule()))
+        return DatabaseOutput(
+            DatabaseTarget(parse_address(self.url), table, self.mode, merge=self.open_sink().merge_rule())
+        )
+
+    def open_sink(self) -> DataSink:
+        return SqlSink(self)
+
+    def open_source(self) -> SqlSource:
+        return SqlSource(self)
+
+
+class SqlSource(DataSource):
+    format: Database
+    has_unsized_work = True
+    pins_versions = False
+
+    def __init__(self, format: Database) -> None:
+        super().__init__(format)
+        self.required_extra = EXTRAS[parse_address(format.url).kind]
+
+    @property
+    def default_urls(self) -> tuple[str, ...]:
+        if self.format.query is not None:
+            return (_QUERY,)
+        if self.format.table is not None:
+            return (self.format.table,)
+        return ()
+
+    def identity(self, urls: Sequence[str]) -> Sequence[str]:
+        return [f"{self.format.url} {relation.sql}" for relation in input_relations(self.format, urls)]
+
+    def is_missing(self, urls: Sequence[str]) -> bool:
+        try:
+            self._scan(input_relations(self.format, urls))
+        except DatabaseError as error:
+            if not error.fields.get("is_missing"):
+                raise
+            return True
+        return False
+
+    def scan(self, urls: Sequence[str], context: ReadContext) -> TableScan | None:
+        # A user's subclass may produce records that do not match the table.
+        if type(self.format) is not Database:
+            return super().scan(urls, context)
+        try:
+            require_extras([self.format])
+            return self._scan(input_relations(self.format, urls))
+        except SpecError as error:
+            raise UnreadableSourceError(error.message) from error
+
+    def _scan(self, relations: Sequence[Relation]) -> TableScan:
+        from jobrunner.data.formats.database.reading import DatabaseScan  # It imports pyarrow.
+
+        return DatabaseScan(parse_address(self.format.url), relations, self.format.columns, self.format.partition_on)
+
+    def splits(self, urls: Sequence[str], context: ReadContext) -> Iterator[InputSplit]:
+        """Scan each table separately, because those of a `Job` may have different columns."""
+        relations = input_relations(self.format, urls)
+        context = replace(context, tasks=-(-context.tasks // len(relations)))
+        for relation in relations:
+            scan = self._scan([relation])
+            yield from scan.select(scan.schema.names, ScanFilter()).splits(context)
+
+    def read_split(self, split: InputSplit, context: ReadContext) -> Iterator[pa.RecordBatch]:
+        from jobrunner.data.formats.database import reading  # It imports pyarrow.
+
+        return reading.read_split(parse_address(self.format.url), split)
+
+
+class SqlSink(DataSink):
+    format: Database
+    modes = get_args(Mode)
+    committer = "database"
+    description = "a database"
+    has_own_url = merges_itself = parses_text = True
+    keeps_bad_records = False
+
+    def __init__(self, format: Database) -> None:
+        super().__init__(format)
+        self.required_extra = EXTRAS[parse_address(format.url).kind]
+
+    def merge_rule(self) -> MergeRule | None:
+        if self.format.mode != "merge":
+            return None
+        return MergeRule(tuple(self.format.on), self.format.sequence_by, self.format.delete_if)
 
 
 def check_sql_options(format: InputFormat, *options: str) -> None:
@@ -159,12 +202,12 @@ def named_table(format: Database, text: str) -> TableName:
 
     If the format has a `table`, `text` must name the same table or be the database's URL.
     """
-    kind = format._address.kind
+    kind = parse_address(format.url).kind
     if format.table is None:
         return parse_table(text, kind)
     table = parse_table(format.table, kind)
     if is_database_url(text):
-        is_same = parse_address(text) == format._address
+        is_same = parse_address(text) == parse_address(format.url)
     else:
         is_same = parse_table(text, kind) == table
     if not is_same:
@@ -181,7 +224,7 @@ def input_relations(format: Database, urls: Sequence[str]) -> list[Relation]:
         tables = dict.fromkeys(named_table(format, url) for url in urls)
         return [Relation(f"table {table}", table.sql) for table in tables]
     for url in urls:
-        if url != _QUERY and not (is_database_url(url) and parse_address(url) == format._address):
+        if url != _QUERY and not (is_database_url(url) and parse_address(url) == parse_address(format.url)):
             raise SpecError(f"cannot read the input {shown_url(url)}, because Database has a query; omit the input")
     statement = format.query.rstrip("; \t\r\n")
     return [Relation("the query", f"({statement}\n)")]  # The line break ends any trailing SQL comment.

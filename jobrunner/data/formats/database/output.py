@@ -9,8 +9,7 @@ import msgspec
 from jobrunner.data.formats.database.address import EXTRAS
 from jobrunner.data.formats.database.writing.parts import DatabaseTarget
 from jobrunner.data.formats.lazy_imports import pa
-from jobrunner.data.formats.outputs import OutputFormat, RowWriter
-from jobrunner.support.extras import Extra
+from jobrunner.data.formats.outputs import DataSink, OutputFormat, RowWriter
 
 
 class DatabaseOutput(msgspec.Struct, OutputFormat, frozen=True):
@@ -19,15 +18,8 @@ class DatabaseOutput(msgspec.Struct, OutputFormat, frozen=True):
     extension = ".blocks"  # Each part is a sequence of blocks of rows, encoded for the database.
 
     @property
-    def _required_extra(self) -> Extra:  # type: ignore[override]
-        return EXTRAS[self.target.address.kind]
-
-    @property
     def preload(self) -> tuple[str, ...]:  # type: ignore[override]
         return "jobrunner.data.formats.database.writing.writer", f"jobrunner.commit.database.{self.target.address.kind}"
-
-    def _rows_only_reason(self) -> str:
-        return "Database writes only rows"
 
     def stored_schema(self, schema: pa.Schema) -> pa.Schema:
         from jobrunner.data.formats.database.writing.writer import check_schema  # It imports pyarrow.
@@ -35,12 +27,24 @@ class DatabaseOutput(msgspec.Struct, OutputFormat, frozen=True):
         check_schema(schema, self.target)
         return schema
 
-    def _adapt_rows(self, rows: list[dict[str, Any]]) -> None:
-        from jobrunner.data.formats.database.writing.writer import adapt_rows  # It imports pyarrow.
-
-        adapt_rows(rows, self.target)
-
     def open_rows(self, stream: BinaryIO, schema: pa.Schema) -> RowWriter:
         from jobrunner.data.formats.database.writing.writer import BlockWriter  # It imports pyarrow.
 
         return BlockWriter(stream, schema, self.target)
+
+    def open_sink(self) -> DataSink:
+        return _PlannedDatabaseSink(self)
+
+
+class _PlannedDatabaseSink(DataSink):
+    format: DatabaseOutput
+    name = "Database"
+
+    def __init__(self, format: DatabaseOutput) -> None:
+        super().__init__(format)
+        self.required_extra = EXTRAS[format.target.address.kind]
+
+    def adapt_rows(self, rows: list[dict[str, Any]]) -> None:
+        from jobrunner.data.formats.database.writing.writer import adapt_rows  # It imports pyarrow.
+
+        adapt_rows(rows, self.format.target)

@@ -9,13 +9,15 @@ connection that holds it, and a job must outlive its submitter and any worker.
 
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
+from functools import partial
 
 import msgspec
 import pyarrow as pa
 
 from jobrunner.data.formats.database.address import DatabaseAddress, DatabaseError, Relation, database_errors
 from jobrunner.data.formats.database.source import ALWAYS, DatabaseSource, SourceColumn, schema_of
-from jobrunner.data.formats.inputs import InputSplit
+from jobrunner.data.formats.inputs import InputSplit, ReadContext, ScanSelection, TableScan
+from jobrunner.data.formats.scans import ColumnTest, ScanFilter
 from jobrunner.support.errors import BadInput, SpecError, StorageFailed
 from jobrunner.support.extras import install_command
 
@@ -44,6 +46,44 @@ def open_source(address: DatabaseAddress, relation: Relation) -> Iterator[Databa
         action += ", which must be one SELECT,"
     with database_errors(address, action), connect(address, relation) as source:
         yield source
+
+
+class DatabaseScan(TableScan):
+    """The scan of a query, or of tables with the same columns. Raises SpecError."""
+
+    def __init__(
+        self, address: DatabaseAddress, relations: Sequence[Relation], names: Sequence[str], partition_on: str | None
+    ) -> None:
+        with open_source(address, relations[0]) as source:
+            columns = source.columns(names)
+        self.schema = schema_of(columns)
+        self._address = address
+        self._relations = relations
+        self._partition_on = partition_on
+        self._columns = {column.name: column for column in columns}
+
+    def select(self, columns: Sequence[str], filter: ScanFilter) -> ScanSelection:
+        return ScanSelection(splits=partial(self._splits, [self._columns[name] for name in columns], filter))
+
+    def _splits(self, columns: Sequence[SourceColumn], filter: ScanFilter, context: ReadContext) -> list[InputSplit]:
+        tasks = -(-context.tasks // len(self._relations))
+        filter_columns = [self._columns[name] for name in filter.columns]
+        splits = []
+        for relation in self._relations:
+            with open_source(self._address, relation) as source:
+                if change := source.changed_column([*columns, *filter_columns]):
+                    raise SpecError(f"input: {change}; all tables of a source must have the same columns")
+                condition = filter.condition.to_sql(partial(self._test_sql, source)) or ALWAYS
+                splits += plan_splits(
+                    source, columns, partition_on=self._partition_on, tasks=tasks, condition=condition
+                )
+        return splits
+
+    def _test_sql(self, source: DatabaseSource, test: ColumnTest) -> str | None:
+        column = self._columns[test.column]
+        if not test.values:
+            return f"{column.sql} {test.operator}"
+        return source.comparison(column, test.operator, test.values)
 
 
 def plan_splits(

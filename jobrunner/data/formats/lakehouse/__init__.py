@@ -4,8 +4,10 @@
     tasks        scan.py reads the splits, and writer.py writes files that fit the layout. Neither needs the libraries
     publisher    commit/lakehouse/ ─► TableSnapshot.commit()
 
-    formats.py          the public classes Delta and Iceberg
-    output.py           the internal output formats that replace those classes in a plan
+    formats.py          the base classes of a table format, its source and its sink, which plug-ins also use
+    delta.py            the format Delta and its sink; iceberg.py has the same for Iceberg
+    parquet_tables.py   the source and sink that both share; selection.py skips files and row groups
+    output.py           the internal output format that replaces those classes in a plan
     table.py            the interface to a table, and the values that plans store
     delta_log.py        the implementation on deltalake
     iceberg_catalog.py  the implementation on pyiceberg, with the other iceberg_*.py and catalog_requests.py
@@ -14,5 +16,5 @@
     merging.py          the key ranges that let a merge skip files
     schemas.py          the Arrow types that tables can store, and field ids
 
-Only `formats.py`, `output.py` and `table.py` may be imported without pyarrow and the libraries.
+Only the formats, `parquet_tables.py`, `output.py` and `table.py` may be imported without pyarrow and the libraries.
 """

@@ -59,12 +59,13 @@ from jobrunner.data.formats.lakehouse.table import (
     TableSnapshot,
     TransactionState,
     describe_error,
+    object_store_options,
 )
 from jobrunner.data.formats.tabular.value_ranges import ValueRange, constant_range, has_bounds
 from jobrunner.data.storage.filesystem import open_filesystem
 from jobrunner.data.storage.partition_columns import partition_directory
 from jobrunner.data.storage.retries import TransientError, send
-from jobrunner.data.storage.urls import is_local, scheme_of
+from jobrunner.data.storage.urls import is_local
 from jobrunner.support.errors import SpecError
 from jobrunner.support.failpoints import failpoint
 from jobrunner.support.ids import JobId
@@ -143,9 +144,6 @@ class DeltaLog(LakehouseTable):
             if is_local(url) and _has_unreadable_log(url):
                 raise
             return None
-
-    def new_location(self) -> str:
-        return self.address.name
 
     def check_new(self, layout: TableLayout) -> None:
         Schema.from_arrow(layout.schema)
@@ -574,7 +572,7 @@ def _send(url: str, call: Callable[[dict[str, str]], T]) -> T:
     failures: list[str] = []
 
     def request() -> T:
-        options = _storage_options(url)
+        options = object_store_options(url)
         try:
             return call(options)
         except Exception as error:
@@ -586,18 +584,10 @@ def _send(url: str, call: Callable[[dict[str, str]], T]) -> T:
                 filesystem.access.find_region(bucket=path.partition("/")[0])
             if _BUSY_ERROR.search(text) or _TRANSIENT_ERROR.search(text):
                 raise TransientError(text, is_busy=bool(_BUSY_ERROR.search(text))) from error
-            if _storage_options(url) != options and not any(map(_DENIED_ERROR.match, failures[:-1])):
+            if object_store_options(url) != options and not any(map(_DENIED_ERROR.match, failures[:-1])):
                 raise TransientError(text) from error
             if all(map(_DENIED_ERROR.match, failures)):
                 raise RequestDenied(text) from error
             raise
 
     return send(url, request)
-
-
-def _storage_options(url: str) -> dict[str, str]:
-    """Return deltalake's storage options: the same endpoint and credentials that jobrunner uses for data files."""
-    if scheme_of(url) != "s3":
-        return {}
-    filesystem, path = open_filesystem(url)
-    return dict(filesystem.access.delta_options(bucket=path.partition("/")[0]))

@@ -18,19 +18,17 @@ from jobrunner.data.formats.lakehouse.schemas import (
     field_id,
     map_fields,
     schema_mismatch,
-    schema_problem,
     walk,
     with_children,
-    with_stored_types,
 )
-from jobrunner.data.formats.lakehouse.table import LakehouseTarget, TableLayout
+from jobrunner.data.formats.lakehouse.table import BaseTableSink, LakehouseTarget, TableLayout
 from jobrunner.data.formats.values.known_columns import extend_type
 from jobrunner.support.errors import SpecError
 
 
 def conversion_schema(target: LakehouseTarget, row_schema: pa.Schema) -> pa.Schema:
     """Return the schema to which rows are converted. New fields have no ids yet, and may have the type null."""
-    stored_schema = with_stored_types(row_schema, target.address.kind)
+    stored_schema = with_stored_types(row_schema, target.address.sink)
     if target.schema_mode == "merge":
         nullable = [map_fields(field, lambda inner: inner.with_nullable(True)) for field in stored_schema]
         return _extend_schema(_existing_schema(target), pa.schema(nullable))
@@ -38,6 +36,39 @@ def conversion_schema(target: LakehouseTarget, row_schema: pa.Schema) -> pa.Sche
         return stored_schema
     old_fields = {field.name: field for field in target.layout.schema}
     return pa.schema([_overwritten_field(target, field, old_fields.get(field.name)) for field in stored_schema])
+
+
+def with_stored_types(schema: pa.Schema, sink: BaseTableSink) -> pa.Schema:
+    """Convert a schema to the types that the table format stores. Unsupported types are left unchanged."""
+
+    def transform(field: pa.Field) -> pa.Field:
+        return pa.field(field.name, sink.stored_type(field.type), field.nullable)
+
+    return pa.schema([map_fields(field, transform) for field in schema])
+
+
+def schema_problem(schema: pa.Schema, sink: BaseTableSink, *, is_final: bool = True) -> str:
+    """Return why a result of `with_stored_types` cannot be the schema of a table, or "".
+
+    Unless `is_final` is set, columns without values are accepted, because other tasks may still infer their types.
+    """
+    reasons = []
+    seen: dict[str, str] = {}
+    for path, field in walk(list(schema)):
+        other = seen.setdefault(path.lower(), path)
+        if other != path:
+            reasons.append(
+                f"the columns {other!r} and {path!r} differ only in case, which most readers ignore: rename one"
+            )
+        if field.type in (pa.null(), pa.struct([])):
+            if is_final:
+                fix = 'declare its type with schema=, or pass schema_mode="merge" to add it once it has a value'
+                reasons.append(f"column {path!r} has no values, so its type is unknown: {fix}")
+        elif not sink.can_store(field.type):
+            reasons.append(
+                f"{sink.name} has no type for column {path!r} ({field.type}): convert it to a number or text"
+            )
+    return "; ".join(reasons)
 
 
 def _existing_schema(target: LakehouseTarget) -> pa.Schema:
@@ -55,7 +86,7 @@ def _overwritten_field(target: LakehouseTarget, new: pa.Field, old: pa.Field | N
     if old is None:
         return new
     assert target.layout is not None
-    if target.address.kind == "iceberg" and old.name in target.layout.kept_columns:
+    if target.address.sink.has_field_ids and old.name in target.layout.kept_columns:
         return old
     if new.type in (old.type, pa.null()):
         return old.with_nullable(new.nullable)
@@ -67,7 +98,7 @@ def evolved_schema(target: LakehouseTarget, row_schema: pa.Schema) -> pa.Schema:
     fields = list(conversion_schema(target, row_schema))
     if target.schema_mode == "merge":
         fields = drop_untyped(fields)
-    if target.address.kind == "iceberg":
+    if target.address.sink.has_field_ids:
         last_id = 0
         if target.layout is not None:
             last_id = target.layout.last_field_id
@@ -125,7 +156,7 @@ def next_layout(target: LakehouseTarget, written: TableLayout, current: TableLay
     reason = reason or schema_mismatch(list(written.schema), list(schema))
     is_changed = not schema.equals(current.schema, check_metadata=True)
     if is_changed:
-        reason = reason or schema_problem(schema, target.address.kind) or _field_id_conflict(target, schema, current)
+        reason = reason or schema_problem(schema, target.address.sink) or _field_id_conflict(target, schema, current)
     if reason:
         raise SpecError(f"{target.address} changed while the job ran, and {reason}: run the job again")
     if not is_changed:

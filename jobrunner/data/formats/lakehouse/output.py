@@ -1,16 +1,19 @@
-"""The formats with which tasks write a table. The committer derives them from the user's `Delta` or `Iceberg`."""
+"""The format with which tasks write a table. The committer derives it from the user's `LakehouseFormat`."""
 
 from __future__ import annotations
 
 import re
 from collections.abc import Sequence
-from typing import BinaryIO
+from typing import TYPE_CHECKING, BinaryIO
 
 import msgspec
 
-from jobrunner.data.formats.lakehouse.table import EXTRAS, LakehouseTarget
+from jobrunner.data.formats.lakehouse.table import LakehouseTarget
 from jobrunner.data.formats.lazy_imports import known_columns, pa
-from jobrunner.data.formats.outputs import OutputFormat, RowWriter
+from jobrunner.data.formats.outputs import DataSink, OutputFormat, RowWriter
+
+if TYPE_CHECKING:
+    from jobrunner.data.formats.values.known_columns import KnownColumns
 
 _MERGED_FILE_BYTES = 64 << 20  # A later merge rewrites each file that holds one of its keys, so files must stay small.
 
@@ -19,53 +22,67 @@ class LakehouseOutput(msgspec.Struct, OutputFormat, frozen=True):
     target: LakehouseTarget
     checked_columns: tuple[str, ...] | None  # The columns that the user's `checks=` read, or None for all.
 
-    extension = ".parquet"
-    preload = ("pyarrow.parquet",)
+    @property
+    def extension(self) -> str:  # type: ignore[override]
+        return self.target.address.sink.format.extension
 
-    def _rows_only_reason(self) -> str:
-        return f"{self.target.address.kind.title()} writes only rows"
+    @property
+    def preload(self) -> tuple[str, ...]:  # type: ignore[override]
+        return self.target.address.sink.format.preload
+
+    def partitioning(self) -> Sequence[str]:
+        if not self.target.address.sink.derives_partitions:
+            return [field.column for field in self.target.partition]
+
+        # Readers take such values from the metadata, so the directories only need distinct, valid names.
+        names = [re.sub(r"\W", "_", field.name).lstrip("_") or "p" for field in self.target.partition]
+        return [f"{name}-{index}" if names.count(name) > 1 else name for index, name in enumerate(names)]
 
     def row_schema(self) -> pa.Schema | None:
         return self.target.rows
 
-    def _known_columns(self) -> known_columns.KnownColumns | None:
-        target = self.target
+    def open_rows(self, stream: BinaryIO, schema: pa.Schema) -> RowWriter:
+        from jobrunner.data.formats.lakehouse.writer import TableRowWriter  # It imports pyarrow.
+
+        return TableRowWriter(stream, schema, self.target)
+
+    def open_sink(self) -> DataSink:
+        return _PlannedTableSink(self)
+
+
+class _PlannedTableSink(DataSink):
+    format: LakehouseOutput
+
+    def __init__(self, format: LakehouseOutput) -> None:
+        super().__init__(format)
+        self._table = format.target.address.sink
+        self.required_extra = self._table.required_extra
+        self.keeps_partition_columns = self._table.keeps_partition_columns
+        self.derives_partitions = self._table.derives_partitions
+
+    @property
+    def name(self) -> str:
+        return self._table.name
+
+    def rows_only_reason(self) -> str:
+        return self._table.rows_only_reason()
+
+    def derive_partitions(self, batch: pa.RecordBatch) -> list[pa.Array]:
+        from jobrunner.data.formats.lakehouse.writer import partition_values  # It imports pyarrow.
+
+        return partition_values(batch, self.format.target)
+
+    def known_columns(self) -> KnownColumns | None:
+        target = self.format.target
         layout = target.layout  # The table's columns and partitioning. None if they come from the job's rows.
         if target.rows is None:  # The schema of the rows is not known in advance.
             if layout is None or target.schema_mode != "merge":
                 return None
-            return known_columns.KnownColumns(layout.schema, can_grow=True, checked=self.checked_columns)
+            return known_columns.KnownColumns(layout.schema, can_grow=True, checked=self.format.checked_columns)
         if layout is not None and layout.table_id and target.schema_mode is None:  # Only an existing table has an id.
-            return known_columns.KnownColumns(target.rows, can_grow=False, checked=self.checked_columns)
+            return known_columns.KnownColumns(target.rows, can_grow=False, checked=self.format.checked_columns)
         fix = "schema= must have all new fields, and none can be added to the values of a map"
-        return known_columns.KnownColumns(target.rows, can_grow=False, fix=fix, checked=self.checked_columns)
+        return known_columns.KnownColumns(target.rows, can_grow=False, fix=fix, checked=self.format.checked_columns)
 
-    def _file_bytes_max(self) -> int | None:
-        return None if self.target.merge is None else _MERGED_FILE_BYTES
-
-    def open_rows(self, stream: BinaryIO, schema: pa.Schema) -> RowWriter:
-        from jobrunner.data.formats.lakehouse.writer import DataFileWriter  # It imports pyarrow.
-
-        return DataFileWriter(stream, schema, self.target)
-
-
-class DeltaOutput(LakehouseOutput, frozen=True):
-    _required_extra = EXTRAS["delta"]
-
-    def partitioning(self) -> Sequence[str]:
-        return [field.column for field in self.target.partition]
-
-
-class IcebergOutput(LakehouseOutput, frozen=True):
-    _required_extra = EXTRAS["iceberg"]
-    _keeps_partition_columns = _derives_partitions = True  # Directories hold transforms of columns, such as day().
-
-    def partitioning(self) -> Sequence[str]:
-        """Return distinct, valid names for the directories. Iceberg's readers ignore directory names."""
-        names = [re.sub(r"\W", "_", field.name).lstrip("_") or "p" for field in self.target.partition]
-        return [f"{name}-{index}" if names.count(name) > 1 else name for index, name in enumerate(names)]
-
-    def _derive_partitions(self, batch: pa.RecordBatch) -> list[pa.Array]:
-        from jobrunner.data.formats.lakehouse.writer import partition_values  # It imports pyarrow.
-
-        return partition_values(batch, self.target.partition)
+    def file_bytes_max(self) -> int | None:
+        return None if self.format.target.merge is None else _MERGED_FILE_BYTES

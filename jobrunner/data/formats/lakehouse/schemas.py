@@ -1,7 +1,4 @@
-"""The Arrow types that Delta and Iceberg can store, and the field ids with which Iceberg identifies columns.
-
-In this module, the parameter `format` is "delta" or "iceberg".
-"""
+"""The Arrow types that Delta and Iceberg can store, and the field ids with which Iceberg identifies columns."""
 
 from collections.abc import Callable, Iterator, Sequence
 
@@ -36,6 +33,8 @@ def with_children(data_type: pa.DataType, fields: Sequence[pa.Field]) -> pa.Data
         return pa.map_(fields[0].with_name("key").with_nullable(False), fields[1].with_name("value"))
     if pa.types.is_struct(data_type):
         return pa.struct(fields)
+    if pa.types.is_fixed_size_list(data_type):
+        return pa.list_(fields[0].with_name("element"), data_type.list_size)
     if fields:
         return pa.list_(fields[0].with_name("element"))
     return {pa.large_string(): pa.string(), pa.large_binary(): pa.binary()}.get(data_type, data_type)
@@ -59,7 +58,7 @@ def field_id(field: pa.Field) -> bytes | None:
 
 
 def with_only_ids(schema: pa.Schema) -> pa.Schema:
-    """Return a schema from deltalake or pyiceberg with 32-bit offsets, and with field ids as its only metadata."""
+    """Return a schema from a table's library with 32-bit offsets, and with field ids as its only metadata."""
 
     def transform(field: pa.Field) -> pa.Field:
         if number := field_id(field):
@@ -69,16 +68,10 @@ def with_only_ids(schema: pa.Schema) -> pa.Schema:
     return pa.schema([map_fields(field, transform) for field in schema])
 
 
-def with_stored_types(schema: pa.Schema, format: str) -> pa.Schema:
-    """Convert a schema to the types that the table format stores. Unsupported types are left unchanged."""
-
-    def transform(field: pa.Field) -> pa.Field:
-        return pa.field(field.name, _stored_type(field.type, format), field.nullable)
-
-    return pa.schema([map_fields(field, transform) for field in schema])
-
-
-def _stored_type(data_type: pa.DataType, format: str) -> pa.DataType:
+def portable_type(data_type: pa.DataType) -> pa.DataType:
+    """Return the nearest type that the engines for tables of Parquet files have."""
+    if pa.types.is_fixed_size_list(data_type):
+        return pa.list_(data_type.value_field)
     if pa.types.is_dictionary(data_type):
         data_type = data_type.value_type
     data_type = _STORED_TYPES.get(data_type, data_type)
@@ -86,14 +79,6 @@ def _stored_type(data_type: pa.DataType, format: str) -> pa.DataType:
         return pa.timestamp("us", "UTC" if data_type.tz else None)
     if pa.types.is_decimal(data_type) and data_type.precision <= DIGITS_MAX:
         return pa.decimal128(data_type.precision, data_type.scale)
-    if format == "delta":
-        if pa.types.is_fixed_size_binary(data_type):
-            return pa.binary()
-        return data_type
-    if pa.types.is_time(data_type):
-        return pa.time64("us")
-    if data_type in (pa.int8(), pa.int16()):
-        return pa.int32()
     return data_type
 
 
@@ -103,39 +88,10 @@ def assign_ids(fields: Sequence[pa.Field], ids: Iterator[int]) -> list[pa.Field]
     return [field.with_type(with_children(field.type, assign_ids(children(field.type), ids))) for field in siblings]
 
 
-def schema_problem(schema: pa.Schema, format: str, *, is_final: bool = True) -> str:
-    """Return why a result of `with_stored_types` cannot be the schema of a table, or "".
-
-    Unless `is_final` is set, columns without values are accepted, because other tasks may still infer their types.
-    """
-    reasons = []
-    seen: dict[str, str] = {}
-    for path, field in walk(list(schema)):
-        other = seen.setdefault(path.lower(), path)
-        if other != path:
-            reasons.append(
-                f"the columns {other!r} and {path!r} differ only in case, which most readers ignore: rename one"
-            )
-        if field.type in (pa.null(), pa.struct([])):
-            if is_final:
-                fix = 'declare its type with schema=, or pass schema_mode="merge" to add it once it has a value'
-                reasons.append(f"column {path!r} has no values, so its type is unknown: {fix}")
-        elif not _is_storable(field.type, format):
-            reasons.append(
-                f"{format.title()} has no type for column {path!r} ({field.type}): convert it to a number or text"
-            )
-    return "; ".join(reasons)
-
-
-def _is_storable(data_type: pa.DataType, format: str) -> bool:
+def is_portable(data_type: pa.DataType) -> bool:
     if data_type in _COMMON_TYPES or data_type.num_fields or pa.types.is_timestamp(data_type):
         return True
-    if pa.types.is_decimal128(data_type):
-        return bool(0 <= data_type.scale <= data_type.precision)
-    if format == "delta":
-        return data_type in (pa.int8(), pa.int16())
-    is_uuid = str(data_type) == "extension<arrow.uuid>"
-    return bool(pa.types.is_time(data_type) or pa.types.is_fixed_size_binary(data_type) or is_uuid)
+    return bool(pa.types.is_decimal128(data_type) and 0 <= data_type.scale <= data_type.precision)
 
 
 def schema_mismatch(

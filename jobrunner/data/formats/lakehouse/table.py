@@ -1,20 +1,23 @@
-"""The interface to a Delta or Iceberg table, and the values that describe one in a plan."""
+"""The interface to a table with versions, such as a Delta table, and the values that describe one in a plan."""
 
 from __future__ import annotations
 
 from abc import ABC, abstractmethod
-from collections.abc import Collection, Iterator, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from enum import StrEnum
-from typing import TYPE_CHECKING, Any, Literal
+from functools import cache, partial
+from typing import TYPE_CHECKING, Any, BinaryIO, Literal
 
 import msgspec
 
-from jobrunner.data.formats.lazy_imports import pa
+from jobrunner.data.formats.lazy_imports import pa, table_schemas
 from jobrunner.data.formats.merge_rule import MergeRule
-from jobrunner.data.storage.urls import shown_url
+from jobrunner.data.formats.outputs import DataSink, OutputFormat, RowWriter
+from jobrunner.data.formats.registry import class_named, resolve_format
+from jobrunner.data.storage.filesystem import open_filesystem
+from jobrunner.data.storage.urls import scheme_of, shown_url
 from jobrunner.support.errors import JobrunnerError, SpecError
-from jobrunner.support.extras import Extra
 from jobrunner.support.ids import JobId
 from jobrunner.support.spec.plan_values import TablePosition
 
@@ -26,10 +29,11 @@ if TYPE_CHECKING:
 
 REWRITE_FIX = 'first read the whole table and write it back with mode="overwrite"'
 
-Kind = Literal["delta", "iceberg"]
+ADDRESS_FILE = "_jobrunner/table/address.json"  # In the directory of a table that a job has committed to.
+
+
 Mode = Literal["error", "append", "overwrite", "overwrite_partitions", "merge"]
 SchemaMode = Literal["merge", "overwrite"]
-EXTRAS: dict[Kind, Extra] = {"delta": Extra("delta", ("deltalake",)), "iceberg": Extra("iceberg", ("pyiceberg",))}
 VERSION_PREFIX = "jobrunner."  # Added to the names in `TableChange.versions`, to avoid clashes with other writers.
 Interval = tuple[bytes, bytes]  # An inclusive range of a merge key's values, encoded as bytes that keep their order.
 # The disjoint, ascending intervals of each key column. A column that is left out may have any value.
@@ -39,6 +43,8 @@ FILE_REMOVING_MODES = (*OVERWRITE_MODES, "merge")
 
 
 class JobOutcome(StrEnum):
+    """How a job ended in a table."""
+
     COMMITTED = "committed"
     ABORTED = "aborted"
 
@@ -54,12 +60,17 @@ class TransactionState(StrEnum):
 class TableAddress(msgspec.Struct, frozen=True, omit_defaults=True):
     """Everything that is needed to find a table, except for credentials."""
 
-    kind: Kind
-    name: str  # The canonical URL of a Delta table, or an Iceberg identifier.
+    kind: str  # The name under which the table's format is registered.
+    name: str  # The canonical URL of the table, or its identifier in a catalog.
     catalog: dict[str, str] = {}  # The Iceberg catalog's name and properties.
 
     def __str__(self) -> str:
         return f"the {self.kind.title()} table {shown_url(self.name)}"
+
+    @property
+    def sink(self) -> BaseTableSink:
+        """The sink of the table's format. Raises SpecError if that is not installed."""
+        return _default_sink(self.kind)
 
     @property
     def catalog_file(self) -> str:
@@ -69,6 +80,14 @@ class TableAddress(msgspec.Struct, frozen=True, omit_defaults=True):
             return ""
         _, _, rest = uri.partition(":///")
         return rest.partition("?")[0]
+
+
+@cache
+def _default_sink(kind: str) -> BaseTableSink:
+    sink = resolve_format("the table format", kind, OutputFormat).open_sink() if class_named(kind) else None
+    if not isinstance(sink, BaseTableSink):
+        raise SpecError(f"the table format {kind!r} is not installed; install its package on every host")
+    return sink
 
 
 class PartitionField(msgspec.Struct, frozen=True):
@@ -101,8 +120,14 @@ class TableLayout(msgspec.Struct, frozen=True):
     last_field_id: int = 0  # The highest field id that an Iceberg table has ever used.
     kept_columns: tuple[str, ...] = ()  # The table's metadata refers to these columns, so they cannot be dropped.
 
+    @classmethod
+    def unpartitioned(cls, schema: pa.Schema, table_id: str) -> TableLayout:
+        """Return the layout of an existing table without partitions."""
+        return cls(table_schemas.encode_schema(table_schemas.with_only_ids(schema)), (), table_id)
+
     @property
     def schema(self) -> pa.Schema:
+        """The table's columns."""
         return pa.ipc.read_schema(pa.py_buffer(self.encoded_schema))
 
 
@@ -137,13 +162,29 @@ class LakehouseTarget(msgspec.Struct, frozen=True):
         return self.layout.schema
 
 
+class FileFooter(msgspec.Struct, frozen=True):
+    """What a data file says about itself. The commit receives `details` as `DataFile.footer`."""
+
+    schema: pa.Schema
+    rows: int
+    details: object
+
+
+class TableContents(msgspec.Struct, frozen=True):
+    """The rows of one version of a table. `read` yields batches of the `schema`, and may be called repeatedly."""
+
+    schema: pa.Schema
+    files: Sequence[ScanFile]
+    read: Callable[[], Iterator[pa.RecordBatch]]
+
+
 class DataFile(msgspec.Struct, frozen=True):
-    """A Parquet file that a commit adds."""
+    """A data file that a commit adds."""
 
     path: str  # Relative to the table's location.
     bytes: int
     partition: tuple[Any, ...]  # A str, int, date or None for each PartitionField.
-    footer: Any  # pyarrow.parquet.FileMetaData
+    footer: Any  # The `details` from `TableSink.read_footer`. For Parquet, a pyarrow.parquet.FileMetaData.
     spec_id: int | None = None  # The id of Iceberg's partition spec, by default the current one.
 
 
@@ -188,46 +229,22 @@ class BrokenHistoryError(Exception):
 
 
 class TableSnapshot(ABC):
-    """One version of a table. Its methods raise SpecError if the table uses an unsupported feature."""
+    """One version of a table. Its methods raise SpecError if the table uses an unsupported feature.
+
+    The abstract methods and `contents` are enough to commit. The others add merging, history and compaction.
+    """
 
     version: int  # Delta's version, or Iceberg's snapshot id. It is -1 for an Iceberg table without snapshots.
     location: str  # The canonical URL of the table's directory.
     table_id: str  # Changes if the table is dropped and created again.
-
-    @abstractmethod
-    def scan(self) -> SnapshotScan:
-        """Return the files with the rows of this version."""
-
-    @abstractmethod
-    def value_ranges(self, field: pa.Field, files: Sequence[ScanFile]) -> dict[str, ValueRange]:
-        """Return the recorded range of a column in each of `files`, keyed by URL.
-
-        `field` must come from the scan's `stored_schema`, whose metadata identifies the column in data files.
-        """
-
-    @abstractmethod
-    def partition_columns(self) -> Sequence[str]:
-        """Return the columns from which the table derives its partitions."""
 
     def digest(self) -> str:
         """Return a hash that distinguishes this version from the same version number in a diverged copy, or ""."""
         return ""
 
     @abstractmethod
-    def history_since(self, start: TablePosition) -> list[HistoryEntry]:
-        """Return the commits after `start`, oldest first. Call it on the latest version. Raises BrokenHistoryError."""
-
-    @abstractmethod
     def layout(self, mode: Mode) -> TableLayout:
         """Return the columns and partitioning for new files, after checking that jobrunner can write in `mode`."""
-
-    @abstractmethod
-    def compacted_schema(self) -> pa.Schema:
-        """Return the columns of a data file, after checking that jobrunner can compact this table."""
-
-    @abstractmethod
-    def compactable_files(self) -> dict[str, FilePartition]:
-        """Return the partitions of the files that a compaction can replace, by URL."""
 
     @abstractmethod
     def outcome(self, job: JobId) -> JobOutcome | None:
@@ -249,10 +266,6 @@ class TableSnapshot(ABC):
         """Search the table's history for the version with a job's rows. Return None if that entry has expired."""
 
     @abstractmethod
-    def was_rolled_back(self, job: JobId, base: int) -> bool:
-        """Return True if the table was rolled back past the commit that the job made on top of version `base`."""
-
-    @abstractmethod
     def is_placeholder(self) -> bool:
         """Return True if the table was created only to record that a job aborted. Mode "error" treats it as absent."""
 
@@ -264,9 +277,48 @@ class TableSnapshot(ABC):
         delete nothing. After any exception other than SpecError, the commit may have happened, or may happen later.
         """
 
-    @abstractmethod
-    def delete_unapplied(self, job: JobId, transactions: Collection[UUID]) -> None:
+    def delete_unapplied(self, job: JobId, transactions: Collection[UUID]) -> None:  # noqa: B027 - optional
         """Delete the metadata files of a job's transactions, if this version proves that they can never apply."""
+
+    def contents(self, columns: Sequence[str]) -> TableContents:
+        """Return these columns, or all if there are none, for `open_output` and `verify`. The default needs `scan`."""
+        from jobrunner.data.formats.lakehouse.scan import read_scan  # It imports pyarrow.
+
+        scan = self.scan().select(columns)
+        return TableContents(scan.schema, scan.files, partial(read_scan, scan))
+
+    # --- optional, for tables of Parquet files ---
+
+    def scan(self) -> SnapshotScan:
+        """Return the files with the rows of this version."""
+        raise NotImplementedError
+
+    def value_ranges(self, field: pa.Field, files: Sequence[ScanFile]) -> dict[str, ValueRange]:
+        """Return the recorded range of a column in each of `files`, keyed by URL.
+
+        `field` must come from the scan's `stored_schema`, whose metadata identifies the column in data files.
+        """
+        raise NotImplementedError
+
+    def partition_columns(self) -> Sequence[str]:
+        """Return the columns from which the table derives its partitions."""
+        raise NotImplementedError
+
+    def history_since(self, start: TablePosition) -> list[HistoryEntry]:
+        """Return the commits after `start`, oldest first. Call it on the latest version. Raises BrokenHistoryError."""
+        raise NotImplementedError
+
+    def was_rolled_back(self, job: JobId, base: int) -> bool:
+        """Return True if the table was rolled back past the commit that the job made on top of version `base`."""
+        raise NotImplementedError
+
+    def compacted_schema(self) -> pa.Schema:
+        """Return the columns of a data file, after checking that jobrunner can compact this table."""
+        raise NotImplementedError
+
+    def compactable_files(self) -> dict[str, FilePartition]:
+        """Return the partitions of the files that a compaction can replace, by URL."""
+        raise NotImplementedError
 
 
 class LakehouseTable(ABC):
@@ -279,21 +331,79 @@ class LakehouseTable(ABC):
     def load(self, version: int | None = None) -> TableSnapshot | None:
         """Return a version, by default the latest, or None if the table does not exist."""
 
-    @abstractmethod
     def new_location(self) -> str:
         """Return the canonical URL that the table gets if it is created."""
+        return self.address.name
 
-    @abstractmethod
-    def check_new(self, layout: TableLayout) -> None:
+    def check_new(self, layout: TableLayout) -> None:  # noqa: B027 - optional
         """Raise the error with which `create` would reject this layout. Does no I/O."""
 
     @abstractmethod
     def create(self, mark: JobMark, layout: TableLayout, location: str, change: TableChange) -> int:
         """Like `TableSnapshot.commit`, provided that the table still does not exist."""
 
-    @abstractmethod
     def state_after(self, error: Exception) -> TransactionState:
         """Return the state of a transaction whose `commit` or `create` has raised `error`."""
+        return TransactionState.OPEN
+
+
+class BaseTableSink(DataSink):
+    """The part of a `TableSink` that is the same for all options, and so follows from a table's address.
+
+    Attributes:
+        kind: The name under which the format is registered.
+        modes: Add "append" only if it can be conditional on a version. Merging needs Parquet files.
+        data_prefix: How the paths of a job's data files start, relative to the table. It ends in "{job}/" or "{job}-".
+        own_names: The entries that the format itself creates in a table's directory.
+        log_directory: For a built-in format, a subdirectory that identifies its tables.
+        has_catalog: True if a catalog names the table and commits to it. Otherwise the directory does both.
+        has_field_ids: True if data files identify columns by ids, which jobrunner then assigns as Iceberg does.
+        can_partition: True if the option `partition_by` is supported.
+    """
+
+    kind: str
+    modes: Sequence[str] = ("error", "overwrite")
+    committer = "table"
+    description = "a table"
+    data_prefix = "{job}/"
+    own_names: Sequence[str] = ()
+    log_directory = ""
+    has_catalog = False
+    has_field_ids = False
+    can_partition = False
+
+    def open_table(self, address: TableAddress) -> LakehouseTable:
+        """Return the table to commit to, which may not exist, without any I/O."""
+        raise NotImplementedError
+
+    def open_file(self, stream: BinaryIO, schema: pa.Schema) -> RowWriter:
+        """Return the writer of one data file. `schema` has the stored types, and `stream` cannot seek."""
+        raise NotImplementedError
+
+    def read_footer(self, url: str, stream: BinaryIO) -> FileFooter:
+        """Describe the data file at `url`, which is open as `stream`, so that it can be checked before the commit."""
+        raise NotImplementedError
+
+    def stored_type(self, data_type: pa.DataType) -> pa.DataType:
+        """Return the type to which a new column or nested field is converted. Its children are already converted."""
+        return data_type
+
+    def can_store(self, data_type: pa.DataType) -> bool:
+        """Return False to refuse a result of `stored_type`."""
+        return True
+
+    def recorded_address(self, address: TableAddress, *, directory: str, record: str) -> TableAddress:
+        """Return a safe address for one in the file `record`, which other users may have written. Raises SpecError."""
+        # The table may be mounted at another path here.
+        return TableAddress(self.kind, directory)
+
+    def directory_problem(self, location: str, names: Iterable[str]) -> str:
+        """Return why a directory with these entries cannot become a table, or "". Vacuuming would delete them."""
+        own_names = (ADDRESS_FILE.partition("/")[0], *self.own_names)
+        foreign_names = [name for name in names if name not in own_names and not name.startswith("j-")]
+        if self.has_catalog or not foreign_names:
+            return ""
+        return f"{shown_url(location)} is neither a {self.name} table nor empty (it has {min(foreign_names)})"
 
 
 @contextmanager
@@ -305,6 +415,14 @@ def table_errors(action: str, address: TableAddress) -> Iterator[None]:
         raise
     except Exception as error:
         raise SpecError(f"cannot {action} {address}: {describe_error(error)}") from error
+
+
+def object_store_options(url: str) -> dict[str, str]:
+    """Return the job's endpoint and credentials for an S3 URL, for libraries built on Rust's `object_store`."""
+    if scheme_of(url) != "s3":
+        return {}
+    filesystem, path = open_filesystem(url)
+    return dict(filesystem.access.delta_options(bucket=path.partition("/")[0]))
 
 
 def describe_error(error: BaseException) -> str:

@@ -17,17 +17,29 @@ from msgspec.structs import replace
 
 from jobrunner.data.columns.conversion import conform
 from jobrunner.data.columns.rows import arrow_type
-from jobrunner.data.formats.lakehouse.evolution import conversion_schema, drop_untyped, evolved_schema, missing_column
+from jobrunner.data.formats.lakehouse.evolution import (
+    conversion_schema,
+    drop_untyped,
+    evolved_schema,
+    missing_column,
+    schema_problem,
+    with_stored_types,
+)
 from jobrunner.data.formats.lakehouse.schemas import (
     encode_schema,
     map_fields,
     schema_mismatch,
-    schema_problem,
     walk,
-    with_stored_types,
+    with_only_ids,
 )
-from jobrunner.data.formats.lakehouse.table import DataFile, Kind, LakehouseTarget, PartitionField, TableLayout
-from jobrunner.data.formats.outputs import BadOutput
+from jobrunner.data.formats.lakehouse.table import (
+    DataFile,
+    LakehouseTarget,
+    PartitionField,
+    TableAddress,
+    TableLayout,
+)
+from jobrunner.data.formats.outputs import BadOutput, RowWriter
 from jobrunner.data.formats.tabular.parquet import Compression, ParquetRowWriter, leaf_columns
 from jobrunner.data.formats.values.known_columns import NEW_COLUMN_FIX
 from jobrunner.data.formats.values.row_buffer import as_bad_output
@@ -96,12 +108,12 @@ def _check_partitioning(target: LakehouseTarget, layout: TableLayout) -> None:
         raise SpecError(f"partition_by= must match the partitioning of {address}, which is {existing}, not {requested}")
     if reason := _partitioning_problem(layout.schema, layout.partition):
         raise SpecError(f"{address} cannot be written by jobrunner: {reason}")
-    if address.kind == "delta":
+    if not address.sink.derives_partitions:
         check_partition_names([field.column for field in layout.partition])
 
 
 def _check_declared(target: LakehouseTarget, declared: pa.Schema, layout: TableLayout) -> None:
-    stored = with_stored_types(declared, target.address.kind)
+    stored = with_stored_types(declared, target.address.sink)
     table = [map_fields(field, lambda inner: inner.remove_metadata()) for field in layout.schema]
     fix = NEW_COLUMN_FIX if target.schema_mode is None else ""
     if reason := schema_mismatch(list(stored), table, new_column_fix=fix):
@@ -114,7 +126,7 @@ def _evolved_layout(target: LakehouseTarget, row_schema: pa.Schema) -> TableLayo
     old = target.layout
     if old is not None and schema.equals(old.schema, check_metadata=True):
         return old
-    reason = schema_problem(schema, target.address.kind)
+    reason = schema_problem(schema, target.address.sink)
     if old is None:
         if not schema.names:
             reason = "no column has a value, so the types are unknown: declare them with schema="
@@ -140,27 +152,41 @@ def _partitioning_problem(schema: pa.Schema, partition: Sequence[PartitionField]
 # --- in a task -------------------------------------------------------------------------------------------------------
 
 
-class DataFileWriter(ParquetRowWriter):
+class TableRowWriter(RowWriter):
     """A writer of one data file. `schema` is the table's schema, or an inferred schema to convert to storable types."""
 
-    def __init__(
-        self, stream: BinaryIO, schema: pa.Schema, target: LakehouseTarget, compression: Compression = "snappy"
-    ) -> None:
-        self._nan_columns = set[str]()
+    def __init__(self, stream: BinaryIO, schema: pa.Schema, target: LakehouseTarget) -> None:
         self._stored_schema = None
         if target.layout is None or target.schema_mode:
             names = set(schema.names)  # Delta's files lack the partition columns.
             evolved = evolved_schema(target, schema)
             schema = self._stored_schema = pa.schema([field for field in evolved if field.name in names])
             fits_table = target.layout is not None and not schema_mismatch(list(schema), list(target.layout.schema))
-            if not fits_table and (reason := schema_problem(schema, target.address.kind, is_final=False)):
+            if not fits_table and (reason := schema_problem(schema, target.address.sink, is_final=False)):
                 raise BadOutput(reason)
-        super().__init__(stream, schema, compression)
+        self._file = target.address.sink.open_file(stream, schema)
 
     def write_batch(self, batch: pa.RecordBatch) -> None:
         if self._stored_schema is not None:
             columns = [_convert_column(batch, field) for field in self._stored_schema]
             batch = pa.RecordBatch.from_arrays(columns, schema=self._stored_schema)
+        self._file.write_batch(batch)
+
+    def needs_new_file(self, batch: pa.RecordBatch) -> bool:
+        return hasattr(self._file, "needs_new_file") and bool(self._file.needs_new_file(batch))
+
+    def close(self) -> None:
+        self._file.close()
+
+
+class DataFileWriter(ParquetRowWriter):
+    """A writer of a table's Parquet file, which records the columns that have a NaN."""
+
+    def __init__(self, stream: BinaryIO, schema: pa.Schema, compression: Compression = "snappy") -> None:
+        super().__init__(stream, schema, compression)
+        self._nan_columns = set[str]()
+
+    def write_batch(self, batch: pa.RecordBatch) -> None:
         self.record_nan_columns(batch)
         if self._nan_columns and self._writer is None:
             leaves = leaf_columns(self._schema)
@@ -204,14 +230,14 @@ def _convert_column(batch: pa.RecordBatch, field: pa.Field) -> pa.Array:
         return conform(column, field.type, field.name)
 
 
-def partition_values(batch: pa.RecordBatch, partition: Sequence[PartitionField]) -> list[pa.Array]:
+def partition_values(batch: pa.RecordBatch, target: LakehouseTarget) -> list[pa.Array]:
     """Return the values of Iceberg's partition fields for each row. Raises BadOutput."""
     arrays = []
-    for field in partition:
+    for field in target.partition:
         if field.column not in batch.schema.names:  # A later batch may have it. If none does, the commit fails.
             arrays.append(pa.nulls(len(batch)))
             continue
-        source = with_stored_types(pa.schema([batch.schema.field(field.column)]), "iceberg")
+        source = with_stored_types(pa.schema([batch.schema.field(field.column)]), target.address.sink)
         if reason := _partitioning_problem(source, [field]):
             raise BadOutput(reason)
         arrays.append(_apply_transform(_convert_column(batch, source.field(0)), field.transform))
@@ -270,7 +296,9 @@ def written_layout(target: LakehouseTarget, schemas: Iterable[str]) -> TableLayo
     return _evolved_layout(target, pa.schema(list(arrow_type(types))))
 
 
-def inspect_file(location: str, path: str, kind: Kind, layout: TableLayout, *, size: int, records: int) -> DataFile:
+def inspect_file(
+    location: str, path: str, address: TableAddress, layout: TableLayout, *, size: int, records: int
+) -> DataFile:
     """Describe a data file for a commit. Raises CorruptData if it differs from the attempt's report, or OSError."""
     url = f"{location}/{path}"
     schema = layout.schema
@@ -279,21 +307,21 @@ def inspect_file(location: str, path: str, kind: Kind, layout: TableLayout, *, s
             actual_size = stream.seek(0, io.SEEK_END)
             footer = None
             if actual_size == size:
-                footer = pq.read_metadata(stream)
+                footer = address.sink.read_footer(url, stream)
     except (FileNotFoundError, pa.ArrowInvalid) as error:
         raise CorruptData(f"{shown_url(url)} is missing or damaged; was the table vacuumed?", url=url) from error
-    if footer is None or footer.num_rows != records:
+    if footer is None or footer.rows != records:
         raise CorruptData(
             f"{shown_url(url)} is not the file of {size} bytes and {records} rows that was written", url=url
         )
     omitted = []
-    if kind == "delta":  # Delta stores partition values only in the log.
+    if not address.sink.keeps_partition_columns:
         omitted = [field.column for field in layout.partition]
     expected = [field for field in schema if field.name not in omitted]
-    if reason := schema_mismatch(list(footer.schema.to_arrow_schema()), expected):
+    if reason := schema_mismatch(list(with_only_ids(footer.schema)), expected):
         raise CorruptData(f"{shown_url(url)} does not fit the table: {reason}", url=url)
     values = [
         typed_value(text, str(_result_type(schema.field(field.column).type, field.transform)))
         for text, field in zip(path_columns(path).values(), layout.partition, strict=True)
     ]
-    return DataFile(path, size, tuple(values), footer)
+    return DataFile(path, size, tuple(values), footer.details)

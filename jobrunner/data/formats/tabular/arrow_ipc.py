@@ -19,9 +19,9 @@ from typing import Any, BinaryIO, Literal
 from jobrunner.data.formats.detection import require_magic
 from jobrunner.data.formats.inputs import ByteRange
 from jobrunner.data.formats.lazy_imports import arrow, arrow_types, pa
-from jobrunner.data.formats.outputs import ReadBatches, RecordWriter, RowWriter, refuse_input_options
-from jobrunner.data.formats.tabular.columnar import VARIANT, ColumnarReader, ColumnFormat, has_variant
-from jobrunner.data.formats.tabular.tables import TableFormat, open_pairs
+from jobrunner.data.formats.outputs import DataSink, ReadBatches, RecordWriter, RowWriter, refuse_input_options
+from jobrunner.data.formats.tabular.columnar import VARIANT, ColumnarReader, ColumnarSource, ColumnFormat, has_variant
+from jobrunner.data.formats.tabular.tables import ColumnarSink, TableFormat, open_pairs
 from jobrunner.data.storage.read_ahead import innermost_file
 from jobrunner.support.errors import SpecError
 from jobrunner.support.spec.plan_values import InputFile
@@ -52,8 +52,6 @@ class Arrow(TableFormat, ColumnFormat, frozen=True, kw_only=True, omit_defaults=
     nanoseconds: Literal["fail", "drop"] = "fail"
 
     extension = ".arrow"
-    _magic = _FILE_MAGIC
-    _concatenation_marker = b"\0ARROW1ARROW1\0\0"  # Occurs where one file was appended to another.
     description = "Arrow IPC files and streams"
 
     def validate(self, file: InputFile, head: bytes) -> None:
@@ -62,17 +60,11 @@ class Arrow(TableFormat, ColumnFormat, frozen=True, kw_only=True, omit_defaults=
     def is_splittable(self, file: InputFile, head: bytes) -> bool:
         return not head.startswith(_STREAM_MAGIC)
 
-    def _read_columns(self, stream: BinaryIO, byte_range: ByteRange, wanted: pa.Schema | None) -> ColumnarReader:
-        return ArrowReader(stream, byte_range, self, wanted)
-
     def open(self, stream: BinaryIO, schema: str) -> RecordWriter:
         return open_pairs(stream, schema, self.open_rows)
 
     def open_rows(self, stream: BinaryIO, schema: pa.Schema) -> RowWriter:
         return ArrowRowWriter(pa.ipc.new_file(stream, schema))
-
-    def _batch_reader(self) -> ReadBatches:
-        return _read_part
 
     def stored_schema(self, schema: pa.Schema) -> pa.Schema:
         """Return `schema` without dictionaries, because an Arrow file cannot replace a dictionary between batches."""
@@ -86,13 +78,35 @@ class Arrow(TableFormat, ColumnFormat, frozen=True, kw_only=True, omit_defaults=
             reason = "an Arrow file cannot change a dictionary between batches"
             raise SpecError(f"Arrow: schema= cannot have a dictionary type, because {reason}; use its value type")
 
-    def _reading_hint(self, parts: str, *, has_rows: bool) -> str:
-        if self.partition_by:
+    def open_source(self) -> ArrowSource:
+        return ArrowSource(self)
+
+    def open_sink(self) -> DataSink:
+        return ArrowSink(self)
+
+
+class ArrowSink(ColumnarSink):
+    format: Arrow
+
+    def batch_reader(self) -> ReadBatches:
+        return _read_part
+
+    def reading_hint(self, parts: str, *, has_rows: bool) -> str:
+        if self.format.partition_by:
             return f"polars.scan_ipc('{parts}', hive_partitioning=True)"
         return f"polars.read_ipc('{parts}')"
 
-    def _pyarrow_dataset_format(self, columns: dict[str, Any] | None) -> str:
+    def pyarrow_dataset_format(self, columns: dict[str, Any] | None) -> str:
         return "ipc"
+
+
+class ArrowSource(ColumnarSource):
+    format: Arrow
+    magic = _FILE_MAGIC
+    concatenation_marker = b"\0ARROW1ARROW1\0\0"  # Occurs where one file was appended to another.
+
+    def read_columns(self, stream: BinaryIO, byte_range: ByteRange, wanted: pa.Schema | None) -> ColumnarReader:
+        return ArrowReader(stream, byte_range, self.format, wanted)
 
 
 class ArrowStream(Arrow, frozen=True):
@@ -104,7 +118,12 @@ class ArrowStream(Arrow, frozen=True):
     def open_rows(self, stream: BinaryIO, schema: pa.Schema) -> RowWriter:
         return ArrowRowWriter(pa.ipc.new_stream(stream, schema))
 
-    def _batch_reader(self) -> ReadBatches:
+    def open_sink(self) -> DataSink:
+        return _ArrowStreamSink(self)
+
+
+class _ArrowStreamSink(ArrowSink):
+    def batch_reader(self) -> ReadBatches:
         return _read_stream
 
 
@@ -147,7 +166,7 @@ class ArrowReader(ColumnarReader):
         names = schema.names
         if is_file and not self._range.start:
             self._refuse_concatenated(self._described_bytes())
-        columns = self._options._columns_to_read(self.file, names, undecoded, self._wanted)
+        columns = self._source.columns_to_read(self.file, names, undecoded, self._wanted)
         read_names = columns
         if columns == []:  # Only the number of rows is needed.
             read_names = names[:1]

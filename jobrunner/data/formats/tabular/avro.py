@@ -26,7 +26,7 @@ from jobrunner.data.formats.lazy_imports import compression, fastavro, pa, value
 from jobrunner.data.formats.markers import find_marker
 from jobrunner.data.formats.outputs import (
     BadOutput,
-    OutputFormat,
+    DataSink,
     RecordWriter,
     RowWriter,
     StoredPart,
@@ -34,7 +34,7 @@ from jobrunner.data.formats.outputs import (
 )
 from jobrunner.data.formats.tabular.avro_writer import AvroRowWriter, avro_schema, logical_type
 from jobrunner.data.formats.tabular.calendars import DAY_US, UTC_NAMES, ZONE_RULES_START_US, from_julian
-from jobrunner.data.formats.tabular.columnar import VARIANT, ColumnarReader, ColumnFormat
+from jobrunner.data.formats.tabular.columnar import TIME_ADVICE, VARIANT, ColumnarReader, ColumnarSource, ColumnFormat
 from jobrunner.data.formats.tabular.tables import TableFormat, open_pairs
 from jobrunner.support.encoding.checksum import crc32
 from jobrunner.support.errors import BadInput, SpecError
@@ -75,14 +75,9 @@ class Avro(TableFormat, ColumnFormat, frozen=True, kw_only=True):
     extension = ".avro"
     description = "Avro files"
     preload = ("fastavro",)
-    _measured_bytes_max = 1 << 19  # Larger sources are not read to find their decoded size: decoding is slow.
-    _required_extra = _EXTRA
 
     def validate(self, file: InputFile, head: bytes) -> None:
         require_magic(head, MAGIC, what="an Avro file")
-
-    def _read_columns(self, stream: BinaryIO, byte_range: ByteRange, wanted: pa.Schema | None) -> ColumnarReader:
-        return AvroReader(stream, byte_range, self, wanted)
 
     def table_schema(self, files: Sequence[InputFile], context: ReadContext) -> pa.Schema | None:
         from jobrunner.data.formats.tabular import avro_types  # It imports pyarrow.
@@ -100,24 +95,12 @@ class Avro(TableFormat, ColumnFormat, frozen=True, kw_only=True):
     def reader(self) -> Avro:
         return Avro()
 
-    def _read_back(self, part: StoredPart) -> Iterator[Any]:
-        pairs = ((record["key"], record["value"]) for record in self._stored_records(part))
-        return map(value_types.restorer(["tuple", *part.types], _LARGE_INTEGER_RESTORERS) or tuple, pairs)
-
     def open_rows(self, stream: BinaryIO, schema: pa.Schema) -> RowWriter:
         return AvroRowWriter(stream, schema)
 
     def stored_schema(self, schema: pa.Schema) -> pa.Schema:
         avro_schema([field for field in schema if field.name not in self.partition_by])  # Raises for unsupported types.
         return schema
-
-    def _read_rows(self, part: StoredPart) -> Iterator[Any]:
-        types = {name: kind for name, kind in part.columns.items() if name not in self.partition_by}
-        return map(value_types.restorer(types, _LARGE_INTEGER_RESTORERS) or dict, self._stored_records(part))
-
-    def _stored_records(self, part: StoredPart) -> Iterator[Any]:
-        _EXTRA.require("the format Avro")
-        return OutputFormat._read_back(self, part)
 
     def check_output_options(self) -> None:
         refuse_input_options(self, "schema")
@@ -128,10 +111,43 @@ class Avro(TableFormat, ColumnFormat, frozen=True, kw_only=True):
         except BadOutput as error:
             raise SpecError(f"output_format: {error}") from None
 
-    def _reading_hint(self, parts: str, *, has_rows: bool) -> str:
-        if self.partition_by:
+    def open_source(self) -> AvroSource:
+        return AvroSource(self)
+
+    def open_sink(self) -> DataSink:
+        return AvroSink(self)
+
+
+class AvroSink(DataSink):
+    format: Avro
+    required_extra = _EXTRA
+
+    def read_back(self, part: StoredPart) -> Iterator[Any]:
+        pairs = ((record["key"], record["value"]) for record in self._stored_records(part))
+        return map(value_types.restorer(["tuple", *part.types], _LARGE_INTEGER_RESTORERS) or tuple, pairs)
+
+    def read_rows(self, part: StoredPart) -> Iterator[Any]:
+        types = {name: kind for name, kind in part.columns.items() if name not in self.format.partition_by}
+        return map(value_types.restorer(types, _LARGE_INTEGER_RESTORERS) or dict, self._stored_records(part))
+
+    def _stored_records(self, part: StoredPart) -> Iterator[Any]:
+        _EXTRA.require("the format Avro")
+        return DataSink.read_back(self, part)
+
+    def reading_hint(self, parts: str, *, has_rows: bool) -> str:
+        if self.format.partition_by:
             return ""
         return f"spark.read.format('avro').load('{parts}')"
+
+
+class AvroSource(ColumnarSource):
+    format: Avro
+    measured_bytes_max = 1 << 19  # Larger sources are not read to find their decoded size: decoding is slow.
+    required_extra = _EXTRA
+    is_cheap_to_repeat = False
+
+    def read_columns(self, stream: BinaryIO, byte_range: ByteRange, wanted: pa.Schema | None) -> ColumnarReader:
+        return AvroReader(stream, byte_range, self.format, wanted)
 
 
 class AvroReader(ColumnarReader):
@@ -245,7 +261,7 @@ class _AvroBlockDecoder:
         fields = []
         if isinstance(self._schema, dict):
             fields = self._schema.get("fields", [])
-        self._columns = options._columns_to_read(
+        self._columns = options.open_source().columns_to_read(
             byte_range.file, [field["name"] for field in fields], _undecodable_columns(fields), wanted
         )
         converters = _converters(metadata, options)
@@ -350,7 +366,7 @@ def _converters(metadata: dict[str, bytes], options: Avro) -> Converters:
 
     def from_nanoseconds(epoch: datetime, nanoseconds: int) -> datetime:
         if nanoseconds % 1_000 and options.nanoseconds != "drop":
-            raise ValueError(f"a timestamp has sub-microsecond precision; {options._time_advice()}")
+            raise ValueError(f"a timestamp has sub-microsecond precision; {TIME_ADVICE}")
         return epoch + timedelta(microseconds=nanoseconds // 1_000)
 
     converters: Converters = {

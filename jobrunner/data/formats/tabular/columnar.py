@@ -10,16 +10,17 @@ from typing import Any, BinaryIO, ClassVar, cast
 
 import msgspec
 
+from jobrunner.data.formats.column_options import with_stored_columns
 from jobrunner.data.formats.detection import HEAD_BYTES
 from jobrunner.data.formats.inputs import (
     ByteRange,
     FileInputFormat,
-    InputFormat,
+    FileSource,
+    FormatWrapper,
     ReadContext,
     RecordReader,
     RowConversionError,
     SeekingFormat,
-    TableSize,
     map_files,
     open_range,
     refuse_files,
@@ -30,6 +31,7 @@ from jobrunner.data.formats.inputs import (
 from jobrunner.data.formats.lazy_imports import arrow, pa
 from jobrunner.data.formats.markers import find_marker
 from jobrunner.data.formats.options import check_choice
+from jobrunner.data.formats.scans import TableSize
 from jobrunner.data.storage.blobs import is_blob_name
 from jobrunner.data.storage.filesystem import open_input
 from jobrunner.data.storage.partition_columns import file_column_types, file_columns
@@ -41,6 +43,7 @@ from jobrunner.support.spec.plan_values import InputFile
 
 BATCH_ROWS = 1 << 17
 VARIANT = "VARIANT"
+TIME_ADVICE = "pass nanoseconds='drop' to truncate such times, or omit the column with columns="
 _LIST_ROWS = 1 << 10  # Sized so that the dicts are still in the CPU cache when they are mapped.
 _TAIL_BYTES = 8
 _MEASURED_MEMORY_MAX = 64 << 20
@@ -52,9 +55,6 @@ class ColumnFormat(SeekingFormat):
     __slots__ = ()
     has_large_blocks: ClassVar[bool] = True  # A small byte range rarely has any records.
     head_bytes: ClassVar[int] = HEAD_BYTES
-    _magic: ClassVar[bytes] = b""  # A complete file has these bytes near its end.
-    _concatenation_marker: ClassVar[bytes] = b""  # The bytes at the boundary of two concatenated files.
-    _measured_bytes_max: ClassVar[int] = 16 << 20  # `_table_size` reads no more than this.
     columns: tuple[str, ...]
     nanoseconds: str  # What to do with times finer than a microsecond: "fail", or "drop" the extra digits.
 
@@ -64,55 +64,21 @@ class ColumnFormat(SeekingFormat):
             raise SpecError(f"columns= must be a list of names, not {self.columns!r}")
 
     def read(self, stream: BinaryIO, byte_range: ByteRange) -> RecordReader:
-        return self._read_columns(stream, byte_range, None)
-
-    def _read_columns(self, stream: BinaryIO, byte_range: ByteRange, wanted: pa.Schema | None) -> ColumnarReader:
-        """Like `read`. If the projection `wanted` is given, read only those of its columns that the file has."""
-        raise NotImplementedError
-
-    def _prefetch_range(self, stream: RemoteFile, byte_range: ByteRange, wanted: pa.Schema | None = None) -> None:
-        super()._prefetch_range(stream, byte_range)
+        return self.open_source().read_columns(stream, byte_range, None)
 
     def table_schema(self, files: Sequence[InputFile], context: ReadContext) -> pa.Schema | None:
         from jobrunner.data.formats.tabular.widening import unified_schema
 
         def schema_of(file: InputFile) -> tuple[str, pa.Schema]:
             with io.BufferedReader(cast(io.RawIOBase, open_input(file))) as stream:
-                reader = self._read_columns(stream, ByteRange(file, 0, file.bytes, context), None)
+                reader = self.open_source().read_columns(stream, ByteRange(file, 0, file.bytes, context), None)
                 return file.url, reader.schema()
 
         return unified_schema(map_files(schema_of, [file for file in files if file.bytes]))
 
-    def _table_size(self, files: Sequence[InputFile], schema: pa.Schema, context: ReadContext) -> TableSize | None:
-        """Measure small files by reading them, because their metadata lacks the uncompressed size."""
-        if sum(file.bytes for file in files) > self._measured_bytes_max:
-            return None
-        format = self.with_columns(schema)
-        unpartitioned = msgspec.structs.replace(context, partitioned=False)
-        rows = 0
-        size = 0
-        for file in files:
-            for batch in open_range(format, ByteRange(file, 0, file.bytes, unpartitioned)).batches():
-                rows += len(batch)
-                size += batch.nbytes
-                if size > _MEASURED_MEMORY_MAX:
-                    return None
-        return TableSize(rows=rows, bytes=size)
-
     def with_columns(self, schema: pa.Schema) -> FileInputFormat:
         without_selection = msgspec.structs.replace(cast(Any, self), columns=())
         return _ColumnSubset(without_selection, bytes(schema.serialize()))
-
-    def _selected_schema(self, file: InputFile, stored: pa.Schema, undecoded: Mapping[str, str]) -> pa.Schema:
-        """Return the schema of a file's selected columns, with the types that the reader yields. Raises BadInput."""
-        fields = [field for field in stored if not self.columns or field.name in self.columns]
-        self._check_decodable(file, [field.name for field in fields], undecoded)
-        if repeated := repeated_name(fields):
-            fix = "rename one, or omit both with columns="
-            raise BadInput(f"{shown_url(file.url)}: has two columns named {repeated}; {fix}", url=file.url, offset=0)
-        if self.nanoseconds == "drop":
-            fields = [field.with_type(arrow.in_microseconds(field.type)) for field in fields]
-        return pa.schema(fields, stored.metadata)
 
     def partition_columns(self, file: InputFile) -> dict[str, str]:
         types = file_column_types(file)
@@ -140,11 +106,11 @@ class ColumnFormat(SeekingFormat):
         """Yield the problems of local files that look truncated, and of the first file if `columns` is set."""
         for number, file in enumerate(sample_of([file for file in files if file.bytes])):
             must_parse = bool(self.columns) and not number
-            if must_parse or (self._magic and is_local(file.url)):
+            if must_parse or (self.open_source().magic and is_local(file.url)):
                 try:
                     with open_input(file) as stream:
                         stream.seek(max(0, file.bytes - _TAIL_BYTES))
-                        if must_parse or self._magic not in stream.read(_TAIL_BYTES):
+                        if must_parse or self.open_source().magic not in stream.read(_TAIL_BYTES):
                             stream.seek(0)
                             # Reading an empty range parses only the file's metadata.
                             list(self.read(stream, ByteRange(file, file.bytes, file.bytes, context)))
@@ -157,11 +123,56 @@ class ColumnFormat(SeekingFormat):
         """Return True for concatenated files, as from `cat *.parquet`, which look like one file with fewer rows."""
         with open_input(file) as stream:
             end = 0
-            if self._concatenation_marker:
-                end = file.bytes - len(self._concatenation_marker) - 1
-            return find_marker(stream, self._concatenation_marker, start=0, end=end) is not None
+            if self.open_source().concatenation_marker:
+                end = file.bytes - len(self.open_source().concatenation_marker) - 1
+            return find_marker(stream, self.open_source().concatenation_marker, start=0, end=end) is not None
 
-    def _columns_to_read(
+    def open_source(self) -> ColumnarSource:
+        return ColumnarSource(self)
+
+
+class ColumnarSource(FileSource):
+    format: ColumnFormat
+    magic: bytes = b""  # A complete file has these bytes near its end.
+    concatenation_marker: bytes = b""  # The bytes at the boundary of two concatenated files.
+    measured_bytes_max: int = 16 << 20  # `table_size` reads no more than this.
+    is_cheap_to_repeat = True
+
+    def read_columns(self, stream: BinaryIO, byte_range: ByteRange, wanted: pa.Schema | None) -> ColumnarReader:
+        """Like `read`. If the projection `wanted` is given, read only those of its columns that the file has."""
+        raise NotImplementedError
+
+    def prefetch_range(self, stream: RemoteFile, byte_range: ByteRange, wanted: pa.Schema | None = None) -> None:
+        super().prefetch_range(stream, byte_range)
+
+    def table_size(self, files: Sequence[InputFile], schema: pa.Schema, context: ReadContext) -> TableSize | None:
+        """Measure small files by reading them, because their metadata lacks the uncompressed size."""
+        if sum(file.bytes for file in files) > self.measured_bytes_max:
+            return None
+        format = self.format.with_columns(schema)
+        unpartitioned = msgspec.structs.replace(context, partitioned=False)
+        rows = 0
+        size = 0
+        for file in files:
+            for batch in open_range(format, ByteRange(file, 0, file.bytes, unpartitioned)).batches():
+                rows += len(batch)
+                size += batch.nbytes
+                if size > _MEASURED_MEMORY_MAX:
+                    return None
+        return TableSize(rows=rows, bytes=size)
+
+    def selected_schema(self, file: InputFile, stored: pa.Schema, undecoded: Mapping[str, str]) -> pa.Schema:
+        """Return the schema of a file's selected columns, with the types that the reader yields. Raises BadInput."""
+        fields = [field for field in stored if not self.format.columns or field.name in self.format.columns]
+        self._check_decodable(file, [field.name for field in fields], undecoded)
+        if repeated := repeated_name(fields):
+            fix = "rename one, or omit both with columns="
+            raise BadInput(f"{shown_url(file.url)}: has two columns named {repeated}; {fix}", url=file.url, offset=0)
+        if self.format.nanoseconds == "drop":
+            fields = [field.with_type(arrow.in_microseconds(field.type)) for field in fields]
+        return pa.schema(fields, stored.metadata)
+
+    def columns_to_read(
         self, file: InputFile, names: Sequence[str], undecoded: Mapping[str, str], wanted: pa.Schema | None
     ) -> list[str] | None:
         """Return which of a file's columns to read, or None for all. Raises BadInput for a missing column.
@@ -173,13 +184,13 @@ class ColumnFormat(SeekingFormat):
             available_names = [name for name in wanted.names if name in names]
             self._check_decodable(file, available_names, undecoded)
             return available_names
-        self._check_decodable(file, self.columns or names, undecoded)
-        if missing := [name for name in self.columns if name not in names and name not in file_columns(file)]:
+        self._check_decodable(file, self.format.columns or names, undecoded)
+        if missing := [name for name in self.format.columns if name not in names and name not in file_columns(file)]:
             message = f"{shown_url(file.url)}: has no column {', '.join(missing)} (it has {', '.join(names)})"
             raise BadInput(message, url=file.url, offset=0)
-        if not self.columns:
+        if not self.format.columns:
             return None
-        return [name for name in self.columns if name in names]
+        return [name for name in self.format.columns if name in names]
 
     def _check_decodable(self, file: InputFile, names: Sequence[str], undecoded: Mapping[str, str]) -> None:
         for name, type_name in undecoded.items():
@@ -187,25 +198,32 @@ class ColumnFormat(SeekingFormat):
                 reason = describe_undecoded(name, type_name=type_name)
                 raise BadInput(f"{shown_url(file.url)}: {reason}", url=file.url, offset=0)
 
-    def _time_advice(self) -> str:
-        return "pass nanoseconds='drop' to truncate such times, or omit the column with columns="
+    def stored_columns_format(self, file: InputFile, names: set[str], context: ReadContext) -> FileInputFormat | None:
+        return with_stored_columns(self.format, file, names, context)
 
 
-class _ColumnSubset(msgspec.Struct, SeekingFormat, frozen=True):
+class _ColumnSubset(msgspec.Struct, FormatWrapper, SeekingFormat, frozen=True):
     """A wrapper that makes `format` read only the columns of `encoded_schema`."""
 
     format: ColumnFormat
     encoded_schema: bytes
 
-    @property
-    def _underlying(self) -> InputFormat:
-        return self.format
-
-    def _prefetch_range(self, stream: RemoteFile, byte_range: ByteRange) -> None:
-        self.format._prefetch_range(stream, byte_range, pa.ipc.read_schema(pa.py_buffer(self.encoded_schema)))
-
     def read(self, stream: BinaryIO, byte_range: ByteRange) -> RecordReader:
-        return self.format._read_columns(stream, byte_range, pa.ipc.read_schema(pa.py_buffer(self.encoded_schema)))
+        return self.format.open_source().read_columns(
+            stream, byte_range, pa.ipc.read_schema(pa.py_buffer(self.encoded_schema))
+        )
+
+    def open_source(self) -> FileSource:
+        return _ColumnSubsetSource(self)
+
+
+class _ColumnSubsetSource(FileSource):
+    format: _ColumnSubset
+
+    def prefetch_range(self, stream: RemoteFile, byte_range: ByteRange) -> None:
+        self.format.format.open_source().prefetch_range(
+            stream, byte_range, pa.ipc.read_schema(pa.py_buffer(self.format.encoded_schema))
+        )
 
 
 class ColumnarReader(RecordReader):
@@ -225,6 +243,7 @@ class ColumnarReader(RecordReader):
         self._stream = stream
         self._range = byte_range
         self._options = options
+        self._source = options.open_source()
         self._drops_nanoseconds = options.nanoseconds == "drop"
         self._offset = byte_range.start
         self._rows_before: int | None = None  # The file's rows before the current batch.
@@ -251,7 +270,7 @@ class ColumnarReader(RecordReader):
     def schema(self) -> pa.Schema:
         """Return the schema of the file's selected columns, with the types that are yielded. Raises BadInput."""
         with self._data_errors():
-            return self._options._selected_schema(self.file, *self._stored_columns())
+            return self._source.selected_schema(self.file, *self._stored_columns())
 
     def _stored_columns(self) -> tuple[pa.Schema, Mapping[str, str]]:
         """Return the schema of all columns as `_read` yields them, and the type names of undecodable columns."""
@@ -264,7 +283,7 @@ class ColumnarReader(RecordReader):
         prefix is normally short or empty. Only the reader of the first byte range needs to call this.
         """
         end = self.file.bytes - described_bytes
-        if find_marker(self._stream, self._options._concatenation_marker, start=0, end=end) is not None:
+        if find_marker(self._stream, self._source.concatenation_marker, start=0, end=end) is not None:
             raise self._error("holds several concatenated files, of which only one would be read; pass the originals")
 
     def _batches(self, rows: int) -> Iterator[pa.RecordBatch]:
@@ -290,7 +309,7 @@ class ColumnarReader(RecordReader):
             if error.fields["is_duplicate"]:
                 advice = "rename one, omit both with columns=, or read them by position in a @batch function"
             else:
-                advice = self._options._time_advice()
+                advice = TIME_ADVICE
             raise self._error(f"{error}; {advice}") from error
 
     def _drop_nanoseconds(self, batch: pa.RecordBatch) -> pa.RecordBatch:

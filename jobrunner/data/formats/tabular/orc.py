@@ -23,7 +23,7 @@ from jobrunner.data.formats.inputs import ByteRange
 from jobrunner.data.formats.lazy_imports import arrow, np, pa, pc
 from jobrunner.data.formats.options import check_choice
 from jobrunner.data.formats.tabular.calendars import DAY_US, UTC_NAMES, ZONE_RULES_START_US, from_julian
-from jobrunner.data.formats.tabular.columnar import VARIANT, ColumnarReader, ColumnFormat
+from jobrunner.data.formats.tabular.columnar import TIME_ADVICE, VARIANT, ColumnarReader, ColumnarSource, ColumnFormat
 from jobrunner.data.formats.tabular.orc_footer import OrcFooter, OrcType, OrcTypeKind
 from jobrunner.data.storage.read_ahead import PIECE_BYTES, SMALL_BYTES, RemoteFile, remote_file_of
 from jobrunner.support.errors import SpecError
@@ -53,12 +53,9 @@ class Orc(msgspec.Struct, ColumnFormat, frozen=True, kw_only=True):
     nanoseconds: Literal["fail", "drop"] = "fail"
     uncertain_times: Literal["fail", "read"] = "fail"
 
-    _magic = b"ORC"
     # These bytes precede a file's last byte. If they also occur earlier, several files were concatenated.
-    _concatenation_marker = b"\x82\xf4\x03\x03ORC"
     description = "ORC files"
     preload = ("pyarrow.orc", "pyorc")
-    _required_extra = Extra("orc", ("pyorc",))
 
     def __post_init__(self) -> None:
         ColumnFormat.__post_init__(self)
@@ -67,11 +64,21 @@ class Orc(msgspec.Struct, ColumnFormat, frozen=True, kw_only=True):
     def validate(self, file: InputFile, head: bytes) -> None:
         require_magic(head, b"ORC", what="an ORC file")
 
-    def _prefetch_range(self, stream: RemoteFile, byte_range: ByteRange, wanted: pa.Schema | None = None) -> None:
+    def open_source(self) -> OrcSource:
+        return OrcSource(self)
+
+
+class OrcSource(ColumnarSource):
+    format: Orc
+    magic = b"ORC"
+    concatenation_marker = b"\x82\xf4\x03\x03ORC"
+    required_extra = Extra("orc", ("pyorc",))
+
+    def prefetch_range(self, stream: RemoteFile, byte_range: ByteRange, wanted: pa.Schema | None = None) -> None:
         stream.cache_tail(stream.size if stream.size <= PIECE_BYTES else SMALL_BYTES)
 
-    def _read_columns(self, stream: BinaryIO, byte_range: ByteRange, wanted: pa.Schema | None) -> ColumnarReader:
-        return OrcReader(stream, byte_range, self, wanted)
+    def read_columns(self, stream: BinaryIO, byte_range: ByteRange, wanted: pa.Schema | None) -> ColumnarReader:
+        return OrcReader(stream, byte_range, self.format, wanted)
 
 
 class _UnreadableValueError(Exception):
@@ -108,7 +115,7 @@ class OrcReader(ColumnarReader):
     def _read(self, rows: int) -> Iterator[pa.RecordBatch]:
         footer, source = self._open()
         names = source.schema.names
-        selected = self._options._columns_to_read(self.file, names, _undecodable_columns(names, footer), self._wanted)
+        selected = self._source.columns_to_read(self.file, names, _undecodable_columns(names, footer), self._wanted)
         columns = dict(enumerate(footer.columns))
         if selected is not None:
             columns = {index: columns[index] for index in map(names.index, selected)}
@@ -325,8 +332,7 @@ class _StripeDecoder:
 
     def _check_may_drop_nanoseconds(self) -> None:
         if self._options.nanoseconds != "drop":
-            advice = self._options._time_advice()
-            raise _UnreadableValueError(f"has timestamps with sub-microsecond precision; {advice}")
+            raise _UnreadableValueError(f"has timestamps with sub-microsecond precision; {TIME_ADVICE}")
 
 
 def _without_bounds(kind: OrcType) -> OrcType:  # Bounds are the minimum and maximum from the file's statistics.

@@ -15,13 +15,20 @@ from typing import Any, BinaryIO, Literal, get_args
 
 import msgspec
 
-from jobrunner.data.formats.column_options import ColumnOptions
+from jobrunner.data.formats.column_options import ColumnOptions, ColumnOptionSource
 from jobrunner.data.formats.detection import require_magic
-from jobrunner.data.formats.inputs import ByteRange, ReadContext, record_index_range
+from jobrunner.data.formats.inputs import ByteRange, ReadContext, planning_of, record_index_range
 from jobrunner.data.formats.lazy_imports import arrow, arrow_types, conversion, pa, pq, value_texts
 from jobrunner.data.formats.options import check_choice
-from jobrunner.data.formats.outputs import BadOutput, ReadBatches, RecordWriter, RowWriter, refuse_input_options
-from jobrunner.data.formats.tabular.columnar import ColumnarReader, ColumnFormat
+from jobrunner.data.formats.outputs import (
+    BadOutput,
+    DataSink,
+    ReadBatches,
+    RecordWriter,
+    RowWriter,
+    refuse_input_options,
+)
+from jobrunner.data.formats.tabular.columnar import TIME_ADVICE, ColumnarReader, ColumnarSource, ColumnFormat
 from jobrunner.data.formats.tabular.parquet_calendar import ParquetCalendar, UncertainTime
 from jobrunner.data.formats.tabular.parquet_groups import (
     TRAILER_BYTES,
@@ -31,7 +38,7 @@ from jobrunner.data.formats.tabular.parquet_groups import (
     rows_between,
 )
 from jobrunner.data.formats.tabular.parquet_types import ParquetTypes, types_of
-from jobrunner.data.formats.tabular.tables import TableFormat, open_pairs
+from jobrunner.data.formats.tabular.tables import ColumnarSink, TableFormat, open_pairs
 from jobrunner.data.storage.read_ahead import RemoteFile, borrowed_buffer
 from jobrunner.support.errors import SpecError
 from jobrunner.support.spec.plan_values import InputFile, RecordShares
@@ -68,8 +75,6 @@ class Parquet(TableFormat, ColumnOptions, ColumnFormat, frozen=True):
     types: dict[str, Any] = msgspec.field(default_factory=dict)
 
     extension = ".parquet"
-    _magic = b"PAR1"
-    _concatenation_marker = b"\0PAR1PAR1\x15"  # The end of a footer's length, two magic numbers, and a page's start.
     description = "Parquet files"
     preload = ("pyarrow.parquet",)
 
@@ -89,44 +94,13 @@ class Parquet(TableFormat, ColumnOptions, ColumnFormat, frozen=True):
     def validate(self, file: InputFile, head: bytes) -> None:
         require_magic(head, (b"PAR1", b"PARE"), what="a Parquet file")  # PARE means encrypted; the reader reports it.
 
-    def _selected_schema(self, file: InputFile, stored: pa.Schema, undecoded: Mapping[str, str]) -> pa.Schema:
-        from jobrunner.data.columns.metadata import metadata_of, with_metadata  # Lazy: it imports pyarrow.
-
-        declared = {name: value_texts.named_type(kind) for name, kind in self.types.items()}
-        selected = super()._selected_schema(file, stored, undecoded)
-        retyped = pa.schema([field.with_type(declared.get(field.name, field.type)) for field in selected])
-        kept_metadata = {name: column for name, column in metadata_of(selected).items() if name not in declared}
-        return with_metadata(retyped, kept_metadata)
-
-    @property
-    def _can_seek_to_row(self) -> bool:
-        return type(self) is Parquet  # A subclass may have its own reader.
-
-    def _read_columns(self, stream: BinaryIO, byte_range: ByteRange, wanted: pa.Schema | None) -> ColumnarReader:
-        return ParquetReader(stream, byte_range, self, wanted)
-
-    def _prefetch_range(self, stream: RemoteFile, byte_range: ByteRange, wanted: pa.Schema | None = None) -> None:
-        with borrowed_buffer(stream) as buffered:
-            ParquetReader(buffered, byte_range, self, wanted).open_groups()
-
     def open_rows(self, stream: BinaryIO, schema: pa.Schema) -> RowWriter:
         return ParquetRowWriter(stream, schema, self.compression)
-
-    def _file_bytes_max(self) -> int | None:
-        return self.max_file_bytes
-
-    def _batch_reader(self) -> ReadBatches:
-        return _read_batches
 
     def stored_schema(self, schema: pa.Schema) -> pa.Schema:
         for field in schema:
             ParquetRowWriter(io.BytesIO(), pa.schema([field])).close()  # Raises if Parquet cannot store the type.
         return schema
-
-    def _reading_hint(self, parts: str, *, has_rows: bool) -> str:
-        options = ", hive_partitioning=True" if self.partition_by else ""
-        polars = f"polars.read_parquet('{parts}'{options})"
-        return f"""duckdb.sql("from read_parquet('{parts}')") or {polars}"""
 
     def open(self, stream: BinaryIO, schema: str) -> RecordWriter:
         # `is_exact` rejects an empty dict, which would otherwise be read back as None.
@@ -135,8 +109,55 @@ class Parquet(TableFormat, ColumnOptions, ColumnFormat, frozen=True):
     def check_output_options(self) -> None:
         refuse_input_options(self, "schema", "compression", "max_file_bytes")
 
-    def _pyarrow_dataset_format(self, columns: dict[str, Any] | None) -> str:
+    def open_source(self) -> ParquetSource:
+        return ParquetSource(self)
+
+    def open_sink(self) -> DataSink:
+        return ParquetSink(self)
+
+
+class ParquetSink(ColumnarSink):
+    format: Parquet
+
+    def file_bytes_max(self) -> int | None:
+        return self.format.max_file_bytes
+
+    def batch_reader(self) -> ReadBatches:
+        return _read_batches
+
+    def reading_hint(self, parts: str, *, has_rows: bool) -> str:
+        options = ", hive_partitioning=True" if self.format.partition_by else ""
+        polars = f"polars.read_parquet('{parts}'{options})"
+        return f"""duckdb.sql("from read_parquet('{parts}')") or {polars}"""
+
+    def pyarrow_dataset_format(self, columns: dict[str, Any] | None) -> str:
         return "parquet"
+
+
+class ParquetSource(ColumnOptionSource, ColumnarSource):
+    format: Parquet
+    magic = b"PAR1"
+    concatenation_marker = b"\0PAR1PAR1\x15"  # The end of a footer's length, two magic numbers, and a page's start.
+
+    def selected_schema(self, file: InputFile, stored: pa.Schema, undecoded: Mapping[str, str]) -> pa.Schema:
+        from jobrunner.data.columns.metadata import metadata_of, with_metadata  # Lazy: it imports pyarrow.
+
+        declared = {name: value_texts.named_type(kind) for name, kind in self.format.types.items()}
+        selected = super().selected_schema(file, stored, undecoded)
+        retyped = pa.schema([field.with_type(declared.get(field.name, field.type)) for field in selected])
+        kept_metadata = {name: column for name, column in metadata_of(selected).items() if name not in declared}
+        return with_metadata(retyped, kept_metadata)
+
+    @property
+    def can_seek_to_row(self) -> bool:
+        return type(self.format) is Parquet  # A subclass may have its own reader.
+
+    def read_columns(self, stream: BinaryIO, byte_range: ByteRange, wanted: pa.Schema | None) -> ColumnarReader:
+        return ParquetReader(stream, byte_range, self.format, wanted)
+
+    def prefetch_range(self, stream: RemoteFile, byte_range: ByteRange, wanted: pa.Schema | None = None) -> None:
+        with borrowed_buffer(stream) as buffered:
+            ParquetReader(buffered, byte_range, self.format, wanted).open_groups()
 
 
 class ParquetRowWriter(RowWriter):
@@ -266,20 +287,21 @@ class ParquetReader(ColumnarReader):
         source = open_parquet(self._stream)
         metadata = source.metadata
         types = types_of(source)
-        columns = self._options._columns_to_read(self.file, types.schema.names, types.undecoded, self._wanted)
-        groups = RowGroupReader(self._stream, source, columns, self._range.context._hints.encoded)
+        columns = self._source.columns_to_read(self.file, types.schema.names, types.undecoded, self._wanted)
+        groups = RowGroupReader(self._stream, source, columns, planning_of(self._range.context).hints.encoded)
         head_bytes = 0
         if not self._range.start:  # Also prefetch the bytes that are searched for signs of concatenated files.
             head_bytes = self.file.bytes - _described_bytes(metadata)
         group_numbers = self._groups_to_read(source)
-        groups.prefetch(group_numbers, head_bytes=head_bytes and head_bytes + len(self._options._concatenation_marker))
+        groups.prefetch(group_numbers, head_bytes=head_bytes and head_bytes + len(self._source.concatenation_marker))
         return source, types, groups, group_numbers
 
     def _groups_to_read(self, source: pq.ParquetFile) -> Sequence[int]:
         groups = map(source.metadata.row_group, range(source.num_row_groups))
         numbers = [number for number, group in enumerate(groups) if self._should_read(first_byte(group))]
         declared = getattr(self._options, "types", {})
-        if key_ranges := [keys for keys in self._range.context._hints.key_ranges if keys.column not in declared]:
+        hints = planning_of(self._range.context).hints
+        if key_ranges := [keys for keys in hints.key_ranges if keys.column not in declared]:
             from jobrunner.data.formats.tabular.parquet_footers import groups_within  # It imports pyarrow.
 
             return groups_within(source, numbers, key_ranges)
@@ -346,8 +368,7 @@ class ParquetReader(ColumnarReader):
             nanos = pq.ParquetFile(file, pre_buffer=False).read_row_group(number, [name], use_threads=False)
             micros = source.read_row_group(number, [name], use_threads=False)
             if (_leaf_integers(nanos) != _leaf_integers(micros) * 1_000).any():  # Overflow affects both sides alike.
-                advice = self._options._time_advice()
-                raise self._error(f"column {name}: INT96 timestamps with sub-microsecond precision; {advice}")
+                raise self._error(f"column {name}: INT96 timestamps with sub-microsecond precision; {TIME_ADVICE}")
 
 
 def _leaf_integers(table: pa.Table) -> arrow.Integers:

@@ -221,7 +221,7 @@ class Footers:
         for file, footer in zip(files, self.for_files(files), strict=True):
             types = types_of(footer.source)
             if types is not previous_types:
-                schema = self._format._selected_schema(file, types.schema, types.undecoded)
+                schema = self._format.open_source().selected_schema(file, types.schema, types.undecoded)
                 previous_types = types
             self._columns[file] = schema
             self.groups[file] = footer.metadata.num_row_groups

@@ -13,7 +13,7 @@ from msgspec.structs import force_setattr
 
 from jobrunner.data.formats.inputs import RowConversionError, rows_of
 from jobrunner.data.formats.lazy_imports import arrow, arrow_types, pa, row_values, value_types
-from jobrunner.data.formats.outputs import PartitionedFormat, RecordWriter, RowWriter, StoredPart
+from jobrunner.data.formats.outputs import DataSink, PartitionedFormat, RecordWriter, RowWriter, StoredPart
 from jobrunner.data.formats.schemas import declared_schema, is_serialized_schema, load_schema
 from jobrunner.data.storage.partition_columns import PARTITION_TYPES, describe_hidden_field
 from jobrunner.support.errors import SpecError
@@ -44,13 +44,15 @@ class TableFormat(PartitionedFormat, frozen=True, kw_only=True):
     def row_schema(self) -> pa.Schema | None:
         return load_schema(self.schema)
 
+
+class ColumnarSink(DataSink):
     def _part_batches(self, part: StoredPart) -> Iterator[pa.RecordBatch]:
-        read_batches = self._batch_reader()
+        read_batches = self.batch_reader()
         assert read_batches is not None, "a format without a batch reader overrides _read_rows and _read_back"
         with part.open() as file:
             yield from read_batches(file)
 
-    def _read_rows(self, part: StoredPart) -> Iterator[Any]:
+    def read_rows(self, part: StoredPart) -> Iterator[Any]:
         for batch in self._part_batches(part):
             types = {name: part.columns.get(name, "null") for name in batch.schema.names}
             restore = value_types.restorer(types, value_types.FROM_ARROW)  # Restores the original Python types.
@@ -61,7 +63,7 @@ class TableFormat(PartitionedFormat, frozen=True, kw_only=True):
                     raise part.unreadable(f"{error}; read it with arrow()") from error
                 yield from map(restore, rows) if restore else rows
 
-    def _read_back(self, part: StoredPart) -> Iterator[Any]:
+    def read_back(self, part: StoredPart) -> Iterator[Any]:
         restorers = [value_types.restorer(kind, value_types.FROM_ARROW) for kind in part.types]
         for batch in self._part_batches(part):
             keys, values = map(_restore_values, batch.columns, restorers)

@@ -11,17 +11,17 @@ import sys
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import suppress
 from datetime import date, time
-from functools import partial
 from itertools import islice
 from typing import Any, BinaryIO
 
 import msgspec
 
 from jobrunner.data.formats.detection import UNBOUNDED_SIZE
-from jobrunner.data.formats.inputs import ByteRange, ReadContext, RecordReader, TableSize
+from jobrunner.data.formats.inputs import ByteRange, ReadContext, RecordReader
 from jobrunner.data.formats.lazy_imports import arrow, column_texts, np, pa, pa_csv, pc, row_values, value_types
 from jobrunner.data.formats.outputs import (
     BadOutput,
+    DataSink,
     RecordWriter,
     RowTextEncoder,
     RowWriter,
@@ -33,7 +33,6 @@ from jobrunner.data.formats.textual.csv_options import CsvOptions
 from jobrunner.data.formats.textual.csv_reader import CsvBatchReader, CsvReader
 from jobrunner.data.formats.textual.csv_schema import check_columns, infer_schema, refuse_inference
 from jobrunner.data.formats.textual.lines import LineFormat, split_lines
-from jobrunner.data.formats.textual.sizes import text_table_size
 from jobrunner.data.formats.textual.text import (
     TypeRecordingWriter,
     encode_text,
@@ -98,71 +97,78 @@ class Csv(CsvOptions, frozen=True):
         LineFormat.check_files(self, files, msgspec.structs.replace(context, split_bytes=UNBOUNDED_SIZE))
         return infer_schema(self, files, context)
 
-    def _table_size(self, files: Sequence[InputFile], schema: pa.Schema, context: ReadContext) -> TableSize | None:
-        line_ends = partial(self._count_line_ends, before=b"")
-        return text_table_size(files, schema, encoding=self.encoding or context.encoding, rows_max=line_ends)
-
     def open(self, stream: BinaryIO, schema: str) -> RecordWriter:
-        return CsvWriter(stream, self._delimiter)
+        return CsvWriter(stream, CsvSink(self).delimiter)
 
     def reader(self) -> Csv:
         return Csv(delimiter=self.delimiter, header=False)
 
-    def _read_back(self, part: StoredPart) -> Iterator[Any]:
-        return _csv_pairs(part.blocks(), recorded_types(part), self._delimiter)
-
     def check_output_options(self) -> None:
         refuse_input_options(self, "delimiter", "header")
 
-    def _rows_only_reason(self) -> str:
-        if self.header:
-            return "a header needs rows"
-        return super()._rows_only_reason()
-
     def open_rows(self, stream: BinaryIO, schema: pa.Schema) -> RowWriter:
-        return CsvRowWriter(stream, schema.names if self.header is not False else [], self._delimiter)
+        return CsvRowWriter(stream, schema.names if self.header is not False else [], CsvSink(self).delimiter)
 
     def stored_schema(self, schema: pa.Schema) -> pa.Schema:
         refuse_durations(schema, "CSV")
         return schema
 
-    def _row_text_encoder(self) -> RowTextEncoder:
+    def open_sink(self) -> DataSink:
+        return CsvSink(self)
+
+
+class CsvSink(DataSink):
+    format: Csv
+
+    def read_back(self, part: StoredPart) -> Iterator[Any]:
+        return _csv_pairs(part.blocks(), recorded_types(part), self.delimiter)
+
+    def rows_only_reason(self) -> str:
+        if self.format.header:
+            return "a header needs rows"
+        return super().rows_only_reason()
+
+    def row_text_encoder(self) -> RowTextEncoder:
         return CsvTextEncoder()
 
-    def _read_rows(self, part: StoredPart) -> Iterator[Any]:
-        types = {name: kind for name, kind in part.columns.items() if name not in self.partition_by}
+    def read_rows(self, part: StoredPart) -> Iterator[Any]:
+        types = {name: kind for name, kind in part.columns.items() if name not in self.format.partition_by}
         parsers = [value_types.text_restorer("str" if kind == value_types.MIXED else kind) for kind in types.values()]
-        for fields in islice(_parse_written_rows(part.blocks(), self._delimiter), self.header is not False, None):
+        for fields in islice(_parse_written_rows(part.blocks(), self.delimiter), self.format.header is not False, None):
             columns = zip(types, parsers, fields, strict=True)
             yield {name: None if text is None else parse(text) for name, parse, text in columns}
 
-    def _pyarrow_dataset_format(self, columns: dict[str, Any] | None) -> Any:
+    def pyarrow_dataset_format(self, columns: dict[str, Any] | None) -> Any:
         import pyarrow.dataset
 
         if not columns:
-            parse = pa_csv.ParseOptions(delimiter=self._delimiter, newlines_in_values=True)
+            parse = pa_csv.ParseOptions(delimiter=self.delimiter, newlines_in_values=True)
             return pyarrow.dataset.CsvFileFormat(parse, read_options=pa_csv.ReadOptions(autogenerate_column_names=True))
-        names = [name for name in columns if name not in self.partition_by]
+        names = [name for name in columns if name not in self.format.partition_by]
         types = {name: _READ_BACK_TYPES.get(str(columns[name]), "string") for name in names}
         return pyarrow.dataset.CsvFileFormat(
-            pa_csv.ParseOptions(delimiter=self._delimiter, newlines_in_values=True, ignore_empty_lines=False),
-            read_options=pa_csv.ReadOptions(column_names=names if self.header is False else None),
+            pa_csv.ParseOptions(delimiter=self.delimiter, newlines_in_values=True, ignore_empty_lines=False),
+            read_options=pa_csv.ReadOptions(column_names=names if self.format.header is False else None),
             convert_options=pa_csv.ConvertOptions(
                 column_types=types, null_values=[""], strings_can_be_null=True, quoted_strings_can_be_null=False
             ),
         )
 
-    def _reading_hint(self, parts: str, *, has_rows: bool) -> str:
-        header = str(has_rows and self.header is not False).lower()
+    def reading_hint(self, parts: str, *, has_rows: bool) -> str:
+        header = str(has_rows and self.format.header is not False).lower()
         duckdb = f"""duckdb.sql("from read_csv('{parts}', header={header}{self._delimiter_argument("delim")})")"""
         if has_rows:
             return duckdb
         return f"{duckdb} or polars.read_csv('{parts}', has_header=False{self._delimiter_argument('separator')})"
 
     def _delimiter_argument(self, name: str) -> str:
-        if self._delimiter == ",":
+        if self.delimiter == ",":
             return ""
-        return f", {name}={self._delimiter!r}"
+        return f", {name}={self.delimiter!r}"
+
+    @property
+    def delimiter(self) -> str:
+        return self.format.delimiter or ","
 
 
 # --- output ----------------------------------------------------------------------------------------------------------

@@ -3,16 +3,22 @@
 from __future__ import annotations
 
 import re
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
+from functools import partial
 from typing import Any, Literal, Self
 
 import msgspec
+from msgspec.structs import replace
 
-from jobrunner.data.formats.column_options import ColumnOptions
+from jobrunner.data.formats.column_options import ColumnOptions, ColumnOptionSource, with_stored_columns
+from jobrunner.data.formats.inputs import FileInputFormat, InputFormat, ReadContext
 from jobrunner.data.formats.lazy_imports import pa, value_texts
 from jobrunner.data.formats.options import check_choice, with_hints
 from jobrunner.data.formats.outputs import PartitionedFormat
-from jobrunner.data.formats.textual.lines import LineFormat
+from jobrunner.data.formats.registry import is_built_in
+from jobrunner.data.formats.scans import TableSize
+from jobrunner.data.formats.textual.lines import LineFormat, LineSource
+from jobrunner.data.formats.textual.sizes import text_table_size
 from jobrunner.support.errors import SpecError
 from jobrunner.support.spec.plan_values import InputFile
 
@@ -36,12 +42,6 @@ class CsvOptions(_CsvKeywords, ColumnOptions, LineFormat, frozen=True):
     header: bool | None = None
     ragged: Literal["fail", "fill"] = "fail"
 
-    @property
-    def _has_header(self) -> bool:
-        if self.header is None:
-            return not self.names
-        return self.header
-
     def __post_init__(self) -> None:
         super().__post_init__()
         characters = {"delimiter": self.delimiter or ",", "quote": self.quote or "'", "escape": self.escape or "\\"}
@@ -49,7 +49,7 @@ class CsvOptions(_CsvKeywords, ColumnOptions, LineFormat, frozen=True):
             is_character = isinstance(character, str) and len(character) == 1
             if not is_character or not character.isascii() or character in "\n\r":
                 raise SpecError(f"{option}= must be one ASCII character other than a newline, not {character!r}")
-        special = [character for character in (self._delimiter, self.quote, self.escape) if character]
+        special = [character for character in (self.delimiter or ",", self.quote, self.escape) if character]
         if len(set(special)) < len(special):
             raise SpecError(f"delimiter=, quote= and escape= must be different characters, not {special}")
         self._check_column_options("names", "null_values")
@@ -60,30 +60,60 @@ class CsvOptions(_CsvKeywords, ColumnOptions, LineFormat, frozen=True):
                 raise SpecError(f"{option}= must be True or False, not {getattr(self, option)!r:.200}")
         check_choice("ragged", self.ragged, ("fail", "fill"))
 
-    @property
-    def _delimiter(self) -> str:
-        return self.delimiter or ","
-
-    def _delimiter_of(self, file: InputFile) -> str:
-        if not self.delimiter and _TSV.search(file.link or file.url):
-            return "\t"
-        return self._delimiter
-
-    @property
-    def _may_quote_newlines(self) -> bool:
-        return True
-
-    @property
-    def _allows_splits(self) -> bool:
-        return not self.multiline
-
     def with_columns(self, schema: pa.Schema) -> Self:
         typed_columns = tuple((field.name, value_texts.type_name(field.type)) for field in schema)
         return with_hints(self, typed_columns=typed_columns)  # A copy that reads these columns with these types.
 
-    def _count_line_ends(self, data: bytes, before: bytes) -> int:
+    def open_source(self) -> CsvSource:
+        return CsvSource(self)
+
+
+class CsvSource(ColumnOptionSource, LineSource):
+    format: CsvOptions
+
+    @property
+    def has_header(self) -> bool:
+        if self.format.header is None:
+            return not self.format.names
+        return self.format.header
+
+    def delimiter_of(self, file: InputFile) -> str:
+        if not self.format.delimiter and _TSV.search(file.link or file.url):
+            return "\t"
+        return self.format.delimiter or ","
+
+    @property
+    def may_quote_newlines(self) -> bool:
+        return True
+
+    @property
+    def allows_splits(self) -> bool:
+        return not self.format.multiline
+
+    def count_line_ends(self, data: bytes, before: bytes) -> int:
         """Count line ends in `data`, which follows the byte `before`. A lone \\r counts, and \\r\\n counts once."""
         count = data.count(b"\n") + data.count(b"\r") - data.count(b"\r\n")
         if before + data[:1] == b"\r\n":
             count -= 1
         return count
+
+    def table_size(self, files: Sequence[InputFile], schema: pa.Schema, context: ReadContext) -> TableSize | None:
+        line_ends = partial(self.count_line_ends, before=b"")
+        return text_table_size(files, schema, encoding=self.format.encoding or context.encoding, rows_max=line_ends)
+
+    @property
+    def infers_types(self) -> bool:
+        return super().infers_types and self.format.infer_types is not False
+
+    def with_settled_types(self, types: Mapping[str, pa.DataType]) -> FileInputFormat:
+        return replace(self.format, types={**self.format.types, **types})
+
+    def stored_columns_format(self, file: InputFile, names: set[str], context: ReadContext) -> FileInputFormat | None:
+        as_text = with_hints(replace(self.format, infer_types=False, types={}, columns=()), path_column=None)
+        return with_stored_columns(as_text, file, names, context)
+
+    def for_dataset(self) -> InputFormat:
+        # Require type inference, so that files that cannot be sampled are not silently read as strings.
+        if self.format.infer_types is None and is_built_in(self.format):
+            return replace(self.format, infer_types=True)
+        return self.format

@@ -27,6 +27,7 @@ from jobrunner.data.formats.bad_records import line_numbers
 from jobrunner.data.formats.detection import open_text
 from jobrunner.data.formats.inputs import BadRecord, ByteRange, dicts_of, ignore_record
 from jobrunner.data.formats.lazy_imports import arrow, np, pa, pa_csv, pc, value_texts
+from jobrunner.data.formats.options import hints_of
 from jobrunner.data.formats.textual.csv_options import CsvOptions
 from jobrunner.data.formats.textual.lines import BatchReader, LineReader
 from jobrunner.data.storage.filesystem import open_input, read_exactly
@@ -69,9 +70,9 @@ class _CsvReaderBase(LineReader):
     def __init__(self, stream: BinaryIO, byte_range: ByteRange, options: CsvOptions) -> None:
         super().__init__(stream, byte_range, options.encoding)
         self.options = options
-        self._delimiter = options._delimiter_of(byte_range.file)
+        self._delimiter = options.open_source().delimiter_of(byte_range.file)
         # Whether an unquoted empty field is null, as for a dataset that infers types. A quoted empty field never is.
-        self._empty_is_null = options._hints.typed_columns is not None and options.infer_types is not False
+        self._empty_is_null = hints_of(options).typed_columns is not None and options.infer_types is not False
         csv.field_size_limit(sys.maxsize)  # input.line_bytes_max limits the size of a row.
 
     def position(self, record: int) -> RecordPosition:
@@ -101,7 +102,7 @@ class _CsvReaderBase(LineReader):
         self._range_start = start
         self._is_last_block = False
         self._has_misquoted_row = False
-        self._state = _ParserState(expects_header=start == 0 and self.options._has_header)
+        self._state = _ParserState(expects_header=start == 0 and self.options.open_source().has_header)
         pending: list[bytes] = []
         pending_bytes = 0
         reparse_bytes = 0
@@ -166,7 +167,7 @@ class _CsvReaderBase(LineReader):
             return self.options.names
         if self._names is None:
             row = self.first_row()
-            if self.options._has_header:
+            if self.options.open_source().has_header:
                 names = tuple(row)
             else:
                 names = tuple(f"f{number}" for number in range(len(row)))
@@ -387,11 +388,12 @@ class _CsvReaderBase(LineReader):
         """The type name of each column to read. A column named in `options.columns` may be missing from the file."""
         options = self.options
         names = self.names()
-        if options._hints.typed_columns is None:  # No dataset has chosen the columns and their types.
+        typed_columns = hints_of(options).typed_columns
+        if typed_columns is None:  # No dataset has chosen the columns and their types.
             path_columns = file_columns(self._range.file).keys() - set(names)
             selected = options.columns or names
             return {name: options.types.get(name, _STRING) for name in selected if name not in path_columns}
-        type_names = dict(options._hints.typed_columns)
+        type_names = dict(typed_columns)
         if self.skip_record is not None:  # Convert unused typed columns too, so that their bad values skip the row.
             declared = {name: kind for name, kind in options.types.items() if name in (options.columns or names)}
             type_names = declared | type_names
@@ -418,7 +420,7 @@ class _CsvReaderBase(LineReader):
         except value_texts.TextParseError as error:
             # A number that merely does not fit a recorded type is valid, so its row must never be skipped.
             is_number = value_texts.are_numbers(texts.slice(error.row, 1)).true_count
-            if is_inferred and (is_number or name not in self.options._hints.recorded_columns):
+            if is_inferred and (is_number or name not in hints_of(self.options).recorded_columns):
                 raise self._inference_error(name, error, texts) from None
             reason = f"column {name}: {error.text!r:.100} is not a valid {_shown_type(kind)}"
             if is_inferred:
@@ -440,7 +442,7 @@ class _CsvReaderBase(LineReader):
             wider = "float64"
         advice = f"declare its type, as in types={{{name!r}: {wider!r}}}"
         reason = f"{error.text!r:.100} does not fit {inferred}, the type that was inferred from a sample"
-        if name in self.options._hints.table_columns:  # The column is written to an output table.
+        if name in hints_of(self.options).table_columns:  # The column is written to an output table.
             row = self._data[offset - self._offset :].splitlines()[0].decode(errors="replace")
             reason = f"{error.text!r:.100} does not fit {inferred}, in the row {row!r:.300}"
             advice += f"; {BAD_ROW_FIX}"

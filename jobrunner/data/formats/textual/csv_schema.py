@@ -19,7 +19,15 @@ from typing import BinaryIO
 from msgspec.structs import replace
 
 from jobrunner.data.formats.detection import HEAD_BYTES, UNBOUNDED_SIZE
-from jobrunner.data.formats.inputs import BLANK_COLUMNS, ByteRange, ReadContext, ignore_record, map_files, sample_of
+from jobrunner.data.formats.inputs import (
+    BLANK_COLUMNS,
+    ByteRange,
+    ReadContext,
+    ignore_record,
+    map_files,
+    planning_of,
+    sample_of,
+)
 from jobrunner.data.formats.lazy_imports import arrow, np, pa, pc, value_texts
 from jobrunner.data.formats.textual.csv_options import CsvOptions
 from jobrunner.data.formats.textual.csv_reader import NULL_SPELLINGS, SAMPLE_BLOCK_BYTES, CsvBatchReader, CsvReader
@@ -86,8 +94,12 @@ def infer_schema(options: CsvOptions, files: Sequence[InputFile], context: ReadC
     names = list(first_files or options.names)
     if not names:
         return None
-    known_columns = dict.fromkeys([*names, *(name for file in files for name in options._path_texts(file))])
-    known_columns |= dict.fromkeys(context._expected.optional)  # Columns of the output table that all files may lack.
+    known_columns = dict.fromkeys(
+        [*names, *(name for file in files for name in options.open_source().path_texts(file))]
+    )
+    # All files may lack some columns of the output table, whose types are preferred if the sample fits them.
+    expected = planning_of(context).expected
+    known_columns |= dict.fromkeys(expected.optional)
     if not known_columns.keys() >= {*options.types, *options.columns}:
         raise SpecError(_describe_unknown(options, known_columns))
     if options.columns:
@@ -96,12 +108,11 @@ def infer_schema(options: CsvOptions, files: Sequence[InputFile], context: ReadC
         raise SpecError(f'the CSV column name {invalid[0]!r:.100} is not UTF-8; pass encoding=, such as "cp1252"')
     types = {name: value_texts.named_type(kind) for name, kind in options.types.items()}
     # `unparsed` columns stay text until they are written, so they need no inference.
-    untyped_names = [name for name in names if name not in types and name not in context._expected.unparsed]
+    untyped_names = [name for name in names if name not in types and name not in expected.unparsed]
     blank_names = []
     if untyped_names and options.infer_types is not False:
         sampled = _sampled_files(files, required={first_files[name] for name in untyped_names if files})
         sample, has_all_rows = _sample(options, sampled, untyped_names, context)
-        expected = context._expected  # The output table's types, which are preferred if the sample fits them.
         for name, texts in sample.items():
             inferred = value_texts.infer_type(texts)
             if has_all_rows and len(sampled) == len(files) and texts.null_count == len(texts):

@@ -17,13 +17,14 @@ from typing import Any, BinaryIO, TypedDict, TypeVar, cast
 import msgspec
 from msgspec.structs import force_setattr
 
-from jobrunner.data.formats.column_options import ColumnOptions
+from jobrunner.data.formats.column_options import ColumnOptions, ColumnOptionSource
 from jobrunner.data.formats.detection import UNBOUNDED_SIZE, detect_content
 from jobrunner.data.formats.inputs import (
     ByteRange,
+    FileInputFormat,
+    InputFormat,
     ReadContext,
     RecordReader,
-    TableSize,
     path_value,
     rows_of,
     unsplittable_error,
@@ -42,9 +43,10 @@ from jobrunner.data.formats.lazy_imports import (
     value_texts,
     value_types,
 )
-from jobrunner.data.formats.options import with_hints
+from jobrunner.data.formats.options import hints_of, with_hints
 from jobrunner.data.formats.outputs import (
     BadOutput,
+    DataSink,
     PartitionedFormat,
     RecordWriter,
     RowTextEncoder,
@@ -53,9 +55,17 @@ from jobrunner.data.formats.outputs import (
     refuse_durations,
     refuse_input_options,
 )
+from jobrunner.data.formats.scans import TableSize
 from jobrunner.data.formats.schemas import declared_schema, is_serialized_schema, load_schema
 from jobrunner.data.formats.textual.json_documents import DocumentLines, is_document
-from jobrunner.data.formats.textual.lines import BLOCK_BYTES, BatchReader, LineFormat, LineReader, split_lines
+from jobrunner.data.formats.textual.lines import (
+    BLOCK_BYTES,
+    BatchReader,
+    LineFormat,
+    LineReader,
+    LineSource,
+    split_lines,
+)
 from jobrunner.data.formats.textual.sizes import text_table_size
 from jobrunner.data.formats.textual.text import TypeRecordingWriter, json_encoder, recorded_types, write_lines
 from jobrunner.data.storage.filesystem import read_exactly
@@ -99,8 +109,7 @@ class JsonLines(_JsonKeywords, ColumnOptions, LineFormat, frozen=True):
     encoding: str = ""
 
     extension = ".jsonl"
-    is_text = _has_line_per_record = True
-    _shares_schema = False  # The files store no schema, so an empty part never needs rewriting.
+    is_text = True
 
     def __post_init__(self) -> None:
         super().__post_init__()
@@ -111,11 +120,6 @@ class JsonLines(_JsonKeywords, ColumnOptions, LineFormat, frozen=True):
         if self.types:
             raise SpecError("pass either schema= or types=, not both")
 
-    @property
-    def _has_schema(self) -> bool:
-        """True if the options determine all columns and their types."""
-        return self.table_schema((), ReadContext()) is not None
-
     def table_schema(self, files: Sequence[InputFile], context: ReadContext) -> pa.Schema | None:
         if self.columns and self.types.keys() >= set(self.columns):
             return pa.schema({name: value_texts.named_type(self.types[name]) for name in self.columns})
@@ -124,15 +128,11 @@ class JsonLines(_JsonKeywords, ColumnOptions, LineFormat, frozen=True):
             return schema
         return pa.schema([schema.field(name) for name in self.columns if name in schema.names])
 
-    def _table_size(self, files: Sequence[InputFile], schema: pa.Schema, context: ReadContext) -> TableSize | None:
-        encoding = self.encoding or context.encoding
-        return text_table_size(files, schema, encoding=encoding, rows_max=lambda block: block.count(b"}"))
-
     def with_columns(self, schema: pa.Schema) -> JsonLines:
         return with_hints(self, used_fields=tuple(schema.names))
 
     def partition_columns(self, file: InputFile) -> dict[str, str]:
-        if not self._has_schema:  # Without a schema, JsonReader adds the partition columns itself.
+        if not self.open_source().has_schema:  # Without a schema, JsonReader adds the partition columns itself.
             return {}
         return super().partition_columns(file)
 
@@ -141,7 +141,7 @@ class JsonLines(_JsonKeywords, ColumnOptions, LineFormat, frozen=True):
         return content.is_splittable and not is_document(head[content.bom_bytes :], file.link or file.url)
 
     def read(self, stream: BinaryIO, byte_range: ByteRange) -> RecordReader:
-        if self._has_schema:
+        if self.open_source().has_schema:
             return TypedJsonReader(stream, byte_range, self)
         if byte_range.context.batches:
             return JsonBatchReader(stream, byte_range, self)
@@ -150,9 +150,6 @@ class JsonLines(_JsonKeywords, ColumnOptions, LineFormat, frozen=True):
     def open(self, stream: BinaryIO, schema: str) -> RecordWriter:
         return JsonWriter(stream)
 
-    def _read_back(self, part: StoredPart) -> Iterator[Any]:
-        return _json_pairs(split_lines(part.blocks()), recorded_types(part))
-
     def open_rows(self, stream: BinaryIO, schema: pa.Schema) -> RowWriter:
         return JsonRowWriter(stream)
 
@@ -160,23 +157,78 @@ class JsonLines(_JsonKeywords, ColumnOptions, LineFormat, frozen=True):
         refuse_durations(schema, "JSON")
         return schema
 
-    def _row_text_encoder(self) -> RowTextEncoder:
-        return JsonTextEncoder()
-
-    def _read_rows(self, part: StoredPart) -> Iterator[Any]:
-        types = {name: kind for name, kind in part.columns.items() if name not in self.partition_by}
-        rows = map(json.loads, split_lines(part.blocks()))
-        return map(value_types.restorer(types, value_types.FROM_JSON) or value_types.unchanged, rows)
-
-    def _reading_hint(self, parts: str, *, has_rows: bool) -> str:
-        if self.partition_by:
-            return f"""duckdb.sql("from read_json('{parts}')")"""
-        return f"""duckdb.sql("from read_json('{parts}')") or polars.read_ndjson('{parts}')"""
-
     def check_output_options(self) -> None:
         refuse_input_options(self)
 
-    def _pyarrow_dataset_format(self, columns: dict[str, Any] | None) -> Any:
+    def open_sink(self) -> DataSink:
+        return JsonSink(self)
+
+    def open_source(self) -> JsonSource:
+        return JsonSource(self)
+
+
+class JsonSource(ColumnOptionSource, LineSource):
+    """The source of `JsonLines`. A user's subclass may change the records, so less is known about it."""
+
+    format: JsonLines
+
+    @property
+    def has_schema(self) -> bool:
+        """True if the options determine all columns and their types."""
+        return self.format.table_schema((), ReadContext()) is not None
+
+    def table_size(self, files: Sequence[InputFile], schema: pa.Schema, context: ReadContext) -> TableSize | None:
+        encoding = self.format.encoding or context.encoding
+        return text_table_size(files, schema, encoding=encoding, rows_max=lambda block: block.count(b"}"))
+
+    @property
+    def may_know_columns(self) -> bool:
+        return self.has_schema if type(self.format) is JsonLines else super().may_know_columns
+
+    def declared_types(self) -> dict[str, pa.DataType]:
+        schema = self.format.table_schema((), ReadContext()) or ()
+        return super().declared_types() | {field.name: field.type for field in schema}
+
+    def directory_columns(self, file: InputFile) -> Iterable[str]:
+        # Without a schema the format reports no partition columns, since its reader adds them.
+        return ColumnOptions.partition_columns(self.format, file)
+
+    def stored_columns_format(self, file: InputFile, names: set[str], context: ReadContext) -> FileInputFormat:
+        return JsonLines(encoding=self.format.encoding) if type(self.format) is JsonLines else self.format
+
+    def with_long_lists(self) -> InputFormat | None:
+        return with_hints(self.format, wants_long_lists=True) if type(self.format) is JsonLines else None
+
+    def record_types(self) -> dict[str, pa.DataType]:
+        declared = self.format.types if type(self.format) is JsonLines else {}
+
+        # These two apply to the numbers at any depth of a field, so the field itself may have another type.
+        names = [name for name in declared if declared[name] not in ("int64", "float64")]
+        return {name: value_texts.named_type(declared[name]) for name in names}
+
+
+class JsonSink(DataSink):
+    format: JsonLines
+    has_line_per_record = True
+    shares_schema = False  # The files store no schema, so an empty part never needs rewriting.
+
+    def read_back(self, part: StoredPart) -> Iterator[Any]:
+        return _json_pairs(split_lines(part.blocks()), recorded_types(part))
+
+    def row_text_encoder(self) -> RowTextEncoder:
+        return JsonTextEncoder()
+
+    def read_rows(self, part: StoredPart) -> Iterator[Any]:
+        types = {name: kind for name, kind in part.columns.items() if name not in self.format.partition_by}
+        rows = map(json.loads, split_lines(part.blocks()))
+        return map(value_types.restorer(types, value_types.FROM_JSON) or value_types.unchanged, rows)
+
+    def reading_hint(self, parts: str, *, has_rows: bool) -> str:
+        if self.format.partition_by:
+            return f"""duckdb.sql("from read_json('{parts}')")"""
+        return f"""duckdb.sql("from read_json('{parts}')") or polars.read_ndjson('{parts}')"""
+
+    def pyarrow_dataset_format(self, columns: dict[str, Any] | None) -> Any:
         return "json"
 
 
@@ -186,7 +238,7 @@ class JsonReader(LineReader):
     def __init__(self, stream: BinaryIO, byte_range: ByteRange, options: JsonLines) -> None:
         super().__init__(stream, byte_range, options.encoding)
         self.options = options
-        self._hints = options._hints  # Internal options that a dataset's planner sets.
+        self._hints = hints_of(options)  # Internal options that a dataset's planner sets.
         self._decodes_structs = self._hints.wants_long_lists and not (options.types or self._hints.path_column)
         self._unseen_fields = set(self._hints.used_fields or ()) - {self._hints.path_column}
 
@@ -236,7 +288,7 @@ class JsonReader(LineReader):
         for name, kind in self.options.types.items():
             self._convert_field(data, values, name, kind)
         if path_column := self._hints.path_column:
-            path = self.options._path_texts(self._range.file)[path_column]
+            path = self.options.open_source().path_texts(self._range.file)[path_column]
             for index, value in enumerate(values):
                 if type(value) is not dict or path_column in value:
                     reason = f"include_file_paths needs an object without the field {path_column!r}"

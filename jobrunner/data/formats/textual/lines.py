@@ -39,6 +39,7 @@ from jobrunner.data.formats.inputs import (
     BadRecord,
     ByteRange,
     FileInputFormat,
+    FileSource,
     ReadContext,
     RecordReader,
     is_archive,
@@ -72,18 +73,8 @@ class LineFormat(FileInputFormat):
     description: ClassVar[str] = "text files, which may be compressed individually"
     encoding: str
 
-    @property
-    def _may_quote_newlines(self) -> bool:
-        """True if splitting a file at an arbitrary line can fail the job."""
-        return False
-
-    @property
-    def _allows_splits(self) -> bool:
-        """False if an option requires every file to be read whole."""
-        return True
-
     def is_splittable(self, file: InputFile, head: bytes) -> bool:
-        return self._allows_splits and detect_content(head, file.url, encoding=self.encoding).is_splittable
+        return self.open_source().allows_splits and detect_content(head, file.url, encoding=self.encoding).is_splittable
 
     def validate(self, file: InputFile, head: bytes) -> None:
         if is_zip(file.url):
@@ -107,7 +98,22 @@ class LineFormat(FileInputFormat):
     def partition_columns(self, file: InputFile) -> dict[str, str]:
         return {}
 
-    def _count_line_ends(self, data: bytes, before: bytes) -> int:
+    def open_source(self) -> LineSource:
+        return LineSource(self)
+
+
+class LineSource(FileSource):
+    @property
+    def may_quote_newlines(self) -> bool:
+        """True if splitting a file at an arbitrary line can fail the job."""
+        return False
+
+    @property
+    def allows_splits(self) -> bool:
+        """False if an option requires every file to be read whole."""
+        return True
+
+    def count_line_ends(self, data: bytes, before: bytes) -> int:
         """Count the line terminators in `data`. `before` is the preceding byte."""
         return data.count(b"\n")
 

@@ -5,8 +5,8 @@ from __future__ import annotations
 from collections.abc import Callable, Sequence
 
 from jobrunner.data.formats.detection import open_text
-from jobrunner.data.formats.inputs import TableSize
 from jobrunner.data.formats.lazy_imports import pa
+from jobrunner.data.formats.scans import TableSize
 from jobrunner.data.storage.filesystem import open_input, read_exactly
 from jobrunner.data.storage.urls import is_local
 from jobrunner.support.spec.plan_values import UNSIZED, InputFile

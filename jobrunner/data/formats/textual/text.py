@@ -32,6 +32,7 @@ from jobrunner.data.formats.outputs import (
     CHUNK_PAIRS,
     BadOutput,
     ChunkedWriter,
+    DataSink,
     FileStats,
     OutputFormat,
     RecordWriter,
@@ -68,7 +69,7 @@ class Text(msgspec.Struct, LineFormat, OutputFormat, frozen=True):
     encoding: str = ""
 
     extension = ".txt"
-    is_text = _has_line_per_record = True
+    is_text = True
 
     def read(self, stream: BinaryIO, byte_range: ByteRange) -> RecordReader:
         if byte_range.context.batches:
@@ -78,16 +79,24 @@ class Text(msgspec.Struct, LineFormat, OutputFormat, frozen=True):
     def open(self, stream: BinaryIO, schema: str) -> RecordWriter:
         return TextWriter(stream)
 
-    def _read_back(self, part: StoredPart) -> Iterator[Any]:
+    def check_output_options(self) -> None:
+        refuse_input_options(self)
+
+    def open_sink(self) -> DataSink:
+        return TextSink(self)
+
+
+class TextSink(DataSink):
+    has_line_per_record = True
+    allows_hadoop_codecs = True
+
+    def read_back(self, part: StoredPart) -> Iterator[Any]:
         if part.types == _WHOLE_LINE_TYPES:
             return (line.decode("utf-8", "surrogateescape") for line in split_lines(part.blocks()))
         types = recorded_types(part) if part.types else ("str", "str")
         return _text_pairs(split_lines(part.blocks()), types)
 
-    def check_output_options(self) -> None:
-        refuse_input_options(self)
-
-    def _pyarrow_dataset_format(self, columns: dict[str, Any] | None) -> Any:
+    def pyarrow_dataset_format(self, columns: dict[str, Any] | None) -> Any:
         import pyarrow.dataset
 
         parse = pa_csv.ParseOptions(delimiter="\t", quote_char=False)
@@ -98,16 +107,18 @@ class Lines(msgspec.Struct, OutputFormat, frozen=True):
     """Output only: one line per pair, with the key and value concatenated verbatim."""
 
     extension = ".txt"
-    is_text = _has_line_per_record = True
+    is_text = True
 
     def open(self, stream: BinaryIO, schema: str) -> RecordWriter:
         return LinesWriter(stream)
 
-    def _read_back(self, part: StoredPart) -> Iterator[Any]:
-        raise part.unreadable("its lines do not mark the end of the key; read lines()")
+    def open_sink(self) -> DataSink:
+        return _LinesSink(self)
 
-    def _pyarrow_dataset_format(self, columns: dict[str, Any] | None) -> Any:
-        return Text()._pyarrow_dataset_format(columns)
+
+class _LinesSink(TextSink):
+    def read_back(self, part: StoredPart) -> Iterator[Any]:
+        raise part.unreadable("its lines do not mark the end of the key; read lines()")
 
 
 class HadoopText(msgspec.Struct, OutputFormat, frozen=True):
@@ -117,16 +128,18 @@ class HadoopText(msgspec.Struct, OutputFormat, frozen=True):
     """
 
     extension = ""
-    is_text = _has_line_per_record = True
+    is_text = True
 
     def open(self, stream: BinaryIO, schema: str) -> RecordWriter:
         return LinesWriter(stream, b"\t")
 
-    def _read_back(self, part: StoredPart) -> Iterator[Any]:
-        return (line.decode("utf-8", "surrogateescape").partition("\t")[::2] for line in split_lines(part.blocks()))
+    def open_sink(self) -> DataSink:
+        return _HadoopTextSink(self)
 
-    def _pyarrow_dataset_format(self, columns: dict[str, Any] | None) -> Any:
-        return Text()._pyarrow_dataset_format(columns)
+
+class _HadoopTextSink(TextSink):
+    def read_back(self, part: StoredPart) -> Iterator[Any]:
+        return (line.decode("utf-8", "surrogateescape").partition("\t")[::2] for line in split_lines(part.blocks()))
 
 
 class TypeRecordingWriter(ChunkedWriter):

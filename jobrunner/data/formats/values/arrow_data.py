@@ -6,8 +6,9 @@ from collections.abc import Iterable, Iterator, Sequence
 from itertools import pairwise
 from typing import Any
 
-from jobrunner.data.formats.inputs import InputFormat, InputSplit, ReadContext, TableSize, repeated_name
+from jobrunner.data.formats.inputs import DataSource, InputFormat, InputSplit, ReadContext, repeated_name
 from jobrunner.data.formats.lazy_imports import arrow_types, conversion, pa
+from jobrunner.data.formats.scans import TableSize
 from jobrunner.support.errors import SpecError
 from jobrunner.support.spec.plan_values import InputFile
 
@@ -18,8 +19,6 @@ _BATCH_ROWS = 1 << 16
 
 class ArrowData(InputFormat):
     """An input whose records are the rows of a table. It ignores its URL."""
-
-    _has_unsized_work = True  # The size of the input does not predict the work, so each worker slot gets a task.
 
     def __init__(self, table: pa.Table | None = None) -> None:
         self._table = table
@@ -55,9 +54,6 @@ class ArrowData(InputFormat):
     def table_schema(self, files: Sequence[InputFile], context: ReadContext) -> pa.Schema:
         return self.table.schema
 
-    def _table_size(self, files: Sequence[InputFile], schema: pa.Schema, context: ReadContext) -> TableSize:
-        return TableSize(rows=len(self.table), bytes=self.table.select(schema.names).nbytes)
-
     def with_columns(self, schema: pa.Schema) -> ArrowData:
         return ArrowData(self.table.select(schema.names))
 
@@ -76,6 +72,17 @@ class ArrowData(InputFormat):
 
     def read_split(self, split: InputSplit, context: ReadContext) -> Iterator[pa.RecordBatch]:
         yield from pa.ipc.open_stream(split.data)
+
+    def open_source(self) -> DataSource:
+        return _ArrowDataSource(self)
+
+
+class _ArrowDataSource(DataSource):
+    format: ArrowData
+    has_unsized_work = True
+
+    def table_size(self, files: Sequence[InputFile], schema: pa.Schema, context: ReadContext) -> TableSize:
+        return TableSize(rows=len(self.format.table), bytes=self.format.table.select(schema.names).nbytes)
 
 
 def _convert_if_pandas(data: Any) -> Any:

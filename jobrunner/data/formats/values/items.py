@@ -15,7 +15,7 @@ from itertools import pairwise
 from types import FunctionType, ModuleType
 from typing import Any
 
-from jobrunner.data.formats.inputs import InputFormat, InputSplit, ReadContext, RecordReader
+from jobrunner.data.formats.inputs import DataSource, InputFormat, InputSplit, ReadContext, RecordReader
 from jobrunner.data.formats.lazy_imports import pa, value_batches
 from jobrunner.support.errors import SpecError
 from jobrunner.support.ids import RecordPosition
@@ -46,8 +46,6 @@ def check_items(items: object) -> Sequence[object]:
 
 class Items(InputFormat):
     """An input whose records are the given values. It ignores its URL. Raises SpecError."""
-
-    _has_unsized_work = True  # The size of the input does not predict the work, so each worker slot gets a task.
 
     def __init__(self, items: Iterable[object], shared: Iterable[object] = ()) -> None:
         self.items = check_items(items)
@@ -95,6 +93,13 @@ class Items(InputFormat):
             reason = " ".join(f"{type(error).__name__}: {error}".split())
             raise SpecError(f"items[{first}] cannot be sent to workers: {reason}") from error
         return file.getvalue()
+
+    def open_source(self) -> DataSource:
+        return _ItemSource(self)
+
+
+class _ItemSource(DataSource):
+    has_unsized_work = True
 
 
 def _shared_object(index: int) -> object:

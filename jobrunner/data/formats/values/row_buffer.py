@@ -86,7 +86,7 @@ def map_columns(function: Callable[[T], U], columns: Iterable[T]) -> list[U]:
 def written_schema(format: OutputFormat, batch_schema: pa.Schema) -> pa.Schema:
     """Return the schema with which a format writes batches of `batch_schema`. Raises BadOutput, SpecError."""
     declared = format.row_schema()
-    known_columns = format._known_columns()
+    known_columns = format.open_sink().known_columns()
 
     def check_types(*fields: pa.Field) -> None:
         (empty,) = row_values.capture_table(pa.Table.from_batches([], pa.schema(fields, batch_schema.metadata)))
@@ -103,7 +103,7 @@ def written_schema(format: OutputFormat, batch_schema: pa.Schema) -> pa.Schema:
             map_columns(check_types, batch_schema)  # Check each column alone, to report all that fail.
             raise
     schema = batch_schema if declared is None else declared
-    partition_by = () if format._derives_partitions else format.partitioning()
+    partition_by = () if format.open_sink().derives_partitions else format.partitioning()
     for name in partition_by:
         if name not in schema.names:
             raise BadOutput(f"partition_by: there is no column {name!r}, only {', '.join(schema.names)}")
@@ -153,14 +153,15 @@ class RowBuffer:
         self.copies: list[dict[str, Any]] | None = None  # If set, collects a copy of every row.
         self._chunk_rows = _CHUNK_ROWS_MIN  # How many rows to copy at once, given the size of the previous ones.
         self._format = format
+        self._sink = format.open_sink()
         self._bytes_max = bytes_max
         self._directory_names = list(format.partitioning())
         self._partition_by: list[str] = []  # The directory names that are fields of the rows.
-        if not format._derives_partitions:  # Otherwise the values are computed from fields, as by Iceberg's day(time).
+        if not self._sink.derives_partitions:
             self._partition_by = self._directory_names
         self._unseen_columns = set(self._partition_by)  # The partition columns that no row has had yet.
-        self._text_encoder = format._row_text_encoder()
-        self._known_columns = format._known_columns()  # Converts rows to the column types of an output table.
+        self._text_encoder = self._sink.row_text_encoder()
+        self._known_columns = self._sink.known_columns()  # Converts rows to the column types of an output table.
         self._declared_schema = format.row_schema()
         if planned and self._declared_schema is None and self._text_encoder is None:
             self._declared_schema = row_values.decode_arrow_schema(planned)
@@ -204,7 +205,7 @@ class RowBuffer:
 
     def add_rows(self, rows: list[dict[str, Any]]) -> None:
         """Add a non-empty list of rows, which `capture_rows` has copied from the user's objects."""
-        self._format._adapt_rows(rows)  # The format may convert values in place.
+        self._sink.adapt_rows(rows)  # The format may convert values in place.
         self._unseen_columns = {name for name in self._unseen_columns if not any(name in row for row in rows)}
         with as_bad_output():
             if self._text_encoder is None:
@@ -234,7 +235,7 @@ class RowBuffer:
             for column in row_values.capture_table(table):
                 if self._text_encoder is None:
                     self._add_column(column)
-                elif not len(column) and self._format._shares_schema:  # Even an empty part must have all columns.
+                elif not len(column) and self._sink.shares_schema:  # Even an empty part must have all columns.
                     self._add_text_fields(table.schema.names)
                 else:
                     self._add_as_text(self._text_encoder, column)
@@ -326,7 +327,7 @@ class RowBuffer:
         full_schema = self._declared_schema
         if full_schema is None:
             full_schema = pa.schema(list(self._struct_type()))
-        if self._format._keeps_partition_columns:
+        if self._sink.keeps_partition_columns:
             return full_schema
         return pa.schema([field for field in full_schema if field.name not in self._partition_by], full_schema.metadata)
 
@@ -464,8 +465,8 @@ class RowBuffer:
         return join_batches(batches)
 
     def _partition_keys(self, batch: pa.RecordBatch) -> list[pa.Array]:
-        if self._format._derives_partitions:
-            return self._format._derive_partitions(batch)
+        if self._sink.derives_partitions:
+            return self._sink.derive_partitions(batch)
         columns = dict(zip(batch.schema.names, batch.columns, strict=True))
         return [columns.get(name, pa.nulls(len(batch))) for name in self._partition_by]
 

@@ -15,6 +15,7 @@ from urllib.parse import unquote
 import tomli_w
 from packaging.requirements import InvalidRequirement, Requirement
 
+from jobrunner.data.formats.inputs import unwrapped
 from jobrunner.data.storage.urls import shown_url
 from jobrunner.engine.graph.stages import JobGraph
 from jobrunner.engine.shipping.bundle import Requirements, SideFile
@@ -141,8 +142,8 @@ class RequirementsReader:
                         self.pins[normalized(requirement.name)] = specifier.version
 
     def _check_pins(self, job: JobGraph) -> None:
-        extras = [source.format._underlying._required_extra for source in job.sources]
-        extras += [format._required_extra for format in job.outputs.values()]
+        extras = [unwrapped(source.format).open_source().required_extra for source in job.sources]
+        extras += [format.open_sink().required_extra for format in job.outputs.values()]
         needed = [line for extra in extras if extra for line in REQUIREMENTS[extra.name]]
         if self.pins.get("numpy", "").startswith("1."):
             needed.append(ARROW_FOR_NUMPY_1)

@@ -196,16 +196,16 @@ def test_size_of_small_file_is_bounded(tmp_path: Path, monkeypatch: pytest.Monke
     format = Csv(encoding="latin-1")
     schema = schema_of(format, path)
     (batch,) = read_file(format.with_columns(schema), path, batches=True)
-    rows, size = format._table_size(files, schema, ReadContext())
+    rows, size = format.open_source().table_size(files, schema, ReadContext())
     assert len(batch) <= rows < 1_010
     assert batch.nbytes <= size < 3 * batch.nbytes
     monkeypatch.setattr("jobrunner.data.formats.textual.sizes.TEXT_BYTES_MAX", 1_000)
-    assert format._table_size(files, schema, ReadContext()) is None
+    assert format.open_source().table_size(files, schema, ReadContext()) is None
 
 
 def test_size_bounds_a_file_in_utf_16(tmp_path: Path) -> None:
     path = write(tmp_path / "a.csv", ("n\n" + "1\n" * 1_000).encode("utf-16"))
-    rows, _ = Csv()._table_size([stat_input(str(path))], schema_of(Csv(), path), ReadContext())
+    rows, _ = Csv().open_source().table_size([stat_input(str(path))], schema_of(Csv(), path), ReadContext())
     assert rows >= 1_000
 
 

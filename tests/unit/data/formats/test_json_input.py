@@ -98,7 +98,7 @@ def test_schema_gives_typed_batches_and_rows(tmp_path: Path) -> None:
     rows = [{"n": 1, "x": 1.0, "m": {"k": 2}}, {"n": 2, "x": None, "m": None}]
     assert batch.to_pylist(maps_as_pydicts="strict") == read_file(format, path) == rows
     assert read_file(format.with_columns(pa.schema([])), path) == [{}, {}]
-    row_count, size = format._table_size([stat_input(str(path))], SCHEMA, ReadContext())
+    row_count, size = format.open_source().table_size([stat_input(str(path))], SCHEMA, ReadContext())
     assert row_count >= 2
     assert size >= batch.nbytes
 

@@ -30,7 +30,7 @@ def round_trip(format: Any, *groups: list[tuple[Any, Any]]) -> list[Any]:
             assert writer.write_columns(pa.nulls(0), pa.nulls(0))
     types = json.loads(writer.stats.schema)
     part = StoredPart("part", InputFile("part", 0, -1), types, lambda: iter(()), lambda: nullcontext(file))
-    return [value for _, value in format._read_back(part)]
+    return [value for _, value in format.open_sink().read_back(part)]
 
 
 @pytest.mark.parametrize("key", [b"a", LARGE], ids=["held", "spooled"])

@@ -15,8 +15,8 @@ import pytest
 import jobrunner as jr
 from jobrunner.data.columns.conversion import conform
 from jobrunner.data.columns.types import plain_type
+from jobrunner.data.formats.scans import UnreadableSourceError
 from jobrunner.dataset.scans.factory import open_scan
-from jobrunner.dataset.scans.interface import UnreadableSourceError
 from jobrunner.support.errors import BadInput, SpecError
 from tests.support.formats.arrow_columns import COLUMNS
 from tests.support.formats.scans import job_rows, scan_of, table_of

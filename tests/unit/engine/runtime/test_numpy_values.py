@@ -62,7 +62,7 @@ def written(name: Any, pairs: Any) -> tuple[bytes, list[Any]]:
 def read_back(name: str, pairs: Any) -> list[tuple[Any, Any]]:
     data, types = written(name, pairs)
     part = StoredPart("part", InputFile("part", len(data), -1), types, lambda: iter([data]), lambda: io.BytesIO(data))
-    return list(output_format(name)._read_back(part))
+    return list(output_format(name).open_sink().read_back(part))
 
 
 @pytest.mark.parametrize(("scalar", "plain"), [pair for pair in SCALARS if type(pair[1]) is not date])

@@ -7,64 +7,54 @@ from itertools import compress, islice
 import pyarrow as pa
 from msgspec.structs import replace
 
-from jobrunner.client.job import Input
-from jobrunner.data.columns.metadata import metadata_of
 from jobrunner.data.formats.inputs import (
-    InputFormat,
     InputSplit,
     ReadContext,
+    ScanSelection,
     ScanWork,
-    TableSize,
+    TableScan,
     map_files,
     opening_bytes,
+    planning_of,
 )
 from jobrunner.data.formats.lakehouse import scan as snapshots
-from jobrunner.data.formats.lakehouse.formats import LakehouseFormat, input_addresses, scan_table
 from jobrunner.data.formats.lakehouse.scan import ScanFile
-from jobrunner.data.formats.lakehouse.table import TableAddress, table_errors
-from jobrunner.data.formats.projection import NarrowedSplits
+from jobrunner.data.formats.lakehouse.table import TableAddress, TableSnapshot, table_errors
+from jobrunner.data.formats.scans import (
+    CONSTANT_BYTES,
+    ScanFilter,
+    TableSize,
+)
 from jobrunner.data.formats.tabular.parquet_footers import Footer
 from jobrunner.data.formats.tabular.value_ranges import UNKNOWN, ValueRange
 from jobrunner.data.formats.tabular.widening import unified_schema
 from jobrunner.data.storage.filesystem import InputChanged
-from jobrunner.dataset.expressions.tree import Expression, columns_in
-from jobrunner.dataset.scans.interface import CONSTANT_BYTES, PrunedSource, Scan, UnreadableSourceError
-from jobrunner.dataset.scans.pruning import may_match
-from jobrunner.support.errors import BadInput, SpecError
+from jobrunner.support.errors import BadInput
 from jobrunner.support.spec.plan_values import InputFile
 
 _FOOTERS_MAX = 256  # The maximum number of footers to read, either to skip row groups or to measure a small table.
 
 
-def open_tables(urls: Sequence[str], format: InputFormat, context: ReadContext) -> Scan:
-    """Return the scan of one or more tables. Raises UnreadableSourceError, and SpecError for conflicting types."""
-    assert isinstance(format, LakehouseFormat)
-    try:
-        tables = [_TableVersion(address, format, context) for address in input_addresses(format, urls)]
-    except SpecError as error:
-        raise UnreadableSourceError(error.message) from error
-    return _LakehouseScan(urls, format, context, tables)
-
-
-class _TableVersion:
+class ScannedTable:
     """One version of a table. Raises SpecError."""
 
-    def __init__(self, address: TableAddress, format: LakehouseFormat, context: ReadContext) -> None:
+    def __init__(self, address: TableAddress, snapshot: TableSnapshot, scan: snapshots.SnapshotScan) -> None:
         self.address = address
-        self.snapshot, self.scan = scan_table(format, address, context)  # `scan` has its data files and columns.
+        self.snapshot = snapshot
+        self.scan = scan
         self.scan.check_decodable()
         self.schema = self.scan.schema
         self._footers: dict[str, Footer | None] = {}
         self._ranges: dict[str, dict[str, ValueRange]] = {}  # By column and URL.
 
-    def select_files(self, filters: Sequence[Expression], schema: pa.Schema) -> list[ScanFile]:
-        """Return the files to read, with their row groups. `schema` is that of all tables together."""
-        is_kept = may_match(filters, schema, self._file_ranges, blocks=len(self.scan.files))
+    def select_files(self, filter: ScanFilter) -> list[ScanFile]:
+        """Return the files to read, with their row groups."""
+        is_kept = filter.may_match(self._file_ranges, blocks=len(self.scan.files))
         files = list(compress(self.scan.files, is_kept))
-        names = {name for condition in filters for name in columns_in(condition)}
+        names = set(filter.columns)
         candidates = [file for file in files if not names <= file.constants.keys()]  # Partition values are constants.
         candidates.sort(key=lambda file: file.bytes, reverse=True)
-        pruned_files = self._select_row_groups(candidates[:_FOOTERS_MAX], filters, schema)
+        pruned_files = self._select_row_groups(candidates[:_FOOTERS_MAX], filter)
         files = [pruned_files.get(file.url, file) for file in files]
         return [file for file in files if file.groups != ()]  # () means that every row group is ruled out.
 
@@ -81,9 +71,7 @@ class _TableVersion:
                 self._ranges[name] = self.snapshot.value_ranges(self.scan.stored_schema.field(name), self.scan.files)
         return self._ranges[name]
 
-    def _select_row_groups(
-        self, files: Sequence[ScanFile], filters: Sequence[Expression], schema: pa.Schema
-    ) -> dict[str, ScanFile]:
+    def _select_row_groups(self, files: Sequence[ScanFile], filter: ScanFilter) -> dict[str, ScanFile]:
         """Return the files in which some row groups are skipped, by URL."""
         footers = [(file, footer) for file, footer in zip(files, self.footers(files), strict=True) if footer]
 
@@ -99,7 +87,7 @@ class _TableVersion:
             return ranges
 
         blocks = sum(len(footer.groups) for _, footer in footers)
-        is_kept = iter(may_match(filters, schema, ranges_of, blocks=blocks))
+        is_kept = iter(filter.may_match(ranges_of, blocks=blocks))
         pruned_files = {}
         for file, footer in footers:
             count = len(footer.groups)
@@ -146,26 +134,18 @@ def _read_footer(file: InputFile) -> Footer | None:
         return None
 
 
-class _LakehouseScan(Scan):
-    def __init__(
-        self, urls: Sequence[str], format: LakehouseFormat, context: ReadContext, tables: Sequence[_TableVersion]
-    ) -> None:
+class LakehouseScan(TableScan):
+    def __init__(self, tables: Sequence[ScannedTable], *, is_latest: bool) -> None:
         self.schema = unified_schema((table.address.name, table.schema) for table in tables)
-        self.metadata = metadata_of(self.schema)
-        self._urls = tuple(urls)
-        self._format = format
-        self._context = context
         self._tables = tables
+        self._is_latest = is_latest
 
-    def narrow(self, columns: Sequence[str], filters: Sequence[Expression]) -> PrunedSource:
-        schema = pa.schema(map(self.schema.field, columns))
-        chosen = {table: table.select_files(filters, self.schema) for table in self._tables}
-        unpinned = [table.snapshot for table in self._tables if self._format._pinned_version is None]
-        format = NarrowedSplits(self._format, bytes(schema.serialize()), partial(_splits, columns, chosen), unpinned)
+    def select(self, columns: Sequence[str], filter: ScanFilter) -> ScanSelection:
+        chosen = {table: table.select_files(filter) for table in self._tables}
         files = sum(map(len, chosen.values()))
-        return PrunedSource(
-            Input(self._urls, format),
-            context=self._context,
+        return ScanSelection(
+            splits=partial(_splits, columns, chosen),
+            snapshots=[table.snapshot for table in self._tables if self._is_latest],
             measure=partial(_measure, columns, chosen),
             files=files,
             stored_bytes=sum(file.bytes for table_files in chosen.values() for file in table_files),
@@ -175,22 +155,23 @@ class _LakehouseScan(Scan):
 
 
 def _splits(
-    columns: Sequence[str], chosen: dict[_TableVersion, list[ScanFile]], context: ReadContext
+    columns: Sequence[str], chosen: dict[ScannedTable, list[ScanFile]], context: ReadContext
 ) -> Iterator[InputSplit]:
+    scan_tasks = planning_of(context).scan_tasks
     for table, files in chosen.items():
         fields = [field for field in table.scan.stored_schema if field.name in columns]
         scan = snapshots.make_scan(fields, files)
         name = f"version {table.snapshot.version}"
         tasks = -(-context.tasks // len(chosen))  # Rounded up.
         cuts_groups = tasks > 0  # Whether several tasks may share a row group.
-        if not tasks and files and context._scan_tasks is not None:  # The planner's rule for the number of tasks.
+        if not tasks and files and scan_tasks is not None:  # The planner's rule for the number of tasks.
             work = table.estimate_work(files, columns)
-            tasks = context._scan_tasks(sum(file.bytes for file in files), work)
+            tasks = scan_tasks(sum(file.bytes for file in files), work)
             cuts_groups = tasks > work.groups
         yield from snapshots.plan_splits(scan, name, context, tasks, cuts_groups=cuts_groups)
 
 
-def _measure(columns: Sequence[str], chosen: dict[_TableVersion, list[ScanFile]]) -> TableSize | None:
+def _measure(columns: Sequence[str], chosen: dict[ScannedTable, list[ScanFile]]) -> TableSize | None:
     rows = 0
     size = 0
     for table, files in chosen.items():
