@@ -15,6 +15,7 @@ from mkdocs.config.defaults import MkDocsConfig
 from mkdocs.structure.files import File, Files
 
 import jobrunner
+import jobrunner.connectors
 import jobrunner.testing
 from jobrunner.cli.app import make_app
 
@@ -93,7 +94,7 @@ def render(source: Path, pending: list[Path]) -> str:
 def api_reference() -> str:
     """Return one mkdocstrings directive per public name."""
     lines = []
-    for module in (jobrunner, jobrunner.testing):
+    for module in (jobrunner, jobrunner.connectors, jobrunner.testing):
         lines += [f"## {module.__name__}", *(f"::: {module.__name__}.{name}" for name in module.__all__)]
     parts = (
         "WhenClause",

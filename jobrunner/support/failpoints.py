@@ -11,6 +11,8 @@ only to that process.
 
 import os
 import signal
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
 
 import msgspec
 
@@ -103,6 +105,18 @@ def parse(text: str) -> dict[str, _Failpoint]:
 
 _armed: dict[str, _Failpoint] | None = None
 _directory = ""
+_callbacks: dict[str, Callable[[], object]] = {}
+
+
+@contextmanager
+def intercepted(name: str, callback: Callable[[], object]) -> Iterator[None]:
+    """Call `callback` when this process next reaches a failpoint, which it must do within the block."""
+    _callbacks[name] = callback
+    try:
+        yield
+        assert name not in _callbacks, f"{name} was not reached"
+    finally:
+        _callbacks.pop(name, None)
 
 
 def arm(text: str) -> None:
@@ -119,6 +133,8 @@ def failpoint(name: str) -> None:
         _armed = parse(os.environ.get("JOBRUNNER_FAILPOINTS", ""))
         _directory = os.environ.get("JOBRUNNER_FAILPOINTS_DIR", "")
     assert name in NAMES, name
+    if callback := _callbacks.pop(name, None):
+        callback()
     if _directory and (action := _claim_action(name)):
         _trigger(name, action)
     if not _armed or name not in _armed:

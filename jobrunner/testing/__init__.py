@@ -11,7 +11,8 @@
         cluster.kill_leader()
         handle.wait()
 
-`check_input_format`, `check_output_format` and `check_row_format` test a custom format.
+`check_input_format`, `check_output_format` and `check_row_format` test a custom format, and `check_table_commits`
+tests the transactions of a table format.
 
 May use: every package but `cli` and `compat`.
 Start reading at `inline.py`.
@@ -21,17 +22,26 @@ import importlib
 from typing import TYPE_CHECKING, Any
 
 if TYPE_CHECKING:
+    from jobrunner.testing.commit_contract import check_table_commits
     from jobrunner.testing.format_contract import check_input_format, check_output_format, check_row_format
     from jobrunner.testing.inline import run_inline
     from jobrunner.testing.local import LocalCluster
 
-__all__ = ["LocalCluster", "check_input_format", "check_output_format", "check_row_format", "run_inline"]
+__all__ = [
+    "LocalCluster",
+    "check_input_format",
+    "check_output_format",
+    "check_row_format",
+    "check_table_commits",
+    "run_inline",
+]
 
 _MODULE_OF = {
     "LocalCluster": "local",
     "check_input_format": "format_contract",
     "check_output_format": "format_contract",
     "check_row_format": "format_contract",
+    "check_table_commits": "commit_contract",
     "run_inline": "inline",
 }
 
