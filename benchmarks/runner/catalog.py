@@ -18,6 +18,7 @@ MODULES = {
     "tpch-large": "benchmarks.tables.tpch.large",
     "h2o": "benchmarks.tables.h2o",
     "json": "benchmarks.tables.json_lines",
+    "windows": "benchmarks.tables.windows",
     "merge": "benchmarks.tables.merge",
     "aging": "benchmarks.tables.aging",
     "postgres": "benchmarks.tables.postgres",
