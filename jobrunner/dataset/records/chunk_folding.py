@@ -17,7 +17,7 @@ from jobrunner.dataset.plan import Key, expression_of
 from jobrunner.dataset.records.chunks import Chunk
 from jobrunner.dataset.records.evaluation import ChunkEvaluator
 from jobrunner.dataset.records.folds import AggregateField, Partials
-from jobrunner.dataset.records.mixed_columns import MixedColumn
+from jobrunner.dataset.records.mixed_columns import ArrowColumn, MixedColumn
 from jobrunner.dataset.tables import folding
 from jobrunner.dataset.tables.batches import concatenated, piece_bytes, take
 from jobrunner.dataset.tables.keys import Groups, groups_of, is_comparable
@@ -97,7 +97,7 @@ class ChunkFolder:
 
 
 def _columns_of(batch: pa.RecordBatch) -> list[MixedColumn]:
-    return [MixedColumn(arrays=[array]) for array in batch.columns]
+    return [ArrowColumn([array]) for array in batch.columns]
 
 
 def _zip_columns(columns: Sequence[list[Any]], rows: int, *, is_tuple: bool) -> Iterable[Any]:
@@ -121,7 +121,7 @@ def _partials(reducer: str, column: pa.Array | None, groups: Groups) -> list[tup
     if column is None or reducer == "Count":
         return list(zip(counts))
     if reducer == "First":
-        return list(zip(MixedColumn(arrays=[column]).take(groups.first_rows).values()))
+        return list(zip(ArrowColumn([column]).take(groups.first_rows).values()))
     if reducer in ("Min", "Max"):
         states = python_values(folding.min_or_max(column, groups, is_largest=reducer == "Max"))
     else:

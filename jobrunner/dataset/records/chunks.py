@@ -24,7 +24,7 @@ from jobrunner.dataset.expressions.errors import ExpressionError
 from jobrunner.dataset.fields import FieldReader, blame
 from jobrunner.dataset.origins import task_cursor
 from jobrunner.dataset.plan import Projection
-from jobrunner.dataset.records.mixed_columns import MixedColumn
+from jobrunner.dataset.records.mixed_columns import ArrowColumn, MixedColumn, ValueColumn
 from jobrunner.dataset.tables.batches import columns_of
 from jobrunner.engine.functions.context import task
 from jobrunner.engine.runtime.user_code import CursorMark, Steps
@@ -62,7 +62,7 @@ class Chunk(msgspec.Struct):
             return self.computed[name]
         if name in reader.unseen or name not in self.extracted:
             values = reader.column(self.records, name, are_dicts=self.are_dicts)
-            self.extracted.setdefault(name, MixedColumn(values=values))
+            self.extracted.setdefault(name, ValueColumn(values))
         return self.extracted[name]
 
     def take(self, rows: Integers) -> "Chunk":
@@ -85,7 +85,7 @@ class Chunk(msgspec.Struct):
 
         for start in range(0, len(parents), _CHUNK_ROWS_MAX):
             rows = parents[start : start + _CHUNK_ROWS_MAX]
-            values = MixedColumn(values=list(islice(items, len(rows))))
+            values = ValueColumn(list(islice(items, len(rows))))
             computed = {other: values if other == name else self.computed[other].take(rows) for other in self.computed}
             records = list(map(self.records.__getitem__, rows.tolist()))
 
@@ -140,7 +140,7 @@ def _shared_fields(records: list[Any]) -> dict[str, MixedColumn]:
         raise _UnequalFields
 
     values = list(chain.from_iterable(map(dict.values, records)))
-    return {name: MixedColumn(values=values[number :: len(names)]) for number, name in enumerate(names)}
+    return {name: ValueColumn(values[number :: len(names)]) for number, name in enumerate(names)}
 
 
 def records_in_chunks(chunks: Iterator[Chunk]) -> Iterator[object]:
@@ -158,15 +158,15 @@ def chunk_of_list(records: list[object]) -> Chunk:
 
     if not isinstance(records[0], JsonStruct):  # JSON objects that were decoded as structs become columns instead.
         return Chunk(records, numbers, mark)
-    columns = {}
+    columns: dict[str, MixedColumn] = {}
     for field in _struct_fields(type(records[0])):
-        columns[field.encode_name] = MixedColumn(values=list(map(attrgetter(field.name), records)))
+        columns[field.encode_name] = ValueColumn(list(map(attrgetter(field.name), records)))
     return Chunk([{}] * len(records), numbers, mark, computed=columns, are_dicts=True)
 
 
 def chunk_of_batch(batch: pa.RecordBatch) -> Chunk:
     mark = task_cursor().mark()
-    columns = {name: MixedColumn(arrays=[array]) for name, array in columns_of(batch).items()}
+    columns: dict[str, MixedColumn] = {name: ArrowColumn([array]) for name, array in columns_of(batch).items()}
     return Chunk([{}] * len(batch), np.arange(len(batch)), lambda number: mark, computed=columns)
 
 

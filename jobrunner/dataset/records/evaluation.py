@@ -21,7 +21,7 @@ from jobrunner.dataset.expressions.tree import (
 )
 from jobrunner.dataset.fields import FieldReader
 from jobrunner.dataset.records.chunks import Chunk
-from jobrunner.dataset.records.mixed_columns import MixedColumn, group_rows_by_codes  # Columns with several types.
+from jobrunner.dataset.records.mixed_columns import ArrowColumn, MixedColumn, ValueColumn, group_rows_by_codes
 from jobrunner.engine.functions.context import task
 from jobrunner.support.encoding.missing_values import is_missing
 from jobrunner.support.errors import Fatal
@@ -84,29 +84,28 @@ class ChunkEvaluator:
         """Return a column for each expression. A bare field is not converted to Arrow. Raises Fatal."""
         columns = {name: chunk.column(name, self._fields) for name in self._names}
         for (parent, field), (name, reader) in self._nested.items():
-            columns[name] = MixedColumn(values=_nested_values(columns[parent].values(), field, reader))
-        results = [
-            columns[expression.name] if isinstance(expression, Column) else MixedColumn()
-            for expression in self._expressions
-        ]
+            columns[name] = ValueColumn(_nested_values(columns[parent].values(), field, reader))
+
+        expressions = dict(enumerate(self._expressions))
+        results = {position: columns[each.name] for position, each in expressions.items() if isinstance(each, Column)}
         for names, positions in self._positions.items():
             inputs = {name: self._converted(columns[name], name, chunk) for name in names}
             batches = self._evaluate_by_type(inputs, chunk, untyped_nulls=self._branch_columns)
             for number, position in enumerate(positions):
-                results[position].assign([(rows, arrays[number]) for rows, arrays in batches])
-        task().progress()
-        return results
+                results[position] = ArrowColumn.from_parts([(rows, arrays[number]) for rows, arrays in batches])
 
-    def _converted(self, column: MixedColumn, name: str, chunk: Chunk) -> MixedColumn:
+        task().progress()
+        return [results[position] for position in expressions]
+
+    def _converted(self, column: MixedColumn, name: str, chunk: Chunk) -> ArrowColumn:
         try:
-            column.convert(name)
+            return column.in_arrow(name)
         except ColumnTypeError as error:
             fix = "an expression needs values that Arrow can hold, so use map() or filter(fn)"
             raise chunk.blame(Fatal(f"{self._method}: {error}; {fix}"), error.row) from None
-        return column
 
     def _evaluate_by_type(
-        self, inputs: dict[str, MixedColumn], chunk: Chunk, *, untyped_nulls: set[str]
+        self, inputs: dict[str, ArrowColumn], chunk: Chunk, *, untyped_nulls: set[str]
     ) -> list[tuple[Integers, list[pa.Array]]]:
         """Return the row numbers and results of each batch. In the columns `untyped_nulls`, None has the null type."""
         codes = [column.type_codes(separates_nulls=name in untyped_nulls) for name, column in inputs.items()]

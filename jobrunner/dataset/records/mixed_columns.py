@@ -2,13 +2,16 @@
 
 No result may depend on which rows share a batch. So each value has the Arrow type that it would have alone: a 1 stays
 an integer even if another row has 1.5, a Decimal keeps its scale, and a time keeps its zone.
+
+A field that was read from records is a `ValueColumn`, and the result of an expression is an `ArrowColumn`. Neither
+changes once it exists, and each converts itself to the other form at most once.
 """
 
+from abc import ABC, abstractmethod
 from collections.abc import Sequence
-from contextlib import suppress
-from copy import copy
 from datetime import date, datetime, time, timedelta
 from decimal import Decimal
+from functools import cached_property
 from operator import itemgetter
 from types import NoneType
 from typing import Any
@@ -37,45 +40,150 @@ from jobrunner.support.errors import Fatal
 
 Part = tuple[Integers, pa.Array]  # Ascending row indices, and the values of those rows.
 
+_NO_ROWS = np.empty(0, np.int64)
 _SIMPLE_TYPES = frozenset({bool, int, float, str, bytes, date})
 _PLAIN_TYPES = _SIMPLE_TYPES | {NoneType, time, timedelta, Decimal, datetime, UUID, Float32}
 
 
-class MixedColumn:
-    """A field as Python values, as Arrow `arrays`, or both. Each form is converted from the other at most once.
+class MixedColumn(ABC):
+    """What operators can do with a field in either form."""
 
-    Usually one array has all rows. Otherwise the layout is that of a dense union: `_members` has the number of each
-    row's array, and `_offsets` its position there.
-    """
-
-    def __init__(self, *, values: list[Any] | None = None, arrays: Sequence[pa.Array] = ()) -> None:
-        self._values = values
-        self._arrays = arrays
-        self._is_lossless = values is None  # Whether the arrays convert back to exactly the same values.
-        self._members = self._offsets = np.empty(0, np.int64)
-
+    @abstractmethod
     def values(self) -> list[Any]:
         """Return the Python values. Raises Fatal for a value that Python cannot hold."""
-        if self._values is None:
-            try:
-                lists = list(map(python_values, self._arrays))
-            except NoPythonValue as error:
-                raise Fatal(f"{error}; cast() it, or declare a schema") from None
-            self._values = lists[0]
-            if len(lists) > 1:
-                members = map(lists.__getitem__, self._members.tolist())
-                self._values = list(map(list.__getitem__, members, self._offsets.tolist()))
-        return self._values
 
+    @abstractmethod
+    def in_arrow(self, name: str) -> "ArrowColumn":
+        """Return the form for expressions. Raises ColumnTypeError, with the field's `name` and the failing row."""
+
+    @abstractmethod
+    def simple_array(self) -> pa.Array | None:
+        """Return the values as one Arrow array if the conversion is cheap and lossless, and otherwise None."""
+
+    @abstractmethod
+    def take(self, rows: Integers) -> "MixedColumn":
+        """Return the column of these rows."""
+
+    @abstractmethod
     def copied(self) -> "MixedColumn":
         """Return a column that shares no mutable value with this one, since a later function may modify either."""
-        result = copy(self)
-        if self._values and not IMMUTABLE.issuperset(map(type, self._values)):
-            result._values = list(map(copy_if_mutable, self._values))
-        return result
 
     def with_marked_floats(self) -> "MixedColumn":
-        """Return a column whose Python values are `Float32`s wherever its arrays have that type."""
+        """Return a column whose Python values are `Float32`s wherever Arrow has computed that type."""
+        return self
+
+
+class ValueColumn(MixedColumn):
+    """Python values. `converted` is their Arrow form, if that is known."""
+
+    def __init__(self, values: list[Any], converted: "ArrowColumn | None" = None) -> None:
+        self._values = values
+        self._converted = converted
+
+    def values(self) -> list[Any]:
+        return self._values
+
+    def in_arrow(self, name: str) -> "ArrowColumn":
+        if self._converted is None:
+            simple = self.simple_array()
+            self._converted = _convert_each_type(self._values, name) if simple is None else ArrowColumn([simple])
+        return self._converted
+
+    def simple_array(self) -> pa.Array | None:
+        return self._simple_array
+
+    @cached_property
+    def _simple_array(self) -> pa.Array | None:
+        value_types = set(map(type, self._values)) - {NoneType}
+        if len(value_types) > 1 or not value_types <= _SIMPLE_TYPES:
+            return None
+
+        try:
+            array = column_of(self._values)
+        except ColumnTypeError:
+            return None
+
+        # One huge integer would change the type of the others.
+        return None if int in value_types and array.type != pa.int64() else array
+
+    def take(self, rows: Integers) -> MixedColumn:
+        converted = None if self._converted is None else self._converted.take(rows)
+        if converted is not None and self.simple_array() is not None:
+            return converted
+        return ValueColumn(list(map(self._values.__getitem__, rows.tolist())), converted)
+
+    def copied(self) -> MixedColumn:
+        if IMMUTABLE.issuperset(map(type, self._values)):
+            return self
+        return ValueColumn(list(map(copy_if_mutable, self._values)), self._converted)
+
+
+class ArrowColumn(MixedColumn):
+    """One Arrow array for each type. Usually one array has all rows.
+
+    Otherwise the layout is that of a dense union: `members` has the number of each row's array, and `offsets` its
+    position there.
+    """
+
+    def __init__(self, arrays: Sequence[pa.Array], members: Integers = _NO_ROWS, offsets: Integers = _NO_ROWS) -> None:
+        self._arrays = arrays
+        self._members = members
+        self._offsets = offsets
+
+    @classmethod
+    def from_parts(cls, parts: Sequence[Part]) -> "ArrowColumn":
+        """Return the column whose rows are each in one of the parts."""
+        if len(parts) == 1:
+            return cls([parts[0][1]])
+
+        by_type: dict[pa.DataType, list[Part]] = {}
+        for rows, array in parts:
+            by_type.setdefault(array.type, []).append((rows, array))
+
+        members, offsets = np.empty((2, sum(len(rows) for rows, _ in parts)), np.int64)
+        arrays = list[pa.Array]()
+        for same_type in by_type.values():
+            rows = np.concatenate([rows for rows, _ in same_type])
+            members[rows] = len(arrays)
+            offsets[rows] = np.arange(len(rows))
+            arrays.append(pa.concat_arrays([array for _, array in same_type]))
+
+        # If there is only one type apart from nulls, one array can hold all rows.
+        first, *others = [member for member, data_type in enumerate(by_type) if data_type != pa.null()] or [0]
+        if others:
+            return cls(arrays, members, offsets)
+        return cls([arrays[first].take(array_of(offsets, pa.int64(), members == first))])
+
+    def values(self) -> list[Any]:
+        return self._values
+
+    @cached_property
+    def _values(self) -> list[Any]:
+        try:
+            lists = list(map(python_values, self._arrays))
+        except NoPythonValue as error:
+            raise Fatal(f"{error}; cast() it, or declare a schema") from None
+
+        if len(lists) == 1:
+            return lists[0]
+        members = map(lists.__getitem__, self._members.tolist())
+        return list(map(list.__getitem__, members, self._offsets.tolist()))
+
+    def in_arrow(self, name: str) -> "ArrowColumn":
+        return self
+
+    def simple_array(self) -> pa.Array | None:
+        return self._arrays[0] if len(self._arrays) == 1 else None
+
+    def take(self, rows: Integers) -> "ArrowColumn":
+        if len(self._arrays) == 1:
+            return ArrowColumn([self._arrays[0].take(number_column(rows))])
+        return ArrowColumn(self._arrays, self._members[rows], self._offsets[rows])
+
+    def copied(self) -> MixedColumn:
+        return ArrowColumn(self._arrays, self._members, self._offsets)
+
+    def with_marked_floats(self) -> MixedColumn:
         is_float32 = [array.type == pa.float32() for array in self._arrays]
         if not any(is_float32):
             return self
@@ -86,67 +194,7 @@ class MixedColumn:
             Float32(value) if is_float32[member] and value is not None else value
             for value, member in zip(values, members, strict=True)
         ]
-        return MixedColumn(values=marked)
-
-    def take(self, rows: Integers) -> "MixedColumn":
-        taken = MixedColumn(arrays=self._arrays)
-        if not self._is_lossless:
-            taken = MixedColumn(values=list(map(self.values().__getitem__, rows.tolist())), arrays=self._arrays)
-        if len(self._arrays) == 1:
-            taken._arrays = [self._arrays[0].take(number_column(rows))]
-        elif self._arrays:
-            taken._members = self._members[rows]
-            taken._offsets = self._offsets[rows]
-        return taken
-
-    def simple_array(self) -> pa.Array | None:
-        """Return the values as one Arrow array if the conversion is cheap and lossless, and otherwise None."""
-        if not self._arrays:
-            value_types = set(map(type, self.values())) - {NoneType}
-            if len(value_types) <= 1 and value_types <= _SIMPLE_TYPES:
-                with suppress(ColumnTypeError):
-                    array = column_of(self.values())
-                    if int not in value_types or array.type == pa.int64():
-                        self._arrays = [array]
-                        self._is_lossless = True
-        if self._is_lossless and len(self._arrays) == 1:
-            return self._arrays[0]
-        return None
-
-    def convert(self, name: str) -> None:
-        """Convert the values to Arrow. Raises ColumnTypeError, with the field's `name` and the failing row."""
-        if self._arrays or self.simple_array() is not None:
-            return
-        try:
-            self.assign(_parts_of(self.values(), name))
-        except ColumnTypeError:
-            for row, value in enumerate(self.values()):
-                try:
-                    _parts_of([value], name)
-                except ColumnTypeError as error:
-                    error.row = row
-                    raise
-            raise
-
-    def assign(self, parts: Sequence[Part]) -> None:
-        """Set the Arrow form. Each row is in one of the parts."""
-        if len(parts) == 1:
-            self._arrays = [parts[0][1]]
-            return
-        by_type: dict[pa.DataType, list[Part]] = {}
-        for rows, array in parts:
-            by_type.setdefault(array.type, []).append((rows, array))
-        self._members, self._offsets = np.empty((2, sum(len(rows) for rows, _ in parts)), np.int64)
-        arrays = list[pa.Array]()
-        for same_type in by_type.values():
-            rows = np.concatenate([rows for rows, _ in same_type])
-            self._members[rows] = len(arrays)
-            self._offsets[rows] = np.arange(len(rows))
-            arrays.append(pa.concat_arrays([array for _, array in same_type]))
-        non_null = [member for member, data_type in enumerate(by_type) if data_type != pa.null()] or [0]
-        if len(non_null) == 1:  # Apart from nulls there is only one type, so one array can hold all rows.
-            arrays = [arrays[non_null[0]].take(array_of(self._offsets, pa.int64(), self._members == non_null[0]))]
-        self._arrays = arrays
+        return ValueColumn(marked)
 
     def type_codes(self, *, separates_nulls: bool) -> Integers | None:
         """Return a code for each row's type, or None if all have the same. With `separates_nulls`, a null gets 0."""
@@ -155,6 +203,7 @@ class MixedColumn:
             if valid is None or not separates_nulls:
                 return None
             return valid.astype(np.int64)
+
         codes = self._members + 1
         for member, array in enumerate(self._arrays):
             if (valid := validity(array)) is not None:
@@ -170,6 +219,7 @@ class MixedColumn:
             if not array[int(self._offsets[rows[0]])].is_valid:
                 return pa.nulls(len(rows))
             return array.take(number_column(self._offsets[rows]))
+
         if len(rows) < len(array):
             array = array.take(number_column(rows))
         if array.null_count == len(array):
@@ -189,6 +239,20 @@ def group_rows_by_codes(codes: Sequence[Integers | None], count: int) -> list[In
     groups = groups_of(batch_of(code_columns, count), list(code_columns))
     order = stable_order(Codes(groups.ids, len(groups.first_rows)))
     return sorted(np.split(order, np.cumsum(np.bincount(groups.ids))[:-1]), key=itemgetter(0))
+
+
+def _convert_each_type(values: list[Any], name: str) -> ArrowColumn:
+    """Convert values of any types. Raises ColumnTypeError, with the first row that fails."""
+    try:
+        return ArrowColumn.from_parts(_parts_of(values, name))
+    except ColumnTypeError:
+        for row, value in enumerate(values):
+            try:
+                _parts_of([value], name)
+            except ColumnTypeError as error:
+                error.row = row
+                raise
+        raise
 
 
 def _parts_of(values: list[Any], name: str) -> list[Part]:
