@@ -132,7 +132,7 @@ def read_csv(
         null_values: The spellings of None besides an empty field, such as ["NA"].
         quote: The quote character. "" disables quoting.
         escape: The character that escapes the next one.
-        multiline: Read each file in one task, which large files with line breaks in quoted fields need.
+        multiline: Read each file in one task. Needed only if line breaks in quotes are too rare for a sample to show.
         ragged: "fill" sets missing trailing fields to None, and drops extra fields that are empty.
         encoding: The name of a codec. By default, the setting `input.encoding`, which is UTF-8.
         on_error: What happens to a record that cannot be parsed. "fail" fails the job, "skip" drops it, and "keep" also

@@ -23,6 +23,7 @@ from jobrunner.commit.object_store.paths import ROOT
 from jobrunner.data.formats.detection import HEAD_BYTES, detect_compression, estimate_text_bytes
 from jobrunner.data.formats.inputs import FileInputFormat, InputFormat, InputSplit, ReadContext, unwrapped
 from jobrunner.data.formats.registry import is_built_in
+from jobrunner.data.formats.textual.lines import LineFormat
 from jobrunner.data.storage.blobs import BlobSpools
 from jobrunner.data.storage.filesystem import (
     NOT_FOUND_ERRORS,
@@ -69,6 +70,12 @@ class StoredFiles:
 
     def split_starts(self, file: InputFile, format: FileInputFormat, context: ReadContext) -> Sequence[int]:
         return format.open_source().split_starts(file, context)
+
+    def quotes_newlines(self, files: Sequence[InputFile], format: LineFormat) -> bool:
+        try:
+            return format.open_source().quotes_newlines(files)
+        except PermissionError:  # Workers may have permissions that this client lacks.
+            return False
 
     def compressed_text(self, file: InputFile, codecs: Container[str]) -> tuple[str, int] | None:
         """Return the codec and the estimated uncompressed size, or None unless the file is found to use `codecs`."""

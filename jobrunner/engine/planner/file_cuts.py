@@ -2,6 +2,7 @@
 
     the format chooses its splits                     SplitStarts    at the offsets that the format returns
     compressed text or CSV that leaves slots idle     TextRanges     into equal shares of the text
+    CSV whose sample has line breaks in quotes        TextRanges
     a small file, if a number of tasks is required    RecordShares   into equal shares of the records
     few row groups, read by a Python function         RecordShares
     otherwise                                         None           at any byte, if the file is splittable
@@ -38,6 +39,7 @@ from jobrunner.support.spec.plan_values import InputFile, RecordShares, SplitSta
 _WHOLE_FILE_DIVISOR = 4  # A file with at most 1/4 of a task's bytes is not worth cutting.
 _TINY_FILE_BYTES = 1 << 20  # Reading a file of this size takes less time than starting a task.
 _RANGES_MAX = {"gzip": 64, "zstd": 64, "xz": 16, "bz2": 16}  # With n ranges, a file is decompressed about n / 2 times.
+_QUOTED_RANGES_MAX = 64
 # A file is not examined if it would fit in a split after expanding by this ratio. The higher ratio applies if the
 # file's suffix names a codec, since repetitive text such as a log compresses very well.
 _RATIO_MAX = 16
@@ -56,6 +58,9 @@ class FileProbe(Protocol):
 
     def compressed_text(self, file: InputFile, codecs: Container[str]) -> tuple[str, int] | None:
         """Return the file's codec and the estimated size of its text, if it has one of `codecs` and can be cut."""
+
+    def quotes_newlines(self, files: Sequence[InputFile], format: LineFormat) -> bool:
+        """Return whether a sample of these files has a line break in a quoted field."""
 
 
 class CutChooser(msgspec.Struct, frozen=True):
@@ -85,6 +90,7 @@ class CutChooser(msgspec.Struct, frozen=True):
         else:
             self._mark_unsplittable(context)
 
+        self._cut_around_quoted_newlines(goal)
         if self._should_divide_row_groups(goal):
             for entry in self.entries:
                 if entry.is_splittable:
@@ -157,6 +163,25 @@ class CutChooser(msgspec.Struct, frozen=True):
                 ranges = round(size / task_bytes)
                 if ranges > 1 and is_built_in(self.format):
                     entry.set_cut(TextRanges(ranges, size))
+
+    def _cut_around_quoted_newlines(self, goal: TaskGoal) -> None:
+        """Avoid cuts at arbitrary lines if rows are seen to span lines. Each task then scans from the start."""
+        if not isinstance(self.format, LineFormat) or not self.format.open_source().may_quote_newlines:
+            return
+
+        entries = [entry for entry in self.entries if entry.is_splittable and entry.file.cut is None]
+        if isinstance(goal, SplitBySize):
+            entries = [entry for entry in entries if not fits_in_split(entry.file.bytes, self.section.split_bytes)]
+        if not entries or not self.probe.quotes_newlines([entry.file for entry in entries], self.format):
+            return
+
+        tasks = self.request.usable_slots() if isinstance(goal, SplitBySize) else goal.count
+        task_bytes = self._bytes_per_task(tasks)
+        for entry in entries:
+            entry.is_splittable = False
+            ranges = min(round(entry.file.bytes / task_bytes), _QUOTED_RANGES_MAX)
+            if ranges > 1 and is_built_in(self.format):
+                entry.set_cut(TextRanges(ranges, entry.file.bytes))
 
     def _cut_compressed_text_for_idle_slots(self) -> None:
         range_bytes = self.section.split_bytes

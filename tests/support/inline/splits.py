@@ -21,6 +21,9 @@ class MadeUpFiles(StoredFiles):
     def whole_files(self, files: Sequence[InputFile], format: InputFormat, context: ReadContext) -> set[int]:
         return {position for position in range(len(files)) if position in self._whole}
 
+    def quotes_newlines(self, *arguments: object) -> bool:
+        return False
+
     def compressed_text(self, file: InputFile, codecs: Container[str]) -> None:
         return None
 

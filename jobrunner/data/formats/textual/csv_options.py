@@ -86,6 +86,11 @@ class CsvSource(ColumnOptionSource, LineSource):
     def may_quote_newlines(self) -> bool:
         return True
 
+    def quotes_newlines(self, files: Sequence[InputFile]) -> bool:
+        from jobrunner.data.formats.textual.csv_schema import sample_quotes_newlines  # That module imports this one.
+
+        return bool(self.format.quote) and sample_quotes_newlines(files, self.format.quote)
+
     @property
     def allows_splits(self) -> bool:
         return not self.format.multiline

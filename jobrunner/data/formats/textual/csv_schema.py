@@ -31,7 +31,7 @@ from jobrunner.data.formats.inputs import (
 from jobrunner.data.formats.lazy_imports import arrow, np, pa, pc, value_texts
 from jobrunner.data.formats.textual.csv_options import CsvOptions
 from jobrunner.data.formats.textual.csv_reader import NULL_SPELLINGS, SAMPLE_BLOCK_BYTES, CsvBatchReader, CsvReader
-from jobrunner.data.storage.filesystem import is_file_server, open_input, read_exactly, reading_ahead
+from jobrunner.data.storage.filesystem import is_file_server, map_urls, open_input, read_exactly, reading_ahead
 from jobrunner.data.storage.partition_columns import file_columns
 from jobrunner.data.storage.read_ahead import RemoteFile
 from jobrunner.data.storage.urls import is_local, is_utf8_encodable, shown_url
@@ -169,19 +169,41 @@ class _SampleReader(CsvBatchReader):
             for batch in self.batches():
                 batches.append(batch)
                 self.text_bytes += len(self._data)
-                self.has_multiline_rows |= self._has_odd_quotes()
+                self.has_multiline_rows |= _has_odd_quotes(self._data, self.options.quote)
                 if self.text_bytes >= text_bytes:
                     return batches
             self.is_at_end = True
         return batches
 
-    def _has_odd_quotes(self) -> bool:
-        if not self.options.quote or self.options.quote.encode() not in self._data:
-            return False
-        codes = np.frombuffer(self._data, np.uint8)
-        quotes = np.flatnonzero(codes == ord(self.options.quote))
-        quotes_before_line_ends = np.searchsorted(quotes, np.flatnonzero(codes == ord("\n")))
-        return bool((quotes_before_line_ends % 2).any())
+
+def _has_odd_quotes(lines: bytes, quote: str) -> bool:
+    if not quote or quote.encode() not in lines:
+        return False
+
+    codes = np.frombuffer(lines, np.uint8)
+    quotes = np.flatnonzero(codes == ord(quote))
+    quotes_before_line_ends = np.searchsorted(quotes, np.flatnonzero(codes == ord("\n")))
+    return bool((quotes_before_line_ends % 2).any())
+
+
+def sample_quotes_newlines(files: Sequence[InputFile], quote: str) -> bool:
+    """Return whether a line has an unpaired quote, in windows like those from which types are inferred."""
+    sampled = files[:: -(-len(files) // _SAMPLED_FILES)]
+    budget_bytes = SAMPLE_BYTES // len(sampled)
+    window_bytes = max(SAMPLE_BLOCK_BYTES, budget_bytes // _WINDOWS)
+    count = max(2, budget_bytes // window_bytes)
+
+    def has_odd_line(window: tuple[InputFile, int]) -> bool:
+        file, start = window
+        with open_input(file) as stream:
+            stream.seek(start)
+            data = read_exactly(stream, window_bytes)
+        return _has_odd_quotes(data.partition(b"\n")[2] if start else data, quote)
+
+    windows = {
+        (file, max(0, file.bytes - window_bytes) * step // (count - 1)) for file in sampled for step in range(count)
+    }
+    return any(map_urls(has_odd_line, list(windows), urls=[file.url for file in sampled]))
 
 
 def _sampled_files(files: Sequence[InputFile], *, required: set[InputFile]) -> Sequence[InputFile]:

@@ -108,6 +108,10 @@ class LineSource(FileSource):
         """True if splitting a file at an arbitrary line can fail the job."""
         return False
 
+    def quotes_newlines(self, files: Sequence[InputFile]) -> bool:
+        """Return whether a sample of these splittable files has a line break in a quoted field."""
+        return False
+
     @property
     def allows_splits(self) -> bool:
         """False if an option requires every file to be read whole."""

@@ -28,6 +28,9 @@ class PlainFiles(StoredFiles):
     def whole_files(self, *arguments: Any) -> set[int]:
         return set()
 
+    def quotes_newlines(self, *arguments: object) -> bool:
+        return False
+
     def compressed_text(self, *arguments: Any) -> None:
         return None
 
