@@ -13,7 +13,7 @@ import msgspec
 from jobrunner.protocol.status import Advice, FunctionSeconds, JobStatus, StageStatus, TaskResources
 from jobrunner.protocol.values import EndCause, TaskKind
 from jobrunner.support.error_text import counted
-from jobrunner.support.spec.notes import INSTALL_PHASE
+from jobrunner.support.spec.notes import FALLBACK_ROLE, INSTALL_PHASE
 
 LONG_MS = 5_000  # Jobs, tasks and pauses shorter than this get no advice.
 _SHOWN_MAX = 3
@@ -96,6 +96,14 @@ def _slowest_function(status: JobStatus) -> Advice | None:
     share = min(1.0, seconds / (_task_seconds(status) or 1))
     if seconds < _FUNCTION_S_MIN or share < _WEIGHT_MIN:
         return None
+
+    if slowest.role == FALLBACK_ROLE:
+        finding = (
+            f"{slowest.name} left its values to Python, one by one: {seconds:.1f} s, {share:.0%} of all task time."
+        )
+        remedy = "Filter out invalid values first, use a more common format or type, or use map_batches()."
+        return Advice(kind="slow_function", finding=finding, remedy=remedy)
+
     finding = (
         f"The slowest function is {slowest.name}, in {slowest.role}: {seconds:.1f} s, {share:.0%} of all task time."
     )

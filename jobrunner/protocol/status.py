@@ -30,7 +30,7 @@ from jobrunner.protocol.values import (
 from jobrunner.support.error_text import counted
 from jobrunner.support.ids import JobId, StageName
 from jobrunner.support.spec.job_key import text_of
-from jobrunner.support.spec.notes import StoreTraffic, add_traffic
+from jobrunner.support.spec.notes import INSTALL_PHASE, StoreTraffic, add_traffic
 from jobrunner.support.system.clock import rfc3339
 
 
@@ -66,6 +66,8 @@ class FunctionSeconds(Value, frozen=True):
     elapsed time, without the functions before and after it. For fast calls it is estimated from a sample, and for an
     async function it is the time that tasks waited for results. It includes waiting for a rate limit.
     `setup_seconds` is the time in `__init__`, `setup_slot` and `setup`. Reused tasks add no time.
+
+    The role "fallback" is not the user's code, but a built-in step that had to leave some values to Python.
     """
 
     role: str
@@ -123,7 +125,7 @@ class StageStatus(Value, frozen=True):
 
     `operation` names the operations of a dataset that the stage serves, alone or with others. It is null for a `Job`.
     `resources` is the request of each task. `filtered_rows` counts the rows that the key filters of joins have
-    removed after they were read.
+    removed after they were read. `seconds` is the time that its finished tasks took together.
     """
 
     name: StageName
@@ -146,6 +148,7 @@ class StageStatus(Value, frozen=True):
     operation: str | None = None
     resources: TaskResources = TaskResources()
     filtered_rows: int = 0
+    seconds: float = 0.0
 
 
 def describe_totals(stage: StageStatus) -> str:
@@ -187,6 +190,7 @@ def base_stage_status(submit: SubmitJob, spec: StageSpec, tally: JobTally, *, do
         input_bytes=totals.input_bytes,
         filtered_rows=totals.filtered_rows,
         functions=functions,
+        seconds=sum(us for phase, us in totals.phase_us.items() if phase != INSTALL_PHASE) / 1e6,
     )
 
 

@@ -26,6 +26,7 @@ from jobrunner.data.columns.arrow import (
 from jobrunner.data.columns.conversion import first_failure, in_plain_layout
 from jobrunner.data.columns.types import ColumnTypeError
 from jobrunner.dataset.expressions.errors import Mismatch, NoResult  # Errors for a wrong type, and for a failing row.
+from jobrunner.support.system.fallback_time import fallback_time
 from jobrunner.support.system.imports import pc
 
 Numbers = npt.NDArray[Any]
@@ -178,6 +179,7 @@ def _convert_in_pieces(convert: Callable[[pa.Array], pa.Array], array: pa.Array)
     return pa.concat_arrays(pieces)
 
 
+@fallback_time.measuring()
 def map_distinct(array: pa.Array, convert: Callable[[Any], object], dtype: npt.DTypeLike) -> Numbers:
     """Call a Python function once for each distinct value, and return the result for each row, or 0 for a null.
 

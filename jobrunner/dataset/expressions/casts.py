@@ -6,7 +6,7 @@ Integers and decimals are *exact* numbers. `to_exact` represents them as integer
 """
 
 import re
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from contextlib import suppress
 from datetime import time
 from decimal import Decimal
@@ -55,6 +55,7 @@ from jobrunner.dataset.expressions.parsing import ISO_TIME, parse_timestamps, to
 from jobrunner.dataset.expressions.text import all_match, full_matches, only_matching
 from jobrunner.dataset.expressions.times import DAY_NS, SECOND_NS, convert_ticks, tick_ns
 from jobrunner.dataset.expressions.zones import zone_named
+from jobrunner.support.system.fallback_time import fallback_time
 from jobrunner.support.system.imports import pc
 
 _NUMBER = re.compile(r"[+-]?(\d+\.?\d*|\.\d+)([eE][+-]?\d{1,3})?", re.ASCII)
@@ -186,10 +187,9 @@ def _to_text(array: pa.Array) -> pa.Array:
     with suppress(NeedsPython):
         return scalar_texts(array, separator=" ", format_decimal="{:f}".format)
 
-    values = convert_rows(python_values, array)
-    if source is Family.DECIMAL:
-        return text_column([None if value is None else f"{value:f}" for value in values])
-    return text_column([None if value is None else str(value) for value in values])
+    format: Callable[[object], str] = "{:f}".format if source is Family.DECIMAL else str
+    with fallback_time.measuring():
+        return text_column([None if value is None else format(value) for value in convert_rows(python_values, array)])
 
 
 def _from_text(strings: pa.Array, data_type: pa.DataType) -> pa.Array:

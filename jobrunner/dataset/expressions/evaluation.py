@@ -42,6 +42,7 @@ from jobrunner.dataset.expressions.tree import (
     columns_in,
     walk,
 )
+from jobrunner.engine.functions.timing import reporting_fallbacks
 
 __all__ = ["Evaluator", "ExpressionError", "RowError", "result_type", "to_float64"]
 
@@ -291,7 +292,8 @@ class Evaluator:
                 operands = self._plain_operands(call, operands, rows)
             if function.operands is not OperandForm.DEFERRED:
                 operands = list(map(as_array, operands))
-            return kernel(*operands, **call.options)
+            with reporting_fallbacks(call):
+                return kernel(*operands, **call.options)
         except Mismatch as error:
             raise type_error(call, operands, error) from None
         except NoResult as failure:

@@ -12,13 +12,15 @@ are not measured. Timing never affects results, and is reported in the attempt's
 
 import time
 from collections.abc import Callable, Iterable, Iterator
+from contextlib import contextmanager
 from itertools import chain, islice
 from operator import length_hint
 from typing import TypeVar
 
 import msgspec
 
-from jobrunner.support.spec.notes import FUNCTIONS_MAX, FunctionLabel, FunctionTime
+from jobrunner.support.spec.notes import FALLBACK_ROLE, FUNCTION_CHARS_MAX, FUNCTIONS_MAX, FunctionLabel, FunctionTime
+from jobrunner.support.system.fallback_time import fallback_time
 
 Item = TypeVar("Item")
 Result = TypeVar("Result")
@@ -60,6 +62,18 @@ class FunctionTimes:
 
 
 function_times = FunctionTimes()
+
+
+@contextmanager
+def reporting_fallbacks(step: object) -> Iterator[None]:
+    """Report the block's `fallback_time` under the name of a built-in step, unless an inner block has done so."""
+    outer_ns = fallback_time.take()
+    try:
+        yield
+    finally:
+        if ns := fallback_time.take():
+            function_times.total_of(FunctionLabel(FALLBACK_ROLE, str(step)[:FUNCTION_CHARS_MAX])).ns += ns
+        fallback_time.ns = outer_ns
 
 
 def timed_as_input(parts: Iterable[Item]) -> Iterator[Item]:

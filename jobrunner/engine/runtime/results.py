@@ -18,6 +18,7 @@ import pyarrow as pa
 
 from jobrunner.data.formats.bad_records import BadRecords
 from jobrunner.engine.functions.context import Task
+from jobrunner.engine.functions.timing import reporting_fallbacks
 from jobrunner.engine.functions.traits import Gives, traits_of
 from jobrunner.engine.functions.user_function import combiner_of
 from jobrunner.engine.graph.stages import StageFunctions
@@ -75,7 +76,7 @@ def write_results(
             write = FinalOutputs.write_columns
         with open_outputs(plan, run, runner.task) as outputs:
             runner.bad.store = partial(outputs.named.write_reserved, BAD_RECORDS)
-            with runner.locate_errors():
+            with runner.locate_errors(), reporting_fallbacks("write"):
                 results = with_progress(runner.results(), runner.task.progress)
                 runner.written = write(outputs, results)
             runner.bad.flush()

@@ -16,6 +16,9 @@ INSTALL_PHASE = "install"
 _COUNT_MAX = 1 << 62  # Sums are clamped to this, so that they always fit in a snapshot.
 
 
+FALLBACK_ROLE = "fallback"  # The role of a built-in step for the time that it spends on single values in Python.
+
+
 class FunctionLabel(msgspec.Struct, frozen=True, array_like=True):
     """One of the user's functions. `role` is what the job uses it for, such as "map" or "reduce"."""
 

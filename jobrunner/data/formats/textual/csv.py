@@ -43,6 +43,7 @@ from jobrunner.data.formats.textual.text import (
 )
 from jobrunner.support.spec.column_types import ColumnType
 from jobrunner.support.spec.plan_values import InputFile
+from jobrunner.support.system.fallback_time import fallback_time
 
 _CRLF = "\r\n"  # Makes csv quote fields that contain \r or \n, both of which readers treat as line terminators.
 
@@ -62,7 +63,7 @@ class Csv(CsvOptions, frozen=True):
         types: A pyarrow type or its alias for some columns, such as {"amount": "float64"}. Unknown names are rejected.
         quote: The quote character. "" disables quoting.
         escape: The character that escapes the next character.
-        multiline: If true, files are not split. Otherwise a split boundary inside a quoted field fails the job.
+        multiline: If true, files are not split. Needed only if line breaks in quotes are too rare for a sample to show.
         encoding: The text encoding. By default, the setting `input.encoding`.
         header: Whether the first row is a header. By default it is, unless `names` is given or pairs are written.
         ragged: "fill" sets missing trailing fields to None and drops empty extra fields. "fail" rejects such rows.
@@ -233,7 +234,8 @@ class CsvTextEncoder(RowTextEncoder):
                 self._record_types({name: [column_texts.example_value(column)]})
 
         if others := [name for name in batch.schema.names if name not in columns]:
-            columns |= self.encode(self._captured_rows(batch.select(others)), omitted)
+            with fallback_time.measuring():
+                columns |= self.encode(self._captured_rows(batch.select(others)), omitted)
         return {name: columns[name] for name in batch.schema.names}
 
 

@@ -74,6 +74,7 @@ from jobrunner.support.errors import SpecError
 from jobrunner.support.ids import RecordPosition
 from jobrunner.support.spec.column_types import WHOLE_ROW, ColumnType
 from jobrunner.support.spec.plan_values import InputFile
+from jobrunner.support.system.fallback_time import fallback_time
 
 T = TypeVar("T")
 
@@ -573,7 +574,8 @@ class JsonTextEncoder(RowTextEncoder):
         try:
             objects = column_texts.json_texts(arrow.struct_of(written, len(batch)))
         except column_texts.NeedsPython:
-            return self.encode(self._captured_rows(batch), omitted)
+            with fallback_time.measuring():
+                return self.encode(self._captured_rows(batch), omitted)
 
         self._record_types({name: [column_texts.example_value(column)] for name, column in columns.items()})
         return {WHOLE_ROW: column_texts.concatenated_texts(objects, "\n")}
