@@ -17,7 +17,7 @@ from collections import deque
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from contextlib import suppress
 from functools import partial
-from itertools import chain, count, islice, repeat, starmap
+from itertools import chain, count, groupby, islice, repeat, starmap
 from operator import itemgetter
 from types import AsyncGeneratorType, CoroutineType, GeneratorType
 from typing import TYPE_CHECKING, Any, ClassVar, Literal, Self
@@ -28,6 +28,7 @@ from jobrunner.data.columns.fields import as_row
 from jobrunner.data.formats.inputs import RecordReader, RowConversionError, rows_of
 from jobrunner.data.formats.lazy_imports import arrow, arrow_types, object_reuse, pa, value_batches, value_types
 from jobrunner.data.formats.textual.text import WHOLE_LINE
+from jobrunner.data.storage.urls import shown_url
 from jobrunner.dataset.expressions.arguments import BatchFormat
 from jobrunner.dataset.expressions.tree import Expression, functions_in
 from jobrunner.dataset.fields import FieldStep, blame, known_fields
@@ -71,6 +72,7 @@ class Operator(msgspec.Struct, frozen=True):
     takes: ClassVar[Takes | Literal["chunks"]] = "records"
     gives: ClassVar[Gives | Literal["chunks"]] = "records"
     stops_early: ClassVar[bool] = False  # Whether it reads only the first items of each task.
+    is_per_row: ClassVar[bool] = False  # Whether each row gives its results, whatever task and rows it comes with.
     has_headers: ClassVar[bool] = False  # Whether it first needs every map's metadata rows, which have the key None.
 
     def run(self, items: Iterator[Any]) -> Iterator[object]:
@@ -124,8 +126,8 @@ class Operator(msgspec.Struct, frozen=True):
 
 
 class OnBatches(Operator, frozen=True):
-    takes = "batches"
-    gives = "batches"
+    takes: ClassVar[Takes | Literal["chunks"]] = "batches"
+    gives: ClassVar[Gives | Literal["chunks"]] = "batches"
 
 
 class Fused(msgspec.Struct, frozen=True):
@@ -642,6 +644,30 @@ class Load(Operator, frozen=True):
 
     def run(self, items: Iterator[tuple[None, object]]) -> Iterator[object]:
         return map(itemgetter(1), items)
+
+
+class OperatorsByFile(OnBatches, frozen=True):
+    """Apply other operators to the rows of each file. `numbers` has the position in `chains` for each path."""
+
+    chains: tuple[tuple[Operator, ...], ...]
+    numbers: Mapping[str, int]
+
+    def run(self, items: Iterator[object]) -> Iterator[object]:
+        for number, results in groupby(items, lambda item: self._current_number()):
+            for operator in self.chains[number]:
+                results = operator.run(results)
+            yield from results
+
+    def _current_number(self) -> int:
+        split = task().split
+        assert isinstance(split, SplitInfo), split
+        if split.path not in self.numbers:
+            raise Fatal(f"union: {shown_url(split.path)} appeared while the job was being planned; run it again")
+        return self.numbers[split.path]
+
+
+class ChunksByFile(OperatorsByFile, frozen=True):
+    takes = gives = "chunks"
 
 
 class _SplitMark(list[Any]):

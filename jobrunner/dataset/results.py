@@ -19,6 +19,8 @@ from functools import partial
 from html import escape
 from typing import TYPE_CHECKING, Any, TypeVar
 
+from msgspec.structs import replace
+
 from jobrunner.client.job import Input, Job, job_from_graph
 from jobrunner.client.submission.planning_lock import planning_lock
 from jobrunner.data.columns.fields import as_row
@@ -42,6 +44,7 @@ from jobrunner.dataset.planning.compiler import FUSED_OPERATORS_MAX, CompiledPla
 from jobrunner.dataset.planning.deferred import DeferredPlan
 from jobrunner.dataset.planning.estimates import local_files
 from jobrunner.dataset.planning.schemas import ResolvedPlan, resolve
+from jobrunner.dataset.slow_paths import schema_advice
 from jobrunner.dataset.small_queries import SMALL_BYTES_MAX, looks_large, needs_cluster, scanned_bytes, schemaless_bytes
 from jobrunner.engine.functions.pickling import load_rows, order_classes, register_classes
 from jobrunner.engine.functions.rate_limit import CallLimits
@@ -124,7 +127,8 @@ def as_planned_now(root: Node) -> Node:
 
 def _resolve_query(root: Node, options: CollectOptions, *, needs_result: bool = True) -> ResolvedPlan:
     settings = options.get("settings")
-    return resolve(without_missing_tables(root, settings), settings, needs_result=needs_result)
+    plan = resolve(without_missing_tables(root, settings), settings, needs_result=needs_result)
+    return replace(plan, keeps_sources=bool(options.get("limit")))
 
 
 def _expecting_run(root: Node, options: Mapping[str, object]) -> AbstractContextManager[None]:
@@ -286,7 +290,7 @@ class Runs:
                 plan = resolve(as_planned_now(self._node), default_settings(), tolerated=UnreadableSourceError)
                 return Explanation("\n".join(_stage_lines(compile_plan(plan, "rows", "arrow"), None)))
         compiled, result = self._last_run
-        advice = [f"advice: {hint}" for hint in result.status.advice]
+        advice = [f"advice: {hint}" for hint in (*result.status.advice, *schema_advice(compiled, result.status))]
         return Explanation("\n".join([f"job {result.id}", *_stage_lines(compiled, result), *advice]))
 
 

@@ -84,7 +84,7 @@ def run_inline(
         [('a', 1), ('b', 2)]
     """
     if graph_of(job).logical_plan is not None:
-        job = changed_job(job, given_graph=graph_of(job).compiled(reducers=reducers))
+        job = changed_job(job, given_graph=graph_of(job).compiled(reducers=reducers, keeps_sources=True))
     graph = _with_records(graph_of(job), records, max(1, mappers))
     reduce_tasks = 2 if reducers is None else reducers
     request = make_request(

@@ -441,7 +441,12 @@ def _with_final_stages(request: JobRequest, settings: Settings) -> JobRequest:
         from jobrunner.client.submission.incremental import with_new_files
 
         request = with_new_files(request, settings)
-    graph = request.graph.compiled(output=request.output, settings=settings, reducers=request.options["reducers"])
+    graph = request.graph.compiled(
+        output=request.output,
+        settings=settings,
+        reducers=request.options["reducers"],
+        keeps_sources=bool(request.limit),
+    )
     if request.new_files is not None:
         new_files = msgspec.structs.replace(request.new_files, types=graph.inferred_types)
         request = msgspec.structs.replace(request, new_files=new_files)

@@ -7,7 +7,6 @@ files, so `--resume` can reuse the tasks of unchanged files.
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Iterator, Sequence
-from typing import TYPE_CHECKING
 
 import msgspec
 import pyarrow as pa
@@ -30,15 +29,13 @@ from jobrunner.data.formats.inputs import (
     planning_of,
     unwrapped,
 )
+from jobrunner.data.storage.listing import Listing
 from jobrunner.data.storage.read_ahead import RemoteFile
 from jobrunner.data.storage.urls import shown_url
 from jobrunner.support.errors import BadInput
 from jobrunner.support.ids import RecordPosition
 from jobrunner.support.spec.plan_values import UNSIZED, InputFile
 from jobrunner.support.spec.scan_hints import ScanHints
-
-if TYPE_CHECKING:
-    from jobrunner.data.storage.listing import Listing
 
 
 class NarrowedFiles(FormatWrapper, FileInputFormat):
@@ -57,6 +54,25 @@ class NarrowedFiles(FormatWrapper, FileInputFormat):
         self.path_columns = path_columns
         self.listing = listing
         self.work = work  # The estimated cost of the scan, which determines the number of tasks.
+
+    @classmethod
+    def concatenated(cls, parts: Sequence[NarrowedFiles]) -> NarrowedFiles:
+        """Return a wrapper for the files of several that differ in nothing else."""
+        listings = [part.listing for part in parts if part.listing]
+        files = tuple(file for listing in listings for file in listing.files)
+        warnings = [warning for listing in listings for warning in listing.warnings]
+
+        work = None
+        if works := [part.work for part in parts if part.work]:
+            work = ScanWork(
+                share=max(each.share for each in works),
+                groups=sum(each.groups for each in works),
+                rows=sum(each.rows for each in works),
+                opening_bytes=sum(each.opening_bytes for each in works),
+            )
+
+        first = parts[0]
+        return cls(first.format, first.encoded_schema, first.path_columns, Listing(files, warnings=warnings), work)
 
     def __reduce__(self) -> tuple[object, ...]:
         return NarrowedFiles, (self.format, self.encoded_schema, self.path_columns)

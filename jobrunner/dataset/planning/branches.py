@@ -42,7 +42,7 @@ from jobrunner.engine.graph.stages import JobGraph
 from jobrunner.protocol.client import EDGES_MAX
 from jobrunner.protocol.values import ResourceRequest
 
-_BRANCHES_MAX = (EDGES_MAX - 1) // 2  # The limit per input of a stage, which has two inputs if it is a join.
+BRANCHES_MAX = (EDGES_MAX - 1) // 2  # The limit per input of a stage, which has two inputs if it is a join.
 _NAMED_CALLS_MAX = 4
 _NAME_CHARS_MAX = 22  # Leaves room for the suffixes of the stages that the graph adds.
 
@@ -199,6 +199,7 @@ class Stages:
     def __init__(self) -> None:
         self.builder = GraphBuilder()
         self.notes: dict[str, tuple[str, ...]] = {}  # The notes of the branch that became each stage.
+        self.on_python_values = set[str]()  # The stages whose rows do not stay in Arrow.
         self._calls: dict[str, Sequence[CallSite]] = {}
 
     def operations(self, graph: JobGraph) -> dict[str, str]:
@@ -224,6 +225,9 @@ class Stages:
         name = _stage_name(len(self.notes) + 1, branch.calls)
         self.notes[name] = branch.notes
         self._calls[name] = branch.calls
+        if any(operator.takes in ("records", "chunks") for operator in branch.operators):
+            self.on_python_values.add(name)
+
         label = " -> ".join(map(str, branch.calls)) or "copying"
         broadcasts = branch.broadcasts
         gives = branch.operators[-1].gives
@@ -322,7 +326,7 @@ class Stages:
     def limit_fan_in(self, branches: Sequence[Branch], *, tasks: int = 0) -> Sequence[Branch]:
         """Merge branches until a single stage can read them all. See `gather` for `tasks`."""
         size = EDGES_MAX - 1
-        while len(branches) > _BRANCHES_MAX:
+        while len(branches) > BRANCHES_MAX:
             branches = [
                 self.gather(branches[start : start + size], tasks=tasks) for start in range(0, len(branches), size)
             ]

@@ -7,7 +7,7 @@ A node becomes *branches*: stages whose outputs, in order, are its records, and 
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Mapping, Sequence
+from collections.abc import Mapping, Sequence, Set
 from functools import cached_property, partial
 from typing import TYPE_CHECKING, Literal
 
@@ -30,6 +30,7 @@ from jobrunner.dataset.planning.known_types import with_known_types
 from jobrunner.dataset.planning.on_records import Branches, RecordPlanner
 from jobrunner.dataset.planning.optimizer import optimize
 from jobrunner.dataset.planning.schemas import ResolvedPlan
+from jobrunner.dataset.planning.shared_sources import with_shared_sources
 from jobrunner.dataset.records.columns import JsonToOutput
 from jobrunner.dataset.scans.interface import PrunedSource
 from jobrunner.engine.functions.traits import is_expensive
@@ -51,6 +52,7 @@ class CompiledPlan(msgspec.Struct, frozen=True):
     graph: JobGraph
     notes: Mapping[str, Sequence[str]]  # For each stage, the lines that `explain` adds.
     optimized: ResolvedPlan
+    on_python_values: Set[str]  # The stages whose rows do not stay in Arrow.
     gives_batches: bool  # All records reach the output as record batches.
 
 
@@ -118,7 +120,7 @@ def compile_plan(
     graph = stages.builder.build()
     graph = msgspec.structs.replace(graph, dataset_summary=summary(plan.root), operations=stages.operations(graph))
     check_loop_variables(graph.user_functions())
-    return CompiledPlan(graph, stages.notes, compiler.plan, gives_batches)
+    return CompiledPlan(graph, stages.notes, compiler.plan, stages.on_python_values, gives_batches)
 
 
 def _with_row_policy(branches: Branches, plan: ResolvedPlan, destination: DataSink) -> Branches:
@@ -203,6 +205,8 @@ class Compiler:
                 self._compile_with_resources(node, is_before_limit=node in before_limits)
             else:
                 self._compile(node)
+            if len(node.inputs) > 1 and not self.plan.keeps_sources:
+                self._set_branches(node, with_shared_sources(self._branches_of(node)))
             if node in limits_to_spread:
                 self._set_branches(node, [self.stages.gather(self._branches_of(node), is_even=True)])
             branches = self._branches_of(node)

@@ -133,7 +133,9 @@ class DeferredPlan:
 
         return graph.with_sources(change)
 
-    def compile(self, graph: JobGraph, *, output: str | None, settings: Settings | None, parts: int | None) -> JobGraph:
+    def compile(
+        self, graph: JobGraph, *, output: str | None, settings: Settings | None, parts: int | None, keeps_sources: bool
+    ) -> JobGraph:
         root = without_missing_tables(self._with_submitted_sources(graph), settings)
         if settings and graph.is_incremental:
             root = _with_copies_for_checks(_with_seeds_of_run(root), settings)
@@ -147,7 +149,7 @@ class DeferredPlan:
         if type(format) in (Text, Lines):
             sink = "lines"
         self.compiled = compile_plan(
-            plan,
+            replace(plan, keeps_sources=keeps_sources),
             sink,
             format,
             parts=parts,

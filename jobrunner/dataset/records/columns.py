@@ -34,6 +34,8 @@ class Projector(Operator, frozen=True):
     method: str = ""
     following: tuple[Self, ...] = ()
 
+    is_per_row = True
+
     @property
     def functions(self) -> tuple[object, ...]:
         return self.projection.functions
@@ -118,6 +120,7 @@ class Where(Operator, frozen=True):
     method: str = "filter"
 
     takes = gives = "chunks"
+    is_per_row = True
 
     def run(self, items: Iterator["Chunk"]) -> Iterator["Chunk"]:
         from jobrunner.dataset.expressions.arrays import is_true
@@ -176,6 +179,7 @@ class Explode(Operator, frozen=True):
     marks_floats: bool = False  # Whether float32 items are marked. See `known_types.py`.
 
     takes = gives = "chunks"
+    is_per_row = True
 
     def run(self, items: Iterator["Chunk"]) -> Iterator["Chunk"]:
         fields = FieldReader(self.method, [self.name])

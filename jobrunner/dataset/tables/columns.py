@@ -164,6 +164,8 @@ class RowsWhere(operators.OnBatches, frozen=True):
     columns: tuple[str, ...] | None = None
     method: str = ""
 
+    is_per_row = True
+
     def run(self, items: Iterator[pa.RecordBatch]) -> Iterator[pa.RecordBatch]:
         evaluator = Evaluator([self.condition])
         if self.functions:
@@ -191,6 +193,8 @@ class ExplodeRows(operators.OnBatches, frozen=True):
     name: str
     method: str = ""
     keeps_empty: bool = False
+
+    is_per_row = True
 
     def run(self, items: Iterator[pa.RecordBatch]) -> Iterator[pa.RecordBatch]:
         for batch in _with_missing_columns(items, [self.name], self.method):
@@ -252,6 +256,8 @@ class Widen(operators.OnBatches, frozen=True):
 
     schema: pa.Schema
     method: str
+
+    is_per_row = True
 
     def run(self, items: Iterator[pa.RecordBatch]) -> Iterator[pa.RecordBatch]:
         for batch in items:

@@ -178,7 +178,13 @@ class LogicalPlan(Protocol):
         ...
 
     def compile(
-        self, graph: "JobGraph", *, output: str | None, settings: Settings | None, parts: int | None
+        self,
+        graph: "JobGraph",
+        *,
+        output: str | None,
+        settings: Settings | None,
+        parts: int | None,
+        keeps_sources: bool,
     ) -> "JobGraph":
         """Return the stages that read the sources of `graph` and write its output, in `parts` files if that is set."""
         ...
@@ -215,15 +221,23 @@ class JobGraph(msgspec.Struct, frozen=True, kw_only=True):
     logical_plan: LogicalPlan | None = None  # Set until a dataset is compiled. Until then, stages only hold sources.
 
     def compiled(
-        self, *, output: str | None = None, settings: Settings | None = None, reducers: int | None = None
+        self,
+        *,
+        output: str | None = None,
+        settings: Settings | None = None,
+        reducers: int | None = None,
+        keeps_sources: bool = False,
     ) -> "JobGraph":
         """Return the graph with the stages for one run. Raises SpecError.
 
         Without `output`, as in a test or a replay, a source that cannot be read is treated as having no schema.
+        With `keeps_sources`, those of a union are not combined, so the caller can limit or replace each of them.
         """
         if self.logical_plan is None:
             return self
-        built = self.logical_plan.compile(self, output=output, settings=settings, parts=reducers or None)
+        built = self.logical_plan.compile(
+            self, output=output, settings=settings, parts=reducers or None, keeps_sources=keeps_sources
+        )
         return replace(
             self,
             stages=built.stages,
