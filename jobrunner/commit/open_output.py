@@ -6,7 +6,7 @@ from typing import TYPE_CHECKING
 
 from jobrunner.commit import reader
 from jobrunner.commit.bad_records import KeptRecords
-from jobrunner.commit.reader import NoOutput, Output
+from jobrunner.commit.reader import NoOutput, Output, manifest_of
 from jobrunner.commit.registry import TABLE
 from jobrunner.data.formats.database.address import is_database_url
 from jobrunner.data.formats.outputs import OutputFormat
@@ -92,7 +92,7 @@ def _open_directory(url: str, name: str, format: OutputFormat | str | None) -> O
     if name != BAD_RECORDS_NAME:
         return reader.open_output(url, name=name, format=format)
     output = reader.open_output(url)
-    return KeptRecords(output.url, [output._manifest])
+    return KeptRecords(output.url, [manifest_of(output)])
 
 
 def _open_table(url: str, name: str, format: "LakehouseFormat | None") -> Output | None:

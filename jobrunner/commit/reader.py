@@ -308,6 +308,11 @@ class Output(NoPublicConstructor):
 _new_output = private_constructor(Output, Output._open)
 
 
+def manifest_of(output: Output) -> Manifest:
+    """Return the internal description of an output. For a table, it is that of the last job."""
+    return output._manifest
+
+
 def _partition_values(part: Part, columns: dict[str, ColumnType]) -> dict[str, object]:
     return typed_values(path_columns(part.name), partition_types(part.name, columns))
 

@@ -10,7 +10,7 @@ import pyarrow as pa
 from jobrunner.client.job import Input
 from jobrunner.client.submission.input_check import check_directories
 from jobrunner.commit.lakehouse.discovery import find_table
-from jobrunner.commit.reader import NoOutput, Output, open_output
+from jobrunner.commit.reader import NoOutput, Output, manifest_of, open_output
 from jobrunner.data.columns.rows import decode_arrow_schema
 from jobrunner.data.columns.types import ColumnTypeError
 from jobrunner.data.formats.database.address import is_database_url, parse_address
@@ -71,14 +71,14 @@ def _output_at(url: str) -> Output | None:
 
 
 def _format_name(output: Output) -> str:
-    entry = output._manifest.format_of(output.name)
+    entry = manifest_of(output).format_of(output.name)
     if entry is None:
         return ""
     return entry.type
 
 
 def _table_of_output(output: Output, count: int) -> pa.Table:
-    entry = output._manifest.format_of(output.name)
+    entry = manifest_of(output).format_of(output.name)
     if entry is not None and entry.schema:
         with suppress(ColumnTypeError):
             batch = batch_of_rows(list(islice(output, count)), decode_arrow_schema(entry.schema))

@@ -72,7 +72,7 @@ def reading_hint(url: str, format: OutputFormat) -> str:
     """Return an expression that reads the main output at `url` with another program, or ""."""
     if not (hint := format.open_sink().reading_hint(f"{url}/part-*", has_rows=False)):  # The glob excludes _SUCCESS.
         return ""
-    from jobrunner.commit.reader import open_output
+    from jobrunner.commit.reader import manifest_of, open_output
 
     try:
         output = open_output(url)
@@ -80,7 +80,7 @@ def reading_hint(url: str, format: OutputFormat) -> str:
         # The output may be readable only from the workers.
         return hint
     parts = url
-    if len(output._manifest.outputs) > 1:
+    if len(manifest_of(output).outputs) > 1:
         parts += "/main"
     parts += "/*" * len(format.partitioning()) + "/part-*"
     return format.open_sink().reading_hint(parts, has_rows=output.columns is not None)

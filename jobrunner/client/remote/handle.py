@@ -15,6 +15,7 @@ from msgspec.structs import replace
 from jobrunner.client.remote.notebook import notebook_progress, output_html
 from jobrunner.cluster.run_directory import is_temporary_output
 from jobrunner.commit.open_output import open_output
+from jobrunner.commit.reader import manifest_of
 from jobrunner.commit.registry import committer_at
 from jobrunner.data.storage.filesystem import open_input
 from jobrunner.data.storage.options import DEFAULT_STORAGE, StorageOptions
@@ -476,7 +477,7 @@ def output_lines(status: JobStatus) -> Iterator[str]:
     writer = status.id
     if status.report is not None and status.report.committed_by is not None:
         writer = status.report.committed_by
-    if output.job != writer and output._manifest.commit != "table":  # For a table, `lines` raises a clearer error.
+    if output.job != writer and manifest_of(output).commit != "table":  # For a table, `lines` raises a clearer error.
         message = f"{status.output} is now the output of job {output.job}: that of job {writer} was replaced"
         raise CorruptData(message, url=status.output)
     return output.lines()

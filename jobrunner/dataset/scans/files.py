@@ -11,7 +11,7 @@ import pyarrow as pa
 from msgspec.structs import replace
 
 from jobrunner.client.job import Input
-from jobrunner.commit.reader import NoOutput, open_output
+from jobrunner.commit.reader import NoOutput, manifest_of, open_output
 from jobrunner.data.columns.arrow import text_column
 from jobrunner.data.columns.metadata import metadata_of
 from jobrunner.data.columns.types import NoCommonType, plain_schema, value_type, wider_type
@@ -103,7 +103,7 @@ def _declared_schema(urls: Sequence[str]) -> pa.Schema | None:
     for url in urls:
         with suppress(NoOutput, CorruptData):
             output = open_output(url)
-            entry = output._manifest.format_of(output.name)
+            entry = manifest_of(output).format_of(output.name)
             if entry is None:
                 continue
             if entry.schema:

@@ -268,7 +268,7 @@ class ReadObserver:
             # The arguments are invalid, so the audited call will fail.
             pass
 
-    def _on_open(self, file: str | bytes | int, mode: str | None, flags: int) -> None:
+    def on_open(self, file: str | bytes | int, mode: str | None, flags: int) -> None:
         if isinstance(file, int):
             if any(_STARTS_INTERPRETER.search(caller) for caller in _callers()):
                 self._add_reuse_blocker(_CHILD_STARTED)
@@ -308,7 +308,7 @@ class ReadObserver:
             return False
         return next(_callers(), "") != shutil.__file__  # `rmtree` only deletes.
 
-    def _on_listing(self, directory: str | bytes | int | None) -> None:
+    def on_listing(self, directory: str | bytes | int | None) -> None:
         if isinstance(directory, int):
             return
         path = os.fsdecode(directory or ".")
@@ -319,26 +319,26 @@ class ReadObserver:
         if not is_installed(path + os.sep) and _is_caused_by_job(unless=ignored):
             self._note_read(path)
 
-    def _on_sqlite(self, database: str | bytes) -> None:
+    def on_sqlite(self, database: str | bytes) -> None:
         path = os.fsdecode(database)
         if path.startswith("file:"):
             path = unquote(urlsplit(path).path)
         if path not in ("", ":memory:"):
-            self._on_open(path, "rb", os.O_RDONLY)
+            self.on_open(path, "rb", os.O_RDONLY)
 
-    def _on_library(self, name: str | bytes | None) -> None:
+    def on_library(self, name: str | bytes | None) -> None:
         path = os.fsdecode(name or "")
         # The loader searches the system for a name without a directory.
         if os.sep in path and _is_caused_by_job():
             self._note_read(path)
 
-    def _on_program(self, program: str | bytes | None, arguments: Any = (), *others: object) -> None:
+    def on_program(self, program: str | bytes | None, arguments: Any = (), *others: object) -> None:
         words = [arguments] if isinstance(arguments, str | bytes | os.PathLike) else arguments
         command = " ".join(map(os.fsdecode, [program or "", *words]))
         if _is_caused_by_job() and _starts_python(command):
             self._add_reuse_blocker(_CHILD_STARTED)
 
-    def _on_variable(self, name: str) -> None:
+    def on_variable(self, name: str) -> None:
         path = VARIABLE_PREFIX + name
         entry = (escape_surrogates(path), self.version_of(path))
         if entry in self._task_reads or entry in self._import_reads.files or len(self._task_reads) > FILES_MAX:
@@ -349,7 +349,7 @@ class ReadObserver:
         if os.getpid() != self._pid:
             self._add_reuse_blocker(_CHILD_READ)
 
-    def _on_table(self, url: str) -> None:
+    def on_table(self, url: str) -> None:
         self._add_reuse_blocker(_READ_TABLE)
 
     def _add_reuse_blocker(self, reuse_blocker: str) -> None:
@@ -407,18 +407,18 @@ class ReadObserver:
 
 
 _HANDLERS: dict[str, Callable[..., None]] = {
-    "open": ReadObserver._on_open,
-    "os.listdir": ReadObserver._on_listing,
-    "os.scandir": ReadObserver._on_listing,
-    "sqlite3.connect": ReadObserver._on_sqlite,
-    "ctypes.dlopen": ReadObserver._on_library,
-    "subprocess.Popen": ReadObserver._on_program,
-    "os.exec": ReadObserver._on_program,
-    "os.posix_spawn": ReadObserver._on_program,
-    "os.system": ReadObserver._on_program,
+    "open": ReadObserver.on_open,
+    "os.listdir": ReadObserver.on_listing,
+    "os.scandir": ReadObserver.on_listing,
+    "sqlite3.connect": ReadObserver.on_sqlite,
+    "ctypes.dlopen": ReadObserver.on_library,
+    "subprocess.Popen": ReadObserver.on_program,
+    "os.exec": ReadObserver.on_program,
+    "os.posix_spawn": ReadObserver.on_program,
+    "os.system": ReadObserver.on_program,
     "os.mkdir": lambda *_: None,  # It counts only as activity.
-    "jobrunner.unobserved_output": ReadObserver._on_table,
-    "jobrunner.variable": ReadObserver._on_variable,
+    "jobrunner.unobserved_output": ReadObserver.on_table,
+    "jobrunner.variable": ReadObserver.on_variable,
 }
 
 observer = ReadObserver()
