@@ -47,7 +47,8 @@ class TableLocation:
         if job is None:
             return Leftover(id, staged_count, path=f"{url}/{STAGING}/{id}")
         is_decided = not _why_unpublishable(job, job.record())
-        return Leftover(id, staged_count + len(job.unlisted_files()), is_decided=is_decided, path=f"{url}/{job.data}")
+        path = f"{url}/{job.data_prefix}".rstrip("/")
+        return Leftover(id, staged_count + len(job.unlisted_files()), is_decided=is_decided, path=path)
 
     def delete(self, leftover: Leftover) -> None:
         if job := self._job(leftover.job):
