@@ -76,7 +76,7 @@ def lance_rows(url: str) -> list[dict[str, Any]]:
     return dataset.to_table().to_pylist()
 
 
-@pytest.fixture(params=["disk", pytest.param("s3", marks=EXTENDED)])
+@pytest.fixture(params=["disk", pytest.param("s3", marks=[EXTENDED, pytest.mark.timeout(900)])])
 def root(request: pytest.FixtureRequest, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, no_credentials: None) -> str:
     if request.param == "disk":
         return str(tmp_path)
