@@ -59,6 +59,7 @@ _JOBRUNNER_IO_PATHS = (
     "support/system/files.py",
     "support/system/portability.py",
     "engine/shipping/loading/side_files.py",
+    "worker/process/commit_task.py",
 )
 _JOBRUNNER_IO = tuple(JOBRUNNER_DIRECTORY + path for path in _JOBRUNNER_IO_PATHS)
 _PUBLIC_READERS = (JOBRUNNER_DIRECTORY + "commit/open_output.py", JOBRUNNER_DIRECTORY + "commit/reader.py")
