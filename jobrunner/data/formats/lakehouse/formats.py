@@ -151,7 +151,8 @@ class TableSource(DataSource):
                     return False
                 names = os.listdir(address.name) if os.path.isdir(address.name) else []
             if problem := address.sink.directory_problem(address.name, names):
-                raise SpecError(f"{problem}; for another format, pass a dataset, such as jr.read_parquet(path)")
+                fix = "for another format, pass a dataset, such as jr.read_parquet(path)"
+                raise SpecError(f"skip_existing: {problem}; {fix}")
         return True
 
 
