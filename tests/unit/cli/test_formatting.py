@@ -59,6 +59,7 @@ def test_status_json_matches_contract() -> None:
                 "reused": 0,
                 "reruns": {},
                 "label": None,
+                "seconds": 0.0,
                 "rows": None,
                 "bytes": None,
                 "input_rows": None,

@@ -17,6 +17,7 @@ from jobrunner.data.formats.options import check_choice, with_hints
 from jobrunner.data.formats.outputs import PartitionedFormat
 from jobrunner.data.formats.registry import is_built_in
 from jobrunner.data.formats.scans import TableSize
+from jobrunner.data.formats.textual.csv_sample import sample_quotes_newlines
 from jobrunner.data.formats.textual.lines import LineFormat, LineSource
 from jobrunner.data.formats.textual.sizes import text_table_size
 from jobrunner.support.errors import SpecError
@@ -87,8 +88,6 @@ class CsvSource(ColumnOptionSource, LineSource):
         return True
 
     def quotes_newlines(self, files: Sequence[InputFile]) -> bool:
-        from jobrunner.data.formats.textual.csv_schema import sample_quotes_newlines  # That module imports this one.
-
         return bool(self.format.quote) and sample_quotes_newlines(files, self.format.quote)
 
     @property

@@ -46,7 +46,6 @@ if TYPE_CHECKING:
 # Common markers of a missing value. Error messages suggest adding them to `null_values`; they are not null by default.
 NULL_SPELLINGS = ("NA", "N/A", "n/a", "#N/A", "NULL", "null", "None", "\\N", "-", "?")
 
-SAMPLE_BLOCK_BYTES = 1 << 18  # The size of a read when rows are sampled.
 
 _LINE = re.compile(rb"[^\r\n]*(?:\r\n|\r|\n)|[^\r\n]+")
 _MULTILINE_ADVICE = "if quoted fields contain newlines, pass multiline=True to read the file without splitting it"

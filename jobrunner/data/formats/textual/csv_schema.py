@@ -28,19 +28,22 @@ from jobrunner.data.formats.inputs import (
     planning_of,
     sample_of,
 )
-from jobrunner.data.formats.lazy_imports import arrow, np, pa, pc, value_texts
+from jobrunner.data.formats.lazy_imports import arrow, pa, pc, value_texts
 from jobrunner.data.formats.textual.csv_options import CsvOptions
-from jobrunner.data.formats.textual.csv_reader import NULL_SPELLINGS, SAMPLE_BLOCK_BYTES, CsvBatchReader, CsvReader
-from jobrunner.data.storage.filesystem import is_file_server, map_urls, open_input, read_exactly, reading_ahead
+from jobrunner.data.formats.textual.csv_reader import NULL_SPELLINGS, CsvBatchReader, CsvReader
+from jobrunner.data.formats.textual.csv_sample import (
+    SAMPLE_BLOCK_BYTES,
+    SAMPLE_BYTES,
+    SAMPLED_FILES,
+    WINDOWS,
+    has_odd_quotes,
+)
+from jobrunner.data.storage.filesystem import is_file_server, open_input, read_exactly, reading_ahead
 from jobrunner.data.storage.partition_columns import file_columns
 from jobrunner.data.storage.read_ahead import RemoteFile
 from jobrunner.data.storage.urls import is_local, is_utf8_encodable, shown_url
 from jobrunner.support.errors import BadInput, SpecError, TaskError
 from jobrunner.support.spec.plan_values import UNSIZED, InputFile
-
-SAMPLE_BYTES = 16 << 20  # Decompressed bytes, divided equally among the sampled files (at least one block each).
-_SAMPLED_FILES = 32  # The first file that contains each column is sampled too.
-_WINDOWS = 8  # The number of ranges sampled from a file that is larger than its part of SAMPLE_BYTES.
 
 logger = logging.getLogger(__name__)
 
@@ -169,41 +172,11 @@ class _SampleReader(CsvBatchReader):
             for batch in self.batches():
                 batches.append(batch)
                 self.text_bytes += len(self._data)
-                self.has_multiline_rows |= _has_odd_quotes(self._data, self.options.quote)
+                self.has_multiline_rows |= has_odd_quotes(self._data, self.options.quote)
                 if self.text_bytes >= text_bytes:
                     return batches
             self.is_at_end = True
         return batches
-
-
-def _has_odd_quotes(lines: bytes, quote: str) -> bool:
-    if not quote or quote.encode() not in lines:
-        return False
-
-    codes = np.frombuffer(lines, np.uint8)
-    quotes = np.flatnonzero(codes == ord(quote))
-    quotes_before_line_ends = np.searchsorted(quotes, np.flatnonzero(codes == ord("\n")))
-    return bool((quotes_before_line_ends % 2).any())
-
-
-def sample_quotes_newlines(files: Sequence[InputFile], quote: str) -> bool:
-    """Return whether a line has an unpaired quote, in windows like those from which types are inferred."""
-    sampled = files[:: -(-len(files) // _SAMPLED_FILES)]
-    budget_bytes = SAMPLE_BYTES // len(sampled)
-    window_bytes = max(SAMPLE_BLOCK_BYTES, budget_bytes // _WINDOWS)
-    count = max(2, budget_bytes // window_bytes)
-
-    def has_odd_line(window: tuple[InputFile, int]) -> bool:
-        file, start = window
-        with open_input(file) as stream:
-            stream.seek(start)
-            data = read_exactly(stream, window_bytes)
-        return _has_odd_quotes(data.partition(b"\n")[2] if start else data, quote)
-
-    windows = {
-        (file, max(0, file.bytes - window_bytes) * step // (count - 1)) for file in sampled for step in range(count)
-    }
-    return any(map_urls(has_odd_line, list(windows), urls=[file.url for file in sampled]))
 
 
 def _sampled_files(files: Sequence[InputFile], *, required: set[InputFile]) -> Sequence[InputFile]:
@@ -211,7 +184,7 @@ def _sampled_files(files: Sequence[InputFile], *, required: set[InputFile]) -> S
     if are_local and sum(file.bytes for file in files) <= SAMPLE_BYTES:
         files = sample_of(files)
     else:
-        files = files[:: -(-len(files) // _SAMPLED_FILES)]
+        files = files[:: -(-len(files) // SAMPLED_FILES)]
     return sorted({*files, *required}, key=lambda file: (file.bytes, file.url))
 
 
@@ -247,7 +220,7 @@ def _sample_file(
     stream.seek(0)
     if file.bytes <= budget_bytes or not is_seekable or not is_splittable:
         return head_reader.first_batches(budget_bytes), head_reader.text_bytes, head_reader.is_at_end
-    window_bytes = max(SAMPLE_BLOCK_BYTES, budget_bytes // _WINDOWS)
+    window_bytes = max(SAMPLE_BLOCK_BYTES, budget_bytes // WINDOWS)
     batches = head_reader.first_batches(window_bytes)
     if head_reader.has_multiline_rows:
         return batches, budget_bytes, False

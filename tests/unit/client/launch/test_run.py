@@ -5,7 +5,6 @@ import tempfile
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass, field
 from pathlib import Path
-from types import SimpleNamespace
 from typing import Any
 
 import pytest
@@ -14,6 +13,7 @@ from jobrunner import Client, Job, Sum
 from jobrunner.cli.commands import run as command
 from jobrunner.client.launch import job_cluster as module
 from jobrunner.client.launch.progress import Outcome
+from jobrunner.client.remote.client import remote_cluster
 from jobrunner.client.remote.handle import JobHandle
 from jobrunner.client.submission.preparation import make_request, prepare
 from jobrunner.cluster.run_directory import record_job
@@ -95,7 +95,7 @@ class FakePreforked:
 @pytest.fixture
 def masters(monkeypatch: pytest.MonkeyPatch) -> FakeMasters:
     fake = FakeMasters()
-    monkeypatch.setattr(module, "Client", SimpleNamespace(_with_valid_settings=lambda *_: client_over(fake)))
+    monkeypatch.setattr(module, "RemoteCluster", lambda *_, **__: remote_cluster(client_over(fake)))
     return fake
 
 
