@@ -115,18 +115,39 @@ class _CsvReaderBase(LineReader):
                 continue
             data = b"".join(pending)
             self._state.leftover_bytes = 0
-            yield data
-            pending_bytes = self._state.leftover_bytes
+            rows_end = len(data) if crosses_boundary else self._end_of_rows(data)
+            yield data[:rows_end]
+
+            pending_bytes = self._state.leftover_bytes + len(data) - rows_end
             pending = []
             if pending_bytes:
                 pending.append(data[-pending_bytes:])
             reparse_bytes = 2 * pending_bytes  # Doubling avoids reparsing a long row once per block.
-            self._offset -= pending_bytes
+            self._offset -= self._state.leftover_bytes
             if pending_bytes > self._line_bytes_max:
                 self._refuse_long_line(self._offset)
         if pending:
             self._is_last_block = True
             yield b"".join(pending)
+
+    def _end_of_rows(self, data: bytes) -> int:
+        """Return the size of a block without a last row that plainly ends inside quotes, so that Arrow can parse it."""
+        quote = self.options.quote.encode()
+        if not quote or quote not in data or data.count(quote) % 2 == 0:
+            return len(data)
+
+        is_simple = self._text.encoding == "utf-8" and not self._has_misquoted_row and not self._has_escapes(data)
+        if not is_simple or not self._has_valid_quotes(data + quote):
+            return len(data)
+
+        # Go back line by line, until the quotes before the line are balanced.
+        end = len(data)
+        later_quotes = 0
+        while later_quotes % 2 == 0:
+            start = data.rfind(b"\n", 0, end - 1) + 1
+            later_quotes += data.count(quote, start, end)
+            end = start
+        return end or len(data)
 
     def _discard(self, data: bytes) -> None:
         """Track the parser state through a block of an earlier range, without reporting that range's bad records."""
