@@ -254,7 +254,11 @@ def min_or_max(column: pa.Array, groups: Groups, *, is_largest: bool) -> pa.Arra
     # The profile of a wide table makes thousands of calls for each batch, all with a single group.
     if len(groups.first_rows) == 1 and pa.types.is_primitive(column.type) and column.null_count < len(column):
         values = column.drop_null() if column.null_count else column
-        row = int(_sort_ranks(values, is_largest=is_largest).argmin())
+        if pa.types.is_integer(values.type):
+            numbers = numbers_of(values)
+            row = int(numbers.argmax() if is_largest else numbers.argmin())
+        else:
+            row = int(_sort_ranks(values, is_largest=is_largest).argmin())
 
         # A slice would keep the whole column in memory.
         return pa.concat_arrays([values.slice(row, 1)])
