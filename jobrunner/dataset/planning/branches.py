@@ -19,6 +19,7 @@ from jobrunner.dataset.nodes import ReadNode
 from jobrunner.dataset.operators import (
     Apply,
     ByPosition,
+    ChunksByFile,
     Fused,
     Head,
     Load,
@@ -159,8 +160,12 @@ class Branch(msgspec.Struct, frozen=True, eq=False):
 
 def _share_values(operators: Sequence[Operator]) -> bool:
     """Return whether the rows after these operators come from `explode`, and have not been copied since."""
-    last = next((operator for operator in reversed(operators) if isinstance(operator, Explode | CopyRecords)), None)
-    return isinstance(last, Explode)
+    for operator in reversed(operators):
+        if isinstance(operator, Explode | CopyRecords):
+            return isinstance(operator, Explode)
+        if isinstance(operator, ChunksByFile) and any(map(_share_values, operator.chains)):
+            return True
+    return False
 
 
 def _can_merge(first: Operator, second: Operator) -> bool:

@@ -80,6 +80,15 @@ def test_function_gets_its_own_copy_of_what_exploded_rows_share(tmp_path: Path) 
     assert json.dumps(rows) == json.dumps([{"tags": [number], "n": number, "last": 1} for number in range(5_000)])
 
 
+def test_exploded_rows_are_also_copied_after_sources_that_share_a_task(tmp_path: Path) -> None:
+    for day in DAYS:
+        (tmp_path / f"{day}.jsonl").write_text('{"tags": [], "n": [1, 2]}')
+    days = [jr.read_json(tmp_path / f"{day}.jsonl").explode("n") for day in DAYS]
+
+    rows = reduce(jr.Dataset.union, days).map(add_tag).collect(inline=True)
+    assert [row["tags"] for row in rows] == [[1], [2]] * len(DAYS)
+
+
 def test_function_that_skips_rows_gets_the_start_of_each_group() -> None:
     sizes = [1, 3_000, 2, 40, 20_000, 33, 700, 1]
     table = pa.Table.from_pylist([{"key": key, "n": n} for key, size in enumerate(sizes) for n in range(size)])
