@@ -15,7 +15,7 @@ from jobrunner.data.columns.rows import column_of
 from jobrunner.data.columns.types import ColumnTypeError
 from jobrunner.dataset.expressions.arrays import convert_rows, repeated
 from jobrunner.dataset.expressions.errors import NoResult
-from jobrunner.dataset.expressions.frames import column_in, to_batch_format
+from jobrunner.dataset.expressions.frames import check_row_order, column_in, to_batch_format
 from jobrunner.engine.functions.context import OutsideTask, task
 from jobrunner.engine.functions.timing import FunctionTimer
 from jobrunner.engine.functions.user_function import AWAIT_HINT, UserFunction
@@ -60,7 +60,11 @@ def call_for_columns(
     named = {f"column_{position}": repeated(column, length) for position, column in enumerate(columns)}
     table = to_batch_format(batch_of(named, length), batch_format, method="apply")
 
-    result = column_in(FunctionTimer(function.label).call(function.call, *(table[name] for name in named)), data_type)
+    returned = FunctionTimer(function.label).call(function.call, *(table[name] for name in named))
+    if batch_format == "pandas":
+        check_row_order(returned)
+
+    result = column_in(returned, data_type)
     if len(result) != length:
         raise Fatal(f"apply: the function must return one value for each of {length} rows, but gave {len(result)}")
 

@@ -139,6 +139,28 @@ def column_in(result: object, data_type: pa.DataType) -> pa.Array:
         raise Fatal(f"apply: the result does not fit type={data_type}: {error}") from None
 
 
+def check_row_order(result: object) -> None:
+    """Raise Fatal for a pandas series that has the labels of its input in another order.
+
+    pandas would align it by label, but after a lookup such as `prices.loc[ids]`, only the positions are right.
+    """
+    import pandas as pd
+
+    if not isinstance(result, pd.Series):
+        return
+
+    # `groupby().apply()` puts its keys before the labels.
+    labels = result.index.get_level_values(-1)
+    if labels.dtype.kind != "i" or labels.is_monotonic_increasing:
+        return
+
+    if np.array_equal(labels.sort_values(), np.arange(len(labels))):
+        raise Fatal(
+            "apply: the index of the returned series has the rows in another order; add .sort_index(level=-1) to "
+            "match them by label, or .reset_index(drop=True) to match them by position"
+        )
+
+
 def _as_batches(result: object, types: Mapping[str, pa.DataType]) -> Iterable[pa.RecordBatch]:
     pandas = sys.modules.get("pandas")
     if pandas is not None and isinstance(result, pandas.DataFrame):

@@ -97,3 +97,16 @@ def test_group_that_is_too_large_fails_with_its_key_and_size() -> None:
     with pytest.raises(jr.TaskError, match=r'the group 7 has 20,000 rows and 16\d,\d+ bytes.*memory="1GiB"'):
         groups.map_groups(size, batch_format="arrow").collect(**options)
     assert groups.map_groups(size, batch_format="arrow", memory="1GiB").collect(**options) == [{"rows": 20_000}]
+
+
+def test_apply_refuses_a_series_whose_rows_have_moved() -> None:
+    def negate_odd(numbers: Any) -> Any:
+        return pd.concat([-numbers[numbers % 2 == 1], numbers[numbers % 2 == 0]])
+
+    rows = jr.from_arrow(pa.table({"n": range(100)}))
+    moved = jr.apply(negate_odd, "n", type="int64", batch_format="pandas")
+    with pytest.raises(jr.TaskError, match="rows in another order"):
+        rows.select(n=moved).collect(inline=True)
+
+    restored = jr.apply(lambda n: negate_odd(n).sort_index(level=-1), "n", type="int64", batch_format="pandas")
+    assert rows.select(n=restored).collect(inline=True) == [{"n": -n if n % 2 else n} for n in range(100)]
