@@ -637,6 +637,7 @@ class Dataset(NoPublicConstructor, Generic[T]):
             [{'id': 1, 'cents': 5, 'name': 'Ada'}]
         """
         _check_dataset("join", other)
+        is_cross = how == "cross"
         if how == "cross":
             if on is not None or right_on is not None:
                 raise SpecError('join: how="cross" takes no key; filter() its result, or use how="inner"')
@@ -649,7 +650,7 @@ class Dataset(NoPublicConstructor, Generic[T]):
         keys = f"on={left}"
         if str(right) != str(left):
             keys += f", right_on={right}"
-        call = call_site("join", f"{keys}, how={how!r}")
+        call = call_site("join", "how='cross'" if is_cross else f"{keys}, how={how!r}")
         if left.function is None and right.function is None:  # Treat the keys "id" and ["id"] as equivalent.
             left = replace(left, is_tuple=len(left.fields) > 1)
             right = replace(right, is_tuple=len(right.fields) > 1)

@@ -157,3 +157,8 @@ def test_path_in_json_columns_is_refused(tmp_path) -> None:
     assert jr.read_json(tmp_path, columns=["data.b"]).collect() == [{"data.b": 2}, {"data.b": None}]
     with pytest.raises(jr.JobrunnerError, match=re.escape('col("data").struct.field("a")')):
         jr.read_json(tmp_path, columns=["data.a"]).collect()
+
+
+def test_cross_join_is_shown_as_it_was_written() -> None:
+    pairs = jr.from_items([{"a": 1}]).join(jr.from_items([{"b": 2}]), how="cross")
+    assert "join(how='cross')" in pairs.explain()
