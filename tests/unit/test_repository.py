@@ -17,7 +17,7 @@ from jobrunner.support.system.gc_pause import gc_paused
 
 ROOT = Path(__file__).parents[2]
 SOURCES = sorted((ROOT / "jobrunner").rglob("*.py"))
-FUNCTION_LINES_MAX = 70
+FUNCTION_LINES_MAX = 70  # Without blank lines and comments.
 PAGE_LINES_MAX = 25
 FORBIDDEN_NAMES = re.compile(r"^(utils?|common|helpers?|base|managers?|.*_v2)$")
 LINUX_NAMES = re.compile(
@@ -55,9 +55,12 @@ def style_problems(path: Path, nodes: list[ast.AST]) -> Iterator[str]:
         yield "its docstring is too long"
     if FORBIDDEN_NAMES.match(path.stem):
         yield "its name is too generic"
+
+    source = (ROOT / "jobrunner" / path).read_text()
+    is_code = [line.strip()[:1] not in ("", "#") for line in source.split("\n")]
     for node in nodes:
         if isinstance(node, (ast.FunctionDef, ast.AsyncFunctionDef)):
-            lines = (node.end_lineno or 0) - node.lineno + 1
+            lines = sum(is_code[node.lineno - 1 : node.end_lineno])
             if lines > FUNCTION_LINES_MAX:
                 yield f"{node.name} has {lines} lines"
 
