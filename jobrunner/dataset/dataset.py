@@ -140,7 +140,8 @@ class Dataset(NoPublicConstructor, Generic[T]):
 
     def _initialize(self: "Dataset[Any]", node: Node) -> None:
         self._node = node
-        self._runs = results.Runs(node)  # Runs the plan, and keeps the last run's statistics for `explain`.
+        # Runs the plan, and keeps the last run's statistics for `explain`.
+        self._runs = results.Runs(node)
 
     def __repr__(self) -> str:
         return f"<Dataset: {summary(self._node)}>"
@@ -1554,7 +1555,8 @@ def _refuse_uncalled(method: str, fn: object) -> None:
 
 
 def _whole_record_key(method: str) -> Key:
-    return Key(method, (None,))  # The field None stands for the whole record.
+    # The field None stands for the whole record.
+    return Key(method, (None,))
 
 
 def _join_keys(on: object, right_on: object) -> tuple[Key, Key]:
@@ -1600,7 +1602,10 @@ def _check_constructor(method: str, cls: type) -> None:
 
 def _check_function(method: str, fn: object) -> None:
     _refuse_uncalled(method, fn)
-    note_variables(fn)  # Record the loop variables that `fn` uses, to detect whether they change before the run.
+
+    # Record the loop variables that `fn` uses, to detect whether they change before the run.
+    note_variables(fn)
+
     if not callable(fn) or isinstance(fn, BuiltinReducer):
         allowed = "a function, or a class or object with __call__"
         if method == "filter":
@@ -1608,15 +1613,18 @@ def _check_function(method: str, fn: object) -> None:
         raise SpecError(f"{method}() takes {allowed}, not {fn!r:.200}")
     if is_stage_function(fn) or (is_batch(fn) and method != "map_batches"):
         raise SpecError(f"{method}() cannot take a @batch or @whole_split function; use map_batches()")
+
     call: object
     if inspect.isroutine(fn):
         call = fn
     elif isinstance(fn, type):
         call = fn.__call__
-        if inspect.isfunction(call):  # Each task creates an instance. A class such as `int` is itself the function.
+        # Each task creates an instance. A class such as `int` is itself the function.
+        if inspect.isfunction(call):
             _check_constructor(method, fn)
     else:
         call = type(fn).__call__
+
     if method in ("map", "filter") and (inspect.isgeneratorfunction(call) or inspect.isasyncgenfunction(call)):
         raise SpecError(f"{method}() takes a function that returns, but {short_name(fn)} yields; use flat_map()")
     if method == "map_groups" and is_async(fn):

@@ -99,7 +99,8 @@ def _format_value(value: object) -> str:
 
 
 def _fit_to_width(text: str, width: int) -> str:
-    prefix = text[: 2 * width + 1]  # Truncate before escaping, because a value may be many megabytes long.
+    # Truncate before escaping, because a value may be many megabytes long.
+    prefix = text[: 2 * width + 1]
     escaped = "".join(character if character.isprintable() else ascii(character)[1:-1] for character in prefix)
     if prefix == text and cell_len(escaped) <= width:
         return escaped

@@ -52,7 +52,9 @@ class FieldReader:
         """Return a field of each record. Raises Fatal."""
         if not (are_dicts or {dict}.issuperset(map(type, records))):
             return [self.field(record, name) for record in records]
-        if name in self.unseen:  # Call `field` once, because it reports whether the field exists.
+
+        # Call `field` once, because it reports whether the field exists.
+        if name in self.unseen:
             self.field(next((record for record in records if name in record), records[0]), name)
         return list(map(dict.get, records, repeat(sys.intern(str(name)))))  # Interned strings compare fastest.
 
@@ -68,6 +70,7 @@ class FieldReader:
                 self.unseen.remove(name)
                 dismiss(missing_field_key(self._method, *self._parents, name))
             return value
+
         if hasattr(record, "_asdict"):
             row = record._asdict()
         else:
@@ -76,6 +79,7 @@ class FieldReader:
             problem = f"a record of type {type(record).__name__} has no field {name!r}"
             error = Fatal(f"{self._place}: {problem}; pass a function instead of a name")
             raise blame(error, record) from None
+
         if name in self.unseen and name not in self._reported:
             self._reported.add(name)
             names = ", ".join(map(repr, list(row)[:_SHOWN_FIELDS]))
@@ -120,7 +124,8 @@ def known_fields(steps: Sequence[FieldStep]) -> KnownFields:
     fields: KnownFields = {}
     for position, step in enumerate(steps):
         fields = step.apply(fields)
-        noted = task().noted_fields.get(position, dict)()  # Each entry is a function that returns the fields.
+        # Each entry is a function that returns the fields.
+        noted = task().noted_fields.get(position, dict)()
         if step.join and (clashes := [name for name in noted if noted[name] and fields.get(name)]):
             raise Fatal(f"{step.join}: {describe_clashes(clashes)}")
         add_known_fields(fields, noted)

@@ -54,7 +54,8 @@ def first_rows(url: str, count: int, *, format: str | None, settings: Settings) 
             return _table_of_records(_records(url, resolved_format, settings), count, is_pair=False)
         batches = scan.narrow(scan.schema.names, []).read()  # All columns, and no filter.
         return pa.Table.from_batches(HeadRows(count).run(batches), scan.schema)
-    except TaskError as error:  # TaskError would wrongly suggest that a job has run.
+    except TaskError as error:
+        # TaskError would wrongly suggest that a job has run.
         raise SpecError(error.message) from error
     except OSError as error:
         raise SpecError(shown_url(f"{url} cannot be read: {error.strerror or error}")) from error
@@ -66,7 +67,8 @@ def _output_at(url: str) -> Output | None:
         return None
     try:
         return open_output(url)
-    except (NoOutput, CorruptData):  # Spark also writes a _SUCCESS file. Input validation reports real problems.
+    except (NoOutput, CorruptData):
+        # Spark also writes a _SUCCESS file. Input validation reports real problems.
         return None
 
 
@@ -92,7 +94,8 @@ def _detect_format(url: str) -> str:
     files, problems = list_first(url, _FILES_EXAMINED)
     refuse_inputs(problems)
     for file in files:
-        name = (file.link or file.url).partition("?")[0].lower()  # `link` is the path of a symlink to the file.
+        # `link` is the path of a symlink to the file.
+        name = (file.link or file.url).partition("?")[0].lower()
         if compression_of(name) or is_zip(name):
             name = os.path.splitext(name)[0]
         if format := _FORMAT_BY_EXTENSION.get(os.path.splitext(name)[1]):
@@ -120,7 +123,8 @@ def _table_of_records(records: Iterable[object], count: int, *, is_pair: bool) -
     values = {name: [row.get(name) for row in rows] for name in dict.fromkeys(chain.from_iterable(rows))}
     all_none_names = {name for name, column in values.items() if all(value is None for value in column)}
     for name, value in _first_values(all_none_names, remaining_rows).items():
-        values[name].append(value)  # This value determines the column's type, and is sliced off below.
+        # This value determines the column's type, and is sliced off below.
+        values[name].append(value)
     columns = [shown_column(column).slice(0, min(count, len(rows))) for column in values.values()]
     return pa.Table.from_arrays(columns, [str(name) for name in values])
 
@@ -129,7 +133,9 @@ def _first_values(names: set[object], rows: Iterator[dict[object, object]]) -> d
     examples: dict[object, object] = {}
     if not names:
         return examples
-    with suppress(JobrunnerError, OSError):  # These rows are not shown, so errors in them are ignored.
+
+    # These rows are not shown, so errors in them are ignored.
+    with suppress(JobrunnerError, OSError):
         for row in islice(rows, _ROWS_EXAMINED):
             examples |= {name: row[name] for name in names - examples.keys() if row.get(name) is not None}
             if len(examples) == len(names):

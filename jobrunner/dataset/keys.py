@@ -129,17 +129,21 @@ def as_shuffle_key(value: Any) -> object:
         return ("tuple", *map(as_shuffle_key, value))
     if isinstance(value, list):
         return ("list", *map(as_shuffle_key, value))
-    if type(value) is MapDict:  # As in a column, the order of the entries counts, and so do those with None.
+    # As in a column, the order of the entries counts, and so do those with None.
+    if type(value) is MapDict:
         return as_shuffle_key(list(value.items()))
     if isinstance(value, set | frozenset):
         return ("set", *sorted(map(as_shuffle_key, value), key=sort_encoder(False)))
-    if hasattr(type(value), "__pydantic_fields__"):  # Also compare the fields that a model excludes from serialization.
+
+    # Also compare the fields that a model excludes from serialization.
+    if hasattr(type(value), "__pydantic_fields__"):
         return _row_key(f"class {type(value).__qualname__}", dict(value))
     row = as_row(value)
     if row is not None:
         if isinstance(value, Mapping):
             return _row_key("dict", row)
         return _row_key(f"class {type(value).__qualname__}", row)
+
     if isinstance(value, Enum) and not isinstance(value, int | float | str | bytes):
         return f"enum {type(value).__qualname__}", as_shuffle_key(value.value)
     if isinstance(value, timedelta) and hasattr(value, "nanoseconds") and value.nanoseconds:  # A pandas Timedelta.

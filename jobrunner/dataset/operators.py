@@ -158,12 +158,14 @@ class Fused(msgspec.Struct, frozen=True):
         return "dataset"
 
     def __deepcopy__(self, memo: object) -> "Fused":
-        return self  # No copy is needed, because each operator prepares its own function for each task.
+        # No copy is needed, because each operator prepares its own function for each task.
+        return self
 
     def __call__(self, stream: Iterable[object]) -> Iterator[object]:
         with suppress(OutsideTask):
             if task().split is None:
-                task().split = task().whole_split = UnknownSplit(files=0)  # Asking it for a file name raises Fatal.
+                # Asking this split for a file name raises Fatal.
+                task().split = task().whole_split = UnknownSplit(files=0)
         hook_calls: list[Iterator[object]] = []
         return chain(run_chain(self.operators, iter(stream), self.takes, hook_calls), _finish(hook_calls, self.steps))
 
@@ -211,7 +213,8 @@ def _as_records(items: Iterator[Any], item_form: str) -> Iterator[object]:
 def _finish(hook_calls: list[Iterator[object]], steps: tuple[FieldStep, ...]) -> Iterator[object]:
     """Call the close() methods that were not reached because a limit stopped early, and discard their records."""
     deque(chain.from_iterable(hook_calls), 0)
-    known_fields(steps)  # Called for its side effect: a field that only dropped records had is not reported as missing.
+    # Called for its side effect: a field that only dropped records had is not reported as missing.
+    known_fields(steps)
     yield from ()
 
 
@@ -236,13 +239,15 @@ def tracked_records(lists: Iterable[tuple["pa.RecordBatch", list[Any]]]) -> Iter
     """Iterate over the records of (batch, records) pairs, and keep the input position for error reports current."""
 
     def parts() -> Iterator[Iterable[object]]:
-        steps = Steps()  # Divides the records into short lists, and reports progress after each.
+        # Divides the records into short lists, and reports progress after each.
+        steps = Steps()
         for batch, records in lists:
             cursor = task_cursor()
             if origin := cursor.origins.get(id(batch)):
                 cursor.enter(origin, len(records))
             else:
-                cursor = RecordCursor()  # A dummy, so that the task's own cursor stays at the source's batch.
+                # A dummy, so that the task's own cursor stays at the source's batch.
+                cursor = RecordCursor()
             end = 0
             for step in steps.of([records]):
                 end += len(step)
@@ -340,10 +345,13 @@ class Apply(Operator, frozen=True):
 
     def start(self, items: Iterator[Any], hook_calls: list[Iterator[object]]) -> Iterator[object]:
         prepare = partial(prepare_callable, role=self.method)
-        timeout_s = self.policy.timeout_s if self.policy else 0.0  # A timeout isolates calls in a child process.
+
+        # A timeout isolates calls in a child process.
+        timeout_s = self.policy.timeout_s if self.policy else 0.0
         prepared = prepare_with_isolation(self.function, self.method, prepare, timeout_s, self.limits)
         function = with_limits(prepared, self.limits)
         calls = TimedCalls(function.call, function.label, returns_iterable=self.may_yield)
+
         if function.is_concurrent:
             results = self._apply_async(function, items)
         elif self.policy is not None:
@@ -352,13 +360,17 @@ class Apply(Operator, frozen=True):
             results = self.apply(calls.call, items)
         else:
             results = chain.from_iterable(starmap(self.apply, calls.runs(items)))
-        if self.may_yield:  # Report progress here, because the next operator may buffer all results.
+
+        # Report progress here, because the next operator may buffer all results.
+        if self.may_yield:
             results = with_progress(results, task().progress)
         if function.setup is None and function.close is None:
             return results
+
         setup_results = self._results_of(function.setup)
         close_results = self._results_of(function.close)
-        hook_calls += [setup_results, close_results]  # `_finish` runs them if a limit stops early.
+        # `_finish` runs the hooks if a limit stops early.
+        hook_calls += [setup_results, close_results]
         return chain(setup_results, results, close_results)
 
     def apply(self, call: Callable[..., Any], items: Iterator[Any]) -> Iterator[object]:
@@ -474,7 +486,8 @@ class Filter(Apply, frozen=True):
         return (record,)
 
     def is_true(self, result: object) -> bool:
-        _refuse_unawaited(result, self.method)  # A coroutine is truthy, and would keep every record.
+        # A coroutine is truthy, and would keep every record.
+        _refuse_unawaited(result, self.method)
         return bool(result)
 
 
@@ -565,7 +578,8 @@ class MapBatches(Apply, frozen=True):
     def items_in(self, result: object) -> Iterable["pa.RecordBatch"]:
         from jobrunner.dataset.expressions.frames import batches_in
 
-        if isinstance(result, GeneratorType | chain):  # `TimedCalls` wraps a generator in a chain.
+        # `TimedCalls` wraps a generator in a chain.
+        if isinstance(result, GeneratorType | chain):
             return chain.from_iterable(map(self.items_in, result))
         if result is None:
             return ()
@@ -581,7 +595,8 @@ def copied_chunks(
     Without `size`, `starts_small` makes the lengths double from 1.
     """
     copies = map(_copied_row, records)
-    if size == 1:  # No record is buffered, so errors can keep their exact positions.
+    if size == 1:
+        # No record is buffered, so errors can keep their exact positions.
         yield from ([row] for row in copies)
     rows: list[object] = []
     buffered_bytes = 0
@@ -799,7 +814,8 @@ class ToPickles(Operator, frozen=True):
     """Emit each record as a line with its pickle in Base64. The first line also has the job id and class numbers."""
 
     def run(self, items: Iterator[object]) -> Iterator[tuple[bytes, str]]:
-        header = msgspec.json.encode([task().job, *class_order()])  # Pickles refer to the job's classes by number.
+        # Pickles refer to the job's classes by number.
+        header = msgspec.json.encode([task().job, *class_order()])
         lines = map(base64.b64encode, map(RowPickler().dump, items))
         first = (b"%b %b" % (header, line) for line in islice(lines, 1))
         return zip(chain(first, lines), repeat(""))

@@ -83,7 +83,8 @@ def yield_buffered(rows: T) -> Iterator[T]:
     split_before = context.split
     pinned_before = cursor.pinned
     split = context.split = context.whole_split
-    cursor.pinned = CursorMark()  # A pinned mark overrides the cursor's own position in failure reports.
+    # A pinned mark overrides the cursor's own position in failure reports.
+    cursor.pinned = CursorMark()
     if isinstance(split, SplitInfo) and split.length:
         cursor.pinned = CursorMark(KnownPositions([RecordPosition(split.path, -1)]))
     yield rows

@@ -174,7 +174,8 @@ def parse_key(method: str, key: object) -> Key:
     if isinstance(key, str | Expression):
         return Key(method, (parse_field(key),))
     if callable(key) and not is_async(key):
-        note_variables(key)  # Record the loop variables that it uses, to detect whether they change before the run.
+        # Record the loop variables that the key uses, to detect whether they change before the run.
+        note_variables(key)
         return Key(method, function=key)
     if isinstance(key, list | tuple) and key and all(isinstance(field, str | Expression) for field in key):
         fields = tuple(map(parse_field, key))
@@ -201,7 +202,8 @@ class JoinSpec(msgspec.Struct, frozen=True):
     @property
     def name(self) -> str:
         """The join's name in messages."""
-        return self.left.method.partition(",")[0]  # `method` has the form "join, left side".
+        # `method` has the form "join, left side".
+        return self.left.method.partition(",")[0]
 
     @property
     def is_semi_or_anti(self) -> bool:

@@ -133,7 +133,8 @@ def _resolve_query(root: Node, options: CollectOptions, *, needs_result: bool = 
 
 def _expecting_run(root: Node, options: Mapping[str, object]) -> AbstractContextManager[None]:
     """Start an embedded cluster early, so that it imports its modules while this process plans the job."""
-    from jobrunner.client.launch.run import expecting_run  # Lazy, because workers import this module too.
+    # Lazy, because workers import this module too.
+    from jobrunner.client.launch.run import expecting_run
 
     formats = [input_format(node.source.format) for node in reads_of(root)]
     preload = ["jobrunner.dataset.operators", *(type(format).__module__ for format in formats if is_built_in(format))]
@@ -151,7 +152,9 @@ def _expecting_run(root: Node, options: Mapping[str, object]) -> AbstractContext
 def _start_cluster_if_needed(root: Node, options: CollectOptions) -> AbstractContextManager[None]:
     if needs_cluster(root, options) or looks_large(reads_of(root)):
         return _expecting_run(root, options)
-    return tails  # Start no cluster. This context only caches the footers and small files that are read.
+
+    # Start no cluster. This context only caches the footers and small files that are read.
+    return tails
 
 
 class Runs:
@@ -360,23 +363,28 @@ def _run_by_size(job: Job, plan: ResolvedPlan, options: dict[str, Any]) -> JobRe
     from jobrunner.client.launch.run import run_query
 
     schemaless_reads = [node for node in reads_of(plan.root) if node not in plan.scans]
-    spare_bytes = SMALL_BYTES_MAX - scanned_bytes(plan)  # The budget that is left for the sources without a schema.
+    # The budget that is left for the sources without a schema.
+    spare_bytes = SMALL_BYTES_MAX - scanned_bytes(plan)
     if spare_bytes < 0 or looks_large(schemaless_reads):
         return _run(job, options)
-    if not schemaless_reads:  # The query will run in this process, where more tasks would only run in sequence.
+
+    if not schemaless_reads:
+        # The query will run in this process, where more tasks would only run in sequence.
         options = {"mappers": 1, **options, "slots": 1}
     return run_query(job, _run_options(job, options), lambda inputs: schemaless_bytes(job, inputs) <= spare_bytes)
 
 
 def _run(job: Job, options: dict[str, Any]) -> JobResult:
-    from jobrunner.client.launch.run import run_from_python  # Lazy, because workers import this module too.
+    # Lazy, because workers import this module too.
+    from jobrunner.client.launch.run import run_from_python
 
     return run_from_python(job, _run_options(job, options))
 
 
 def _run_options(job: Job, options: dict[str, Any]) -> RunOptions:
     if options.get("reducers") and not (graph_of(job).has_reduce or graph_of(job).logical_plan):
-        del options["reducers"]  # The caller cannot know whether the query has a reduce stage.
+        # The caller cannot know whether the query has a reduce stage.
+        del options["reducers"]
     return select_options(RunOptions, options)
 
 

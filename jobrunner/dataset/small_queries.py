@@ -100,7 +100,8 @@ def schemaless_bytes(job: Job, inputs: Iterable[PlannedInput]) -> int:
 
 
 def _input_bytes(planned: PlannedInput) -> int:
-    if not isinstance(planned, InputFile):  # A split that carries its own data, in a large blob if `is_stored`.
+    if not isinstance(planned, InputFile):
+        # A split that carries its own data, in a large blob if `is_stored`.
         return _TOO_LARGE_BYTES if planned.is_stored else len(planned.data) + planned.data_bytes
     if planned.bytes == UNSIZED:
         return _TOO_LARGE_BYTES

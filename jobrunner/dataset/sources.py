@@ -397,7 +397,8 @@ def from_items(items: Iterable[T]) -> Dataset[T]:
         [0, 1, 2]
     """
     if isinstance(items, list):
-        items = items.copy()  # The caller may refill the list before the job runs.
+        # The caller may refill the list before the job runs.
+        items = items.copy()
     return new_dataset(ReadNode(call_site("from_items"), (), Input.from_items(items)))
 
 

@@ -230,7 +230,8 @@ def key_types(spec: JoinSpec, left: RowSchema, right: RowSchema) -> list[pa.Data
     common_types: list[pa.DataType | None] = []
     for left_field, right_field in zip(spec.left.fields, spec.right.fields, strict=True):
         side_types = [type_of(left_field, left), type_of(right_field, right)]
-        if side_types[0] != side_types[1]:  # Only the values of categoricals are matched.
+        # Only the values of categoricals are matched.
+        if side_types[0] != side_types[1]:
             side_types = list(map(arrow_types.value_type, side_types))
         try:
             data_type = arrow_types.wider_type(*side_types)

@@ -62,6 +62,7 @@ def literal_value(value: Any) -> object:
         raise SpecError(f"the constant {value!r} is not finite; use a float instead")
     if isinstance(value, time) and value.tzinfo is not None:
         raise SpecError(f"the constant {value!r} must be a time of day without a zone")
+
     if type(value) in _CONSTANT_TYPES:
         return value
     if isinstance(value, list | tuple):
@@ -70,6 +71,7 @@ def literal_value(value: Any) -> object:
         return literal_value(value.value)
     if isinstance(value, UUID):
         return str(value)
+
     library = type(value).__module__.partition(".")[0]
     try:
         if library == "numpy" and isinstance(value, arrow.NUMPY):
@@ -78,6 +80,7 @@ def literal_value(value: Any) -> object:
             return literal_value(arrow.python_values(pa.repeat(value, 1))[0])
     except arrow.NoPythonValue as error:
         raise SpecError(f"cannot use the constant {value!r:.200}: {error}") from None
+
     if library == "pandas":
         if type(value).__name__ in ("NaTType", "NAType"):
             return None
@@ -85,6 +88,7 @@ def literal_value(value: Any) -> object:
             return datetime.combine(value.date(), value.timetz())
         if isinstance(value, timedelta) and not getattr(value, "nanoseconds", 0):
             return timedelta(value.days, value.seconds, value.microseconds)
+
     allowed = "None, a bool, number, Decimal, string, bytes, date, time, datetime or timedelta, or a list of those"
     raise SpecError(f"{value!r:.200} of type {type(value).__name__} cannot be a constant; use {allowed}")
 

@@ -53,11 +53,12 @@ _PLACES_MAX = 400  # More decimal places than any float or decimal has.
 
 def calculate(symbol: str, left: Operand, right: Operand) -> Operand:
     """Apply an arithmetic operator, such as "+" or "//"."""
-    families = {family(left.type), family(right.type)}  # A family is a kind of type, such as all integer types.
+    families = {family(left.type), family(right.type)}
     if Family.NULL in families:
         if symbol == "/" and families <= _NUMBERS_AND_BOOL | {Family.NULL}:
             return pa.nulls(max(len(left), len(right)), pa.float64())
         return pa.nulls(max(len(left), len(right)))
+
     if families <= _NUMBERS_AND_BOOL:
         if symbol == "**":
             return _power(left, right)
@@ -65,6 +66,7 @@ def calculate(symbol: str, left: Operand, right: Operand) -> Operand:
             return _calculate_floats(symbol, left, right)
         if symbol == "/":
             return _quotient(to_exact(left), to_exact(right))
+
         scales = [scale_of(left.type), scale_of(right.type)]
         scale_max = max(_PRODUCT_SCALE_MAX, *scales)
         drops_places = symbol == "*" and sum(scales) > scale_max
@@ -72,6 +74,7 @@ def calculate(symbol: str, left: Operand, right: Operand) -> Operand:
             with suppress(pa.ArrowInvalid):  # Some result might need more than 38 digits.
                 return _calculate_wide(symbol, left, right)
         return _as_decimal_or_int64(_calculate_exactly(symbol, to_exact(left), to_exact(right)), families, scale_max)
+
     if families == {Family.TEXT} and symbol == "+":
         return _concatenate(as_array(left), as_array(right))
     if Family.TEXT in families:
@@ -101,7 +104,8 @@ def _nonzero_divisors(divisors: Numbers, valid: Mask | None) -> Numbers:
 def _calculate_exactly(symbol: str, left: ScaledIntegers, right: ScaledIntegers) -> ScaledIntegers:
     valid = _valid_in_both(left, right)
     if symbol == "*":
-        bound = left.bound * right.bound  # A limit on the units. `units_up_to` picks a dtype that can hold it.
+        # A limit on the units. `units_up_to` picks a dtype that can hold it.
+        bound = left.bound * right.bound
         return ScaledIntegers(left.units_up_to(bound) * right.units, left.scale + right.scale, bound, valid)
     left, right = to_common_scale(left, right)
     if symbol == "//":
@@ -181,7 +185,8 @@ def _power(base: Operand, exponent: Operand) -> Operand:
     exponents, exponents_valid = floats_of(exponent)
     valid = both_valid(bases_valid, exponents_valid, max(len(base), len(exponent)))
     arguments = broadcast(array_of(bases, pa.float64()), array_of(exponents, pa.float64()))
-    powers = stored(pc.power(*arguments), np.float64)  # Use Arrow, because NumPy's last digit depends on the CPU.
+    # Use Arrow, because NumPy's last digit depends on the CPU.
+    powers = stored(pc.power(*arguments), np.float64)
     is_undefined = np.isfinite(bases) & np.isfinite(exponents) & ~np.isfinite(powers)
     fail_where(is_undefined, valid, "the power is not a finite real number")
     return array_of(powers, pa.float64(), valid)
@@ -222,14 +227,17 @@ def _calculate_times(symbol: str, left: Operand, right: Operand) -> Operand:
     right_family = family(right.type)
     families = {left_family, right_family}
     unit = common_unit(left.type, right.type)
+
     if symbol == "+" and left_family is Family.DURATION and right_family in MOMENTS:
         return _calculate_times(symbol, right, left)
-    if symbol == "*" and left_family in EXACT and right_family is Family.DURATION:  # EXACT: integers and decimals.
+    if symbol == "*" and left_family in EXACT and right_family is Family.DURATION:
         return _calculate_times(symbol, right, left)
+
     if symbol in ("+", "-") and left_family in MOMENTS and right_family is Family.DURATION:
         return _shift(symbol, left, right, unit)
     if symbol == "-" and (families <= WALL_CLOCK or families == {Family.INSTANT}):  # Neither or both have a zone.
         return exact_array(_calculate_exactly("-", ticks_of(left, unit), ticks_of(right, unit)), pa.duration(unit))
+
     if families == {Family.DURATION} and symbol not in ("*", "**"):
         if symbol == "/":
             return _quotient(ticks_of(left, unit), ticks_of(right, unit))
@@ -237,8 +245,10 @@ def _calculate_times(symbol: str, left: Operand, right: Operand) -> Operand:
         if symbol == "//":
             return exact_array(result, pa.int64())
         return exact_array(result, pa.duration(unit))
+
     if left_family is Family.DURATION and right_family in EXACT and symbol in ("*", "/", "//"):
         return exact_array(_scale_duration(symbol, ticks_of(left, unit), to_exact(right)), pa.duration(unit))
+
     if symbol == "-" and families <= MOMENTS:
         raise Mismatch("only one operand has a time zone; cast() one to the type of the other")
     if families & (MOMENTS | {Family.DURATION}):
@@ -350,6 +360,7 @@ def _round_floats(floats: Numbers, valid: Mask | None, places: int) -> Numbers:
         if places == 0:
             rounded = np.rint(floats)
             return rounded
+
         if 0 < places <= FLOAT_SCALE_MAX:
             factor = float(10**places)
             scaled = floats * factor
@@ -360,6 +371,7 @@ def _round_floats(floats: Numbers, valid: Mask | None, places: int) -> Numbers:
         else:
             rounded = floats.copy()
             is_certain = ~np.isfinite(floats)
+
     if valid is not None:
         is_certain |= ~valid
     for row in np.flatnonzero(~is_certain).tolist():

@@ -19,13 +19,13 @@ from jobrunner.data.columns.arrow import (
     number_column,
     numbers_of,
     python_values,
-    stored,  # Views the raw value buffer of an array in NumPy.
+    stored,
     text_column,
     validity,
 )
 from jobrunner.data.columns.conversion import first_failure, in_plain_layout
 from jobrunner.data.columns.types import ColumnTypeError
-from jobrunner.dataset.expressions.errors import Mismatch, NoResult  # Errors for a wrong type, and for a failing row.
+from jobrunner.dataset.expressions.errors import Mismatch, NoResult
 from jobrunner.support.system.fallback_time import fallback_time
 from jobrunner.support.system.imports import pc
 
@@ -49,10 +49,12 @@ def to_plain(array: pa.Array) -> pa.Array:
         if data_type.extension_name == "arrow.bool8":
             return array.storage.cast(pa.bool_())
         return to_plain(array.storage)
+
     if pa.types.is_dictionary(data_type):
         return to_plain(array.dictionary).take(array.indices)
     if pa.types.is_run_end_encoded(data_type):
         return to_plain(pc.run_end_decode(array))
+
     if pa.types.is_floating(data_type) and data_type.bit_width < 64:
         with np.errstate(invalid="ignore"):
             return array_of(stored(array, f"f{data_type.byte_width}").astype(np.float64), pa.float64(), validity(array))
@@ -66,7 +68,8 @@ def to_plain(array: pa.Array) -> pa.Array:
 
 
 def take_rows(array: pa.Array, rows: Numbers) -> pa.Array:
-    if len(array) == 1:  # A single value stands for all rows.
+    # A single value stands for all rows.
+    if len(array) == 1:
         return array.slice(0, min(1, len(rows)))
     return in_plain_layout(array).take(number_column(rows))
 
@@ -136,7 +139,8 @@ def convert_rows(convert: Callable[[Any], Any], values: pa.Array | list[object])
     except _CONVERSION_ERRORS as error:
         reason = str(error)
     try:
-        convert(values[:0])  # If even an empty input fails, the type is at fault, and not a row.
+        # If even an empty input fails, the type is at fault, and not a row.
+        convert(values[:0])
     except _CONVERSION_ERRORS as error:
         raise Mismatch(str(error)) from None
     row = first_failure(len(values), lambda start, end: convert(values[start:end]))
@@ -185,7 +189,8 @@ def map_distinct(array: pa.Array, convert: Callable[[Any], object], dtype: npt.D
 
     Raises NoResult for the first row for which the function raises ValueError or OverflowError.
     """
-    encoded = array.dictionary_encode()  # The dictionary is in order of first occurrence.
+    # The dictionary is in order of first occurrence.
+    encoded = array.dictionary_encode()
     indices = stored(encoded.indices, np.int32)
     valid = validity(array)
     if valid is not None:

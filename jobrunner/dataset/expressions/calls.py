@@ -35,14 +35,17 @@ def call_for_rows(function: UserFunction, columns: Sequence[pa.Array], length: i
         calls: Iterator[object] = map(function.call, *arguments)
     else:
         calls = starmap(function.call, repeat((), length))
+
     # Copy nested results, because the function may reuse one mutable object.
     if data_type.num_fields or isinstance(data_type, pa.BaseExtensionType):
         calls = map(copy_if_mutable, calls)
+
     results: list[object] = []
     try:
         FunctionTimer(function.label).call(_collect, calls, results, length)
     except Exception as error:
         raise NoResult(len(results), f"the function raised {type(error).__name__}: {error}") from error
+
     try:
         array: pa.Array = convert_rows(partial(_result_column, data_type), results)
     except NoResult as failure:
@@ -90,7 +93,8 @@ def _collect(calls: Iterator[object], results: list[object], length: int) -> Non
         expected_count = min(len(results) + calls_per_report, length)
         started = time.monotonic()
         results.extend(islice(calls, calls_per_report))
-        if len(results) < expected_count:  # `extend` has mistaken a StopIteration for the end of `calls`.
+        if len(results) < expected_count:
+            # `extend` has mistaken a StopIteration for the end of `calls`.
             raise RuntimeError("the function raised StopIteration")
         if time.monotonic() - started < _REPORT_INTERVAL_S:
             calls_per_report = min(2 * calls_per_report, _CALLS_PER_REPORT_MAX)

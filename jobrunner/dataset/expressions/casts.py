@@ -72,14 +72,17 @@ def cast(array: pa.Array, *, type: pa.DataType, strict: bool = True) -> pa.Array
     """Cast an array that has no dictionary or other encoding. Unless `strict`, a value that fails becomes null."""
     if not strict:
         return _cast_or_null(array, type)
+
     source = family(array.type)
     target = family(type)
     if array.type == type:
         return array
     if pa.types.is_timestamp(type) and type.tz:
-        zone_named(type.tz)  # Arrow accepts any name, and would write a misspelled one to the output.
+        # Arrow accepts any name, and would write a misspelled one to the output.
+        zone_named(type.tz)
     if source is Family.NULL:
         return pa.nulls(len(array), type)
+
     if pa.types.is_dictionary(type):
         array = cast(array, type=type.value_type)
     elif target is Family.TEXT and source not in _NESTED_FAMILIES:
@@ -90,6 +93,7 @@ def cast(array: pa.Array, *, type: pa.DataType, strict: bool = True) -> pa.Array
         return _convert_numbers(array, type)
     elif source in TEMPORAL or target in TEMPORAL:
         return _convert_times(array, type)
+
     converted: pa.Array = convert_rows(partial(conform, target=type), array)
     return converted
 
@@ -207,14 +211,17 @@ def _from_text(strings: pa.Array, data_type: pa.DataType) -> pa.Array:
             has_digits = to_exact(pc.match_substring_regex(strings, r"\d")).units == 1
             fail_where(is_infinite & has_digits, valid, f"the value is too large for a {data_type}")
         return _to_floats(floats, data_type)
+
     if target is Family.DATE:
         return cast(to_date(strings, format=None), type=data_type)
     if target in MOMENTS:
         return parse_timestamps(strings, data_type)
+
     if target is Family.TIME:
         moments = concatenated_texts("1970-01-01 ", full_matches(strings, ISO_TIME).cast(pa.string()))
         nanoseconds = with_python_rest(to_exact(moments.cast(pa.timestamp("ns"))), strings, _nanoseconds_of_day)
         return as_array(exact_array(convert_ticks(nanoseconds, source_ns=1, target_ns=tick_ns(data_type)), data_type))
+
     if target is Family.BYTES:
         strings = strings.cast(pa.large_binary())
     elif target is not Family.BOOL:

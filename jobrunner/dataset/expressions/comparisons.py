@@ -48,7 +48,7 @@ def _check_comparable(families: set[Family]) -> None:
         raise Mismatch("nested values cannot be compared; use .struct.field(), .list.len() or jr.apply()")
     if len(families) == 1 or families <= NUMBERS or families <= WALL_CLOCK:  # Dates and timestamps without a zone.
         return
-    if families == {Family.DATE, Family.INSTANT}:  # An instant is a timestamp with a time zone.
+    if families == {Family.DATE, Family.INSTANT}:
         raise Mismatch("a date has no time zone; compare it with .dt.date() of the timestamp")
     if families <= MOMENTS:  # Dates and all timestamps.
         raise Mismatch("only one side has a time zone; give a datetime a tzinfo or none, or cast() a column")
@@ -68,18 +68,22 @@ def compare(symbol: str, left: pa.Array, right: pa.Array) -> pa.Array:
         _check_comparable(families)
     if left.null_count == len(left) or right.null_count == len(right):
         return pa.nulls(length, pa.bool_())
+
     if families == {Family.BOOL}:
         return _compare_directly(symbol, left.cast(pa.int8()), right.cast(pa.int8()))
     if left.type == right.type or not families & _INTEGER_BACKED:
         return _compare_directly(symbol, left, right)
+
     if len(right) == 1:
         return _compare_with_constant(symbol, left, _exact_value(right))
     if len(left) == 1:
         return _compare_with_constant(_MIRRORED[symbol], right, _exact_value(left))
+
     if family(left.type) is Family.FLOAT:
         return _compare_with_floats(_MIRRORED[symbol], right, left)
     if family(right.type) is Family.FLOAT:
         return _compare_with_floats(symbol, left, right)
+
     if families <= TEMPORAL:
         finest_ns = min(tick_ns(left.type), tick_ns(right.type))
         first = to_exact(left).times(tick_ns(left.type) // finest_ns)
@@ -96,7 +100,9 @@ def _compare_directly(symbol: str, left: pa.Array, right: pa.Array) -> pa.Array:
     if family(left.type) is Family.DECIMAL and left.type.precision <= WORD_DIGITS:
         results = _OPERATORS[symbol](decimal_words(left)[:, 0], decimal_words(right)[:, 0])
         return array_of(results, pa.bool_(), both_valid(validity(left), validity(right), len(results)))
-    if scale_of(left.type) < 0:  # Arrow refuses negative scales. Both sides have the same scale, so drop it.
+
+    # Arrow refuses negative scales. Both sides have the same scale, so drop it.
+    if scale_of(left.type) < 0:
         unscaled = pa.decimal256(left.type.precision)
         if pa.types.is_decimal128(left.type):
             unscaled = pa.decimal128(left.type.precision)
@@ -134,7 +140,8 @@ def _constant_result(result: bool, column: pa.Array) -> pa.Array:
 def _compare_with_constant(symbol: str, column: pa.Array, number: Fraction | float) -> pa.Array:
     """Compare a column with a constant. The constant is rounded down to the column's type, to avoid a cast."""
     constant, is_exact = _rounded_down(number, column.type)
-    if constant is None:  # The number is out of range, so every value compares with it as 0 does.
+    if constant is None:
+        # The number is out of range, so every value compares with it as 0 does.
         return _constant_result(_OPERATORS[symbol](0, number), column)
     if is_exact:
         return _compare_directly(symbol, column, constant)
@@ -162,7 +169,7 @@ def _rounded_down(number: Fraction | float, data_type: pa.DataType) -> tuple[pa.
 
 def _compare_with_floats(symbol: str, exact: pa.Array, floats: pa.Array) -> pa.Array:
     """Compare integers or decimals with floats. Rounding keeps the order, so only ties need an exact check."""
-    numbers = to_exact(exact)  # The values are `units / 10**scale`, where `abs(units)` is at most `bound`.
+    numbers = to_exact(exact)
     nearest = nearest_floats(numbers)
     float_values = stored(floats, np.float64)
     with np.errstate(invalid="ignore"):
@@ -220,7 +227,8 @@ def make_value_set(constants: Sequence[object], data_type: pa.DataType) -> Value
     if column_family is Family.FLOAT:
         floats = [float(number) for number in numbers if float(number) == number]  # This also drops NaN.
         if 0.0 in floats:
-            floats.append(-0.0)  # Arrow compares bit patterns, so 0.0 would not match -0.0.
+            # Arrow compares bit patterns, so 0.0 would not match -0.0.
+            floats.append(-0.0)
         return ValueSet(array_of(np.array(floats, np.float64), data_type), has_null)
     unit = _unit(data_type)
     units = [number / unit for number in numbers if isinstance(number, Fraction)]

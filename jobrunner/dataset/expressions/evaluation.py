@@ -147,7 +147,9 @@ class Evaluator:
             signature = ("lit", repr(node.value))
         else:
             signature = str(node)
-        if isinstance(node, FunctionCall):  # Two calls of a function may have different results.
+
+        # Two calls of a function may have different results.
+        if isinstance(node, FunctionCall):
             signature = id(node)
         if signature not in self._signatures:
             self._signatures[signature] = len(self._signatures)
@@ -165,7 +167,9 @@ class Evaluator:
             return self._evaluate_all(rows)
         except RowError as error:
             first_error = error
-        while first_error.row and first_error.__cause__ is None:  # A later operation may fail on an earlier row.
+
+        # A later operation may fail on an earlier row.
+        while first_error.row and first_error.__cause__ is None:
             try:
                 self._evaluate_all(rows.subset(np.arange(first_error.row)))
                 break
@@ -253,7 +257,9 @@ class Evaluator:
                 self._constants[key] = constant_array(value)
             except Mismatch as error:
                 raise ExpressionError(str(error)) from None
-        return self._constants[key].slice(0, min(1, rows.length))  # A single value stands for all rows.
+
+        # A single value stands for all rows.
+        return self._constants[key].slice(0, min(1, rows.length))
 
     def _plain_operands(self, call: Call, inputs: list[Operand], rows: _RowSelection) -> list[Operand]:
         if check_type := FUNCTIONS[call.name].check_type:
@@ -323,6 +329,7 @@ class Evaluator:
             data_type = casts.branch_type(arrays)
         except Mismatch as error:
             raise type_error(call, arrays, error) from None
+
         parts = []
         sources = np.empty(rows.length, np.int64)  # For each row, its position in the concatenated parts.
         start = 0
@@ -335,9 +342,11 @@ class Evaluator:
                 raise _row_error(call, [array], rows.subset(positions), failure) from None
             if len(positions) == rows.length:
                 return part
+
             sources[positions] = np.arange(start, start + len(part))
             start += len(part)
             parts.append(part)
+
         return pa.concat_arrays(parts).take(number_column(sources))
 
     def _adapt_constants(self, branches: list[Case], rows: _RowSelection) -> list[pa.Array]:

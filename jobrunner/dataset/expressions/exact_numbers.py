@@ -139,7 +139,9 @@ def _decimal_units(array: pa.Array, valid: Mask | None) -> Numbers:
     low = np.ascontiguousarray(words[:, 0])
     if array.type.precision <= WORD_DIGITS:
         return low
-    is_wide = words[:, 1:] != (low >> 63)[:, None]  # The higher words are more than a sign extension.
+
+    # A value is wide if its higher words are more than a sign extension.
+    is_wide = words[:, 1:] != (low >> 63)[:, None]
     if valid is not None:
         is_wide &= valid[:, None]
     if not is_wide.any():
@@ -190,7 +192,8 @@ def array_of_units(units: Numbers, data_type: pa.DataType, valid: Mask | None = 
             words[:, position] = word.astype(np.uint64).view(np.int64)
     else:
         words[:, 0] = units
-        for position in range(1, words.shape[1]):  # Loop over the words, because NumPy is slow along a short axis.
+        # Loop over the words, because NumPy is slow along a short axis.
+        for position in range(1, words.shape[1]):
             np.right_shift(units, 63, out=words[:, position])
     return array_of(words, data_type, valid)
 
@@ -205,7 +208,8 @@ def nearest_floats(numbers: ScaledIntegers) -> Numbers:
         return numbers.units.astype(np.float64)
     divisor = 10**numbers.scale
     if numbers.bound <= FLOAT_INTEGER_MAX and numbers.scale <= FLOAT_SCALE_MAX:
-        return numbers.units.astype(np.float64) / float(divisor)  # Both operands are exact; only the quotient rounds.
+        # Both operands are exact; only the quotient rounds.
+        return numbers.units.astype(np.float64) / float(divisor)
     quotients: Numbers = numbers.units.astype(object) / divisor
     return quotients.astype(np.float64)
 

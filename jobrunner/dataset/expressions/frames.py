@@ -200,7 +200,8 @@ def _column(name: str, values: object, target: pa.DataType | None = None) -> pa.
     if isinstance(values, np.ndarray) and values.ndim == 1 and values.dtype.kind in "biufmM":  # Primitive dtypes.
         column = pa.array(values)
         if isinstance(column.type, pa.TimestampType) and isinstance(target, pa.TimestampType):
-            return column.view(pa.timestamp(column.type.unit, target.tz))  # NumPy times have no zone, and are in UTC.
+            # NumPy times have no zone, and are in UTC.
+            return column.view(pa.timestamp(column.type.unit, target.tz))
         return column
     if hasattr(values, "__arrow_c_stream__"):  # A chunked array, or a series.
         return pa.chunked_array(values).combine_chunks()

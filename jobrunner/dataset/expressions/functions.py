@@ -169,7 +169,9 @@ def _struct_field(invocation: Invocation, array: pa.Array, *, field: str) -> pa.
                 message = f"{invocation.call}: no value has the field {field!r}"
                 fail_provisionally(key, message, f"; {suggest_names(field, names)}")
                 return pa.nulls(len(array))
-            dismiss(key)  # The field exists, so cancel the error that any task reports for other batches.
+
+            # The field exists, so cancel the error that any task reports for other batches.
+            dismiss(key)
         except OutsideTask:
             pass
     if names.count(field) != 1:

@@ -23,10 +23,11 @@ def stable_hash(array: pa.Array, *, seed: int) -> pa.Array:
 
 def _canonical_bytes(array: pa.Array) -> list[bytes | None]:
     """Return bytes that are equal for equal values, whatever the width, unit or encoding of their type."""
-    array = to_plain(array)  # Decodes dictionaries and extension types, and widens floats to float64.
+    array = to_plain(array)
     if array.null_count:
         non_null = iter(_canonical_bytes(array.drop_null()))
         return [next(non_null) if is_valid else None for is_valid in array.is_valid().to_pylist()]
+
     type_family = family(array.type)
     if type_family in (Family.TEXT, Family.BYTES, Family.NULL):
         return python_values(array.cast(pa.large_binary()))
@@ -39,6 +40,7 @@ def _canonical_bytes(array: pa.Array) -> list[bytes | None]:
     if type_family is Family.LIST:
         items = iter(_canonical_bytes(array.flatten()))
         return [b"%a" % list(islice(items, length)) for length in python_values(array.value_lengths())]
+
     if type_family is not Family.STRUCT:
         raise Mismatch("values of this type have no stable hash; convert them with jr.apply() first")
     fields = sorted((field.name, _canonical_bytes(array.field(field.name))) for field in array.type)

@@ -67,7 +67,7 @@ def parse_timestamps(strings: pa.Array, data_type: pa.TimestampType, format: str
         zone_named(data_type.tz)  # Raises Mismatch for an unknown zone.
     ticks, source_ns, is_local = _parse(strings, format, allows_offsets=bool(data_type.tz))
     if data_type.tz and is_local.any():
-        per_second = SECOND_NS // source_ns  # `ticks.units` are the integer times, at most `ticks.bound` in magnitude.
+        per_second = SECOND_NS // source_ns
         offsets = unique_offsets(ticks.units // per_second, is_local, zone_named(data_type.tz))
         shifts = np.where(is_local, offsets * per_second, 0)
         ticks = scaled_integers(ticks.units_up_to(ticks.bound + DAY_NS) - shifts, 0, ticks.valid)
@@ -161,6 +161,7 @@ def _tokens(format: str) -> tuple[str, ...]:
             )
         if directives.count(directive) > 1:
             raise Mismatch(f"the format has {directive} twice; %m is the month, and %M the minute")
+
     present = set(directives)
     if not present & {"%Y", "%y", "%G"}:
         raise Mismatch("the format has no year; add %Y")

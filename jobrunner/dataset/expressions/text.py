@@ -68,7 +68,8 @@ def _escaped(text: str) -> str:
 
 def contains(array: pa.Array, *, pattern: str, literal: bool) -> pa.Array:
     if literal:
-        pattern = _escaped(pattern)  # RE2 is faster than Arrow's own search.
+        # RE2 is faster than Arrow's own search.
+        pattern = _escaped(pattern)
     _check_pattern(pattern)
     return pc.match_substring_regex(as_text(array), pattern)
 

@@ -95,7 +95,7 @@ def _seconds(ticks: ScaledIntegers, data_type: pa.DataType) -> Numbers:
 
 def local_ticks(array: pa.Array) -> ScaledIntegers:
     ticks = to_exact(array)
-    if family(array.type) is not Family.INSTANT or array.type.tz == "UTC":  # An instant is a timestamp with a zone.
+    if family(array.type) is not Family.INSTANT or array.type.tz == "UTC":
         return ticks
     offsets = utc_offsets(_seconds(ticks, array.type), zone_named(array.type.tz))
     return _add_seconds(ticks, offsets, array.type)
@@ -193,6 +193,7 @@ def truncate(array: pa.Array, *, every: str) -> pa.Array:
         raise Mismatch(f'the period must be a number and one unit, as in "15m"; the units are {units}')
     if family(array.type) is Family.NULL:
         return array
+
     count = int(period[1])
     unit = period[2]
     data_type = as_dates_or_timestamps(array).type
@@ -201,16 +202,20 @@ def truncate(array: pa.Array, *, every: str) -> pa.Array:
         starts = _month_starts(local, data_type, count * _PERIOD_MONTHS[unit])
     else:
         starts = _period_starts(local, data_type, count, unit)
+
     if family(data_type) is Family.INSTANT and data_type.tz != "UTC":
         zone = zone_named(data_type.tz)
         start_seconds = _seconds(starts, data_type)
-        offsets = first_offsets(start_seconds, zone)  # A local time that occurs twice means its first occurrence.
+        # A local time that occurs twice means its first occurrence.
+        offsets = first_offsets(start_seconds, zone)
+
         # When clocks are set back, an hour occurs twice. For units below a day, keep the input's offset if it applies.
         if unit not in ("d", "w", *_PERIOD_MONTHS):
             input_offsets = utc_offsets(_seconds(to_exact(array), data_type), zone)
             keeps_offset = utc_offsets(start_seconds - input_offsets, zone) == input_offsets
             offsets = np.where(keeps_offset, input_offsets, offsets)
         starts = _add_seconds(starts, -offsets, data_type)
+
     return as_array(exact_array(starts, data_type))
 
 

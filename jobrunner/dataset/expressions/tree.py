@@ -122,7 +122,8 @@ class Expression(msgspec.Struct, frozen=True, eq=False):
         if isinstance(other, str | bytes | Expression) or not isinstance(other, Iterable):
             raise SpecError(f"is_in() takes a list or a set of constants, not {other!r:.200}")
         values = [literal_value(value) for value in other]
-        if isinstance(other, set | frozenset):  # The order of a set differs between processes.
+        # The order of a set differs between processes.
+        if isinstance(other, set | frozenset):
             values.sort(key=repr)
         return Call("is_in", (self,), {"other": tuple(values)})
 
@@ -486,7 +487,8 @@ class Call(Expression, frozen=True, eq=False):
         parts: list[str] = []
         stack: list[_Piece] = [self]
         while stack:
-            if len(parts) == _SHOWN_PIECES_MAX:  # Each reuse of a subexpression may double the text.
+            # Each reuse of a subexpression may double the text.
+            if len(parts) == _SHOWN_PIECES_MAX:
                 return f"{''.join(parts)} ..."
             piece = stack.pop()
             if isinstance(piece, Call):
@@ -509,6 +511,7 @@ class Call(Expression, frozen=True, eq=False):
         if self.name == "struct":
             fields = zip(self.options["names"], self.operands, strict=True)
             return _shown_call("struct", ([name, "=", operand] for name, operand in fields))
+
         arguments = [_shown_value(operand) for operand in self.operands[1:]]
         for position, (name, value) in enumerate(self.options.items()):
             if value is None or (name == "literal" and not value):
@@ -582,7 +585,8 @@ class CaseExpression(Call, frozen=True, eq=False):
         return CaseExpression("when", (*self._open_cases("otherwise"), column_or_value(statement)))
 
     def _open_cases(self, method: str) -> tuple[Expression, ...]:
-        if len(self.operands) % 2:  # An unpaired last operand is the value of `otherwise`.
+        # An unpaired last operand is the value of `otherwise`.
+        if len(self.operands) % 2:
             raise SpecError(f"{self}: {method}() cannot follow otherwise()")
         return self.operands
 

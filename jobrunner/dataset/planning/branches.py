@@ -212,7 +212,8 @@ class Stages:
         operations = dict[str, str]()
         for stage in reversed(graph.stages):
             calls = self._calls.get(stage.name, ())
-            main_calls = [call for call in calls if not call.step]  # `step` is set only for a helper.
+            # `step` is set only for a helper.
+            main_calls = [call for call in calls if not call.step]
             if main_calls or stage.name not in operations:
                 operations[stage.name] = _operation_name(main_calls or calls)
             operations.update(dict.fromkeys((*stage.parents, *stage.broadcasts), operations[stage.name]))
@@ -237,6 +238,7 @@ class Stages:
         broadcasts = branch.broadcasts
         gives = branch.operators[-1].gives
         assert gives != "chunks"
+
         operators = branch.operators
         last_limit = max((position for position, operator in enumerate(operators) if operator.stops_early), default=0)
         # Operators before a limit start with small batches, because the limit may need only a few records.
@@ -244,7 +246,9 @@ class Stages:
         if branch.text_columns:
             from jobrunner.dataset.tables.dictionaries import with_late_decoding
 
-            operators = with_late_decoding(operators, branch.text_columns)  # Keep dictionary encoding where possible.
+            # Keep dictionary encoding where possible.
+            operators = with_late_decoding(operators, branch.text_columns)
+
         function = Fused(_with_merged_projections(operators), _input_form(branch), gives, branch.steps)
         if branch.source is not None:
             assert branch.read is not None
@@ -262,6 +266,7 @@ class Stages:
                 broadcasts=broadcasts,
                 label=label,
             )
+
         shuffle = branch.shuffle
         if shuffle is None:
             return self.builder.map(name, function, *branch.parents, broadcasts=broadcasts, label=label)
@@ -314,7 +319,8 @@ class Stages:
         if only_loads and not branch.broadcasts:
             return branch
         load_branch = Branch(parents=(self.close(branch.ending_with(store)),), operators=(load,))
-        if load_branch.gives_batches:  # Field names are not sent along with batches, so keep the steps that track them.
+        # Field names are not sent along with batches, so keep the steps that track them.
+        if load_branch.gives_batches:
             return replace(load_branch, steps=branch.steps, tracks_fields=branch.tracks_fields)
         return load_branch.receiving_fields([branch])
 

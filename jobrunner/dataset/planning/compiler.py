@@ -79,15 +79,21 @@ def compile_plan(
         msgspec.structs.replace(plan, needs_result=sink != "count"), is_ordered=is_ordered or is_collected
     )
     stages = compiler.stages
-    result_schema = plan.result_schema()  # Called even for a count, because it rejects conflicting column metadata.
+
+    # Called even for a count, because it rejects conflicting column metadata.
+    result_schema = plan.result_schema()
     schema = result_schema if sink == "rows" else None
-    if schema is not None and plan.unparsed:  # Some CSV columns stay text until they are written.
+    # Some CSV columns stay text until they are written.
+    if schema is not None and plan.unparsed:
         schema = pa.schema([field.with_type(plan.unparsed.get(field.name, field.type)) for field in schema])
+
     format = output_format(format)
     destination = format.open_sink()
     is_table = destination.is_transactional
-    if schema is not None and is_table:  # Tables store their own schema metadata.
+    # Tables store their own schema metadata.
+    if schema is not None and is_table:
         schema = row_values.without_metadata(schema)
+
     rule = destination.merge_rule()
     if rule is not None:
         from jobrunner.dataset.planning.merging import add_merge_stages, check_new_columns  # Lazy: it imports pyarrow.
@@ -95,6 +101,7 @@ def compile_plan(
         check_new_columns(plan, rule, needs_column_names=destination.merges_itself)
     if destination.merges_itself:
         rule = None
+
     if rule is None:
         branches = _output_branches(compiler, parts, is_collected=is_collected)
     else:
@@ -104,10 +111,12 @@ def compile_plan(
         branches = with_known_types(branches, plan, existing=table_columns)
     if counts_rows:
         branches = [branch.then(RowCounter() if branch.gives_batches else RecordCounter()) for branch in branches]
+
     if rule is not None:
         if schema is not None:
             schema = rule.stored_schema(schema)
         branches = [add_merge_stages(stages, branches, rule, place=plan.root.call.place)]
+
     if sink != "rows" or format.is_text:
         branches = list(map(compiler.with_plain_values, branches))
     elif format.row_schema() is None and not is_table:
@@ -117,6 +126,7 @@ def compile_plan(
     for branch in branches:
         stage = stages.close(branch.then(_last_operator(sink, branch, all_give_batches=gives_batches)))
         stages.builder.write(stage, format=format, schema=schema)
+
     graph = stages.builder.build()
     graph = msgspec.structs.replace(graph, dataset_summary=summary(plan.root), operations=stages.operations(graph))
     check_loop_variables(graph.user_functions())
@@ -193,13 +203,16 @@ class Compiler:
         """Compile all nodes, and return the output's open branches. With `in_one_task`, one task does a final sort."""
         all_nodes = topological(self.plan.root)
         output = output_of(self.plan.root)
+
         # A KeySetNode is not a separate consumer: its keys are collected while its input is stored for the join.
         uses = Counter(source for node in all_nodes if node not in self._joins for source in node.inputs)
         before_limits = _nodes_before_limits(all_nodes)
         limits_to_spread = _limits_before_expensive_calls(all_nodes) - before_limits
         function_inputs = {source for node in all_nodes if node.functions for source in node.inputs}
+
         for node in all_nodes:
-            if node is self.plan.root and node is not output:  # `after_checks` compiles the root of a plan with checks.
+            # `after_checks` compiles the root of a plan with checks.
+            if node is self.plan.root and node is not output:
                 continue
             if node.functions:
                 self._compile_with_resources(node, is_before_limit=node in before_limits)
@@ -209,11 +222,13 @@ class Compiler:
                 self._set_branches(node, with_shared_sources(self._branches_of(node)))
             if node in limits_to_spread:
                 self._set_branches(node, [self.stages.gather(self._branches_of(node), is_even=True)])
+
             branches = self._branches_of(node)
             if uses[node] > 1 or any(branch.depth > FUSED_OPERATORS_MAX for branch in branches):
                 # Store the records for later stages. User functions on a source must still see their `task().split`.
                 with_splits = not node.inputs and node in function_inputs
                 self._set_branches(node, self.stages.shared(branches, with_splits=with_splits))
+
         if output in self._tables and self.plan.needs_result and needs_order:
             return self._table_planner.in_order(self._tables[output], in_one_task=in_one_task).branches
         return self._unordered(output)
@@ -277,10 +292,11 @@ class Compiler:
         if isinstance(node, nodes.ReadNode):
             self._read(node)
             return
+
         is_ordered = node in self._ordered
         tables = self._input_tables(node)
         result: TypedBranches | Branches
-        if isinstance(node, nodes.KeySetNode):  # A summary of one join side's keys, used to filter the other side.
+        if isinstance(node, nodes.KeySetNode):
             join = self._joins[node]
             side = self._input_tables(join)[node.side]
             result = [self._table_planner.key_set(node, join, side, is_ordered=join in self._ordered)]
@@ -297,6 +313,7 @@ class Compiler:
                 else:
                     inputs.append(self._branches[source])
             result = self._record_planner.compile(node, inputs, is_ordered=is_ordered)
+
         if self.plan.is_typed(node):
             self._tables[node] = self._table_planner.to_pruned_table(node, result)
         else:

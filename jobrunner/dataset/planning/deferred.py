@@ -77,6 +77,7 @@ class DeferredPlan:
         function = _UncompiledFunction(
             tuple(user_function for node in topological(self._root) for user_function in node.functions)
         )
+
         stages = list[Stage]()
         output_reads = reads_of(output_of(self._root))  # Excludes sources that only `checks=` read.
         for node in reads_of(self._root):
@@ -90,6 +91,7 @@ class DeferredPlan:
             if node.source.incremental:
                 source = replace(source, incremental=IncrementalOptions(node.source.on_changed))
             stages.append(Stage(f"source-{len(stages) + 1}", StageFunctions(function), sources=(source,)))
+
         format = output_format(format)
         if self._root is not output_of(self._root) and isinstance(format, LakehouseFormat):
             format = with_hints(format, checked_columns=checked_columns(self._root))
@@ -111,7 +113,8 @@ class DeferredPlan:
     def with_wanted_files(self, graph: JobGraph, settings: Settings, *, per_run: bool) -> JobGraph:
         """Drop new files in partition directories that filters exclude. Raises SpecError if rows could be missed."""
         root = self._with_submitted_sources(graph)
-        refuse_limits(output_of(root))  # The rest of a partly read file would never be loaded.
+        # The rest of a partly read file would never be loaded.
+        refuse_limits(output_of(root))
         refuse_joins(root)
         if not per_run:
             refuse_dependence_on_runs(output_of(root), graph.output_format.open_sink().merge_rule())
@@ -140,11 +143,13 @@ class DeferredPlan:
         if settings and graph.is_incremental:
             root = _with_copies_for_checks(_with_seeds_of_run(root), settings)
             root = with_reads(root, lambda node: _without_header_only_files(node, settings))
+
         format = graph.output_format
         if output is None:
             plan = resolve(root, settings, tolerated=UnreadableSourceError)
         else:
             plan = resolve_for_destination(root, output, format, settings)
+
         sink: Sink = "rows"
         if type(format) in (Text, Lines):
             sink = "lines"

@@ -76,10 +76,12 @@ def resolve_for_destination(root: Node, url: str, table: OutputFormat, settings:
     types_to_parse = {
         name: data_type for name, data_type in types.items() if data_type != pa.string() and name != delete_if
     }
-    if delete_if is not None:  # A merge's deletion flag. It has no inferred type if a load deletes nothing.
+    # A merge's deletion flag has no inferred type if a load deletes nothing.
+    if delete_if is not None:
         types[delete_if] = pa.bool_()
     root = _with_expected_columns(root, sink, types, settings)
-    if sink.row_policy():  # The table's `on_error` applies only to values that the writer parses.
+    # The table's `on_error` applies only to values that the writer parses.
+    if sink.row_policy():
         return _plan_parsing_in_writer(root, types_to_parse, types, settings) or resolve(root, settings)
     plan = resolve(root, settings)
     if sink.parses_text or not any(map(_infers_csv_types, reads_of(output_of(root)))):
@@ -103,14 +105,16 @@ def _with_expected_columns(
     root: Node, sink: DataSink, types: dict[str, pa.DataType], settings: Settings | None
 ) -> Node:
     """Return a copy of a plan in which each source knows its columns' types in the table, and which may be absent."""
-    output = output_of(root)  # The plan without its `checks=`, which must not change the types that are written.
+    # The plan without its `checks=`, which must not change the types that are written.
+    output = output_of(root)
     rule = sink.merge_rule()
     sequence_by = (rule.sequence_by if rule else None) or ""
     is_text_sequence = sequence_by in types and types[sequence_by] == pa.string()
     sequence_names = _sequence_columns(output, sequence_by, is_text=is_text_sequence)
     targets = _carried_types(output, types)
     referenced_names = _referenced_columns(root, merged_columns(rule), settings)
-    table_names = _with_earlier_names(root, set(types))  # The table's columns, also as named before any renaming.
+    # The table's columns, also as named before any renaming.
+    table_names = _with_earlier_names(root, set(types))
 
     @cache
     def deciding(*, is_json: bool) -> dict[Node, set[str]]:
@@ -124,7 +128,8 @@ def _with_expected_columns(
         expected = replace(
             node.expected or ExpectedColumns(),
             types=targets[node],
-            is_lenient=sink.parses_text,  # Accept text such as "007" as a number.
+            # Accept text such as "007" as a number.
+            is_lenient=sink.parses_text,
             sequences=frozenset(sequence_names.get(node, ())),
         )
         if node.incremental:
@@ -202,7 +207,9 @@ def _plan_parsing_in_writer(
     """Return a plan that leaves these CSV columns as text until they are written, or None if that is not possible."""
     if not types_to_parse:
         return None
-    with suppress(SpecError):  # An unparsed column may conflict with its type in another source.
+
+    # An unparsed column may conflict with its type in another source.
+    with suppress(SpecError):
         plan = _with_unparsed_columns(root, types_to_parse, settings)
         if plan and _has_same_new_columns(plan, root, table_types, settings):
             return plan
@@ -259,7 +266,8 @@ def _json_with_expected(node: nodes.ReadNode, format: JsonLines, expected: Expec
     for name in expected.sequences.difference(format.types):
         files = new_files or local_files(node.source, node.incremental)
         path_values = arrow.text_column([file_columns(file).get(name) for file in files if not file.partition_types])
-        expected.choose_type(name, path_values, pa.string(), is_lenient=True)  # Raises if they sort wrongly as text.
+        # This raises an error if the values sort wrongly as text.
+        expected.choose_type(name, path_values, pa.string(), is_lenient=True)
     path_types = {name: value_texts.type_name(data_type) for name, data_type in expected.types.items()}
     return with_hints(format, path_types=path_types)
 

@@ -86,7 +86,8 @@ class FieldTracker:
     def before(self, edge: PlanEdge, branch: Branch) -> Branch:
         """Extend a branch of a node's input so that it notes its field names, if the node may drop records."""
         node, source = edge.node, edge.source
-        if self._plan.is_typed(source):  # The schema has the names, so there is nothing to note.
+        if self._plan.is_typed(source):
+            # The schema has the names, so there is nothing to note.
             if not self._plan.is_typed(node) and EVERY_COLUMN in self._needed[source]:
                 return branch.with_step(FieldStep(added=list(self._plan.row_schemas[source].types)))
             return branch

@@ -183,7 +183,8 @@ class _FilterPlanner:
         sides: dict[Node, _Edge] = {key_set: (join, key_set.side) for join, key_set in self._key_sets.items()}
 
         def edges_into(node: Node) -> list[_Edge]:
-            if node in sides:  # A key set shares one input of its join, including the filters on that input.
+            # A key set shares one input of its join, including the filters on that input.
+            if node in sides:
                 return [sides[node]]
             return [(node, position) for position in range(len(node.inputs))]
 

@@ -23,7 +23,8 @@ def add_merge_stages(stages: Stages, branches: Sequence[Branch], rule: MergeRule
     """Return the branch with the rows to write: inserted and updated rows, and the other rows of replaced files."""
     call = CallSite("merge", f"on={', '.join(rule.on)}", place)
     converted = []
-    for branch in stages.limit_fan_in(branches):  # Merges branches if one stage could not read them all.
+    # Merge branches if one stage could not read them all.
+    for branch in stages.limit_fan_in(branches):
         if branch.gives_batches:
             converted.append(branch.then(NewBatches(rule)))
         else:
@@ -48,11 +49,13 @@ def check_new_columns(plan: ResolvedPlan, rule: MergeRule, *, needs_column_names
             "cannot merge rows without a schema, because the columns to set would depend on the data; end the "
             "dataset with select(), or give it a schema"
         )
+
     for option, name in rule.named_columns():
         if names is not None and name not in names:
             raise SpecError(f"{option}= names {name!r}, which is not a column of the new rows: {', '.join(names)}")
         if schema is None:
             continue
+
         data_type = schema.field(name).type
         if option == "delete_if" and not is_condition(data_type):
             fix = "compute it with with_columns() and a comparison"

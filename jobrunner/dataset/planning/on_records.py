@@ -164,14 +164,17 @@ class RecordPlanner:
                     keeps_empty=node.keeps_empty,
                     marks_floats=self.types.has_marks(node),
                 )
+
         assert isinstance(node, nodes.MapNode), f"no operator was chosen for {node.call}"
         limits = node.limits
         if limits.rate:  # Each step of the dataset has its own rate limit.
             self._rate_limit_count += 1
             limits = replace(limits, group=self._rate_limit_count)
+
         policy = node.policy
         if policy is not None:
             policy = replace(policy, name=self._call_name(node, short_name(node.function)))
+
         if node.method == "map_batches":
             return MapBatches(node.function, limits, policy, node.batch_size, node.batch_format, node.declared)
         operator_classes: dict[str, type[Apply]] = {"map": Map, "flat_map": FlatMap, "filter": Filter}
@@ -209,7 +212,8 @@ class RecordPlanner:
     def _shuffle(self, node: Node, branches: Branches, *, is_ordered: bool) -> Branch:
         map_side, shuffle, reduce_side = _shuffle_steps(node, self._plan, is_ordered=is_ordered)
         if is_ordered and Estimates(self._plan).is_small_final_aggregate(node):
-            shuffle = replace(shuffle, partition=None, tasks=1)  # A single task needs no sampling to order its keys.
+            # A single task needs no sampling to order its keys.
+            shuffle = replace(shuffle, partition=None, tasks=1)
         map_side = self._with_numbered_keys(map_side, node)
         parents = []
         branches = self._stages.limit_fan_in(branches)
@@ -269,7 +273,8 @@ class RecordPlanner:
             )
         lefts = self._close_side(left, JoinSide(spec.left, spec.how, is_left=True, used_fields=used_fields), node)
         rights = self._close_side(right, JoinSide(spec.right, spec.how, is_left=False, used_fields=used_fields), node)
-        if is_ordered:  # Splitting a skewed partition would break the key order, since each piece has several keys.
+        # Splitting a skewed partition would break the key order, since each piece has several keys.
+        if is_ordered:
             shuffle = ShuffleOptions(partition=TotalOrder())
         else:
             edges = range(len(rights) + len(lefts))
@@ -285,7 +290,8 @@ class RecordPlanner:
         stages = self._stages
         right_stages = [stages.stored_records(branch).parents[0] for branch in stages.limit_fan_in(right)]
         summary_stages = []
-        if spec.suffix and not spec.is_semi_or_anti:  # A name clashes if any left row has it.
+        # A name clashes if any left row has it.
+        if spec.suffix and not spec.is_semi_or_anti:
             left = stages.shared(left)
             summaries = [branch.then(Summarize(branch.steps), node.call) for branch in left]
             summary_stages = [stages.close(branch.then(Store())) for branch in summaries]

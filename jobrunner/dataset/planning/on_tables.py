@@ -196,7 +196,8 @@ class TablePlanner:
             name: output for name, output in outputs.items() if not (isinstance(output, Column) and output.name == name)
         }
         projection = Projection(outputs, keeps_others=False)
-        if list(outputs) == list(table.types | changed):  # Project only the changed columns, which is cheaper.
+        # Project only the changed columns, which is cheaper.
+        if list(outputs) == list(table.types | changed):
             if not changed:
                 return table
             projection = Projection(changed)
@@ -295,15 +296,18 @@ class TablePlanner:
                 branch = stages.stored(branch)
             branches.append(branch)
             branches_to_sample.append(key_scan or branch)
+
         samples = stages.close_all(branches_to_sample, SampleKeys(keys), _as_step(call, "sample"))
         if self._estimates.has_large_input():
             gathered = Branch(parents=samples, shuffle=ShuffleOptions(tasks=1, keeps_order=True))
             samples = (stages.close(gathered.then(ThinSample(keys), _as_step(call, "cuts"))),)
+
         parents = []
         for position, branch in enumerate(branches):
             receiver, edges = stages.with_broadcasts(branch, samples)
             by_range = ByRange(keys, edges, breaks_ties=breaks_ties, branch=position)
             parents.append(stages.close(receiver.then(by_range, _as_step(call, "ranges"))))
+
         shuffle = ShuffleOptions(keeps_order=True, input_bytes=_known_bytes(table))
         return Branch(parents=tuple(parents), shuffle=shuffle).then(LoadBatches())
 
@@ -566,6 +570,7 @@ class TablePlanner:
         needed = [name for name in self._plan.columns(node) if position == 0 or name not in schemas[0].types]
         outputs: dict[str, Expression] = {name: Column(copies[name]) for name in needed if name in copies}
         columns = list(outputs)
+
         keys = []
         for expression, data_type in zip(node.uses[position].key.values, common_types, strict=True):
             if node.spec.how != "outer" and type_of(expression, table.schema) == data_type:
@@ -573,10 +578,12 @@ class TablePlanner:
             else:
                 keys.append(self._new_hidden_name())
                 outputs[keys[-1]] = expression
+
         # Copy the sort columns, because the join may change the type and the nulls of a key column.
         order = tuple(replace(sort_key, name=self._new_hidden_name()) for sort_key in table.order)
         outputs |= {new.name: Column(old.name) for new, old in zip(order, table.order, strict=True)}
         projected = replace(self._project(replace(table, order=()), outputs), order=order)
+
         common = dict(zip(keys, common_types, strict=True))
         projected = _encode_columns(projected, [name for name, data_type in common.items() if data_type is None])
         types = projected.types | {name: data_type for name, data_type in common.items() if data_type is not None}
@@ -586,7 +593,8 @@ class TablePlanner:
         stages = self._stages
         rows = side.table
         branches = stages.limit_fan_in(rows.branches)
-        if rows.order and not node.spec.is_semi_or_anti:  # The matches of a row are in the order of the broadcast side.
+        # The matches of a row are in the order of the broadcast side.
+        if rows.order and not node.spec.is_semi_or_anti:
             branches = [stages.gather(branches, tasks=1).then(Sort(rows.order), rows.order_call)]
         if node.key_set is not None:
             return replace(side, stages=stages.close_all(branches, side.collecting_keys(StoreBatches(), node.key_set)))
@@ -613,6 +621,7 @@ class TablePlanner:
         left_types = left.types(left_extras)
         right_types = right.types([key.name for key in right.table.order])
         hash_join = HashJoin(how, left.keys, right.keys, pa.schema(left_types), pa.schema(right_types))
+
         parents = (*left.stages, *right.stages)
         left_count = len(left.stages)
         sides = node.spec.divisible_sides(left=range(left_count), right=range(left_count, len(parents)))
@@ -620,13 +629,17 @@ class TablePlanner:
         joined = TypedBranches([branch.then(ShuffleJoin(hash_join, left_count), node.call)], left_types | right_types)
         if not is_ordered:
             return joined
+
         outputs = _column_references(list(joined.types))
         keys = left.keys
-        if len(keys) > 1 and how not in ("inner", "semi"):  # All keys that contain a null sort as equal.
+        # All keys that contain a null sort as equal.
+        if len(keys) > 1 and how not in ("inner", "semi"):
             has_key = _all_not_null(keys)
             keys = tuple(self._find_or_add(outputs, when(has_key).then(Column(name))) for name in keys)
         order = [SortKey(name, nulls_last=True) for name in keys]
-        if how == "outer":  # Among the rows without a key, those of the right side come first.
+
+        # Among the rows without a key, those of the right side come first.
+        if how == "outer":
             has_left_position = Column(left.table.order[-1].name).is_not_null()
             order.append(SortKey(self._find_or_add(outputs, has_left_position)))
         return self._project(joined, outputs).ordered_by([*order, *left.table.order, *right.table.order], node.call)
@@ -640,7 +653,9 @@ class TablePlanner:
             table = self._with_positions(table)
         else:
             table = self._keep(replace(table, order=()), list(side.types(side.keys)))
-        if needs_only_keys:  # One row for each key is enough, which also removes skew.
+
+        if needs_only_keys:
+            # One row for each key is enough, which also removes skew.
             table = table.then(FoldRows(GroupingSpec(side.keys)))
         partitioner: Partitioner = ByHash(side.keys)
         if node.key_set is not None and node.key_set.side == position:

@@ -192,7 +192,7 @@ def _join_strategy(plan: ResolvedPlan, node: nodes.JoinNode, is_small: Callable[
     spec = node.spec
     if spec.how == "outer" or node.broadcast is False:
         return "shuffle"
-    as_records = not plan.joins_tables(node)  # The join runs on Python records instead of Arrow tables.
+    as_records = not plan.joins_tables(node)
     needs_left_fields = as_records and spec.suffix is not None and not spec.is_semi_or_anti
     if node.broadcast or (not needs_left_fields and is_small(right, as_records)):
         return "broadcast right"

@@ -140,7 +140,8 @@ def resolve(
     hints = source_hints(root, input_column)
     for node in reads_of(root):
         if EVERY_COLUMN in referenced_names[node] and not getattr(node.source.format, "columns", ()):
-            del hints[node]  # Whole rows are used, so the schema must include the columns of all files.
+            # Whole rows are used, so the schema must include the columns of all files.
+            del hints[node]
     reads_to_list = [node for node in reads_of(root) if node.incremental is None and is_file_scan(node.source)]
     listings = {node: begin_listing(node.source, settings) for node in reads_to_list}
     try:

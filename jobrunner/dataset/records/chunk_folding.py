@@ -74,7 +74,8 @@ class ChunkFolder:
         groups = groups_of(batch, batch.schema.names[: self._key_count])
         count = len(groups.first_rows)
         if count * _ROWS_PER_GROUP_MIN > len(batch):
-            self._should_fold = len(batch) < BATCH_ROWS  # Stop trying once a full batch has had too many groups.
+            # Stop trying once a full batch has had too many groups.
+            self._should_fold = len(batch) < BATCH_ROWS
             return self._unfolded_pairs(_columns_of(batch), len(batch))
         partials = []
         for result in self._results:

@@ -56,7 +56,8 @@ class Chunk(msgspec.Struct):
 
     def column(self, name: str, reader: FieldReader) -> MixedColumn:
         """Return a field, and let `reader` report whether any record has it. Raises Fatal."""
-        if self.computed and name in reader.unseen:  # No earlier record of this task had the field.
+        if self.computed and name in reader.unseen:
+            # No earlier record of this task had the field.
             reader.field(self.records[0] | self.computed, name)
         if name in self.computed:
             return self.computed[name]
@@ -113,7 +114,8 @@ class Chunk(msgspec.Struct):
     def replay(self, steps: Steps) -> Iterator[Any]:
         """Yield the rows, so that a failure is reported at each one's input position. `steps` reports progress."""
         cursor = task_cursor()
-        pinned_before = cursor.pinned  # If set, a failure report shows this position instead of the reader's.
+        # If set, a failure report shows this position instead of the reader's.
+        pinned_before = cursor.pinned
         rows = chain.from_iterable(steps.of([self.rows()]))
         for row, cursor.pinned in zip(rows, map(self.mark, self.numbers.tolist()), strict=True):
             yield row
@@ -156,7 +158,8 @@ def chunk_of_list(records: list[object]) -> Chunk:
     def mark(number: int) -> CursorMark:
         return CursorMark(positions, number, records[number])
 
-    if not isinstance(records[0], JsonStruct):  # JSON objects that were decoded as structs become columns instead.
+    # JSON objects that were decoded as structs become columns instead.
+    if not isinstance(records[0], JsonStruct):
         return Chunk(records, numbers, mark)
     columns: dict[str, MixedColumn] = {}
     for field in _struct_fields(type(records[0])):
@@ -192,6 +195,7 @@ def chunks_of(records: Iterator[object]) -> Iterator[Chunk]:
     context = task()
     cursor = task_cursor()
     rows_max = _FIRST_CHUNK_ROWS
+
     while True:
         splits = []
         marks = []
@@ -207,9 +211,11 @@ def chunks_of(records: Iterator[object]) -> Iterator[Chunk]:
                     break
         if not copies:
             return
+
         rows_max = min(4 * rows_max, _CHUNK_ROWS_MAX)
         split_before = context.split
         pinned_before = cursor.pinned
+
         start = 0
         for split, same_split in groupby(splits):
             end = start + len(list(same_split))
@@ -217,5 +223,6 @@ def chunks_of(records: Iterator[object]) -> Iterator[Chunk]:
             cursor.pinned = marks[start]
             yield Chunk(copies[start:end], np.arange(start, end), marks.__getitem__)
             start = end
+
         context.split = split_before
         cursor.pinned = pinned_before

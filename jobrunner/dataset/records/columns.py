@@ -69,7 +69,8 @@ class ProjectFields(Projector, frozen=True):
 
         computed = dict(zip(projection.computed, evaluator.evaluate(chunk), strict=True))
         for name, column in computed.items():
-            if field_path(projection.computed[name]) != (name,):  # Its values may belong to another column too.
+            # The values of a computed column may belong to another column too.
+            if field_path(projection.computed[name]) != (name,):
                 computed[name] = column.copied()
             if self.marks_floats:
                 computed[name] = computed[name].with_marked_floats()
@@ -83,7 +84,8 @@ class ProjectFields(Projector, frozen=True):
             return unnested
 
         cache = {name: column for name, column in (chunk.extracted | chunk.computed).items() if name not in inputs}
-        if projection.unnested:  # Clear the cache, because unnesting may add a field that was missing.
+        # Clear the cache, because unnesting may add a field that was missing.
+        if projection.unnested:
             cache = {}
         cache |= {new: inputs[old] for old, new in projection.renamed.items()}
         rows = list(map(self._reshaped, chunk.replay(Steps())))
@@ -129,7 +131,8 @@ class Where(Operator, frozen=True):
         evaluator = ChunkEvaluator(self.method, [self.condition])
         for chunk in items:
             (results,) = evaluator.evaluate(chunk)
-            array = results.simple_array()  # None unless the values convert to Arrow cheaply and without loss.
+            # None unless the values convert to Arrow cheaply and without loss.
+            array = results.simple_array()
             if array is not None and array.type == pa.bool_():
                 rows = np.flatnonzero(is_true(array))
             else:
@@ -142,7 +145,9 @@ class Where(Operator, frozen=True):
     def _is_true(self, result: object, chunk: "Chunk", row: int) -> bool:
         if result is None or is_missing(result):
             return False
-        if type(result).__name__ not in ("bool", "bool_"):  # The name of NumPy's boolean depends on its version.
+
+        # The name of NumPy's boolean depends on its version.
+        if type(result).__name__ not in ("bool", "bool_"):
             problem = f"{self.condition} must be a boolean or None, not {result!r:.200} of type {type(result).__name__}"
             raise chunk.blame(Fatal(f"{self.method}: {problem}; write a comparison"), row)
         return bool(result)

@@ -36,11 +36,13 @@ class ChunkEvaluator:
         self._fields = FieldReader(method, self._names)
         self._nested: dict[tuple[str, str], tuple[str, FieldReader]] = {}  # Keyed by (struct name, field name).
         self._paths: dict[str, tuple[str, ...]] = {}  # The path of the struct field that each added column holds.
+
         # A shared `apply` must run once. So rewrite one tree, and evaluate all expressions with functions together.
         tree = rewritten(Call("all", tuple(expressions)), self._flatten_struct_field)
         assert isinstance(tree, Call)
         self._expressions = tree.operands
         with_functions = Call("all", tuple(filter(functions_in, self._expressions)))
+
         # Group the expressions by the columns that they read. Fewer columns mean fewer type combinations and batches.
         self._positions: dict[tuple[str, ...], list[int]] = {}
         for position, expression in enumerate(self._expressions):
@@ -51,6 +53,7 @@ class ChunkEvaluator:
             names: Evaluator([self._expressions[position] for position in positions])
             for names, positions in self._positions.items()
         }
+
         # The result type of `when` and the like depends on every branch, so a None in their input needs the null type.
         calls = (node for node in walk(tree) if isinstance(node, Call) and node is not tree)
         conditionals = tuple(call for call in calls if FUNCTIONS[call.name].operands is OperandForm.ON_DEMAND)
@@ -115,10 +118,12 @@ class ChunkEvaluator:
             try:
                 results.append((rows, self._evaluators[tuple(inputs)].evaluate(batch)))
             except RowError as error:
-                failure = error.__cause__ or error  # An error of a user's function is retried, as in map().
+                # An error of a user's function is retried, as in map().
+                failure = error.__cause__ or error
                 raise chunk.blame(failure, rows[error.row]) from failure.__cause__
             except ExpressionError as error:
-                if not untyped_nulls.issuperset(inputs):  # The conflicting types may occur in different rows.
+                # The conflicting types may occur in different rows.
+                if not untyped_nulls.issuperset(inputs):
                     return self._evaluate_by_type(inputs, chunk, untyped_nulls=set(inputs))
                 raise chunk.blame(Fatal(f"{self._method}: {error}"), rows[0]) from None
         return results

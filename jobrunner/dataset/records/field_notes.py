@@ -26,7 +26,8 @@ class NoteFields(Operator, frozen=True):
         noting_items = self._note_fields(items, fields)
 
         def noted() -> KnownFields:
-            if self.may_peek and not fields:  # Nothing may have been read yet, as with limit(0).
+            # Nothing may have been read yet, as with limit(0).
+            if self.may_peek and not fields:
                 next(noting_items, None)
             return fields
 
@@ -48,8 +49,10 @@ class NoteFields(Operator, frozen=True):
 
     def names_in(self, item: Any, seen: set[object]) -> Collection[object]:
         """Return the fields of an item. Those in `seen` may be left out."""
-        row = {} if item is None else as_row(item)  # Functions often return None for unparsable input, so ignore it.
-        return [None] if row is None else row  # The name None stands for a record that is not a row.
+        # Functions often return None for unparsable input, so ignore it.
+        row = {} if item is None else as_row(item)
+        # The name None stands for a record that is not a row.
+        return [None] if row is None else row
 
 
 class NoteChunkFields(NoteFields, frozen=True):
@@ -136,11 +139,13 @@ class ReceiveFields(Operator, frozen=True):
         records = without_sent_fields(items, fields)
 
         def received() -> KnownFields:
-            deque(records, maxlen=0)  # Drain the input, because a limit may have stopped before the markers.
+            # Drain the input, because a limit may have stopped before the markers.
+            deque(records, maxlen=0)
             return fields
 
         task().noted_fields[0] = received
-        return chain(records)  # The chain keeps a consumer from closing the generator, which `received` still needs.
+        # The chain keeps a consumer from closing the generator, which `received` still needs.
+        return chain(records)
 
 
 def without_sent_fields(records: Iterator[object], fields: KnownFields) -> Iterator[object]:

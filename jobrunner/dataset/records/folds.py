@@ -111,7 +111,8 @@ class _CompareAsInstants(reducers.BuiltinReducer, frozen=True):
 
     def _gather(self, values: list[object]) -> object:
         if any(issubclass(value_type, datetime | tuple) for value_type in set(map(type, values))):
-            values = list(map(with_fixed_offsets, values))  # Python compares by wall clock, which repeats after DST.
+            # Python compares by wall clock, which repeats after DST.
+            values = list(map(with_fixed_offsets, values))
         return self.inner._gather(values)
 
     def _merge(self, left: object, right: object) -> object:

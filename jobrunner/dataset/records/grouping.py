@@ -78,7 +78,8 @@ class ByOrder(Keyed, frozen=True):
     def run(self, items: Iterator[object]) -> Iterator[operators.Pair]:
         families = set[KeyFamily]()  # The kinds of values in each key field, such as text or numbers.
         yield from self._pairs(KeyTypes(families.update).watch(keyed_records(self.key, items)))
-        yield None, sorted(families)  # Every reduce task receives the key None first, and checks these key types.
+        # Every reduce task receives the key None first, and checks these key types.
+        yield None, sorted(families)
 
     def _pairs(self, pairs: Iterator[operators.Pair]) -> Iterator[tuple[bytes, object]]:
         encode = sort_encoder(self.descending)
@@ -99,7 +100,9 @@ class ByOrder(Keyed, frozen=True):
             if len(candidates) == 2 * self.count:
                 candidates = sorted(candidates, key=itemgetter(0))[: self.count]
                 bound, _ = candidates[-1]
-            if added_bytes > _TOP_BYTES_MAX:  # Pass the records to the shuffle, which can spill them.
+
+            if added_bytes > _TOP_BYTES_MAX:
+                # Pass the records to the shuffle, which can spill them.
                 yield from candidates
                 candidates = []
                 added_bytes = 0
@@ -152,7 +155,8 @@ class MapGroups(operators.Apply, frozen=True):
 
         steps = Steps()
         for key, records in items:
-            key = with_original_zones(key)  # The shuffle has given ambiguous datetimes a fixed offset.
+            # The shuffle has given ambiguous datetimes a fixed offset.
+            key = with_original_zones(key)
             pickles: Iterable[bytes] = ()
             if self.order is not None:
                 pickles = _checked_pickles(iter(records), self.order)
@@ -176,7 +180,9 @@ class MapGroups(operators.Apply, frozen=True):
     def items_in(self, result: object) -> Iterable[object]:
         if isinstance(result, tuple):
             raise Fatal(f"map_groups: the function returned the tuple {result!r:.200}: yield it, or return a list")
-        if isinstance(result, GeneratorType | chain):  # `TimedCalls` wraps a generator in a chain.
+
+        # `TimedCalls` wraps a generator in a chain.
+        if isinstance(result, GeneratorType | chain):
             yielded = operators.records_of(result, self.method)
             return chain.from_iterable((item,) if isinstance(item, dict) else self._rows(item) for item in yielded)
         if as_row(result) is None:
@@ -226,9 +232,11 @@ def aggregation_operators(
     results = []
     for name, reducer in reducers.items():
         field = parse_field(reducer.field)
-        column = 0  # Count() can use any column, since each has one value per record.
+        # Count() can use any column, since each has one value per record.
+        column = 0
         if field is not None or not isinstance(reducer, Count):
             column = _column_for(field, fields)
+
         shown_field = ""
         if field is not None:
             shown_field = repr(field)
@@ -241,6 +249,7 @@ def aggregation_operators(
             keeps_none=field is None or isinstance(reducer, First | Collect),
         )
         results.append(result)
+
     inputs = None
     if fields:
         inputs = Key("aggregate", tuple(fields), is_tuple=len(fields) > 1)
@@ -264,28 +273,33 @@ class Project(Keyed, frozen=True):
     def run(self, items: Iterator[object]) -> Iterator[operators.Pair]:
         keys = KeyReader(self.key)
         items = keys.prepare(items)
+
         values = None
         read_value = None
         if self.inputs is not None:
             values = KeyReader(self.inputs)
             items = values.prepare(items)
             read_value = values.read
+
         value = None
-        for run in keys.runs(items):  # Consecutive records. For some runs, `read` also times the key function.
+        for run in keys.runs(items):
             read_key = keys.read
             for record in run:
                 try:
                     key = read_key(record)
                 except Exception as error:
-                    key = keys.recover(record, error)  # The slow path, as for a missing field. It may replace `read`.
+                    # This is the slow path, as for a missing field. It may replace `read`.
+                    key = keys.recover(record, error)
                     read_key = keys.read
-                if type(key) is tuple:  # `canonical` normalizes missing values and ambiguous datetimes.
+
+                if type(key) is tuple:
                     for item in key:
                         if type(item) not in CANONICAL_TYPES:
                             key = canonical(key)
                             break
                 elif type(key) not in CANONICAL_TYPES:
                     key = canonical(key)
+
                 if read_value is not None:
                     try:
                         value = read_value(record)

@@ -73,7 +73,7 @@ class KeyReader:
             columns = [column.values() for column in evaluator.evaluate(chunk)]
             for values in zip(*columns, strict=True):
                 self._computed.extend(values)
-            yield from chunk.replay(steps)  # The chunk's records. `steps` reports progress as they are consumed.
+            yield from chunk.replay(steps)
 
     def key_of(self, record: object) -> Any:
         """Return the `canonical` key of the next record. This is simpler than `read` and `recover`, but slower."""
@@ -87,11 +87,13 @@ class KeyReader:
         """Return the key of a record for which `read` has raised `error`, or raise the error of a key function."""
         key = self._key
         if key.function is not None or isinstance(error, Fatal):
-            raise blame(error, record)  # `blame` makes the failure report show this record.
+            raise blame(error, record)
         result = self._read_any(record)
-        if not self._fields.unseen:  # Each name has occurred in some record, so none can be misspelled.
+        if not self._fields.unseen:
+            # Each name has occurred in some record, so none can be misspelled.
             has_only_names = 0 < len(self._names) == len(key.fields)
-            shape_matches = key.is_tuple == (len(key.fields) > 1)  # itemgetter returns a tuple only for several names.
+            # itemgetter returns a tuple only for several names.
+            shape_matches = key.is_tuple == (len(key.fields) > 1)
             if type(record) is dict and has_only_names and shape_matches:
                 self.read = itemgetter(*self._names)
             else:

@@ -312,7 +312,8 @@ def _operand_type(value: Any, name: str) -> pa.DataType:
     if value_type is not list:
         return column_of([value], None, name).type
     if value and all(type(item) is tuple and len(item) == 2 and item[0] is not None for item in value):
-        keys, entries = zip(*value, strict=True)  # As a map, each pair keeps the types of its two items.
+        # As a map, each pair keeps the types of its two items.
+        keys, entries = zip(*value, strict=True)
         return pa.map_(_item_type(keys, name), pa.field(PAIR_ITEM, _item_type(entries, name)))
     return pa.list_(_item_type(value, name))
 

@@ -52,7 +52,8 @@ def prune_by_directories(
 
     def ranges_of(name: str, data_type: pa.DataType) -> list[ValueRange]:
         if name in strings and has_bounds(data_type):
-            with suppress(value_texts.TextParseError):  # The job reports the error when it reads the file.
+            # The job reports the error when it reads the file.
+            with suppress(value_texts.TextParseError):
                 values = bounds_of(value_texts.parse_texts(strings[name], data_type))
                 pairs = zip(files, map(constant_range, values), strict=True)
                 return [UNKNOWN if name in overridden.get(file, ()) else bounds for file, bounds in pairs]
@@ -100,7 +101,8 @@ def _overridden_columns(format: FileInputFormat, names: set[str], context: ReadC
     if not file.bytes:
         return differing
     path_values = file_columns(file)
-    with suppress(BadInput, BadCompression):  # A job that loads the file will report the error.
+    # A job that loads the file will report the error.
+    with suppress(BadInput, BadCompression):
         reader = format.open_source().stored_columns_format(file, names, context)
         if reader is None:
             return differing

@@ -54,7 +54,7 @@ def open_scan(
 
     urls = parse_urls("input", source.urls)
     run_settings = checked_settings(settings)
-    expected = expected or ExpectedColumns()  # What the destination table implies about the source's columns.
+    expected = expected or ExpectedColumns()
     if source.incremental and isinstance(format, ColumnOptions):
         expected = replace(expected, optional=expected.optional.union(format.types))
     input_settings = replace(run_settings.input, bad_records=source.on_error or run_settings.input.bad_records)
@@ -90,7 +90,8 @@ def begin_listing(source: Input, settings: Settings | Mapping[str, object] | Non
     urls = parse_urls("input", source.urls)
     run_settings = checked_settings(settings)
     if any(is_local(url) or is_file_server(url) for url in urls):
-        return BackgroundCall(list_files, is_deferred=True)  # Runs only when its result is requested.
+        # Runs only when its result is requested.
+        return BackgroundCall(list_files, is_deferred=True)
     preload(urls)
     return BackgroundCall(list_files)
 

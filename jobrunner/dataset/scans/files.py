@@ -65,6 +65,7 @@ def open_files(
     """Return the scan, or None without a schema. Raises UnreadableSourceError, and SpecError for conflicting types."""
     if not listing.files and (declared := _declared_schema(urls)) is not None:
         return _FileScan(urls, format, listing, context, declared)
+
     try:
         if type(format) is Parquet:
             return _ParquetScan(urls, format, listing, context, hints)
@@ -75,6 +76,7 @@ def open_files(
         raise UnreadableSourceError(shown_url(f"input: {error}")) from error
     if stored is None:
         return None
+
     # `expected` has the columns of the output table. A database table's types count as if the user had declared them.
     if planning_of(context).expected.is_lenient:
         pinned = {
@@ -93,7 +95,8 @@ def has_rows(format: Csv, files: Sequence[InputFile], section: InputSection) -> 
     readers = (open_range(as_text, ByteRange(file, 0, abs(file.bytes), strict_context)) for file in files if file.bytes)
     try:
         return any(any(reader) for reader in readers)
-    except JobrunnerError:  # The job reports the error when it reads the file.
+    except JobrunnerError:
+        # The job reports the error when it reads the file.
         return True
 
 
@@ -145,6 +148,7 @@ class _FileScan(Scan):
         self._expected = planning_of(context).expected
         if not self._files and not stored.names:
             raise EmptySourceError(f"input: {shown_url(urls[0])} has no data")
+
         names = dict.fromkeys(name for file in self._files for name in format.partition_columns(file))
         self._declared: dict[str, pa.DataType] = {}
         selected_names = []
@@ -153,17 +157,20 @@ class _FileScan(Scan):
         if isinstance(format, ColumnOptions):
             self._declared = {name: value_texts.named_type(type_name) for name, type_name in format.types.items()}
             path_column = hints_of(format).path_column
-            if path_column in stored.names:  # The name of an added column with each file's path.
+            if path_column in stored.names:
                 raise format.open_source().path_column_error()
             if path_column:
                 names[path_column] = None
                 self._declared[path_column] = pa.string()
                 if selected_names:
                     selected_names.append(path_column)
+
         fields = {field.name: field.type for field in plain_schema(stored)}
         self._partitions = {name: self._partition_values(name) for name in names if name not in fields}
         fields |= {name: values.type for name, values in self._partitions.items()}
-        optional = self._expected.optional  # Columns of the output table, which are None if no file has them.
+
+        # Columns of the output table, which are None if no file has them.
+        optional = self._expected.optional
         absent = [name for name in selected_names or sorted(optional.union(self._declared)) if name not in fields]
         if missing := [name for name in absent if name not in optional]:
             raise UnreadableSourceError(f"input: no file of {shown_url(urls[0])} has the column {', '.join(missing)}")
@@ -195,6 +202,7 @@ class _FileScan(Scan):
         for file in self._files:
             if name in dict(file.partition_types) and (type_name := self._format.partition_columns(file).get(name)):
                 recorded_types.append((file.url, pa.schema({name: value_texts.named_type(type_name)})))
+
         if name in self._declared:
             data_type = self._declared[name]
         elif recorded_types:
@@ -203,6 +211,7 @@ class _FileScan(Scan):
             data_type = pa.string()
         else:
             data_type = self._expected.choose_type(name, strings, directory_type(strings), is_lenient=True)
+
         try:
             return value_texts.parse_texts(strings, data_type)
         except value_texts.TextParseError as error:
@@ -216,6 +225,7 @@ class _FileScan(Scan):
         schema = pa.schema(map(self.schema.field, columns))
         stored = pa.schema([field for field in schema if field.name not in self._partitions])
         chosen = self.select_files(filters)
+
         reader = self._format.with_columns(stored)
         assert isinstance(reader, FileInputFormat)
         listing = Listing(
@@ -225,6 +235,7 @@ class _FileScan(Scan):
         format = NarrowedFiles(
             reader, bytes(schema.serialize()), path_columns, listing, self._estimate_work(chosen, columns)
         )
+
         return PrunedSource(
             Input(tuple(self._urls), format),
             context=self._context,
@@ -290,20 +301,26 @@ class _ParquetScan(_FileScan):
         """Read only the footers in directories that pass the hints. Return whether they determine the schema."""
         if not hints or not files:
             return False
+
         names = set(file_columns(files[0])).intersection(*map(file_columns, files))
-        selected = names.intersection(format.columns or names)  # Any other name belongs to the other side of a join.
+        # Any other name belongs to the other side of a join.
+        selected = names.intersection(format.columns or names)
         conditions = [hint for hint in hints if selected.issuperset(columns_in(hint))]
         if not conditions:
             return False
+
         declared = {name: type_name for name, type_name in format.types.items() if name in names}
         strict = with_planning(context, expected=replace(planning_of(context).expected, optional=frozenset()))
         try:
             path_scan = _FileScan(urls, Parquet(types=declared), Listing(tuple(files)), strict, stored=pa.schema([]))
             chosen = [choice.file for choice in path_scan.select_files(conditions)]
-        except SpecError:  # The files may store a column with a partition column's name and another type.
+        except SpecError:
+            # The files may store a column with a partition column's name and another type.
             return False
+
         self._footers.load(chosen)
         stored = self._footers.unified_schema()
+
         # A file's own column takes precedence over its directory.
         is_shadowed = any(name in stored.names for condition in conditions for name in columns_in(condition))
         has_declared = names.union(stored.names).issuperset([*format.columns, *format.types])
@@ -322,7 +339,9 @@ class _ParquetScan(_FileScan):
         """Return a column's range without using statistics: unknown if the file or its path may have the column."""
         if file not in self._footers.groups or self._footers.has_column(file, name) or name in file_columns(file):
             return UNKNOWN
-        return constant_range(None)  # The file lacks the column, so all its values are null.
+
+        # The file lacks the column, so all its values are null.
+        return constant_range(None)
 
     def select_files(self, filters: Sequence[Expression]) -> list[_SelectedFile]:
         files = [selected.file for selected in super().select_files(filters) if selected.file in self._footers.groups]

@@ -68,7 +68,8 @@ class PrunedSource(msgspec.Struct, frozen=True, dict=True):
         if isinstance(format, FileInputFormat) and listing:
             # An unknown size is -1.
             ranges = [ByteRange(file, 0, abs(file.bytes), self.context) for file in listing.files]
-            for byte_range in ranges[:1]:  # Do not prefetch yet, because the first file often has enough rows.
+            # Do not prefetch yet, because the first file often has enough rows.
+            for byte_range in ranges[:1]:
                 yield from open_range(format, byte_range).batches()
             with reading_ranges((format, byte_range) for byte_range in ranges[1:]):
                 for byte_range in ranges[1:]:

@@ -89,6 +89,7 @@ class _RangeEvaluator:
     def outcomes(self, condition: Expression, depth: int = 0) -> _Outcomes:
         if depth > _DEPTH_MAX:
             return self._unknown
+
         of_part = partial(self.outcomes, depth=depth + 1)
         if isinstance(condition, Call) and condition.name == "&":
             return reduce(_Outcomes.both, map(of_part, conjuncts(condition)))
@@ -96,6 +97,7 @@ class _RangeEvaluator:
             return reduce(_Outcomes.either, map(of_part, disjuncts(condition)))
         if isinstance(condition, Call) and condition.name == "~":
             return of_part(condition.operands[0]).negated()
+
         if functions_in(condition):  # It calls a user's function.
             return self._unknown
         is_exact = np.ones(self._blocks, bool)  # The blocks in which each column has only one value.
@@ -106,6 +108,7 @@ class _RangeEvaluator:
         exact = self._evaluate(condition, [self._bounds(name).low for name in columns_in(condition)])
         if exact is None:
             return self._from_bounds(condition)
+
         if is_exact.all():
             return exact
         possible = self._from_bounds(condition)
@@ -118,6 +121,7 @@ class _RangeEvaluator:
             return self._from_bounds(Call("==", (condition, Literal(True))))
         if not isinstance(condition, Call) or len(columns_in(condition)) != 1:
             return self._unknown
+
         bounds = self._bounds(columns_in(condition)[0])
         subject = condition.operands[0]
         if condition.name in ("is_null", "is_not_null") and isinstance(subject, Column):
@@ -125,9 +129,11 @@ class _RangeEvaluator:
             if condition.name == "is_null":
                 return is_null
             return is_null.negated()
+
         varying = [operand for operand in condition.operands if columns_in(operand)]
         if len(varying) != 1 or not self._is_monotonic(varying[0]):
             return self._unknown
+
         if condition.name in COMPARISONS:
             outcomes = self._test_comparison(condition, bounds)
         elif condition.name == "is_in":

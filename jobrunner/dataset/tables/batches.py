@@ -92,7 +92,8 @@ def concatenated(batches: Sequence[pa.RecordBatch]) -> pa.RecordBatch:
 def _concatenated_column(parts: Sequence[pa.Array]) -> pa.Array:
     try:
         return pa.concat_arrays(parts)
-    except pa.ArrowInvalid:  # Arrow cannot concatenate dictionaries with plain arrays, or if they have null entries.
+    except pa.ArrowInvalid:
+        # Arrow cannot concatenate dictionaries with plain arrays, or if they have null entries.
         data_type = parts[0].type
         decoded = [conform(part, without_dictionaries(data_type)) for part in parts]
         return conform(pa.concat_arrays(decoded), data_type)
@@ -130,7 +131,8 @@ def _value_bytes(column: pa.Array) -> Integers | int:
         return sum(map(_value_bytes, column.flatten()))
     if pa.types.is_nested(data_type) and not pa.types.is_union(data_type):
         items, lengths = flattened(column)
-        if contains_type(items.type, BYTE_STRINGS.__contains__):  # An average would hide rows with long strings.
+        # An average would hide rows with long strings.
+        if contains_type(items.type, BYTE_STRINGS.__contains__):
             ends = np.concatenate([[0], np.cumsum(np.broadcast_to(_value_bytes(items), len(items)))])
             return np.diff(ends[np.cumsum(lengths)], prepend=0) + _OFFSET_BYTES
         return lengths * int(items.nbytes) // max(1, len(items)) + _OFFSET_BYTES
@@ -146,7 +148,8 @@ def piece_bytes(per_buffer: int = 8) -> int:
 
 def fits_in_memory(stored: StoredBatches) -> bool:
     """Return whether the task can concatenate these rows, and index or group them."""
-    peak_bytes = 3 * stored.bytes + _KERNEL_ROW_BYTES * stored.rows  # Allow for three copies of the rows.
+    # Allow for three copies of the rows.
+    peak_bytes = 3 * stored.bytes + _KERNEL_ROW_BYTES * stored.rows
     return stored.bytes <= task().buffer_bytes // 2 or peak_bytes <= task().spare_bytes
 
 
@@ -178,13 +181,15 @@ def chunks(batches: Iterable[pa.RecordBatch], bytes_max: int) -> Iterator[tuple[
 
 def _concatenate_and_clear(batches: list[pa.RecordBatch]) -> pa.RecordBatch:
     chunk = concatenated(batches)
-    batches.clear()  # Otherwise the rows would be in memory twice.
+    # Drop the batches, so that the rows are not in memory twice.
+    batches.clear()
     return chunk
 
 
 def _cut_to_size(batches: Iterable[pa.RecordBatch], bytes_max: int) -> Iterator[tuple[pa.RecordBatch, int]]:
     for batch in filter(len, batches):
-        size = batch.nbytes + len(batch)  # Even rows without columns need memory for their row numbers.
+        # Even rows without columns need memory for their row numbers.
+        size = batch.nbytes + len(batch)
         if size <= bytes_max:
             yield batch, size
             continue
@@ -198,6 +203,7 @@ def full_batches(batches: Iterable[pa.RecordBatch], size: int) -> Iterator[pa.Re
     buffered: list[pa.RecordBatch] = []
     marks: list[CursorMark] = []
     buffered_rows = buffered_bytes = 0
+
     for batch in batches:
         start = 0
         while start < len(batch):
@@ -210,11 +216,13 @@ def full_batches(batches: Iterable[pa.RecordBatch], size: int) -> Iterator[pa.Re
                 buffered_rows += length
                 buffered_bytes += buffered[-1].nbytes
             start += length
+
             if buffered_rows == size or buffered_bytes >= 2 * task().buffer_bytes:
                 yield from _concatenate_if_compatible(buffered, marks)
                 buffered = []
                 marks = []
                 buffered_rows = buffered_bytes = 0
+
     if buffered:
         yield from _concatenate_if_compatible(buffered, marks)
 
@@ -222,7 +230,8 @@ def full_batches(batches: Iterable[pa.RecordBatch], size: int) -> Iterator[pa.Re
 def _concatenate_if_compatible(batches: list[pa.RecordBatch], marks: list[CursorMark]) -> Iterator[pa.RecordBatch]:
     if all(batch.schema == batches[0].schema for batch in batches):
         combined = [concatenated(batches)]
-    else:  # Batches from a function may differ, because a column of only None has the null type.
+    else:
+        # Batches from a function may differ, because a column of only None has the null type.
         try:
             tables = [pa.Table.from_batches([batch]) for batch in batches]
             combined = pa.concat_tables(tables, promote_options="default").combine_chunks().to_batches()

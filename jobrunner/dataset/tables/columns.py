@@ -61,7 +61,8 @@ def shown_row(batch: pa.RecordBatch, row: int) -> dict[str, object]:
     """Return a row for a message. It has only the columns that the job needs."""
     shown = {}
     for name, column in columns_of(batch.slice(row, 1)).items():
-        if not name.startswith(HIDDEN_PREFIX):  # Skip the columns that the planner has added.
+        # Skip the columns that the planner has added.
+        if not name.startswith(HIDDEN_PREFIX):
             try:
                 (shown[name],) = python_values(column)
             except NoPythonValue:
@@ -85,7 +86,7 @@ def _evaluate(
         failure = error.__cause__ or error
         row = shown_row(batch if columns is None else batch_of(columns, len(batch)), error.row)
         blame_batch_row(batch, error.row, row)
-    raise blame(failure, row)  # `blame` makes the failure report show this row.
+    raise blame(failure, row)
 
 
 def _with_missing_columns(
@@ -99,7 +100,8 @@ def _with_missing_columns(
     for batch in filter(len, batches):
         present = dict.fromkeys(batch.schema.names)
         for name in names:
-            reader.field(present, name)  # Records whether the column exists, so the job can fail if it never does.
+            # Records whether the column exists, so the job can fail if it never does.
+            reader.field(present, name)
         yield with_columns(batch, {name: pa.nulls(len(batch)) for name in names if name not in present})
 
 
@@ -110,7 +112,8 @@ class ProjectColumns(Projector, frozen=True):
         steps = [_PreparedProjection(step.projection, step.method) for step in (self, *self.following)]
         evaluated = {name for step in steps for name in step.evaluated}
         calls_functions = bool(self.functions)
-        slicer = GrowingSlices()  # Starts with small slices, so that a later limit wastes few function calls.
+        # Start with small slices, so that a later limit wastes few function calls.
+        slicer = GrowingSlices()
         if calls_functions:
             items = slicer.slices(items)
         elif evaluated:
@@ -285,7 +288,8 @@ def _with_results(
     for first_result in results:
         batch = pending_batches.popleft()
         batch_results = [first_result, *islice(results, len(batch) - 1)]
-        cursor = task_cursor()  # Forget the input position, so that a later failure is not blamed on the last row.
+        # Forget the input position, so that a later failure is not blamed on the last row.
+        cursor = task_cursor()
         cursor.leave()
         cursor.pinned = None
         yield batch, batch_results
@@ -376,7 +380,8 @@ class EncodeColumns(operators.OnBatches, frozen=True):
             encoded = {}
             for name in self.names:
                 column = batch.column(name)
-                if is_comparable(column.type):  # A scalar type. `comparable` encodes the nested ones.
+                if is_comparable(column.type):
+                    # A scalar type. `comparable` encodes the nested ones.
                     encoded[name] = encoded_keys(python_values(column))
                 else:
                     encoded[name] = comparable(column)

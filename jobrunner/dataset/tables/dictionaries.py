@@ -26,7 +26,8 @@ class DecodeText(OnBatches, frozen=True):
         for batch in items:
             present = set(batch.schema.names).intersection(self.names)
             strings = {name: decoded(batch.column(name)) for name in present}
-            yield from derived(with_columns(batch, strings), batch)  # Keeps the rows' input positions for errors.
+            # Keep the rows' input positions for errors.
+            yield from derived(with_columns(batch, strings), batch)
 
 
 def with_late_decoding(operators: tuple[Operator, ...], names: tuple[str, ...]) -> tuple[Operator, ...]:
@@ -49,6 +50,8 @@ def _keeps_dictionaries(operator: Operator, names: set[str]) -> bool:
             origin.column == name or names.isdisjoint([name, *columns_in(origin.expression)])
             for name, origin in operator.projection.lineage(UNKNOWN_SCHEMA).named.items()
         )
-    if isinstance(operator, FoldRows):  # A pre-aggregation may group by these columns, but not aggregate them.
+
+    # A pre-aggregation may group by these columns, but not aggregate them.
+    if isinstance(operator, FoldRows):
         return names.isdisjoint(state.source for state in operator.grouping.states)
     return isinstance(operator, RowsWhere | ApplyKeyFilter)  # These only drop rows.

@@ -284,7 +284,8 @@ class SampleRecords(RowNumbers, frozen=True):
         return compress(items, chain.from_iterable(masks))
 
     def are_kept(self, numbers: Integers) -> Mask:
-        random_bits = _random_words(self.seed, numbers) >> np.uint64(11)  # Keep 53 bits, the precision of a float.
+        # Keep 53 bits, the precision of a float.
+        random_bits = _random_words(self.seed, numbers) >> np.uint64(11)
         return random_bits < np.uint64(self.fraction * (1 << 53))
 
 
@@ -308,7 +309,8 @@ class HeadRows(OnBatches, frozen=True):
     stops_early = True
 
     def run(self, items: Iterator[pa.RecordBatch]) -> Iterator[pa.RecordBatch]:
-        start = self.offset  # `start` and `stop` are relative to the next batch.
+        # `start` and `stop` are relative to the next batch.
+        start = self.offset
         stop = start + self.count
         while stop > start and (batch := next(items, None)) is not None:
             if start < len(batch):

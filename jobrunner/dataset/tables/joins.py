@@ -84,7 +84,8 @@ class _ArrayIndex:
         self.size = len(used_offsets)
 
     def find(self, values: Integers) -> Integers:
-        offsets = (values - self._low).view(np.uint64)  # Values below the range wrap around to large offsets.
+        # Values below the range wrap around to large offsets.
+        offsets = (values - self._low).view(np.uint64)
         np.minimum(offsets, np.uint64(len(self._table) - 1), out=offsets)
         return self._table.take(offsets.view(np.int64)).astype(np.int64)
 
@@ -179,7 +180,8 @@ class _KeyIndex:
             column_ids = index.find(comparable(batch.column(name)))
             is_found = (ids != _MISSING) & (column_ids != _MISSING)
             pairs = number_column((ids * index.size + column_ids)[is_found])
-            if position == len(self._prefixes):  # The first call, from `__init__`, builds these indexes.
+            # The first call, from `__init__`, builds these indexes.
+            if position == len(self._prefixes):
                 self._prefixes.append(_ValueIndex(pairs))
             ids = np.full(len(batch), _MISSING)
             ids[is_found] = self._prefixes[position].find(pairs)
@@ -268,7 +270,8 @@ class _HashTable:
         starts = self._starts[key_ids]
         counts = np.maximum(self._counts[key_ids], 1)
         ends = np.cumsum(counts)
-        shifts = starts - (ends - counts)  # Adding these to result positions gives positions in `_rows`.
+        # Adding these to result positions gives positions in `_rows`.
+        shifts = starts - (ends - counts)
         for first in range(0, ends[-1], BATCH_ROWS):
             positions = np.arange(first, min(first + BATCH_ROWS, ends[-1]))
             left_indexes = np.searchsorted(ends, positions, side="right")
@@ -333,7 +336,8 @@ def _join_in_passes(spec: HashJoin, left: pa.RecordBatch, right: StoredBatches) 
     matches = (where(batch, index.find(batch, spec.right_keys) != _MISSING) for batch in right)
     match_chunks = chunks(matches, task().buffer_bytes // 4)
     chunk, is_last = next(match_chunks, (None, True))
-    if len(left) > 1 and not is_last:  # The matches do not fit in memory, so halve the left rows.
+    if len(left) > 1 and not is_last:
+        # The matches do not fit in memory, so halve the left rows.
         del index, matches, match_chunks, chunk
         middle = len(left) // 2
         yield from _join_in_passes(spec, left[:middle], right)
@@ -383,11 +387,12 @@ class ShuffleJoin(Operator, frozen=True):
 
     def _join(self, left: StoredBatches, right: StoredBatches, *, level: int) -> Iterator[pa.RecordBatch]:
         spec = self.spec
-        bytes_max = task().buffer_bytes // 2  # Leave room for the index, which may be larger than the rows.
+        # Leave room for the index, which may be larger than the rows.
+        bytes_max = task().buffer_bytes // 2
         if fits_in_memory(right):
             yield from _join_in_memory(spec, left, concatenated(list(right)) if right.rows else None)
             return
-        if level == LEVELS_MAX:  # `level` is the depth of the recursive division into buckets.
+        if level == LEVELS_MAX:
             yield from _join_in_chunks(spec, left, right)
             return
         buckets = bucket_count(right.bytes, bytes_max)
@@ -395,6 +400,7 @@ class ShuffleJoin(Operator, frozen=True):
         lefts = spill_buckets(left, spec.left_keys, buckets=buckets, level=level)
         for left_bucket, right_bucket in zip(lefts, rights, strict=True):
             next_level = level + 1
-            if right_bucket.bytes > 0.9 * right.bytes:  # The bucket has a hot key, so rehashing would not split it.
+            if right_bucket.bytes > 0.9 * right.bytes:
+                # The bucket has a hot key, so rehashing would not split it.
                 next_level = LEVELS_MAX
             yield from self._join(left_bucket, right_bucket, level=next_level)

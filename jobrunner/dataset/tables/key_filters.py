@@ -62,7 +62,8 @@ _PATTERNS = _bit_patterns()
 
 def _set_bits(words: np.ndarray, indexes: Integers, bits: np.ndarray) -> None:
     """Do what `np.bitwise_or.at` does, about twice as fast."""
-    words[indexes] |= bits  # If an index is repeated, only one of its updates survives.
+    # If an index is repeated, only one of its updates survives.
+    words[indexes] |= bits
     lost = np.flatnonzero(words[indexes] & bits != bits)
     np.bitwise_or.at(words, indexes[lost], bits[lost])
 
@@ -96,7 +97,8 @@ class _Bitmap(msgspec.Struct, frozen=True):
 
     def _locate(self, keys: Integers) -> tuple[Integers, Bytes]:
         """Return the byte index and the bit index of each fingerprint. Bytes are twice as fast to test as words."""
-        offsets = (keys - self.start).view(np.uint64)  # Keys below `start` wrap around to large offsets.
+        # Keys below `start` wrap around to large offsets.
+        offsets = (keys - self.start).view(np.uint64)
         bit_indexes = offsets.astype(np.uint8) & np.uint8(7)
         offsets >>= np.uint64(3)
         return offsets.view(np.int64), bit_indexes
@@ -154,6 +156,7 @@ class CollectKeys(Partitioner, frozen=True):
         # Reading `context.stage_tasks` would keep a resumed run with another task count from reusing this output.
         tasks = context.plan.stage(context.stage).tasks
         keys_left = min(KEYS_MAX, _SKEW_FACTOR * KEYS_MAX // tasks)
+
         bounds: dict[str, pa.Array] = {}
         for batch in items:
             yield from self.partitioner.run(iter([batch]))
@@ -163,11 +166,13 @@ class CollectKeys(Partitioner, frozen=True):
             for field in key_batch.schema:
                 if _has_range(field.type):
                     _extend_bounds(bounds, field.name, key_batch.column(field.name))
+
             if keys_left >= 0:
                 keys = fingerprints(key_batch.columns)
                 is_new = np.append(True, keys[1:] != keys[:-1])
                 keys_left -= int(np.count_nonzero(is_new))
                 yield header_partition, _single_column_batch(_FINGERPRINTS, number_column(keys[is_new]))
+
         if keys_left < 0:
             yield header_partition, _single_column_batch(_TOO_MANY, pa.nulls(1))
         for name, extremes in bounds.items():
@@ -198,13 +203,16 @@ class BuildKeyFilter(Operator, frozen=True):
                 _extend_bounds(bounds, name, batch.column(0))
             if name == _FINGERPRINTS:
                 count += len(batch)
+
         low, high = bounds.pop(_FINGERPRINTS).to_pylist() if count else (0, 0)
         yield from map(_single_column_batch, bounds, bounds.values())
+
         bits = _empty_set(count, low=low, high=high)
         if bits is None or not is_complete:
             return
         for keys in _columns_named(_FINGERPRINTS, stored):
             bits.add(numbers_of(keys))
+
         if isinstance(bits, _Bitmap):
             yield _single_column_batch(_BITMAP_START, number_column(np.array([bits.start], np.int64)))
         yield _single_column_batch(_WORDS, number_column(bits.words.view(np.int64)))
@@ -273,12 +281,14 @@ class ApplyKeyFilter(OnBatches, frozen=True):
                 return
             for position, bounds in key_filter.bounds.items():
                 context.scan_hints.key_ranges += (KeyRange(self.columns[position], bounds.type, *bounds_of(bounds)),)
+
         batches_to_bypass = 0
         for batch in filter(len, items):
             if batches_to_bypass:
                 batches_to_bypass -= 1
                 yield batch
                 continue
+
             keys = list(map(conform, map(batch.column, self.columns), self.types))
             is_kept = key_filter.may_contain(keys, checks_bounds=self.precedes_groups)
             kept_count = int(np.count_nonzero(is_kept))

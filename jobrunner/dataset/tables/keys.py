@@ -18,7 +18,7 @@ import pyarrow as pa
 from jobrunner.data.columns.arrow import (
     Integers,
     Mask,
-    Words,  # A NumPy array of uint64.
+    Words,
     array_of,
     binary_contents,
     binary_scalar,
@@ -26,7 +26,7 @@ from jobrunner.data.columns.arrow import (
     numpy_type,
     offsets_of,
     python_values,
-    stored,  # Views the raw value buffer of an array in NumPy.
+    stored,
     validity,
     wrap_binary,
 )
@@ -153,7 +153,8 @@ def _ordered_numbers(column: pa.Array) -> Integers:
         floats = float_values(column) + 0.0  # Adding 0.0 turns -0.0 into 0.0.
         bits = floats.view(np.int64)
         bits[np.isnan(floats)] = _NAN_NUMBER
-        bits ^= (bits >> 63) & _INT64_MAX  # Invert the magnitude bits of negative floats, so that they sort correctly.
+        # Invert the magnitude bits of negative floats, so that they sort correctly.
+        bits ^= (bits >> 63) & _INT64_MAX
         return bits
     if data_type == pa.uint64():
         shifted: Integers = stored(column, np.dtype(np.int64)) ^ _SIGN_BIT
@@ -165,7 +166,8 @@ def _ordered_numbers(column: pa.Array) -> Integers:
 
 def float_values(column: pa.Array) -> npt.NDArray[np.float64]:
     """Return floats of any width as float64, with 0.0 for nulls."""
-    with np.errstate(invalid="ignore"):  # Any bits may be stored under a null, such as a signalling NaN.
+    # Any bits may be stored under a null, such as a signalling NaN.
+    with np.errstate(invalid="ignore"):
         floats = stored(column, numpy_type(column.type)).astype(np.float64, copy=False)
     valid = validity(column)
     if valid is None:
@@ -187,7 +189,8 @@ def fit_one_word(words: Integers) -> bool:
     if words.shape[1] == 1:
         return True
     signs = words[:, 0] >> 63
-    return all(np.array_equal(higher, signs) for higher in words.T[1:])  # Word by word is faster in NumPy.
+    # Word by word is faster in NumPy.
+    return all(np.array_equal(higher, signs) for higher in words.T[1:])
 
 
 def as_int64(column: pa.Array) -> Integers | None:
@@ -285,7 +288,8 @@ def _break_ties(codes: Codes, batch: pa.RecordBatch, keys: Sequence[SortKey], *,
         key_codes = _key_codes(batch.column(key.name), key, is_ordered=is_ordered)
         if codes.limit * key_codes.limit > _INT64_MAX:
             codes = _compacted(codes)
-            if codes.limit == len(batch):  # There are no ties left to break.
+            if codes.limit == len(batch):
+                # There are no ties left to break.
                 break
         # Skip a key that breaks no ties, because its wide range of codes would require another sort.
         if codes.limit <= len(batch) < key_codes.limit and _determines(codes, key_codes):
@@ -304,7 +308,8 @@ def _determines(codes: Codes, other: Codes) -> bool:
 def stable_order(codes: Codes) -> Integers:
     """Return the row numbers in the order of their codes. Equal codes keep their order."""
     rows = len(codes.numbers)
-    if codes.limit <= 1 << 16:  # NumPy uses a radix sort for 8-bit and 16-bit integers.
+    # NumPy uses a radix sort for 8-bit and 16-bit integers.
+    if codes.limit <= 1 << 16:
         return np.argsort(codes.numbers.astype(np.min_scalar_type(codes.limit - 1)), kind="stable")
     row_bits = rows.bit_length()
     if codes.limit << row_bits > _INT64_MAX:
@@ -324,17 +329,20 @@ def sort_order(batch: pa.RecordBatch, keys: Sequence[SortKey]) -> Integers:
         numbers = as_int64(comparable(column))
     if numbers is None or int(numbers.max()) - int(numbers.min()) < _CODES_MAX:
         return stable_order(row_codes(batch, keys))
+
     # Ranking wide numbers such as floats needs an extra sort. Instead, sort by their leading bits, and then fix ties.
     if last.descending:
         numbers = ~numbers
     codes = row_codes(batch, leading)
     if codes.limit > len(batch):
         codes = _compacted(codes)
+
     spare_bits = 62 - len(batch).bit_length() - codes.limit.bit_length()  # What an int64 has left for the key.
     distances = (numbers - numbers.min()).view(np.uint64)
     distances >>= np.uint64(max(0, int(distances.max()).bit_length() - spare_bits))
     coarse_codes = Codes(codes.numbers << spare_bits | distances.view(np.int64), codes.limit << spare_bits)
     order = stable_order(coarse_codes)
+
     ties_with_next = np.diff(coarse_codes.numbers[order]) == 0
     tie_starts = np.flatnonzero(ties_with_next)
     if (numbers[order[tie_starts]] > numbers[order[tie_starts + 1]]).any():
@@ -355,7 +363,9 @@ def _equality_codes(batch: pa.RecordBatch, names: Sequence[str]) -> Codes:
     codes = row_codes(batch, primitive_keys)
     if codes.limit > len(batch):
         codes = _compacted(codes)
-    if codes.limit < 0.75 * len(batch):  # Many rows are tied, so compare the other columns for all rows.
+
+    if codes.limit < 0.75 * len(batch):
+        # Many rows are tied, so compare the other columns for all rows.
         return _break_ties(codes, batch, other_keys, is_ordered=False)
     tied_rows = np.flatnonzero(np.bincount(codes.numbers)[codes.numbers] > 1)
     if not len(tied_rows):
@@ -370,20 +380,26 @@ def groups_of(batch: pa.RecordBatch, names: Sequence[str]) -> Groups:
     rows = len(batch)
     if not names:
         return Groups(np.zeros(rows, np.int64), np.zeros(1, np.int64))
+
     codes = _equality_codes(batch, names)
     if codes.limit > rows // _ROWS_PER_CODE and (codes.numbers[1:] >= codes.numbers[:-1]).all():  # Already sorted.
         starts = np.flatnonzero(np.append(True, codes.numbers[1:] != codes.numbers[:-1]))
         ids = np.zeros(rows, np.int64)
         ids[starts[1:]] = 1
         return Groups(np.cumsum(ids, out=ids), starts)
-    if codes.limit > 4 * rows:  # The codes are too sparse for an array with one entry per code.
+
+    if codes.limit > 4 * rows:
+        # The codes are too sparse for an array with one entry per code.
         codes = _compacted(codes)
+
     first_rows = np.full(codes.limit, rows)
-    for end in sorted({min(rows, _ROWS_PER_CODE * codes.limit), rows}):  # The first rows often have all groups.
+    # The first rows often have all groups.
+    for end in sorted({min(rows, _ROWS_PER_CODE * codes.limit), rows}):
         np.minimum.at(first_rows, codes.numbers[:end], np.arange(end))
         is_used = first_rows < rows
         if is_used.all():
             return Groups(codes.numbers, first_rows)
+
     used_codes = np.flatnonzero(is_used)
     id_of_code = np.empty(codes.limit, np.int64)
     id_of_code[used_codes] = np.arange(len(used_codes))

@@ -194,7 +194,8 @@ def _note_delete_column(rule: MergeRule, *, is_found: bool) -> None:
     """Warn unless some task finds the `delete_if` column. It is not required, as a load may have no deletions."""
     warning = f"delete_if: no new row has the field {rule.delete_if!r:.100}, so none was deleted; check its name"
     if is_found:
-        dismiss(warning)  # Cancels this warning from all other tasks.
+        # Cancel this warning from all other tasks.
+        dismiss(warning)
     else:
         task().warnings.add(warning)
 
@@ -281,7 +282,8 @@ def _coordinates(values: pa.Array) -> np.ndarray:
     offsets = np.frombuffer(strings.buffers()[1], np.int64, len(strings) + 1, 8 * strings.offset)
     data = np.append(np.frombuffer(strings.buffers()[2] or b"", np.uint8), np.uint8(0))
     positions = offsets[:-1, np.newaxis] + prefix_length + np.arange(8)
-    positions[positions >= offsets[1:, np.newaxis]] = -1  # The zero at the end pads short values.
+    # The zero at the end pads short values.
+    positions[positions >= offsets[1:, np.newaxis]] = -1
     words: np.ndarray = data[positions].view(">u8").ravel()
     return words.astype(np.float64)
 
@@ -360,21 +362,25 @@ class Decide(Operator, frozen=True):
         new = EdgeBatches(others)
         if task().partition == 0 and (keys := _key_ranges(new)) is not None:
             yield 0, _ranges_batch(keys)
+
         row_type = _common_type(_batches_with(_DELETES, new))
         if row_type is None:
             return
+
         partitions = task().output_partitions
         writers = min(partitions, 1 + new.bytes * partitions // _WRITER_BYTES)
         writer = partitions - 1 - task().partition % writers  # Prefer the last tasks, which rewrite fewer files.
+
         rows = chain(self._matching_old_rows(old, new), _batches_with(_DELETES, new))
         # New rows have a null _FILE, which sorts first, so a new row beats an old one with the same sequence.
         order = [*map(SortKey, self.rule.on), SortKey(_SEQUENCE, descending=True, nulls_last=True), SortKey(_FILE)]
+
         selector = _WinnerSelector(self.rule)
         files = _table_files().scan.files if old.rows else []
         for batch in sorted_batches((_conformed(batch, row_type) for batch in rows), order):
             winners, locations = selector.decide(batch)
             _check_replaceable(locations, files)
-            yield writer, winners  # `writer` is the `Rewrite` task that gets this task's new rows.
+            yield writer, winners
             yield from split_by_partition(
                 locations, Codes(numbers_of(locations.column(_FILE)) % partitions, partitions)
             )

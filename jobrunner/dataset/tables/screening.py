@@ -47,7 +47,7 @@ class RecordScreen(Operator, frozen=True):
 
     def run(self, items: Iterator[object]) -> Iterator[object]:
         check = _RowCheck(self.rule, self.fixed_names)
-        cursor = task_cursor()  # Tracks the input record that the task is processing.
+        cursor = task_cursor()
         marks: list[CursorMark] = []  # The position in the input of each record of the current chunk.
 
         def records_with_marks() -> Iterator[object]:
@@ -67,6 +67,7 @@ class RecordScreen(Operator, frozen=True):
         """Yield `check_range(rows)` for each range of valid rows, in order, and report the invalid rows."""
         bad_records = task().bad_records
         bad_records.calls_of(self.policy).records += count
+
         stack = [slice(0, count)]
         while stack:
             rows = stack.pop()
@@ -80,7 +81,8 @@ class RecordScreen(Operator, frozen=True):
                 else:
                     mark = mark_of(rows.start)
                     if self.policy.on_error == "fail":
-                        task_cursor().pinned = mark  # The failure report then points at this row.
+                        # The failure report then points at this row.
+                        task_cursor().pinned = mark
                         raise Fatal(f"{error}, in the row {mark.record!r:.300}; {BAD_ROW_FIX}") from None
                     check.note_rejected(mark.record)
                     bad_records.failed(self.policy, mark.position(), mark.record, str(error))
@@ -105,7 +107,8 @@ class BatchScreen(RecordScreen, frozen=True):
 
 def _mark_of_record(marks: list[CursorMark], records: list[object], row: int) -> CursorMark:
     mark = marks[row]
-    if mark.record is msgspec.UNSET:  # The cursor pointed at a batch, so the record's position is unknown.
+    if mark.record is msgspec.UNSET:
+        # The cursor pointed at a batch, so the record's position is unknown.
         return CursorMark(record=records[row])
     return CursorMark(mark.source, mark.index, records[row])
 

@@ -72,7 +72,9 @@ def sorted_batches(batches: Iterable[pa.RecordBatch], keys: Sequence[SortKey]) -
             runs.append(take_in_pieces(chunk, order, piece_bytes()))
         else:
             runs.append(SpilledBatches(spool, take_in_pieces(chunk, order, run_piece_bytes)))
-        del chunk, order  # Otherwise they stay in memory while the next chunk is read.
+
+        # Free this chunk before the next one is read.
+        del chunk, order
     while len(runs) > _MERGED_RUNS_MAX:
         spool = open_spool()
         longer_runs: list[Iterable[pa.RecordBatch]] = []
@@ -116,6 +118,7 @@ def _merge_runs(runs: Sequence[Iterable[pa.RecordBatch]], keys: Sequence[SortKey
         for run in runs:
             yield from run
         return
+
     cursors = [_BatchCursor(run, bytes_min=piece_bytes(per_buffer=4 * len(runs))) for run in runs]
     while True:
         for cursor in cursors:
@@ -123,13 +126,16 @@ def _merge_runs(runs: Sequence[Iterable[pa.RecordBatch]], keys: Sequence[SortKey
         cursors = [cursor for cursor in cursors if cursor.buffered]
         if not cursors:
             return
+
         buffered_keys = [select_columns(batch, _names(keys)) for cursor in cursors for batch in cursor.buffered]
         order = sort_order(concatenated(buffered_keys), keys)
+
         ends = np.cumsum([sum(map(len, cursor.buffered)) for cursor in cursors])
         rank_of_row = np.empty_like(order)
         rank_of_row[order] = np.arange(len(order))
         last_rows = ends[[cursor.has_more for cursor in cursors]] - 1
         ready_count = int(rank_of_row[last_rows].min(initial=len(order) - 1)) + 1
+
         ready_before_row = np.concatenate([[0], np.cumsum(rank_of_row < ready_count)])
         counts = np.diff(ready_before_row[ends], prepend=0).tolist()
         parts = [part for cursor, rows in zip(cursors, counts, strict=True) for part in cursor.pop(rows)]
@@ -185,6 +191,7 @@ class SampleKeys(Partitioner, frozen=True):
         sample_size = task_sample_size(
             tasks=context.stage_tasks, reducers=context.reducers_max, stage_keys=_STAGE_KEYS, default_size=_TASK_KEYS
         )
+
         sample: list[pa.RecordBatch] = []
         numbers: list[Integers] = []  # The numbers of the sampled rows within the task.
         stride = 1
@@ -197,11 +204,13 @@ class SampleKeys(Partitioner, frozen=True):
                     kept_indexes = _sample_indexes(sampled_numbers, stride)
                     sample = [take(concatenated(sample), kept_indexes)]
                     numbers = [sampled_numbers[kept_indexes]]
+
             rows = _sample_indexes(np.arange(rows_seen, rows_seen + len(batch)), stride)
             if len(rows):
                 sample.append(_truncate_keys(take(select_columns(batch, _names(self.keys)), rows)))
                 numbers.append(rows + rows_seen)
             rows_seen += len(batch)
+
         if sample:
             keys = concatenated(sample)
             weights = np.full(len(keys), stride)
@@ -377,7 +386,7 @@ class RowGroups(Operator, frozen=True):
     takes = "batches"
 
     def run(self, items: Iterator[pa.RecordBatch]) -> Iterator[Group]:
-        steps = Steps()  # Reports progress while the rows are consumed.
+        steps = Steps()
         for (_, key), lists in groupby(self._row_lists(items), itemgetter(0)):
             rows = read_once(steps.of(chain.from_iterable(map(itemgetter(1), lists))))
             rows.key = key
